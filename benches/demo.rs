@@ -20,8 +20,8 @@ use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpResponse, HttpServer, web};
 use bytes::{Bytes, BytesMut};
 use image_cloud_base::time::now;
-use image_cloud_demo::input_images::{self, InputImage};
-use image_cloud_demo::request_plan::{LoadTestPlan, OperationMix};
+use image_cloud_demo::load::input_images::{self, InputImage};
+use image_cloud_demo::load::request_plan::{LoadTestPlan, OperationMix};
 use image_cloud_image::{
     BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys, SealOptions, seal,
 };

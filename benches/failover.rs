@@ -29,7 +29,7 @@ use image_cloud_base::protocol::job::{SealedImageEncoding, route};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};
-use image_cloud_demo::input_images;
+use image_cloud_demo::load::input_images;
 use testkit::signals::Signal;
 use testkit::{TestCluster, wait_for};
 

@@ -260,23 +260,26 @@ pub mod daemon {
 pub mod demo {
 
     pub mod afterwards {
-        pub use image_cloud_demo::idle_after_report::keep_running;
+        pub use image_cloud_demo::run::idle_after_report::keep_running;
     }
 
     pub mod checker {
-        pub use image_cloud_demo::response_check::ImageChecker;
+        pub use image_cloud_demo::load::response_check::ImageChecker;
     }
 
     pub mod clients {
-        pub use image_cloud_demo::load_clients::{
-            LoadTestClient as Client, LoadTestContext as Load, LoadTestCounters as Counters, LoadTestTarget as Service,
+        pub use image_cloud_demo::load::client_limits::{
             MAX_IN_FLIGHT_PER_CLIENT as IN_FLIGHT_PER_CLIENT, MAX_SEND_DELAY as NOT_SENT_AFTER,
-            RequestArrivalModel as Model, SendAllRequests as SendAll,
+        };
+        pub use image_cloud_demo::load::clients::{LoadTestClient as Client, SendAllRequests as SendAll};
+        pub use image_cloud_demo::load::request_task::{
+            LoadTestContext as Load, LoadTestCounters as Counters, LoadTestTarget as Service,
+            RequestArrivalModel as Model,
         };
     }
 
     pub mod cluster {
-        pub use image_cloud_demo::local_cluster::{
+        pub use image_cloud_demo::cluster::local_cluster::{
             LocalCluster as OwnCluster, LocalClusterError as ClusterError, LocalClusterSettings as ClusterPlan,
             NODE_ARGUMENT, NodeLogEcho as Echo, SharedLocalCluster as SharedCluster, run_as_node,
         };
@@ -290,14 +293,16 @@ pub mod demo {
     }
 
     pub mod driver {
-        pub use image_cloud_demo::scenario_driver::{
+        pub use image_cloud_demo::run::scenario_driver::{
             FailureScenarioDriver as Driver, POLL_INTERVAL as LOOK_EVERY, build_observation as observation,
             execute_command as perform, watch_nodes,
         };
     }
 
     pub mod interrupt {
-        pub use image_cloud_demo::interrupt::{ShutdownSignal as Interrupt, ShutdownSignalWatcher as Signals, listen};
+        pub use image_cloud_demo::console::interrupt::{
+            ShutdownSignal as Interrupt, ShutdownSignalWatcher as Signals, listen,
+        };
     }
 
     pub mod lesson {
@@ -305,125 +310,138 @@ pub mod demo {
     }
 
     pub mod load {
-        pub use image_cloud_demo::load_phase::{
+        pub use image_cloud_demo::run::load_phase::{
             LoadTestResult as LoadResult, LoadTestResult as Loaded, run_load as load,
         };
     }
 
     pub mod machine {
-        pub use image_cloud_demo::host_info::{ProcessUsageMeter as OwnUsage, host_info as host};
+        pub use image_cloud_demo::load::host_info::{ProcessUsageMeter as OwnUsage, host_info as host};
     }
 
     pub mod observer {
-        pub use image_cloud_demo::observer::{
+        pub use image_cloud_demo::cluster::observer::{
             DemoClusterObserver as Observer, PolledClusterState as Snapshot, format_event as narrate,
         };
     }
 
     pub mod options {
-        pub use image_cloud_demo::options::{
+        pub use image_cloud_demo::run::options::{
             CliUsageError as UsageError, ClusterTarget as Target, DemoArguments as Arguments,
             DemoRunOptions as Options, DemoSubcommand as Command, FailureInjectionMode as FailureMode,
         };
     }
 
     pub mod outages {
-        pub use image_cloud_demo::outages::{
-            Election, NodeCatchUpStats as Recovery, NodeFailureReport as Failure, NodeUnavailabilityKind as Loss,
-            ResponseTimestamps as AnswerTimes, UnresponsivePeriod as Silence, extract_elections as elections,
-            extract_failures as failures, seconds_since,
+        pub use image_cloud_demo::analyze::failure::{
+            NodeCatchUpStats as Recovery, NodeFailureReport as Failure, NodeUnavailabilityKind as Loss,
         };
+        pub use image_cloud_demo::analyze::in_memory::{
+            ResponseTimestamps as AnswerTimes, UnresponsivePeriod as Silence, extract_failures as failures,
+        };
+        pub use image_cloud_demo::analyze::leadership::{Election, extract_elections as elections};
+        pub use image_cloud_demo::format::seconds_since;
     }
 
     pub mod page {
-        pub use image_cloud_demo::dashboard::open;
+        pub use image_cloud_demo::run::dashboard::open;
     }
 
     pub mod periods {
-        pub use image_cloud_demo::failure_impact::{
-            FailurePeriodMetrics as Period, ProbeWriteStats as Writes, compute_periods as periods,
+        pub use image_cloud_demo::analyze::failure_impact::{
+            FailurePeriodMetrics as Period, ProbeWriteStats as Writes,
         };
+        pub use image_cloud_demo::analyze::in_memory::compute_periods as periods;
     }
 
     pub mod pictures {
-        pub use image_cloud_demo::input_images::{
+        pub use image_cloud_demo::load::input_images::{
             InputImage as Picture, InputImageError as PictureError, LoadedImages as OwnPictures, generate as make, load,
         };
     }
 
     pub mod plan {
-        pub use image_cloud_demo::request_plan::{
+        pub use image_cloud_demo::load::request_plan::{
             LoadTestPlan as Plan, OperationMix as WorkMix, PlannedRequest as Planned,
         };
     }
 
     pub mod preparation {
-        pub use image_cloud_demo::setup::{PreparedLoadTest as Prepared, SetupError as Refusal, prepare};
+        pub use image_cloud_demo::run::setup::{PreparedLoadTest as Prepared, SetupError as Refusal, prepare};
     }
 
     pub mod progress {
-        pub use image_cloud_demo::progress::{
+        pub use image_cloud_demo::console::progress::{
             ProgressBarVisibility as Bar, ProgressDisplay as Progress, RequestRateMeter as MovingRate,
         };
     }
 
     pub mod record {
-        pub use image_cloud_demo::request_record::{
+        pub use image_cloud_demo::load::request_record::{
             FailedRequestError as Refused, LoadRequestKind as Kind, LoadRequestOutcome as Outcome,
             LoadRequestRecord as Record, RequestAttemptRecord as AttemptRecord,
         };
     }
 
     pub mod replicas {
-        pub use image_cloud_demo::replica_check::wait_for_convergence as until_equal;
+        pub use image_cloud_demo::cluster::replica_check::wait_for_convergence as until_equal;
     }
 
     pub mod report {
-        pub use image_cloud_demo::report::{
-            AttemptStats as Attempts, HostMachineSpecs as Host, InputImageStats as PictureRow,
-            LoadBalancingStats as LoadBalancing, LoadTestReport as Report, LoadTestSettings as Run,
-            LoadTestTotals as Totals, NodeReportRow as NodeRow, ReportInputs, ReportInputs as Surroundings,
-            ResourceUsage as Usage, SCHEMA_VERSION, ThresholdResult as ThresholdRow, ToolVersion as Tool,
-            VerificationStats as Verification,
+        pub use image_cloud_demo::analyze::in_memory::{ReportInputs, ReportInputs as Surroundings};
+        pub use image_cloud_demo::analyze::report::{
+            AttemptStats as Attempts, LoadBalancingStats as LoadBalancing, LoadTestReport as Report,
+            LoadTestTotals as Totals, ThresholdResult as ThresholdRow,
+        };
+        pub use image_cloud_demo::cluster::node_stats::{NodeReportRow as NodeRow, ResourceUsage as Usage};
+        pub use image_cloud_demo::load::host_info::HostMachineSpecs as Host;
+        pub use image_cloud_demo::load::verification_workers::VerificationStats as Verification;
+        pub use image_cloud_demo::record::run_record::SCHEMA_VERSION;
+        pub use image_cloud_demo::record::settings::{
+            InputImageStats as PictureRow, LoadTestSettings as Run, ToolVersion as Tool,
         };
 
         pub mod hdr {
-            pub use image_cloud_demo::report::hdr_histogram::{encode_hlog as hlog, format_hgrm as hgrm};
+            pub use image_cloud_demo::render::hdr_histogram::{encode_hlog as hlog, format_hgrm as hgrm};
         }
 
         pub mod html {
-            pub use image_cloud_demo::report::html::{escape, render_html as html};
+            pub use image_cloud_demo::render::html::{escape, render_html as html};
         }
 
         pub mod json {
-            pub use image_cloud_demo::report::json::render_json as json;
+            pub use image_cloud_demo::render::json::render_json as json;
         }
 
         pub mod short {
-            pub use image_cloud_demo::report::summary::render_summary as last_screen;
+            pub use image_cloud_demo::render::summary::render_summary as last_screen;
         }
 
         pub mod story {
-            pub use image_cloud_demo::report::narrative::{
-                PERIOD_METRIC_NAMES as FIGURES, format_ms as time, period_metrics as figures, period_name as name,
-                summarize as sentences,
+            pub use image_cloud_demo::analyze::narrative::{
+                PERIOD_METRIC_NAMES as FIGURES, period_metrics as figures, period_name as name, summarize as sentences,
             };
+            pub use image_cloud_demo::format::format_ms as time;
         }
 
         pub mod svg {
-            pub use image_cloud_demo::report::svg::{
+            pub use image_cloud_demo::render::svg::{
                 STYLE, escape, node_color as node_colour, render_chart as chart, render_svg_file as picture,
             };
         }
 
         pub mod text {
-            pub use image_cloud_demo::report::text::{
-                election, format_count as plural, format_offset as moment, format_percent as share,
-                format_rights_summary as rights_in_short, format_significant as figure, format_thousands as grouped,
-                format_threshold_value as value, render_body as body, render_header as header, render_text as page,
-                wrap_text as wrapped,
+            pub use image_cloud_demo::console::terminal::{ColorMode as Colour, TerminalTextStyle as Style, paint};
+            pub use image_cloud_demo::format::{
+                format_count as plural, format_offset as moment, format_percent as share, format_significant as figure,
+                format_thousands as grouped, wrap_text as wrapped,
             };
-            pub use image_cloud_demo::terminal::{ColorMode as Colour, TerminalTextStyle as Style, paint};
+            pub use image_cloud_demo::render::sections::{
+                format_rights_summary as rights_in_short, format_threshold_value as value,
+            };
+            pub use image_cloud_demo::render::text::{
+                election, render_body as body, render_header as header, render_text as page,
+            };
         }
     }
 
@@ -432,13 +450,12 @@ pub mod demo {
     }
 
     pub mod run_directory {
-        pub use image_cloud_demo::run_directory::{
-            REPORT_FILES as FILES, create, run_id, update_latest_link, write_report as write,
-        };
+        pub use image_cloud_demo::record::run_directory::{REPORT_FILES as FILES, create, run_id, update_latest_link};
+        pub use image_cloud_demo::render::files::write_report as write;
     }
 
     pub mod scenario {
-        pub use image_cloud_demo::failure_scenario::{
+        pub use image_cloud_demo::cluster::failure_scenario::{
             FailureCommand as Command, FailureEndTrigger as Ending, FailureScenario as Scenario,
             FailureScenarioSettings as Settings, MAX_FAILURE_DURATION as LONGEST, MIN_FAILURE_DURATION as SHORTEST,
             RandomFailureScheduler as RandomFailures, ScenarioObservation as Observation,
@@ -446,41 +463,41 @@ pub mod demo {
     }
 
     pub mod share {
-        pub use image_cloud_demo::share_workload::{
+        pub use image_cloud_demo::load::share_workload::{
             REQUESTS_IN_FLIGHT_PER_CLIENT as LANES, SealedImageCheck as ToCheck, ShareOperation as Next,
             ShareWorkload as Share, WorkloadResponse as Answered,
         };
 
         pub mod plan {
-            pub use image_cloud_demo::share_workload::plan::{
+            pub use image_cloud_demo::load::share_workload::plan::{
                 ShareWorkloadPlan as SharePlan, ViewTargetSelector as Shelf,
             };
         }
 
         pub mod proof {
-            pub use image_cloud_demo::share_workload::reconcile::{
+            pub use image_cloud_demo::load::share_workload::reconcile::{
                 ImageViewAccounting as Account, ViewOutcomes as Asked, ViewReconciliationTotals as RightsProof,
             };
         }
     }
 
     pub mod statistics {
-        pub use image_cloud_demo::statistics::{
-            LatencyDistribution as Distribution, LatencyPercentilesMs as LatencyMs, LatencySummary as Latencies,
-            LoadTestMetrics as Metrics, PlacementCounts as Decisions, RequestStatistics as Statistics,
-            TimelineBucket as Second,
+        pub use image_cloud_demo::analyze::statistics::{
+            LatencyDistribution as Distribution, LatencySummary as Latencies, PlacementCounts as Decisions,
+            RequestStatistics as Statistics, TimelineBucket as Second,
         };
+        pub use image_cloud_demo::record::metrics::{LatencyPercentilesMs as LatencyMs, LoadTestMetrics as Metrics};
     }
 
     pub mod terminal {
-        pub use image_cloud_demo::terminal::{
+        pub use image_cloud_demo::console::terminal::{
             ColorMode as Colour, TerminalTextStyle as Style, columns, detect_color_mode as colour,
             is_terminal as is_watched, paint, print,
         };
     }
 
     pub mod threshold {
-        pub use image_cloud_demo::threshold::{
+        pub use image_cloud_demo::analyze::threshold::{
             ComparisonOperator as Comparison, LatencyStatistic as LatencyFigure, MetricThreshold as Threshold,
             ThresholdMetric as Metric,
         };
@@ -491,7 +508,7 @@ pub mod demo {
     }
 
     pub mod verify {
-        pub use image_cloud_demo::verification_workers::{
+        pub use image_cloud_demo::load::verification_workers::{
             ResponseChecker as Checker, ResponseVerifyMode as Verify, VerificationJob as Check,
             VerificationQueue as Queue, VerificationResults as Findings, VerificationWorkers as Workers,
             compare_bytes as same_bytes, spawn_workers as start,
@@ -499,18 +516,19 @@ pub mod demo {
     }
 
     pub mod writes {
-        pub use image_cloud_demo::write_probe::{WriteProbe as Writer, WriteProbeSample as Write};
+        pub use image_cloud_demo::load::write_probe::{WriteProbe as Writer, WriteProbeSample as Write};
     }
 }
 
 pub mod http {
+    pub use image_cloud_node::JobAdmissionResult as Reservation;
     pub use image_cloud_node::http::{
         AdminTokenFile as TokenFile, HttpAccessPolicy as Access, HttpListener as Door,
         HttpServerSettings as ServerSettings, MemoryReservationGuard as Sending, RunningHttpServer as Server,
         ServerCertificate as Certificate, StandbyState as Standby, openapi_json, serve,
         serve_share_links as serve_links, serve_standby as stand_by, server_config,
     };
-    pub use image_cloud_node::jobs::{JobAdmissionRequest as JobOrder, JobAdmissionResult as Reservation};
+    pub use image_cloud_node::jobs::JobAdmissionRequest as JobOrder;
     pub use image_cloud_node::services::backup::BackupStream as Backup;
     pub use image_cloud_node::services::{
         AuthenticatedUser as Authenticated, KvQuery as Question, KvQueryResult as Found, RequestLimits as Limits,
@@ -636,6 +654,7 @@ pub mod image {
 
 pub mod node {
     pub use super::upkeep::{data_dir, init, key_command, reset};
+    pub use image_cloud_node::JobAdmissionResult as Reservation;
     pub use image_cloud_node::actor::{
         ElectionMessageReceived as ElectionArrived, GetStatus as StatusAsked, GetSyncState as SyncAsked,
         HeartbeatReceived as HeartbeatArrived, NodeActor, NodeActorComponents as Parts,
@@ -644,8 +663,7 @@ pub mod node {
     pub use image_cloud_node::admin::NodeError;
     pub use image_cloud_node::daemon::{NodeOptions, init_logging, is_rust_log_set, run};
     pub use image_cloud_node::jobs::{
-        JobAdmissionRequest as JobOrder, JobAdmissionResult as Reservation, JobQueue as Desk, WorkerContext as Tools,
-        start_workers,
+        JobAdmissionRequest as JobOrder, JobQueue as Desk, WorkerContext as Tools, start_workers,
     };
     pub use image_cloud_node::services::{
         AuthenticatedUser as Authenticated, BlobService as KeptPictures, BlobStore as KeptStore,
@@ -701,9 +719,10 @@ pub mod pages {
 
     pub mod live {
         pub use image_cloud_client::web::dashboard::{
-            DEFAULT_PORT as PORT, DashboardError as LiveError, DashboardServer as LivePage, open, open_recorded,
+            DEFAULT_PORT as PORT, DashboardError as LiveError, DashboardServer as LivePage, open,
             with_report_path as told_of,
         };
+        pub use image_cloud_demo::replay::open_recorded;
 
         pub mod answers {
             pub use image_cloud_client::web::dashboard::request_stats::SharedRequestStats as Answers;
@@ -737,10 +756,9 @@ pub mod pages {
         }
 
         pub mod recorded {
-            pub use image_cloud_client::web::dashboard::replay::{
-                RecordedRun as Recorded, RecordedRunError as RunError, RecordedRunReport as Report,
-                build_frames as play,
-            };
+            pub use image_cloud_client::web::dashboard::replay::{RecordedRunReport as Report, build_frames as play};
+            pub use image_cloud_demo::record::run_record::RecordedRunError as RunError;
+            pub use image_cloud_demo::replay::RecordedRun as Recorded;
         }
 
         pub mod watch {

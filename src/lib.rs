@@ -52,7 +52,7 @@ pub use image_cloud_base::id::{NodeId, RequestId};
 pub use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 pub use image_cloud_client::api::new_request_id;
 pub use image_cloud_client::{
-    ClientCredentials, ClientError, ClientSettings, Cluster, Job, JobError, JobOutput, JobSpec, NodeAddress,
+    ClientCredentials, ClientError, ClientSettings, Cluster, Job, JobError, JobOutput, JobSpec, JobTimes, NodeAddress,
     NodeRequestError,
 };
 

@@ -38,7 +38,7 @@ pub async fn run(rounds: usize) {
 async fn run_trial(cluster: &TestCluster, image: Bytes) -> Duration {
     wait_until_idle(cluster).await;
     cluster.wait_until_stable().await;
-    let client = connect(cluster);
+    let client = connect(&[1, 2, 3].map(|id| cluster.http_address(id)), 0);
     let job = client.run(new_job(image, JobSpec::Seal(SealedImageEncoding::Compact)));
     let hang = async {
         let mut nodes = cluster.running();

@@ -1,14 +1,13 @@
-//! Compares our job placement with HAProxy on the same nodes: `cargo bench --bench balancing -- --help`.
+//! Compares our job placement with three load balancers on the same nodes: `cargo bench --bench balancing -- --help`.
 //!
-//! Each round of a scenario starts a new cluster and runs the same closed-loop clients three times: with our client,
-//! then through HAProxy with `leastconn`, then with `roundrobin`. Results are medians across rounds, and ratios are
-//! medians of the per-round ratios.
+//! Each round of a scenario starts a new cluster and runs the same closed-loop clients with our client, and then through
+//! each proxy. The proxy runs beside the clients, so it adds no network hop. Results are medians across rounds.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
-mod haproxy;
 mod hung_node;
 mod load_generator;
+mod proxy;
 mod scenarios;
 
 #[path = "../support/mod.rs"]
@@ -16,31 +15,29 @@ mod support;
 
 use std::time::Duration;
 
-use testkit::TestCluster;
-
-use haproxy::Haproxy;
-use load_generator::{Measurement, Route, RunLength, Workload};
-use scenarios::{SCENARIOS, Scenario, Target};
+use load_generator::{Measurement, Route, Workload};
+use proxy::{PROXIES, Proxy};
+use scenarios::{SCENARIOS, Scenario, Testbed};
 use support::{arg_or, describe_machine, format_verdict, print_help_if_requested, quantile};
 
 const HELP: &str = "\
-Compare our job placement with HAProxy's leastconn and roundrobin.
+Compare our job placement with HAProxy (leastconn, maxconn) and Traefik (leasttime).
 
 cargo bench --bench balancing [-- OPTIONS]
-  --rounds N     number of rounds, each with a new cluster (default: 1)
+  --rounds N     number of rounds, each with a new cluster (default: 3)
   --seconds S    measurement time per balancer, after a warm-up (default: 10)
-  --rows LIST    any of equal, workers, slow-1, slow-4, slow-50, processes,
-                 queue, starved, hung, images, failover (default: all)
+  --rows LIST    any of workers, slow-50, mild-1, one-each, separate, hung, images,
+                 slow-link-1, slow-link-8, moving-link, far-node, lan, failover
+                 (default: all)
 
-A round of all rows takes about 11 minutes.
-Requires haproxy in PATH (Debian: `apt install haproxy`).";
+A round of all rows takes about 12 minutes.
+Requires haproxy (Debian) and traefik 3.6 or later (conda-forge) in PATH.";
 
-/// The results of one round.
-struct Round {
-    ours: Measurement,
-    leastconn: Measurement,
-    round_robin: Measurement,
-}
+/// Targets, relative to the best proxy.
+const MIN_THROUGHPUT_RATIO: f64 = 0.95;
+const MAX_TAIL_RATIO: f64 = 1.15;
+/// Applies to the scenarios without faults.
+const MAX_JOBS_PER_RESPONSE: f64 = 1.05;
 
 #[tokio::main]
 async fn main() {
@@ -48,96 +45,60 @@ async fn main() {
         return;
     }
     testkit::require_linux("this benchmark");
-    let (rounds, duration) = (arg_or("--rounds", 1), Duration::from_secs_f64(arg_or("--seconds", 10.0)));
+    let (rounds, duration) = (arg_or("--rounds", 3), Duration::from_secs_f64(arg_or("--seconds", 10.0)));
     let names: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).chain([hung_node::ROW]).collect();
     let rows: String = arg_or("--rows", names.join(","));
     let rows: Vec<&str> = rows.split(',').collect();
     if let Some(unknown) = rows.iter().find(|row| !names.contains(row)) {
         panic!("unknown row \"{unknown}\"; choose from {}", names.join(", "));
     }
-    println!("{}; {}; rounds: {rounds}", describe_machine(), haproxy::version());
+    println!("{}; {}; rounds: {rounds}", describe_machine(), proxy::versions());
     for scenario in SCENARIOS.iter().filter(|scenario| rows.contains(&scenario.name)) {
         let workload = Workload::new(scenario);
         let mut results = Vec::new();
         for _ in 0..rounds {
             results.push(run_round(scenario, &workload, duration).await);
         }
-        print_results(scenario, &workload, &results);
+        print_results(scenario, &results);
     }
     if rows.contains(&hung_node::ROW) {
         hung_node::run(rounds).await;
     }
 }
 
-async fn run_round(scenario: &Scenario, workload: &Workload, duration: Duration) -> Round {
-    let cluster = scenario.start_cluster().await;
-    let timed = RunLength::Duration(duration);
-    let length = scenario.requests.map_or(timed, RunLength::Requests);
-    let ours = workload.run(&cluster, &Route::ours(&cluster, scenario), length).await;
-    let leastconn = run_behind_haproxy(&cluster, workload, "leastconn", length).await;
-    // Always timed: round robin runs at the pace of the slowest node, so a fixed count could take a quarter of an hour.
-    let round_robin = run_behind_haproxy(&cluster, workload, "roundrobin", timed).await;
-    Round { ours, leastconn, round_robin }
-}
-
-async fn run_behind_haproxy(
-    cluster: &TestCluster,
-    workload: &Workload,
-    algorithm: &str,
-    length: RunLength,
-) -> Measurement {
-    let haproxy = Haproxy::start(cluster, algorithm).await;
-    workload.run(cluster, &Route::proxy(haproxy.url()), length).await
-}
-
-fn print_results(scenario: &Scenario, workload: &Workload, rounds: &[Round]) {
-    let median = |value: &dyn Fn(&Round) -> f64| quantile(&rounds.iter().map(value).collect::<Vec<_>>(), 0.5);
-    println!("\n{}: {}", scenario.name, scenario.description);
-    println!(
-        "  {:12}{:>8}{:>10}{:>10}{:>10}{:>8}{:>15}",
-        "", "req/s", "mean ms", "p95 ms", "p99 ms", "failed", "jobs/response"
-    );
-    let ideal = workload.ideal_throughput;
-    // Little's law gives the mean latency of a closed loop.
-    println!("  {:12}{ideal:8.1}{:10.0}", "ideal", 1000.0 * scenario.clients as f64 / ideal);
-    let print_row = |name: &str, select: fn(&Round) -> &Measurement| {
-        let column = |value: fn(&Measurement) -> f64| median(&|round| value(select(round)));
-        println!(
-            "  {name:12}{:8.1}{:10.0}{:10.0}{:10.0}{:8.0}{:15.2}",
-            column(|result| result.throughput),
-            column(|result| result.mean_ms),
-            column(|result| result.p95_ms),
-            column(|result| result.p99_ms),
-            column(|result| result.failed as f64),
-            column(|result| result.jobs_per_response),
-        );
-    };
-    print_row("ours", |round| &round.ours);
-    print_row("leastconn", |round| &round.leastconn);
-    print_row("roundrobin", |round| &round.round_robin);
-
-    let throughput_ratio = median(&|round| round.ours.throughput / round.leastconn.throughput);
-    let p99_ratio = median(&|round| round.ours.p99_ms / round.leastconn.p99_ms);
-    println!("  ours / leastconn: throughput {throughput_ratio:.2}, p99 {p99_ratio:.2}");
-    let at_least = |name: &str, value: f64, limit: f64| {
-        println!("  {name} {value:.2}, {}", format_verdict(&format!("≥ {limit}"), || value >= limit));
-    };
-    let at_most = |name: &str, value: f64, limit: f64| {
-        println!("  {name} {value:.2}, {}", format_verdict(&format!("≤ {limit}"), || value <= limit));
-    };
-    for target in scenario.targets {
-        match *target {
-            Target::MinThroughputRatio(limit) => at_least("throughput / leastconn", throughput_ratio, limit),
-            Target::MaxP99Ratio(limit) => at_most("p99 / leastconn", p99_ratio, limit),
-            Target::MinShareOfIdeal(limit) => {
-                at_least("throughput / ideal", median(&|round| round.ours.throughput) / ideal, limit);
-            }
-            Target::MaxJobsPerResponse(limit) => {
-                at_most("jobs per response", median(&|round| round.ours.jobs_per_response), limit);
-            }
-            Target::NoFailures => {
-                at_most("failed requests", rounds.iter().map(|round| round.ours.failed as f64).sum(), 0.0);
-            }
-        }
+/// Returns our result, followed by those of the [`PROXIES`].
+async fn run_round(scenario: &Scenario, workload: &Workload, duration: Duration) -> Vec<Measurement> {
+    let testbed = Testbed::start(scenario).await;
+    let addresses = testbed.addresses();
+    let mut results = vec![workload.run(&testbed, &Route::ours(&addresses, scenario), duration).await];
+    let nodes: Vec<_> = addresses.into_iter().zip(scenario.nodes).collect();
+    for (kind, _) in PROXIES {
+        let proxy = Proxy::start(kind, &testbed.cluster, &nodes).await;
+        results.push(workload.run(&testbed, &Route::proxy(proxy.url.clone()), duration).await);
     }
+    results
+}
+
+fn print_results(scenario: &Scenario, rounds: &[Vec<Measurement>]) {
+    let median = |column: usize, value: fn(&Measurement) -> f64| {
+        quantile(&rounds.iter().map(|round| value(&round[column])).collect::<Vec<_>>(), 0.5)
+    };
+    let throughput = |column| median(column, |result| result.throughput);
+    let tail = |column| [median(column, |result| result.p95_ms), median(column, |result| result.p99_ms)];
+    let jobs_per_response = |column| median(column, |result| result.jobs_per_response);
+    let failed = |column: usize| rounds.iter().map(|round| round[column].failed).sum::<usize>();
+    println!("\n{}: {}", scenario.name, scenario.description);
+    println!("  {:12}{:>8}{:>10}{:>10}{:>8}{:>15}", "", "req/s", "p95 ms", "p99 ms", "failed", "jobs/response");
+    for (column, name) in ["ours"].into_iter().chain(PROXIES.map(|(_, name)| name)).enumerate() {
+        let ([p95, p99], rate, jobs) = (tail(column), throughput(column), jobs_per_response(column));
+        println!("  {name:12}{rate:8.1}{p95:10.0}{p99:10.0}{:8}{jobs:15.2}", failed(column));
+    }
+    let tail_sum = |column| tail(column).iter().sum::<f64>();
+    let throughput_ratio = throughput(0) / (1..=PROXIES.len()).map(throughput).fold(0.0, f64::max);
+    let tail_ratio = tail_sum(0) / (1..=PROXIES.len()).map(tail_sum).fold(f64::INFINITY, f64::min);
+    let verdict = format_verdict(&format!("≥ {MIN_THROUGHPUT_RATIO} and ≤ {MAX_TAIL_RATIO}, no failures"), || {
+        let is_frugal = scenario.fault.is_some() || jobs_per_response(0) <= MAX_JOBS_PER_RESPONSE;
+        throughput_ratio >= MIN_THROUGHPUT_RATIO && tail_ratio <= MAX_TAIL_RATIO && failed(0) == 0 && is_frugal
+    });
+    println!("  ours / best proxy: throughput {throughput_ratio:.2}, p95 + p99 {tail_ratio:.2}; {verdict}");
 }

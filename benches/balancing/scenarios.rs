@@ -1,7 +1,9 @@
-//! The scenarios: nodes, clients, faults and targets.
+//! The scenarios: nodes, links, clients and faults.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use image_cloud_demo::cluster::link_emulator::{EmulatedLink, LinkShape};
 use testkit::TestCluster;
 use testkit::signals::Signal;
 use tokio::time::sleep;
@@ -13,34 +15,23 @@ pub struct NodeCapacity {
     pub delay_ms: u64,
 }
 
-/// What the clients send, and how.
+/// What the clients send.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ClientKind {
-    /// Tasks in this process encrypt a tiny image, so that the simulated delay dominates.
-    Tasks,
-    /// Like `Tasks`, but each of our requests is a new `client` process, which knows nothing about earlier requests.
-    Processes,
-    /// Tasks in this process label the demo's eight images.
-    RealImages,
+pub enum JobKind {
+    /// Encryption of a tiny image, so that the simulated delay dominates.
+    Tiny,
+    /// Encryption of 450 KB, so that the link dominates.
+    Photo,
+    /// Labels for the demo's eight images.
+    Labels,
 }
 
-/// A fault of one follower, which lasts from the start to the end of each measurement.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The node runs for 20 ms in every 100.
-    Starved,
-    /// The node hangs for two seconds in every four.
+    /// A follower hangs for two seconds in every four.
     Hangs,
-}
-
-/// A target for our results. Ratios are ours divided by `leastconn`.
-#[derive(Clone, Copy)]
-pub enum Target {
-    MinThroughputRatio(f64),
-    MaxP99Ratio(f64),
-    MinShareOfIdeal(f64),
-    MaxJobsPerResponse(f64),
-    NoFailures,
+    /// Nodes 1 and 3 swap their links halfway through the measurement.
+    LinksSwap,
 }
 
 #[derive(Clone, Copy)]
@@ -48,124 +39,114 @@ pub struct Scenario {
     pub name: &'static str,
     pub description: &'static str,
     pub nodes: [NodeCapacity; 3],
+    pub links: Option<[LinkShape; 3]>,
     pub clients: usize,
-    pub kind: ClientKind,
-    /// Requests per client. If `None`, the clients run for the measurement time.
-    pub requests: Option<usize>,
+    /// Whether our clients share no state, like separate processes.
+    pub are_separate: bool,
+    pub jobs: JobKind,
     pub fault: Option<Fault>,
-    pub targets: &'static [Target],
 }
 
 const fn node(workers: usize, delay_ms: u64) -> NodeCapacity {
     NodeCapacity { workers, delay_ms }
 }
 
-const ONE_SLOW_NODE: [NodeCapacity; 3] = [node(2, 50), node(2, 50), node(2, 500)];
+const fn link(mbit_per_s: f64, round_trip_ms: u64) -> LinkShape {
+    LinkShape { round_trip: Duration::from_millis(round_trip_ms), mbit_per_s: Some(mbit_per_s) }
+}
 
-const EQUAL: Scenario = Scenario {
-    name: "equal",
-    description: "equal nodes, 200 ms jobs, 18 clients",
-    nodes: [node(2, 200); 3],
-    clients: 18,
-    kind: ClientKind::Tasks,
-    requests: None,
-    fault: None,
-    targets: &[Target::MinThroughputRatio(0.97)],
-};
+const fn row(name: &'static str, description: &'static str, nodes: [NodeCapacity; 3], clients: usize) -> Scenario {
+    Scenario { name, description, nodes, links: None, clients, are_separate: false, jobs: JobKind::Tiny, fault: None }
+}
 
-pub const SCENARIOS: [Scenario; 10] = [
-    EQUAL,
+/// Links of 200, 200 and 20 Mbit/s.
+const fn slow_link(name: &'static str, description: &'static str, clients: usize) -> Scenario {
+    let links = Some([link(200.0, 2), link(200.0, 2), link(20.0, 2)]);
+    Scenario { links, jobs: JobKind::Photo, ..row(name, description, [node(2, 0); 3], clients) }
+}
+
+pub const SCENARIOS: [Scenario; 12] = [
+    row("workers", "1, 2 and 8 workers, 200 ms jobs, 33 clients", [node(1, 200), node(2, 200), node(8, 200)], 33),
+    row("slow-50", "jobs take 50, 50 and 500 ms, 50 clients", [node(2, 50), node(2, 50), node(2, 500)], 50),
+    row("mild-1", "jobs take 50, 75 and 95 ms, 1 client", [node(2, 50), node(2, 75), node(2, 95)], 1),
+    row("one-each", "one worker per node, 10 ms jobs, 3 clients", [node(1, 10); 3], 3),
     Scenario {
-        name: "workers",
-        description: "1, 2 and 8 workers, 200 ms jobs, 33 clients",
-        nodes: [node(1, 200), node(2, 200), node(8, 200)],
-        clients: 33,
-        targets: &[],
-        ..EQUAL
+        are_separate: true,
+        ..row(
+            "separate",
+            "1, 2 and 4 workers, 100 ms jobs, 10 separate clients",
+            [node(1, 100), node(2, 100), node(4, 100)],
+            10,
+        )
     },
     Scenario {
-        name: "slow-1",
-        description: "jobs take 50, 50 and 500 ms, 1 client",
-        nodes: ONE_SLOW_NODE,
-        clients: 1,
-        targets: &[Target::MinThroughputRatio(3.0)],
-        ..EQUAL
-    },
-    Scenario {
-        name: "slow-4",
-        description: "jobs take 50, 50 and 500 ms, 4 clients",
-        nodes: ONE_SLOW_NODE,
-        clients: 4,
-        targets: &[Target::MinThroughputRatio(1.7)],
-        ..EQUAL
-    },
-    Scenario {
-        name: "slow-50",
-        description: "jobs take 50, 50 and 500 ms, 50 clients × 200 requests",
-        nodes: ONE_SLOW_NODE,
-        clients: 50,
-        requests: Some(200),
-        targets: &[Target::MaxP99Ratio(0.25)],
-        ..EQUAL
-    },
-    Scenario {
-        name: "processes",
-        description: "equal nodes, 500 ms jobs, 30 client processes",
-        nodes: [node(2, 500); 3],
-        clients: 30,
-        kind: ClientKind::Processes,
-        targets: &[Target::MinShareOfIdeal(0.95), Target::MaxJobsPerResponse(1.05)],
-        ..EQUAL
-    },
-    Scenario {
-        name: "queue",
-        description: "one worker per node, 500 ms jobs, 50 clients",
-        nodes: [node(1, 500); 3],
-        clients: 50,
-        targets: &[Target::NoFailures],
-        ..EQUAL
-    },
-    Scenario {
-        name: "starved",
-        description: "50 ms jobs, 4 clients, one node runs 20% of the time",
-        nodes: [node(2, 50); 3],
-        clients: 4,
-        fault: Some(Fault::Starved),
-        targets: &[],
-        ..EQUAL
-    },
-    Scenario {
-        name: "hung",
-        description: "50 ms jobs, 12 clients, one node hangs for 2 s in every 4",
-        nodes: [node(2, 50); 3],
-        clients: 12,
         fault: Some(Fault::Hangs),
-        targets: &[Target::NoFailures],
-        ..EQUAL
+        ..row("hung", "50 ms jobs, 12 clients, one node hangs for 2 s in every 4", [node(2, 50); 3], 12)
     },
     Scenario {
-        name: "images",
-        description: "real labels of 0.3 to 2 megapixels, one worker per node, 6 clients",
-        nodes: [node(1, 0); 3],
-        clients: 6,
-        kind: ClientKind::RealImages,
-        targets: &[],
-        ..EQUAL
+        jobs: JobKind::Labels,
+        ..row("images", "real labels of 0.3 to 2 megapixels, one worker per node, 6 clients", [node(1, 0); 3], 6)
+    },
+    slow_link("slow-link-1", "links of 200, 200 and 20 Mbit/s, 450 KB, 1 client", 1),
+    slow_link("slow-link-8", "links of 200, 200 and 20 Mbit/s, 450 KB, 8 clients", 8),
+    Scenario {
+        fault: Some(Fault::LinksSwap),
+        ..slow_link("moving-link", "like slow-link-8, but the slow link moves to node 1 halfway", 8)
+    },
+    Scenario {
+        links: Some([link(1000.0, 2), link(1000.0, 2), link(1000.0, 80)]),
+        ..row("far-node", "one node is 80 ms away, 10 ms jobs, 2 clients", [node(2, 10); 3], 2)
+    },
+    Scenario {
+        links: Some([link(1000.0, 10); 3]),
+        ..row("lan", "all nodes are 10 ms away, 10 ms jobs, 4 clients", [node(2, 10); 3], 4)
     },
 ];
 
-impl Scenario {
-    pub async fn start_cluster(&self) -> TestCluster {
-        start_cluster(&self.nodes).await
+/// A scenario's running nodes and links.
+pub struct Testbed {
+    pub cluster: TestCluster,
+    links: Vec<(EmulatedLink, LinkShape)>,
+}
+
+impl Testbed {
+    pub async fn start(scenario: &Scenario) -> Testbed {
+        let cluster = start_cluster(&scenario.nodes).await;
+        let start_link = |(id, shape)| (EmulatedLink::start(cluster.http_address(id), shape).unwrap(), shape);
+        Testbed { links: (1..).zip(scenario.links.into_iter().flatten()).map(start_link).collect(), cluster }
     }
 
-    /// The throughput of the simulated jobs if every client always uses the fastest free worker, in req/s. Faults are
-    /// ignored.
-    pub fn simulated_capacity(&self) -> f64 {
-        let mut delays: Vec<u64> =
-            self.nodes.iter().flat_map(|node| std::iter::repeat_n(node.delay_ms, node.workers)).collect();
-        delays.sort_unstable();
-        delays.iter().take(self.clients).map(|delay_ms| 1000.0 / *delay_ms as f64).sum()
+    /// Where clients and proxies reach the nodes.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        let address =
+            |id: u16| self.links.get(usize::from(id) - 1).map_or(self.cluster.http_address(id), |link| link.0.address);
+        self.cluster.running().into_iter().map(address).collect()
+    }
+
+    /// Injects the fault until the future is dropped. The caller then calls [`Testbed::heal`].
+    pub async fn inject(&self, fault: Option<Fault>, follower: u16, halfway: Duration) {
+        match fault {
+            Some(Fault::Hangs) => {
+                for signal in [Signal::STOP, Signal::CONT].into_iter().cycle() {
+                    sleep(Duration::from_secs(2)).await;
+                    self.cluster.signal(follower, signal);
+                }
+            }
+            Some(Fault::LinksSwap) => {
+                sleep(halfway).await;
+                self.links
+                    .iter()
+                    .zip(self.links.iter().rev())
+                    .for_each(|((link, _), (_, shape))| link.set_shape(*shape));
+            }
+            None => {}
+        }
+        std::future::pending::<()>().await;
+    }
+
+    pub fn heal(&self, follower: u16) {
+        self.cluster.signal(follower, Signal::CONT);
+        self.links.iter().for_each(|(link, shape)| link.set_shape(*shape));
     }
 }
 
@@ -177,20 +158,4 @@ pub async fn start_cluster(nodes: &[NodeCapacity]) -> TestCluster {
     }
     cluster.wait_until_stable().await;
     cluster
-}
-
-impl Fault {
-    /// Stops and resumes `node` until the future is dropped. The caller then resumes the node.
-    pub async fn inject(self, cluster: &TestCluster, node: u16) {
-        let (running_ms, stopped_ms) = match self {
-            Fault::Starved => (20, 80),
-            Fault::Hangs => (2000, 2000),
-        };
-        loop {
-            sleep(Duration::from_millis(running_ms)).await;
-            cluster.signal(node, Signal::STOP);
-            sleep(Duration::from_millis(stopped_ms)).await;
-            cluster.signal(node, Signal::CONT);
-        }
-    }
 }

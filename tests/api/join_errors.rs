@@ -36,8 +36,8 @@ async fn invalid_invitation_fails_with_actionable_error() {
     join("Hi Bob!").expect_failure(2, "starts with \"imagecloud\"");
     join(&bobs_code[..100]).expect_failure(2, "invitation code is incomplete");
     run_in_home(Command::new(CLIENT), &bob_home, &format!("join {bobs_code}"), "")
-        .expect_failure(2, "saved in your shell history\nhint: run `client join` without arguments");
-    run_in_home(Command::new(CLIENT), &bob_home, "join bob", "").expect_failure(3, "file not found: bob");
+        .expect_failure(2, "saved in your shell history\nhint: run the command without it");
+    run_in_home(Command::new(CLIENT), &bob_home, "join bob", "").expect_failure(3, "bob: file not found");
 
     let invitation: InvitationCode = bobs_code.parse().unwrap();
     let other_ca = bob_home.join("other.pem");
@@ -48,9 +48,9 @@ async fn invalid_invitation_fails_with_actionable_error() {
     .unwrap();
     let authority = CertificateFingerprint::from_certificate(&read_certificates(&other_ca).unwrap()[0]);
     join(&InvitationCode { authority, ..invitation.clone() }.to_string())
-        .expect_failure(4, "a different cluster than the invitation");
+        .expect_failure(4, "a different cluster than the code");
     join(&InvitationCode { nodes: vec!["127.0.0.2:1".parse().unwrap()], ..invitation.clone() }.to_string())
-        .expect_failure(4, "the invitation is still valid");
+        .expect_failure(4, "the code is still valid");
     join(&invite("bob --for 1ms")).expect_failure(5, "the invitation for bob expired on");
     join(&InvitationCode { name: "mallory".to_owned(), ..invitation.clone() }.to_string()).expect_failure(5, "mallory");
     assert!(!run_as_admin(CLIENT, "users").expect_success().contains("mallory"));

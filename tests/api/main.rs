@@ -13,6 +13,7 @@ mod env_config;
 mod events;
 mod http_conformance;
 mod invalid_input;
+mod join_codes;
 mod join_errors;
 mod observability;
 mod openapi;

@@ -11,7 +11,9 @@ use image_cloud_base::protocol::backup_archive::route::BLOB as BACKUP_BLOB;
 use image_cloud_base::protocol::blobs::route::{self as blobs, BLOBS};
 use image_cloud_base::protocol::inbox::route::{INBOX, RELAY};
 use image_cloud_base::protocol::job::route as job;
+use image_cloud_base::protocol::join::route as join;
 use image_cloud_base::protocol::kv::route as kv;
+use image_cloud_base::protocol::mailbox;
 use image_cloud_base::protocol::membership::route as membership;
 use image_cloud_base::protocol::share_links::route::SHARE_LINKS;
 use image_cloud_base::protocol::sharing_api::route as sharing;
@@ -254,6 +256,9 @@ async fn responses_match_openapi_document() {
         contract.check(job::LOAD, add_load(body).bearer_auth(token.secret()), status).await;
     }
     contract.check(job::STATUS, get(job::STATUS), 200).await;
+    let exchange = || post(mailbox::ROUTE, br#"{"put":{"a":"hi"},"take":"a"}"#.to_vec());
+    contract.check(mailbox::ROUTE, exchange(), 401).await;
+    contract.check(mailbox::ROUTE, exchange().bearer_auth(token.secret()), 200).await;
     contract.check(job::FAIL, post(job::FAIL, b"{\"duration_ms\":0}".to_vec()).bearer_auth(token.secret()), 400).await;
     contract
         .check(job::FAIL, post(job::FAIL, b"{\"duration_ms\":200}".to_vec()).bearer_auth(token.secret()), 202)
@@ -305,6 +310,12 @@ async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &
     contract.check(sharing::INVITATIONS, invite().body(r#"{"for_ms":0}"#).bearer_auth(token.secret()), 400).await;
     let named_invitation = invite().body(r#"{"for_ms":1000,"name":"dave"}"#).bearer_auth(token.secret());
     contract.check(sharing::INVITATIONS, named_invitation, 409).await;
+    let join_code = || unsigned("POST", join::JOIN_CODE).body(r#"{"for_ms":1000}"#);
+    contract.check(join::JOIN_CODE, join_code(), 401).await;
+    contract.check(join::JOIN_CODE, join_code().bearer_auth(token.secret()), 409).await;
+    contract.check(join::JOIN_CODE, unsigned("DELETE", join::JOIN_CODE), 401).await;
+    contract.check(join::JOIN_CODE, unsigned("DELETE", join::JOIN_CODE).bearer_auth(token.secret()), 204).await;
+    contract.check(join::JOIN, unsigned("POST", join::JOIN).body(r#"{"secret":"guess","until":0}"#), 403).await;
 
     let sealed = alice.seal(base_url, &test_png(1), "&to=bob%3D1").await.unwrap();
     let header = testkit::users::read_header(&sealed);

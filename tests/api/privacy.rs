@@ -27,7 +27,8 @@ async fn path_variants_do_not_bypass_authentication() {
     wait_for("the node accepts writes", async || (cluster.run_client("set a b").await.0 == 0).then_some(())).await;
     let host = cluster.http_address(1).to_string();
     let document: serde_json::Value = serde_json::from_str(&image_cloud_node::http::openapi_json()).unwrap();
-    let public_paths = ["/livez", "/readyz", "/api/v1/openapi.json", "/api/v1/cluster/identity"];
+    let public_paths =
+        ["/livez", "/readyz", "/api/v1/openapi.json", "/api/v1/cluster/identity", "/api/v1/cluster/join"];
     for (path, operations) in
         document["paths"].as_object().unwrap().iter().filter(|(path, _)| !public_paths.contains(&&***path))
     {

@@ -43,9 +43,12 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     let args = ["--clients", "8", "--requests", "30", "--op", "mix", "--threshold", "success_rate>=1"];
     let output = sandbox.demo_command(&args).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
+    assert!(combined_output(&output).contains("[COORDINATOR]"), "each election should be printed as it happens");
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.starts_with("seed 7 "), "the seed should be printed first: {text}");
-    for line in ["Total requests                    240", "Successful requests               240", "[COORDINATOR]"] {
+    for line in
+        ["Total requests                    240", "Successful requests               240", "Loads, in rank order"]
+    {
         assert!(text.contains(line), "{line:?} not found in\n{text}");
     }
     assert!(
@@ -59,7 +62,12 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     assert_eq!(report["metrics"]["success_rate"], 1.0);
     assert_eq!(report["verification"]["checked"], 240);
     assert_eq!(report["by_operation"]["seal"]["count"], 120);
-    assert_eq!(report["failures"][0]["was_coordinator"], true);
+    // On a loaded machine, leadership may move between the demo's last poll and its command.
+    let (failure, elections) = (&report["failures"][0], &report["elections"]);
+    let has_moved = elections[1]["at_s"].as_f64() < failure["from_s"].as_f64().map(|from_s| from_s + 0.05);
+    assert_eq!(failure["loss"], "failed", "{}", report["failures"]);
+    assert!(failure["was_coordinator"] == true || has_moved, "{failure}\n{elections}");
+    assert_eq!(report["clocks"][0]["offset_ms"], 0);
     assert!(
         report["failures"][0]["recovery"].is_object(),
         "the run should wait for the last recovery: {}",
@@ -72,7 +80,7 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     // On a loaded machine, a write may finish after the failure ends and be counted in the next period.
     let periods = report["periods"].as_array().unwrap();
     assert!(periods.iter().any(|period| period["writes"]["done"].as_u64() > Some(0)), "{periods:?}");
-    for name in ["report.html", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl", "node-1.log"] {
+    for name in ["report.html", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl", "run.json", "node-1.log"] {
         assert!(fs::metadata(sandbox.output_dir().join(name)).unwrap().len() > 0, "{name}");
     }
     assert_csv_matches_report(&sandbox);
@@ -124,7 +132,7 @@ fn compare_reports_differences_and_rejects_invalid_runs() {
     let temp_dir = tempfile::tempdir().unwrap();
     let write_report = |name: &str, clients: u32, throughput: f64| {
         let latency = serde_json::json!({"p50": 20.0, "p99": 90.0});
-        let sample = serde_json::json!({"completed": throughput, "p50": 20.0, "p99": 90.0});
+        let sample = serde_json::json!({"completed": throughput as u64, "p50": 20.0, "p99": 90.0});
         let report = serde_json::json!({
             "schema_version": 1, "tool": {"profile": "release build"}, "host": {"cores": 2}, "run": {"id": name, "clients": clients},
             "metrics": {"success_rate": 1.0, "requests_per_sec": throughput, "latency_ms": latency}, "totals": {"requests": 1000},
@@ -190,6 +198,23 @@ fn schema_validator_detects_violations() {
 }
 
 #[test]
+fn emulated_links_count_as_transfer_time() {
+    let sandbox = DemoSandbox::new();
+    let args = "--clients 2 --requests 3 --failures none --latency 60 --bandwidth 500,500,100".split(' ');
+    let output = sandbox.demo_command(&args.collect::<Vec<_>>()).output().unwrap();
+    let text = combined_output(&output);
+    assert!(output.status.success() && text.contains("TIME PER REQUEST"), "{text}");
+    let report = sandbox.report();
+    assert_eq!(find_violation(&report_schema(), &report), None);
+    let part = |name: &str| report["concurrency"]["job_time"][format!("{name}_ms")].as_f64().unwrap();
+    let total: f64 = ["placement", "transfer", "queue", "work"].map(part).iter().sum();
+    let mean = report["service_time"]["latency_ms"]["mean"].as_f64().unwrap();
+    assert!(part("transfer") >= 60.0 && total <= mean + 0.01, "{text}");
+    assert_eq!(report["conditions"]["latency_ms"][0], 60);
+    sandbox.assert_cleaned_up();
+}
+
+#[test]
 fn failed_threshold_exits_99_and_writes_report() {
     let sandbox = DemoSandbox::new();
     let args =
@@ -224,6 +249,25 @@ fn sigint_during_load_exits_130_with_partial_report() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "elsewhere, a process without a terminal does not handle SIGHUP")]
+fn hangup_saves_a_report_with_the_open_requests() {
+    let sandbox = DemoSandbox::new();
+    let args = "--nodes 2 --rate 20 --duration 60s --delay 0,20s --placement round-robin --failures none --op label";
+    let demo = DemoProcess::start(&mut sandbox.demo_command(&args.split(' ').collect::<Vec<_>>()));
+    let csv = sandbox.output_dir().join("requests.csv");
+    wait_for("the first row is written", || fs::metadata(&csv).is_ok_and(|metadata| metadata.len() > 0));
+    // Under `nohup`, the demo inherits the wish to ignore SIGHUP.
+    let is_ignored = image_cloud_base::platform::process::ignores_hangup();
+    demo.signal(if is_ignored { Signal::TERM } else { Signal::HUP });
+    let output = demo.wait_with_output();
+    assert_eq!(output.status.code(), Some(143), "{}", combined_output(&output));
+    let report = sandbox.report();
+    assert_eq!(find_violation(&report_schema(), &report), None);
+    assert!(report["errors"]["interrupted"].as_u64() > Some(0) && report["run"]["partial"] == true, "{report}");
+    sandbox.assert_cleaned_up();
+}
+
+#[test]
 fn killed_demo_cleans_up() {
     let sandbox = DemoSandbox::new();
     let demo = DemoProcess::start(&mut sandbox.demo_command(&["--failures", "none"]));
@@ -238,7 +282,7 @@ fn demo_attaches_to_running_cluster() {
     let (first_sandbox, second_sandbox) = (DemoSandbox::new(), DemoSandbox::new());
     let args = ["--clients", "2", "--requests", "2", "--failures", "none", "--keep-running"];
     let first_demo = DemoProcess::start(&mut first_sandbox.demo_command(&args));
-    wait_for("the first report is written", || first_sandbox.output_dir().join("events.jsonl").exists());
+    wait_for("the first report is written", || first_sandbox.output_dir().join("report.json").exists());
     let report = first_sandbox.report();
     let addresses: Vec<&str> =
         report["nodes"].as_array().unwrap().iter().map(|node| node["address"].as_str().unwrap()).collect();

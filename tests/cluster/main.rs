@@ -5,6 +5,7 @@
 mod blobs;
 mod broken_node;
 mod demo_report;
+mod job_queue;
 mod ledger;
 mod lessons;
 mod linearizability;

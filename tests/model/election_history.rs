@@ -14,7 +14,7 @@ use sim::node_cluster::SimCluster;
 use sim::raft_cluster::{NetworkModel, SimMessage, SimMessageBody, SimWorld};
 use testkit::env_or;
 
-use crate::election_simulation::{run_for, wait_for_coordinator};
+use crate::election_simulation::{known_coordinator, run_for, wait_for_coordinator};
 
 const FIRST: usize = 0;
 const WINNER: usize = 1;
@@ -30,6 +30,8 @@ enum Fault {
     TargetStaysBehind,
     /// The winner is killed while it waits for the lagging node.
     WinnerIsKilled,
+    /// The winner is killed before it replicates an entry, and then the first coordinator restarts.
+    WinnerIsKilledUnseen,
 }
 
 struct Network {
@@ -46,8 +48,10 @@ impl NetworkModel for Network {
         match (&message.body, message.from, message.to) {
             (SimMessageBody::Request(_), FIRST, LAGGING) if self.is_lagging.load(Ordering::Relaxed) => None,
             (SimMessageBody::Request(_), WINNER, LAGGING)
-                if matches!(self.fault, Fault::TargetStaysBehind | Fault::WinnerIsKilled)
-                    && self.is_lagging.load(Ordering::Relaxed)
+                if matches!(
+                    self.fault,
+                    Fault::TargetStaysBehind | Fault::WinnerIsKilled | Fault::WinnerIsKilledUnseen
+                ) && self.is_lagging.load(Ordering::Relaxed)
                     && self.announced.lock().unwrap().is_some() =>
             {
                 None
@@ -97,6 +101,14 @@ async fn elect_with_lagging_node(seed: u64, fault: Fault) -> Result<(ElectionRes
             network.is_lagging.store(false, Ordering::Relaxed);
             run_for(&cluster, Duration::from_secs(3)).await?;
         }
+        Fault::WinnerIsKilledUnseen => {
+            let winner = known_coordinator(&cluster, WINNER);
+            cluster.kill(WINNER);
+            network.is_lagging.store(false, Ordering::Relaxed);
+            cluster.start(FIRST).await;
+            wait_for_coordinator(&cluster, winner, Duration::from_secs(10)).await?;
+            return Ok((network.announced.lock().unwrap().clone().ok_or("the winner announced nothing")?, Vec::new()));
+        }
         Fault::TargetStaysBehind => {
             cluster.start(FIRST).await;
             run_for(&cluster, Duration::from_millis(2_200)).await?;
@@ -133,4 +145,13 @@ fn election_whose_transfer_is_abandoned_is_recorded() {
 #[test]
 fn election_whose_winner_is_killed_is_recorded() {
     assert_election_is_recorded(Fault::WinnerIsKilled, None);
+}
+
+/// The restarted node has the longest log, and learns of the dead winner only from the third node.
+#[test]
+fn coordinator_that_never_sent_a_heartbeat_is_replaced() {
+    for seed in 0..env_or("SEEDS", 5) {
+        let outcome = SimRuntime::with_seed(seed).block_on(elect_with_lagging_node(seed, Fault::WinnerIsKilledUnseen));
+        assert_eq!(outcome.err(), None, "seed {seed}");
+    }
 }

@@ -33,7 +33,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "platform",
             "cli id time fs logging task thread_scheduling terminal units",
             "signals protocol",
-            "identity config",
+            "completion_time identity config",
         ],
     ),
     (
@@ -49,7 +49,23 @@ const LAYERS: &[(&str, &[&str])] = &[
             "daemon",
         ],
     ),
-    ("client", &["api", "jobs keystore observe", "sharing", "p2p node_runner", "web"]),
+    ("client", &["api", "jobs keystore observe", "sharing", "p2p node_runner", "joining web"]),
+    (
+        "demo",
+        &[
+            "bounded_series console format static_text",
+            "cluster",
+            "load",
+            "record",
+            "analyze",
+            "reader render",
+            "compare_runs lesson replay tour",
+            "run",
+            "merge sweep",
+            "team",
+            "cli",
+        ],
+    ),
     ("bin-client", &["support", "commands", "args", "shell"]),
 ];
 
@@ -65,7 +81,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("rcgen::", &["base/config/secrets/certificate_authority"]),
     ("tokio_rustls::", &["node/transport/tls"]),
     ("indicatif::", &["demo"]),
-    ("hdrhistogram::", &["demo"]),
+    ("hdrhistogram::", &["demo", "client/web/dashboard/run_totals"]),
     ("sysinfo::", &["node/actor/process_stats", "node/transport/lan_addresses", "demo"]),
     ("toml::", &["base/config", "demo", "node/data_dir"]),
     ("png::", &["image"]),
@@ -99,16 +115,21 @@ const OS_SPECIFIC: &[&str] = &[
 const PURE_MODULES: &[&str] = &[
     "core",
     "image",
+    "base/completion_time",
     "base/identity",
     "base/protocol",
     "base/units",
     "node/actor/node_core",
+    "client/api/cluster_view",
     "client/api/retry/call",
     "client/api/retry/budget",
     "client/api/retry/silence_detector",
     "client/sharing/albums/permission",
     "client/sharing/albums/plan",
     "client/sharing/albums/record",
+    "demo/cluster/clock_offset",
+    "demo/cluster/history",
+    "demo/analyze",
 ];
 
 /// Clocks, runtimes, I/O and unseeded randomness, which pure modules must not use.
@@ -199,7 +220,9 @@ fn load_modules() -> Vec<SourceModule> {
             modules.push(SourceModule { path, code });
         }
     }
-    modules.retain(|module| !module.path.iter().any(|segment| segment.ends_with("tests") || segment == "deprecated"));
+    let is_exempt =
+        |segment: &String| segment.ends_with("tests") || ["test_fixtures", "deprecated"].contains(&&**segment);
+    modules.retain(|module| !module.path.iter().any(is_exempt));
     modules
 }
 
@@ -281,7 +304,8 @@ fn find_cycles(modules: &[SourceModule]) -> Vec<String> {
 fn crates_depend_only_on_lower_crates() {
     for (name, allowed) in CRATE_DEPENDENCIES {
         let manifest = read(format!("crates/{name}/Cargo.toml"));
-        let dependencies = manifest.lines().filter_map(|line| line.strip_prefix("image-cloud-")?.split('.').next());
+        let lines = manifest.lines().take_while(|line| *line != "[dev-dependencies]");
+        let dependencies = lines.filter_map(|line| line.strip_prefix("image-cloud-")?.split('.').next());
         assert_eq!(dependencies.collect::<Vec<_>>(), *allowed, "dependencies of {name}");
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election;
 use image_cloud_node::actor::node_core::NodeCoreEffect;
 use image_cloud_node::raft::messages::{RaftRequestEnvelope, RaftRpcRequest};
@@ -32,6 +33,8 @@ struct NetworkConditions {
     vote_latency: Duration,
     /// A node whose Raft requests are dropped while its heartbeats are still delivered.
     drop_raft_from: Option<usize>,
+    /// A node whose link holds all messages until this time.
+    stall: Option<(usize, MonotonicTime)>,
 }
 
 #[derive(Default)]
@@ -41,6 +44,10 @@ impl NetworkModel for AdjustableNetworkModel {
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
         let conditions = self.0.lock().unwrap();
         let latency = conditions.latency + Duration::from_micros(200 + message.number * 7_919 % 1_500);
+        let stall = conditions.stall.filter(|(node, _)| [message.from, message.to].contains(node));
+        // Held messages arrive in order, as they do over TCP.
+        let held = |(_, until): (_, MonotonicTime)| until.since(now()).mul_f64(0.99);
+        let latency = latency + stall.map_or(Duration::ZERO, held);
         let is_vote = |request| {
             matches!(codec::decode(request), Ok(RaftRequestEnvelope { request: RaftRpcRequest::Vote(_), .. }))
         };
@@ -226,5 +233,21 @@ fn lone_survivor_never_becomes_coordinator() {
         scenario.assert_no_coordinator(&[*survivor]).await;
         stage.start(*leader).await;
         wait_for_coordinator(stage, Some(*initial), OBSERVATION_WINDOW).await.unwrap();
+    });
+}
+
+/// Each link in turn stalls for 200 ms, as during a Wi-Fi scan. The worst order starts with the coordinator's.
+#[test]
+fn recurring_link_stalls_cause_at_most_one_election() {
+    LeaderStabilityFixture::run(2, async |scenario| {
+        let LeaderStabilityFixture { stage, network, leader, initial, .. } = scenario;
+        for turn in 0..3 * NODES {
+            network.0.lock().unwrap().stall = Some(((leader + turn) % NODES, now() + Duration::from_millis(200)));
+            run_for(stage, Duration::from_millis(700)).await.unwrap();
+        }
+        let coordinator = stage.coordinator().unwrap();
+        assert!(coordinator.term.0 <= initial.term.0 + 1, "{coordinator:?}");
+        stage.world.isolate(usize::from(coordinator.node.0) - 1, true);
+        wait_for_coordinator(stage, Some(coordinator), Duration::from_secs(1)).await.unwrap();
     });
 }

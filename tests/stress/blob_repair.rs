@@ -53,7 +53,8 @@ async fn blobs_are_repaired_from_any_member_and_lost_only_if_all_confirm() {
 
     // While node 4 is down, nothing is known to be lost.
     fixture.cluster.stop(4).await;
-    fs::remove_dir_all(&shared).unwrap();
+    // Unlike a recursive delete, a rename cannot race with the running nodes, which write to the directory.
+    fs::rename(&shared, shared.with_file_name("lost")).unwrap();
     fs::remove_file(&damaged).unwrap();
     wait_for_counts(&fixture, 1, [0, 2, 0]).await;
     wait_for("a warning", async || {

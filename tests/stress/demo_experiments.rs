@@ -77,14 +77,41 @@ fn merged_run_adds_up_and_can_be_compared() {
     assert_exit(&demo(&sandbox, "merge a a/report.json"), 2, "the same run");
     assert!(!root.join("runs").exists());
 
+    // Without its manifest, a run is read like one from an earlier release.
+    fs::remove_file(root.join("b/run.json")).unwrap();
     let mut second = read_json(&root.join("b/report.json"));
     second["run"]["started_unix_ms"] = read_json(&root.join("a/report.json"))["run"]["started_unix_ms"].clone();
     fs::write(root.join("b/report.json"), second.to_string()).unwrap();
-    assert_exit(&demo(&sandbox, "merge a b --out both"), 0, "2 runs with 5 clients: 50 of 50 requests succeeded");
-    assert_eq!(read_json(&root.join("both/report.json"))["by_node"]["1"]["count"], 50);
+    assert_exit(&demo(&sandbox, "merge a b --out both"), 0, "Merged 2 runs with 5 clients. All 50 requests succeeded");
+    let merged = read_json(&root.join("both/report.json"));
+    assert_eq!(testkit::json_schema::find_violation(&testkit::demo::report_schema(), &merged), None);
+    assert_eq!(merged["by_node"]["1"]["count"], 50);
     assert_exit(&demo(&sandbox, "compare a both"), 0, "clients 2 vs. 5");
     assert_exit(&demo(&sandbox, "merge both b"), 2, "a part of both");
     assert_exit(&demo(&sandbox, "merge a b --out both"), 2, "already exists");
-    fs::write(root.join("b/run.hlog"), "").unwrap();
-    assert_exit(&demo(&sandbox, "merge a b"), 6, "run.hlog is corrupt");
+    fs::write(root.join("a/requests.csv"), "").unwrap();
+    assert_exit(&demo(&sandbox, "merge a b"), 6, "requests.csv is corrupt");
+}
+
+#[test]
+fn warm_up_is_extra_and_nodes_stay_down_without_a_quorum() {
+    let sandbox = DemoSandbox::new();
+    let output = demo(&sandbox, "--images pictures -c 2 -n 10 --warm-up 1s --ramp 1s --down 2 --exit --out out");
+    assert_exit(&output, 0, "failures: 2 nodes down");
+    let report = sandbox.report();
+    assert!(report["totals"]["successful"] == 20 && report["verification"]["checked"] == 20, "{report}");
+    assert_eq!(report["by_node"].as_object().unwrap().len(), 1);
+    assert!(
+        report["failures"].as_array().unwrap().iter().filter(|failure| failure["active_again_s"].is_f64()).count() >= 2
+    );
+    let csv = fs::read_to_string(sandbox.output_dir().join("requests.csv")).unwrap();
+    let count = |mark| csv.lines().filter(|row| row.ends_with(mark)).count();
+    assert!(count(",0") == 20 && count(",1") > 0, "{csv}");
+}
+
+#[test]
+fn timeout_fails_slow_requests() {
+    let sandbox = DemoSandbox::new();
+    let output = demo(&sandbox, "--images pictures --nodes 1 -c 2 -n 1 --delay 5000 --timeout 200ms --down 0 --exit");
+    assert_exit(&output, 1, "0 of 2 requests succeeded");
 }

@@ -82,7 +82,8 @@ fn run_with_ulimit(sandbox: &DemoSandbox, ulimit: &str, arguments: &str) -> Outp
 
 #[test]
 fn thousand_clients_have_thousand_jobs_at_the_node() {
-    let _shared = testkit::HOST_LOCK.blocking_read();
+    // Beside other tests, a debug build may need longer than one job to open all connections.
+    let _exclusive = testkit::HOST_LOCK.blocking_write();
     let sandbox = DemoSandbox::new();
     // Each job takes so long that all of them arrive before the first one completes.
     let arguments = "--clients 1000 --requests 1 --nodes 1 --workers 500 --delay 6s --failures none --verify none";

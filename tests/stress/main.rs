@@ -30,6 +30,7 @@ mod namespaces;
 mod node_runner;
 mod p2p;
 mod random_kills;
+mod several_computers;
 mod shell;
 mod standby;
 mod upgrades;

@@ -1,4 +1,5 @@
-//! The lowest layer, shared by nodes and clients: IDs, time, protocol types, user keys and configuration.
+//! The lowest layer, shared by nodes and clients: IDs, time, protocol types, user keys, configuration and the
+//! estimate for job placement.
 
 /// Logs a message at debug level (`RUST_LOG=debug`). Unlike `log::debug!`, it is not compiled out of release builds;
 /// see `log` in the workspace's Cargo.toml.
@@ -18,6 +19,7 @@ macro_rules! verbose {
 }
 
 pub mod cli;
+pub mod completion_time;
 pub mod config;
 mod deprecated;
 pub mod fs;

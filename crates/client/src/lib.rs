@@ -12,6 +12,7 @@
 //! | [`sharing`] | register, seal, offer, view and lease images |
 //! | [`p2p`] | image transfers between users' machines |
 //! | [`node_runner`] | a supervisor for local node processes |
+//! | [`joining`] | create a cluster on several computers, and join it with a code |
 //! | [`web`] | the dashboard and the gallery, served on loopback |
 
 #[macro_use(verbose)]
@@ -20,6 +21,7 @@ extern crate image_cloud_base;
 pub mod api;
 mod deprecated;
 pub mod jobs;
+pub mod joining;
 pub mod keystore;
 pub mod node_runner;
 pub mod observe;
@@ -32,5 +34,5 @@ pub use api::{
     NetworkLinkFaults, NodeAddress, NodeRequestError, NodeStatusResult, ReadConsistency, SimulatedFailureTarget,
     UserRequestSigner, VersionedValue, confirmed_coordinator,
 };
-pub use jobs::{ImageOwnershipTerms, Job, JobAttempt, JobError, JobOutput, JobPlacementSource, JobSpec};
+pub use jobs::{ImageOwnershipTerms, Job, JobAttempt, JobError, JobOutput, JobPlacementSource, JobSpec, JobTimes};
 pub use sharing::{SealedImageFile, audit};

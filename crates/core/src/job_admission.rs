@@ -132,9 +132,8 @@ impl<A: Clone> AdmissionController<A> {
         let is_over_memory_limit =
             self.reserved_bytes > 0 && self.reserved_bytes + bytes > self.settings.transfer_bytes;
         if is_queue_full || is_over_memory_limit {
-            self.rejected += 1;
             let bound = if is_queue_full { "jobs waiting" } else { "memory for images" };
-            return JobAdmissionDecision::Busy(OverloadRejection { retry_after: self.retry_delay(), bound });
+            return JobAdmissionDecision::Busy(OverloadRejection { retry_after: self.record_rejection(), bound });
         }
         self.update_smoothed_load(now);
         self.in_progress.insert(id);
@@ -142,6 +141,17 @@ impl<A: Clone> AdmissionController<A> {
         self.accepted += 1;
         self.reserved_bytes += bytes;
         JobAdmissionDecision::Admitted
+    }
+
+    /// Returns how much memory must be released before an image of `bytes` bytes fits.
+    pub fn missing_bytes(&self, bytes: u64) -> u64 {
+        (self.reserved_bytes + bytes).saturating_sub(self.settings.transfer_bytes).min(self.reserved_bytes)
+    }
+
+    /// Counts a rejected job, and returns how long its client should wait before the next attempt.
+    pub fn record_rejection(&mut self) -> Duration {
+        self.rejected += 1;
+        self.retry_delay()
     }
 
     /// Records that a worker started a queued job.

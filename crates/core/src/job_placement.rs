@@ -1,6 +1,6 @@
-//! Job placement: assigns each job to the Active node that is expected to complete it first (`completion_time.rs`).
-//! Ties go to the least-loaded node. Load alone decides if any node does not report its backlog and speed, as in a
-//! cluster that runs an older release.
+//! The coordinator's job placement: assigns each job to the Active node that is expected to complete it first
+//! ([`image_cloud_base::completion_time`]). Backlogs and speeds come from heartbeats, and links from the client's hints.
+//! Nodes that report only their load, as in a cluster that runs an older release, count as equally fast.
 //!
 //! Load reports are always slightly stale. A coordinator that relied on them alone would send a burst of 50 jobs to the
 //! one node that last reported as idle (Mitzenmacher, "How Useful Is Old Information?", 2000). Each placement therefore
@@ -8,28 +8,22 @@
 //! purpose.
 //!
 //! A slow node may receive no jobs at all, and then cannot show that it has recovered. After an idle period, it is
-//! therefore assumed to be fast for one job, called a trial.
+//! therefore assumed to be fast for one job, called a trial. A client that sends many jobs runs its own trials instead.
 
-mod completion_time;
 mod pending;
-#[cfg(test)]
-mod simulation_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use image_cloud_base::completion_time::{Candidate, CompletionModel, JobSize};
 use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::protocol::load::{JobWork, WorkReport};
+use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
+use image_cloud_base::protocol::placement::{NodeHint, PlacementHints};
 use image_cloud_base::protocol::state_sync::PlacementLoadEntry;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
-use self::completion_time::JobCostModel;
 use self::pending::PendingPlacements;
-
-/// Completion times that differ by less than this fraction of a mean job are a tie. Predictions are no more precise,
-/// because they ignore how far the running jobs have progressed.
-const TIE_MARGIN: f64 = 0.5;
 
 /// Idle time before each successive trial of a slow node, as a multiple of its service time. A single client thus spends
 /// less than a tenth of its time on trials, and about 1% in the long run.
@@ -103,6 +97,8 @@ struct NodeLoadEntry {
     jobs_accepted: u64,
     /// `None` if the node reports only its load.
     work: Option<WorkReport>,
+    /// Jobs that a client knows to have ended since the report.
+    ended_since_report: u32,
     pending: PendingPlacements,
     last_placed_at: MonotonicTime,
     /// When the node last reported a job.
@@ -112,14 +108,41 @@ struct NodeLoadEntry {
 }
 
 impl NodeLoadEntry {
-    /// Load in hundredths of a job per worker, including pending placements.
-    fn expected_load(&self) -> u64 {
-        u64::from(self.load.hundredths()) + self.pending.len() as u64 * 100 / u64::from(self.workers.max(1))
+    fn service_time(&self) -> Option<ServiceTime> {
+        self.work?.service_time
+    }
+
+    fn record_ended(&mut self, jobs_ended: u64) {
+        let Some(work) = self.work else { return };
+        let ended = jobs_ended.saturating_sub(self.jobs_accepted.saturating_sub(work.jobs.into()));
+        let max_ended = u64::from(work.jobs) + self.pending.len() as u64;
+        // A higher count is from before a restart, or false.
+        if ended <= max_ended {
+            self.ended_since_report = self.ended_since_report.max(ended as u32);
+        }
+    }
+
+    /// The node's backlog includes pending placements, and at least the jobs that the client has open.
+    fn candidate(&self, hint: &NodeHint) -> Candidate {
+        let report = self.work.unwrap_or_default();
+        let job_load = NodeLoad::from(f64::from(report.jobs) / f64::from(self.workers.max(1)));
+        let counted = report.jobs.saturating_add(self.pending.len() as u32);
+        let jobs = counted.saturating_sub(self.ended_since_report);
+        let work = report.work.0.saturating_add(self.pending.work()) / u64::from(counted.max(1)) * u64::from(jobs);
+        let (jobs, work) =
+            if hint.open_jobs >= jobs { (hint.open_jobs, hint.open_work) } else { (jobs, JobWork(work)) };
+        Candidate {
+            workers: self.workers,
+            backlog: WorkReport { jobs, work, ..report },
+            extra_load: NodeLoad::from_hundredths(self.load.hundredths().saturating_sub(job_load.hundredths())),
+            link: hint.link,
+            last_used_at: self.last_placed_at,
+        }
     }
 
     /// Whether the node, if it is slow, has been idle for long enough to get a trial.
     fn is_trial_due(&self, now: MonotonicTime, is_congested: bool) -> bool {
-        let Some(service_time) = self.work.and_then(|work| work.service_time) else { return false };
+        let Some(service_time) = self.service_time() else { return false };
         let backoff = match is_congested {
             true => CONGESTED_TRIAL_BACKOFF,
             false => TRIAL_BACKOFF[self.trials.min(TRIAL_BACKOFF.len() - 1)],
@@ -155,7 +178,7 @@ impl NodeLoadTable {
                     jobs_accepted - node_entry.jobs_accepted
                 };
                 node_entry.pending.record_arrivals(usize::try_from(arrived).unwrap_or(usize::MAX));
-                node_entry.work = None;
+                (node_entry.work, node_entry.ended_since_report) = (None, 0);
                 (node_entry.is_active, node_entry.load, node_entry.workers, node_entry.jobs_accepted) =
                     (state == NodeState::Active, load, workers, jobs_accepted);
                 Vec::new()
@@ -172,7 +195,7 @@ impl NodeLoadTable {
                 Vec::new()
             }
             JobPlacementInput::Adopt(entries) => {
-                let work = self.cost_model().mean_work();
+                let work = self.model().mean_work();
                 for entry in entries {
                     let node_entry = self.nodes.entry(entry.node).or_default();
                     let pending = (entry.uncovered as usize).min(self.settings.uncovered_limit);
@@ -191,9 +214,38 @@ impl NodeLoadTable {
                 }
                 Vec::new()
             }
-            JobPlacementInput::Place => vec![self.place(now, self.cost_model().mean_work())],
-            JobPlacementInput::PlaceWork(work) => vec![self.place(now, work)],
+            JobPlacementInput::Place => self.step(now, JobPlacementInput::PlaceWork(self.model().mean_work())),
+            JobPlacementInput::PlaceWork(work) => {
+                let node = self.place(now, JobSize { work, bytes: 0 }, &mut PlacementHints::default());
+                vec![node.map_or(JobPlacementEffect::NoActiveNode, JobPlacementEffect::Placed)]
+            }
         }
+    }
+
+    /// Places one job of an announcement, and adds it to the open jobs in the announcement's `hints`. Returns `None` if
+    /// no node is Active.
+    pub fn place(&mut self, now: MonotonicTime, job: JobSize, hints: &mut PlacementHints) -> Option<NodeId> {
+        let model = self.model();
+        for (node, node_entry) in &mut self.nodes {
+            node_entry.pending.remove_older_than(now - self.settings.arrival_limit);
+            node_entry.record_ended(hint_for(hints, *node).jobs_ended);
+            if !model.is_slow(node_entry.service_time()) {
+                node_entry.trials = 0;
+            }
+        }
+        let (node, is_trial) = self.choose(now, &model, job, hints)?;
+        let node_entry = self.nodes.entry(node).or_default();
+        if node_entry.pending.len() == self.settings.uncovered_limit {
+            node_entry.pending.remove_oldest(1);
+        }
+        node_entry.pending.push(now, job.work);
+        node_entry.last_placed_at = now.max(MonotonicTime(node_entry.last_placed_at.0 + 1));
+        node_entry.trials += usize::from(is_trial);
+        if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == node) {
+            hint.open_jobs = hint.open_jobs.saturating_add(1);
+            hint.open_work.0 = hint.open_work.0.saturating_add(job.work.0);
+        }
+        Some(node)
     }
 
     /// Exports the table for a recovering node.
@@ -210,53 +262,43 @@ impl NodeLoadTable {
         self.nodes.iter().filter(|(_, node_entry)| node_entry.is_active)
     }
 
-    fn cost_model(&self) -> JobCostModel {
-        JobCostModel::new(self.active_nodes().filter_map(|(_, node_entry)| node_entry.work))
-    }
-
-    fn place(&mut self, now: MonotonicTime, work: JobWork) -> JobPlacementEffect {
-        let model = self.cost_model();
-        for node_entry in self.nodes.values_mut() {
-            node_entry.pending.remove_older_than(now - self.settings.arrival_limit);
-            if model.slowdown(node_entry).is_none() {
-                node_entry.trials = 0;
-            }
-        }
-        let Some((node, is_trial)) = self.choose(now, &model, work) else { return JobPlacementEffect::NoActiveNode };
-        let node_entry = self.nodes.entry(node).or_default();
-        if node_entry.pending.len() == self.settings.uncovered_limit {
-            node_entry.pending.remove_oldest(1);
-        }
-        node_entry.pending.push(now, work);
-        node_entry.last_placed_at = now.max(MonotonicTime(node_entry.last_placed_at.0 + 1));
-        node_entry.trials += usize::from(is_trial);
-        JobPlacementEffect::Placed(node)
+    fn model(&self) -> CompletionModel {
+        CompletionModel::new(self.active_nodes().filter_map(|(_, node_entry)| node_entry.service_time()))
     }
 
     /// Returns the best node for a job, and whether the job is a trial.
-    fn choose(&self, now: MonotonicTime, model: &JobCostModel, work: JobWork) -> Option<(NodeId, bool)> {
-        let entries = || self.active_nodes().map(|(_, node_entry)| node_entry);
-        let can_predict = entries().all(|node_entry| node_entry.work.is_some());
-        let is_congested =
-            entries().all(|node_entry| model.slowdown(node_entry).is_some() || model.queue_time(node_entry) > 1.0);
-        let is_trial = |node_entry: &NodeLoadEntry| {
-            model.slowdown(node_entry).is_some() && node_entry.is_trial_due(now, is_congested)
-        };
-        let completion_time = |node_entry: &NodeLoadEntry| {
-            let slowdown = model.slowdown(node_entry).filter(|_| !is_trial(node_entry)).unwrap_or(1.0);
-            slowdown * model.completion_time(node_entry, work)
-        };
-        let earliest = entries().map(completion_time).fold(f64::INFINITY, f64::min);
-        self.active_nodes()
-            .filter(|(_, node_entry)| !can_predict || completion_time(node_entry) <= earliest + TIE_MARGIN)
-            // The least recently used node gives round-robin among idle nodes, and is likely to be free first.
-            .min_by_key(|(node, node_entry)| (node_entry.expected_load(), node_entry.last_placed_at, **node))
-            .map(|(node, node_entry)| (*node, is_trial(node_entry)))
+    fn choose(
+        &self,
+        now: MonotonicTime,
+        model: &CompletionModel,
+        job: JobSize,
+        hints: &PlacementHints,
+    ) -> Option<(NodeId, bool)> {
+        let is_slow = |node_entry: &NodeLoadEntry| model.is_slow(node_entry.service_time());
+        let is_congested = self.active_nodes().all(|(_, node_entry)| {
+            is_slow(node_entry) || node_entry.candidate(&NodeHint::default()).backlog.jobs >= 2 * node_entry.workers
+        });
+        let is_avoided = |node: NodeId| hint_for(hints, node).avoided_from.is_some_and(|work| job.work.0 >= work.0);
+        let is_avoidable = !self.active_nodes().all(|(node, _)| is_avoided(*node));
+        let usable = self.active_nodes().filter(|(node, _)| !(is_avoidable && is_avoided(**node)));
+        let candidates = usable.map(|(node, node_entry)| {
+            let is_trial = !hints.runs_trials && is_slow(node_entry) && node_entry.is_trial_due(now, is_congested);
+            let mut candidate = node_entry.candidate(&hint_for(hints, *node));
+            candidate.backlog.service_time.take_if(|_| is_trial);
+            ((*node, is_trial), candidate)
+        });
+        model.choose(candidates, job).map(|(choice, _)| choice)
     }
+}
+
+fn hint_for(hints: &PlacementHints, node: NodeId) -> NodeHint {
+    hints.nodes.iter().find(|hint| hint.node == node).copied().unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::protocol::placement::LinkEstimate;
+
     use super::*;
 
     fn report(node: u16, load: f64, jobs_accepted: u64) -> JobPlacementInput {
@@ -342,6 +384,33 @@ mod tests {
         };
         placement.step(MonotonicTime(2), recovering);
         assert_eq!(placement.step(MonotonicTime(2), JobPlacementInput::Place), [JobPlacementEffect::NoActiveNode]);
+    }
+
+    /// Node 1 reports that it has accepted ten jobs, of which four are open. Node 2 has two.
+    fn place_with_hint(hint: NodeHint) -> [u16; 2] {
+        let work = |node, jobs| JobPlacementInput::Work(NodeId(node), WorkReport { jobs, ..WorkReport::default() });
+        let mut placement = table([report(1, 2.0, 10), work(1, 4), report(2, 1.0, 2), work(2, 2)]);
+        let job = JobSize { work: JobWork(1000), bytes: 1000 };
+        let hints = PlacementHints { nodes: vec![hint], ..PlacementHints::default() };
+        [hints, PlacementHints::default()]
+            .map(|mut hints| placement.place(MonotonicTime(5), job, &mut hints).unwrap().0)
+    }
+
+    #[test]
+    fn client_corrects_a_stale_report_within_bounds() {
+        let ended = |jobs_ended| NodeHint { node: NodeId(1), jobs_ended, ..NodeHint::default() };
+        assert_eq!(place_with_hint(ended(10)), [1, 1]);
+        assert_eq!(place_with_hint(ended(u64::MAX)), [2, 2]);
+    }
+
+    #[test]
+    fn other_hints_affect_only_their_own_announcement() {
+        let hint = NodeHint { node: NodeId(2), ..NodeHint::default() };
+        let link = LinkEstimate { round_trip_micros: u32::MAX, micros_per_mb: u32::MAX };
+        assert_eq!(place_with_hint(NodeHint { link, ..hint }), [1, 2]);
+        assert_eq!(place_with_hint(NodeHint { open_jobs: u32::MAX, open_work: JobWork(u64::MAX), ..hint }), [1, 2]);
+        assert_eq!(place_with_hint(NodeHint { avoided_from: Some(JobWork(1000)), ..hint }), [1, 2]);
+        assert_eq!(place_with_hint(NodeHint { avoided_from: Some(JobWork(1001)), ..hint }), [2, 2]);
     }
 
     #[test]

@@ -3,9 +3,9 @@
 //!
 //! Time-driven cores expose `step(now, input) -> effects`: `election`, `failure_detector`, `member_presence`,
 //! `node_lifecycle`, `failure_injection`, `job_placement`, `log_compaction` and `blob_lifecycle`. The others use plain method
-//! calls: the replicated state (`ledger`), job admission (`job_admission`), network fault injection (`network_faults`),
-//! membership changes (`membership`), write batching (`group_commit`), leader redirects (`leader_redirect`), disk
-//! reserves (`disk_headroom`) and load measurement (`service_time`, `external_load`).
+//! calls: the replicated state (`ledger`), the job queue (`job_admission`, `job_scheduler`), network fault injection
+//! (`network_faults`), membership changes (`membership`), write batching (`group_commit`), leader redirects
+//! (`leader_redirect`), disk reserves (`disk_headroom`) and load measurement (`service_time`, `external_load`).
 
 pub mod blob_lifecycle;
 mod deprecated;
@@ -17,6 +17,7 @@ pub mod failure_injection;
 pub mod group_commit;
 pub mod job_admission;
 pub mod job_placement;
+pub mod job_scheduler;
 pub mod leader_redirect;
 pub mod ledger;
 pub mod log_compaction;

@@ -1,4 +1,4 @@
-//! Measures a node's backlog and speed, which the coordinator uses for job placement.
+//! Measures a node's speed, for job placement and deadlines.
 //!
 //! A job takes a fixed time plus a time proportional to its size. Neither the time per job nor the time per byte can
 //! therefore compare two nodes that happened to receive different jobs. The estimate is a line through the recent jobs
@@ -7,12 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
+use image_cloud_base::protocol::load::{JobWork, ServiceTime};
 use image_cloud_base::time::MonotonicTime;
 
-/// Each new job has at least the inverse of this weight in the moving averages.
-const WINDOW_JOBS: u32 = 8;
+/// The moving averages span about one second of work, within these numbers of jobs. Short jobs have noisy times.
+const WINDOW_JOBS: (u32, u32) = (8, 64);
 
 /// The share of a job's time that is assumed to depend on its size, until the node has run jobs of different sizes.
 const DEFAULT_VARIABLE_SHARE: f64 = 0.5;
@@ -39,7 +38,8 @@ struct JobTimeRegression {
 
 impl JobTimeRegression {
     fn add(&mut self, work: JobWork, time: Duration) {
-        self.samples = (self.samples + 1).min(WINDOW_JOBS);
+        let window = (self.mean_time.recip() as u32).clamp(WINDOW_JOBS.0, WINDOW_JOBS.1);
+        self.samples = (self.samples + 1).min(window);
         let weight = 1.0 / f64::from(self.samples);
         let (work_error, time_error) = (work.0 as f64 - self.mean_work, time.as_secs_f64() - self.mean_time);
         self.mean_work += weight * work_error;
@@ -70,47 +70,43 @@ struct RunningJob {
     follows_idle_period: bool,
 }
 
-/// Tracks one node's jobs from admission to completion.
+/// Measures the jobs that one node's workers run.
 #[derive(Clone, Debug, Default)]
 pub struct ServiceTimeEstimator {
-    jobs: u32,
-    work: u64,
-    running: BTreeMap<RequestId, RunningJob>,
+    running: BTreeMap<u64, RunningJob>,
     completed: JobTimeRegression,
     last_completed_at: MonotonicTime,
 }
 
 impl ServiceTimeEstimator {
-    /// Records an admitted job, which must end with exactly one call to [`ServiceTimeEstimator::finish`].
-    pub fn admit(&mut self, work: JobWork) {
-        self.jobs += 1;
-        self.work += work.0;
-    }
-
-    /// Records that a worker started an admitted job.
-    pub fn start(&mut self, now: MonotonicTime, id: RequestId, work: JobWork) {
+    /// Records that a worker started a job, which must end with [`ServiceTimeEstimator::finish`].
+    pub fn start(&mut self, now: MonotonicTime, id: u64, work: JobWork) {
         let idle_time = now.since(self.last_completed_at);
         let is_stale = idle_time >= MAX_IDLE_INTERVAL || idle_time.as_secs_f64() >= self.completed.mean_time;
         let follows_idle_period = is_stale && self.running.is_empty();
         self.running.insert(id, RunningJob { work, started_at: now, follows_idle_period });
     }
 
-    /// Ends an admitted job, and measures it if its time `is_representative` of the node's speed.
-    pub fn finish(&mut self, now: MonotonicTime, id: RequestId, work: JobWork, is_representative: bool) {
-        self.jobs = self.jobs.saturating_sub(1);
-        self.work = self.work.saturating_sub(work.0);
+    /// Ends a job, and measures it if its time `is_representative` of the node's speed.
+    pub fn finish(&mut self, now: MonotonicTime, id: u64, is_representative: bool) {
         let Some(job) = self.running.remove(&id).filter(|_| is_representative) else { return };
         let time = now.since(job.started_at);
-        if job.follows_idle_period && time.as_secs_f64() * RECOVERY_FACTOR < self.completed.predict(work) {
+        if job.follows_idle_period && time.as_secs_f64() * RECOVERY_FACTOR < self.completed.predict(job.work) {
             self.completed = JobTimeRegression::default();
         }
-        self.completed.add(work, time);
+        self.completed.add(job.work, time);
         self.last_completed_at = now;
     }
 
-    /// Returns the backlog and the service time. Overdue jobs count with the time that they have taken so far, so that
-    /// a node whose workers hang becomes slow without completing a job.
-    pub fn report(&self, now: MonotonicTime) -> WorkReport {
+    /// Predicts a job's time without extrapolating far beyond the sizes measured. Zero until a job has completed.
+    pub fn min_time(&self, work: JobWork) -> Duration {
+        let work = JobWork(work.0.min((2.0 * self.completed.mean_work) as u64));
+        Duration::from_secs_f64(self.completed.predict(work))
+    }
+
+    /// Returns the service time, or `None` until a job has started. Overdue jobs count with the time that they have
+    /// taken so far, so that a node whose workers hang becomes slow without completing a job.
+    pub fn report(&self, now: MonotonicTime) -> Option<ServiceTime> {
         let mut estimate = self.completed;
         for job in self.running.values() {
             let time = now.since(job.started_at);
@@ -118,13 +114,12 @@ impl ServiceTimeEstimator {
                 estimate.add(job.work, time);
             }
         }
-        let service_time = (estimate.samples > 0).then(|| ServiceTime {
+        (estimate.samples > 0).then(|| ServiceTime {
             mean_micros: (estimate.mean_time * 1e6).round() as u64,
             mean_work: JobWork(estimate.mean_work.round() as u64),
             variable_percent: (self.completed.variable_share() * 100.0).round() as u8,
             is_lower_bound: self.completed.samples == 0,
-        });
-        WorkReport { jobs: self.jobs, work: JobWork(self.work), service_time }
+        })
     }
 }
 
@@ -132,7 +127,7 @@ impl ServiceTimeEstimator {
 mod tests {
     use super::*;
 
-    const ID: RequestId = RequestId([1; 16]);
+    const ID: u64 = 1;
 
     #[derive(Default)]
     struct Worker {
@@ -142,7 +137,6 @@ mod tests {
 
     impl Worker {
         fn start(&mut self, work: u64) {
-            self.estimator.admit(JobWork(work));
             self.estimator.start(self.now, ID, JobWork(work));
         }
 
@@ -153,11 +147,11 @@ mod tests {
         fn run(&mut self, work: u64, milliseconds: u64) {
             self.start(work);
             self.wait(milliseconds);
-            self.estimator.finish(self.now, ID, JobWork(work), true);
+            self.estimator.finish(self.now, ID, true);
         }
 
         fn service_time(&self) -> ServiceTime {
-            self.estimator.report(self.now).service_time.unwrap()
+            self.estimator.report(self.now).unwrap()
         }
     }
 
@@ -180,7 +174,7 @@ mod tests {
         worker.wait(30);
         assert!(worker.service_time().is_lower_bound);
         worker.wait(20);
-        worker.estimator.finish(worker.now, ID, JobWork(100), true);
+        worker.estimator.finish(worker.now, ID, true);
         worker.start(100);
         worker.wait(10);
         assert_eq!((worker.service_time().mean_micros, worker.service_time().is_lower_bound), (50_000, false));
@@ -192,11 +186,17 @@ mod tests {
     fn failed_and_canceled_jobs_are_not_measured() {
         let mut worker = Worker::default();
         worker.start(100);
-        worker.estimator.admit(JobWork(7));
-        assert_eq!(worker.estimator.report(worker.now), WorkReport { jobs: 2, work: JobWork(107), service_time: None });
-        worker.estimator.finish(worker.now, ID, JobWork(100), false);
-        worker.estimator.finish(worker.now, RequestId([2; 16]), JobWork(7), false);
-        assert_eq!(worker.estimator.report(worker.now), WorkReport::default());
+        worker.wait(30);
+        worker.estimator.finish(worker.now, ID, false);
+        assert_eq!(worker.estimator.report(worker.now), None);
+    }
+
+    #[test]
+    fn time_of_an_unusually_large_job_is_not_extrapolated() {
+        let mut worker = Worker::default();
+        assert_eq!(worker.estimator.min_time(JobWork(100)), Duration::ZERO);
+        worker.run(100, 200);
+        assert_eq!(worker.estimator.min_time(JobWork(1 << 30)).as_millis(), 300);
     }
 
     #[test]

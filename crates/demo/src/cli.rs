@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
 use image_cloud_base::cli::{format_error, run_generator, with_generators};
@@ -22,15 +22,17 @@ use image_cloud_base::time::unix_millis;
 use tokio::runtime::Runtime;
 
 use self::flags::{REPEAT, flag};
-use crate::local_cluster::{NODE_ARGUMENT, run_as_node};
+use crate::cluster::local_cluster::{NODE_ARGUMENT, run_as_node};
+use crate::console::interrupt;
+use crate::console::progress::ProgressBarVisibility;
+use crate::load::verification_workers::ResponseVerifyMode;
 use crate::merge::{self, MergeArguments};
-use crate::options::{DemoArguments, DemoRunOptions, DemoSubcommand};
-use crate::progress::ProgressBarVisibility;
-use crate::setup::SetupError;
+use crate::run::options::{DemoArguments, DemoRunOptions, DemoSubcommand};
+use crate::run::setup::SetupError;
 use crate::sweep::child::WITH_PARENT;
 use crate::sweep::plan::{Axis, SweepPlan};
 use crate::sweep::{self, Sweep};
-use crate::{compare_runs, lesson, run, tour};
+use crate::{compare_runs, lesson, run, team, tour};
 
 const EXIT_RUN_NOT_FOUND: u8 = 3;
 
@@ -105,17 +107,30 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     {
         eprintln!("{notice}");
     }
-    match load_test {
-        // The client actors run on this thread; their requests run on the runtime's worker threads.
-        LoadTest::Single(options) => actix::System::with_tokio_rt(runtime).block_on(run::run(*options, is_child)),
-        LoadTest::Sweep(sweep) => runtime().block_on(sweep::run(&sweep)),
-    }
+    // The client actors run on this thread; their requests run on the runtime's worker threads.
+    actix::System::with_tokio_rt(runtime).block_on(async {
+        // The child of a sweep stops when its stdin closes.
+        let signals = if is_child { interrupt::listen_with_parent() } else { interrupt::listen() };
+        let signals = &signals.context("cannot install the Ctrl-C handler")?;
+        match load_test {
+            LoadTest::Single(options) if options.arguments.conditions.team.machines > Some(1) => {
+                team::lead(*options, signals).await
+            }
+            LoadTest::Single(options) => run::run(*options, signals).await,
+            LoadTest::Assist(flags) => {
+                team::assist(|plan| resolve([flags.clone(), plan].concat(), 0), matches.get_one("team"), signals).await
+            }
+            LoadTest::Sweep(sweep) => sweep::run(&sweep, signals).await,
+        }
+    })
 }
 
 #[derive(Debug)]
 enum LoadTest {
     Single(Box<DemoRunOptions>),
     Sweep(Box<Sweep>),
+    /// The flags that describe this machine. Another machine supplies the rest.
+    Assist(Vec<OsString>),
 }
 
 /// Validates the command line. Uses `fresh_seed` if no seed is given.
@@ -127,13 +142,20 @@ fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
     let is_sweep = !swept.is_empty() || repeats.is_some();
 
     let mut handled = Axis::ALL.map(Axis::name).to_vec();
+    if is_given("assist") {
+        handled.extend(["assist", "team"]);
+    }
     if is_sweep {
         handled.extend(["seed", "out", "exit", "no_progress", "no_page"]);
     }
     let mut flags = flags::given_flags(&DemoArguments::command(), matches, &handled);
     flags.extend(fixed.iter().filter_map(|(axis, values)| Some(flag(axis.name(), values.first()?))));
-    if matches.get_raw("attach").is_some_and(|urls| urls.len() == 0) {
-        flags.extend(local_nodes::attach_flags(is_given)?);
+    if let Some(urls) = matches.get_raw("attach") {
+        let urls: Vec<String> = urls.map(|url| url.to_string_lossy().trim_end_matches('/').to_owned()).collect();
+        flags.extend(local_nodes::attach_flags(&urls, is_given)?);
+    }
+    if is_given("assist") {
+        return Ok(LoadTest::Assist(flags));
     }
     if !is_sweep {
         return Ok(LoadTest::Single(Box::new(resolve(flags, fresh_seed)?)));
@@ -143,7 +165,11 @@ fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
         return Err(usage_error("--keep-running cannot be used in a sweep; hint: omit it, or start a single run"));
     }
     let mut notes = Vec::new();
-    if !is_given("failures") {
+    let machines = matches.get_one::<u32>("machines").copied().unwrap_or(1);
+    if machines > 1 {
+        notes.push(format!("The load comes from {machines} machines."));
+    }
+    if !is_given("failures") && !is_given("down") {
         if is_given("fail_for") {
             return Err(usage_error("--fail-for requires --failures in a sweep; hint: add --failures scenario"));
         }
@@ -159,6 +185,7 @@ fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
         command: flags::format_command(std::env::args_os().skip(1).chain(seed_flag.into_iter().flatten())),
         notes,
         duration: matches.get_one("duration").copied(),
+        has_team: machines > 1,
         out: matches.get_one("out").cloned(),
         bar: if is_given("no_progress") { ProgressBarVisibility::Hidden } else { ProgressBarVisibility::Shown },
     };
@@ -172,7 +199,18 @@ fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
 fn resolve(flags: Vec<OsString>, fresh_seed: u64) -> Result<DemoRunOptions> {
     let command = with_tilde_expansion(DemoArguments::command());
     let matches = command.try_get_matches_from([OsString::from("demo")].into_iter().chain(flags))?;
-    DemoRunOptions::resolve(DemoArguments::from_arg_matches(&matches)?, fresh_seed).map_err(usage_error)
+    let mut arguments = DemoArguments::from_arg_matches(&matches)?;
+    // Unless verification is requested, a run without the cluster key checks what it can.
+    let has_key = arguments.attach.is_empty()
+        || arguments.cluster_key.is_some()
+        || local_nodes::has_key_for(arguments.ca.as_deref());
+    let verify = arguments.verify;
+    if !has_key && matches.value_source("verify") == Some(ValueSource::DefaultValue) {
+        arguments.verify = ResponseVerifyMode::None;
+    }
+    let mut options = DemoRunOptions::resolve(arguments, fresh_seed).map_err(usage_error)?;
+    options.arguments.verify = verify;
+    Ok(options)
 }
 
 fn usage_error(message: impl ToString) -> anyhow::Error {
@@ -182,7 +220,7 @@ fn usage_error(message: impl ToString) -> anyhow::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::FailureInjectionMode;
+    use crate::run::options::FailureInjectionMode;
 
     fn matches(line: &str) -> Result<ArgMatches> {
         Ok(command().try_get_matches_from(["demo"].into_iter().chain(line.split_whitespace()))?)
@@ -196,6 +234,7 @@ mod tests {
     fn runs(line: &str) -> Vec<DemoRunOptions> {
         match plan(line).unwrap() {
             LoadTest::Single(options) => vec![*options],
+            LoadTest::Assist(_) => Vec::new(),
             LoadTest::Sweep(sweep) => {
                 sweep.plan.runs.iter().map(|run| resolve(sweep.flags_for(run), 0).unwrap()).collect()
             }
@@ -247,6 +286,8 @@ mod tests {
             ("--nodes 1,3 --attach h:1", "--attach"),
             ("--repeat 2 --fail-for 1s", "add --failures scenario"),
             ("--repeat 0", "--repeat"),
+            ("--down 0,1,3", "lower --down"),
+            ("--attach h:1 --assist --repeat 2", "--repeat"),
         ] {
             let error = plan(line).unwrap_err().to_string();
             assert!(error.contains(expected), "{line}: {error}");

@@ -1,18 +1,21 @@
 //! Forwarders that keep the released names of renamed methods working. New code must not call them.
 
-use crate::input_images::InputImage;
-use crate::local_cluster::{LocalCluster, LocalClusterError};
-use crate::observer::{DemoClusterObserver, PolledClusterState};
-use crate::options::DemoRunOptions;
-use crate::outages::ResponseTimestamps;
-use crate::progress::{ProgressDisplay, RequestRateMeter};
-use crate::report::{LoadTestReport, ReportInputs, ThresholdResult, ToolVersion};
-use crate::request_record::LoadRequestRecord;
-use crate::share_workload::ShareWorkload;
-use crate::share_workload::plan::ShareWorkloadPlan;
-use crate::share_workload::reconcile::{ImageViewAccounting, ViewReconciliationTotals};
-use crate::statistics::{LoadTestMetrics, RequestStatistics};
-use crate::threshold::MetricThreshold;
+use crate::analyze::in_memory::ReportInputs;
+use crate::analyze::in_memory::ResponseTimestamps;
+use crate::analyze::report::{LoadTestReport, ThresholdResult};
+use crate::analyze::statistics::RequestStatistics;
+use crate::analyze::threshold::MetricThreshold;
+use crate::cluster::local_cluster::{LocalCluster, LocalClusterError};
+use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
+use crate::console::progress::{ProgressDisplay, RequestRateMeter};
+use crate::load::input_images::InputImage;
+use crate::load::request_record::LoadRequestRecord;
+use crate::load::share_workload::ShareWorkload;
+use crate::load::share_workload::plan::ShareWorkloadPlan;
+use crate::load::share_workload::reconcile::{ImageViewAccounting, ViewReconciliationTotals};
+use crate::record::metrics::LoadTestMetrics;
+use crate::record::settings::ToolVersion;
+use crate::run::options::DemoRunOptions;
 use anyhow::Result;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::NodeEvent;

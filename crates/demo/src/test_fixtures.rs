@@ -10,7 +10,18 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_client::JobPlacementSource;
 
-use crate::request_record::{LoadRequestKind, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord};
+use crate::analyze::in_memory::UnresponsivePeriod;
+use crate::analyze::report::LoadTestReport;
+use crate::analyze::run_analysis::analyze;
+use crate::cluster::history::ClusterObservations;
+use crate::cluster::node_stats::{NodeReportRow, ResourceUsage};
+use crate::load::host_info::HostMachineSpecs;
+use crate::load::request_record::{
+    LoadRequestKind, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord, in_completion_order,
+};
+use crate::load::verification_workers::VerificationStats;
+use crate::record::manifest::RunManifest;
+use crate::record::settings::{InputImageStats, LoadTestSettings, ToolVersion};
 
 /// Wall-clock start time of the synthetic runs.
 pub const START_UNIX_MS: u64 = 1_795_230_000_000;
@@ -28,6 +39,8 @@ pub fn success_record(index: u64, node: u16, sent_ms: u64, finished_ms: u64) -> 
     let outcome =
         LoadRequestOutcome::Answered { node: NodeId(node), job_time: Duration::from_millis(5), bytes_out: 110_000 };
     LoadRequestRecord {
+        times: None,
+        is_warm_up: false,
         index,
         client: index as u32 % 50,
         kind: LoadRequestKind::Seal,
@@ -100,4 +113,115 @@ pub fn events() -> Vec<NodeEvent> {
         event(1, 4, 4140, NodeEventKind::Recovered { from: Some(NodeId(2)), entries: 12, took_ms: 140 }),
         state_change(1, 5, 4140, Recovering, Active),
     ]
+}
+
+/// Returns one request with each outcome, in order of completion.
+pub fn varied_records() -> Vec<LoadRequestRecord> {
+    let mut retried = success_record(0, 2, 1000, 1250);
+    retried.intended = Duration::from_micros(999_999);
+    retried.attempts.splice(..0, [3, 1].map(|node| attempt(Some(node), JobPlacementSource::Client, Some("timeout"))));
+    let not_sent =
+        LoadRequestRecord { attempts: vec![], outcome: LoadRequestOutcome::NotSent, ..success_record(3, 1, 9, 9000) };
+    vec![retried, failed_record(1, "busy", 0, 2000), corrupt_record(2, 1, 5, 4000), not_sent]
+}
+
+pub fn images() -> Vec<InputImageStats> {
+    let image = |(name, format): (&str, &'static str)| InputImageStats {
+        name: name.to_owned(),
+        format,
+        width: 640,
+        height: 480,
+        bytes: 100_000,
+        ..InputImageStats::default()
+    };
+    [("demo-1.jpg", "jpeg"), ("demo-2.png", "png")].map(image).into()
+}
+
+/// Returns the manifest of a closed-loop run with three local nodes.
+pub fn manifest() -> RunManifest {
+    let node = |id: u16| NodeReportRow {
+        node: NodeId(id),
+        address: format!("127.0.0.1:800{id}"),
+        state: Some(NodeState::Active),
+        is_coordinator: id == 2,
+        jobs_done: 20,
+        placements: if id == 2 { 30 } else { 0 },
+        load_mean: 0.5,
+        load_max: NodeLoad::from_hundredths(125),
+        usage: ResourceUsage { cpu_ms: 3000, cpu_cores: 0.5, memory_max_bytes: 88 << 20 },
+        ..NodeReportRow::default()
+    };
+    RunManifest {
+        tool: ToolVersion { name: "image-cloud demo", version: "0.1.0", profile: "debug build" },
+        host: HostMachineSpecs { cores: 2, memory_bytes: 8 << 30, os: "linux" },
+        run: LoadTestSettings {
+            id: "20261121-031446-7f3a".to_owned(),
+            started_unix_ms: START_UNIX_MS,
+            seed: 42,
+            model: "closed",
+            clients: 50,
+            requests_each: 2,
+            operation: "seal".to_owned(),
+            failures: "scenario".to_owned(),
+            verify: "all".to_owned(),
+            nodes: 3,
+            workers_per_node: Some(1),
+            ..LoadTestSettings::default()
+        },
+        target_in_flight: Some(50),
+        images: images(),
+        verification: VerificationStats { checked: 60, wrong: 0, work_s: 0.31, clients_waited_s: 0.0, workers: 1 },
+        thresholds: vec!["p95<250ms".to_owned(), "success_rate>=1".to_owned()],
+        cluster: ClusterObservations { nodes: (1..=3).map(node).collect(), ..ClusterObservations::default() },
+        demo_process: ResourceUsage { cpu_ms: 900, cpu_cores: 0.15, memory_max_bytes: 60 << 20 },
+        notes: vec!["the demo and its nodes share the machine".to_owned()],
+        ..RunManifest::default()
+    }
+}
+
+/// Returns six seconds of requests, of which one is retried and one fails.
+pub fn sample_records() -> Vec<LoadRequestRecord> {
+    let record = |index| success_record(index, 1 + (index % 3) as u16, index * 100, index * 100 + 40 + index % 7);
+    let mut records: Vec<_> = (0..60).map(record).collect();
+    records[25].attempts.insert(0, attempt(Some(1), JobPlacementSource::Coordinator, Some("timeout")));
+    records.push(failed_record(60, "timeout", 2000, 4500));
+    in_completion_order(&records)
+}
+
+/// Returns a fixed report with two elections, one failure, three nodes and two images.
+pub fn sample_report() -> LoadTestReport {
+    LoadTestReport {
+        files: vec!["runs/x/report.json".to_owned()],
+        ..build_report(&events(), &[], &sample_records(), None)
+    }
+}
+
+pub fn build_report(
+    events: &[NodeEvent],
+    unresponsive: &[UnresponsivePeriod],
+    records: &[LoadRequestRecord],
+    rate: Option<f64>,
+) -> LoadTestReport {
+    let mut manifest = manifest();
+    manifest.run.rate = rate;
+    manifest.cluster.silences = unresponsive.iter().map(|period| (*period).into()).collect();
+    analyze(&manifest, events, &in_completion_order(records))
+}
+
+/// Writes a run directory with its reports, as the demo does.
+pub fn write_run(
+    directory: &std::path::Path,
+    manifest: RunManifest,
+    events: Vec<NodeEvent>,
+    records: &[LoadRequestRecord],
+) -> LoadTestReport {
+    use crate::load::request_recorder::RecordSink;
+    std::fs::create_dir_all(directory).unwrap();
+    let mut csv = crate::record::run_directory::start_recording(directory, &manifest.images).unwrap();
+    records.iter().for_each(|record| csv.accept(record.clone()));
+    let (record, written) = crate::record::run_record::RunRecord::write(directory, manifest, events, csv);
+    written.unwrap();
+    let report = crate::analyze::run_analysis::report_of(&record);
+    crate::render::files::write_report_files(directory, &report, record.requests.records()).unwrap();
+    report
 }

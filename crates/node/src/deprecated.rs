@@ -1,12 +1,11 @@
-//! Forwarders that keep the released names of renamed methods working. New code must not call them.
+//! Forwarders that keep the released names of renamed or replaced methods working. New code must not call them.
 
 use crate::actor::node_core::{KnownPeers, NodeCore, NodeCoreEffect};
 use crate::admin::NodeError;
 use crate::admin::restore::DisasterRecoveryPlan;
 use crate::admin::restore_error::DisasterRecoveryError;
 use crate::data_dir::{DataDir, DataDirError};
-use crate::jobs::JobQueue;
-use crate::jobs::ResponseMemoryGuard;
+use crate::jobs::{Admission, JobAdmissionRequest, JobQueue, ResponseMemoryGuard};
 use crate::raft::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError};
 use crate::raft::handle::RaftGroup;
 use crate::raft::log_store::LogStore;
@@ -24,6 +23,8 @@ use crate::transport::failure_gate::FailureGate;
 use crate::transport::faults::{FaultInjector, NetworkFaults};
 use crate::transport::tls::{FailedTlsConnection, PeerTlsFailure};
 use crate::transport::{OwnMembershipStatus, PeerPool, RpcError};
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::{LogPosition, MemberId, NodeId, RequestId, Term, UserId};
 use image_cloud_base::protocol::address::HostAndPort;
@@ -32,9 +33,11 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::election_cause::ElectionCause;
 use image_cloud_base::protocol::inbox::{InboxPage, InboxRequest, InboxResponse};
+use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::{
@@ -47,6 +50,8 @@ use image_cloud_base::protocol::status::{ClockSkew, ElectedCoordinator, StaleDat
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::RaftView;
+use image_cloud_core::job_admission::CompletedJob;
+use image_cloud_core::job_scheduler::JobTerms;
 use image_cloud_core::membership::Membership;
 use image_cloud_core::membership::connection_policy::AckedLogPositions;
 use openraft::AsyncRuntime;
@@ -175,7 +180,32 @@ impl DisasterRecoveryError {
     }
 }
 
+/// The result of `reserve`.
+pub enum JobAdmissionResult {
+    /// The job is admitted and its image may be read. Dropping the callback unused releases the job's slot.
+    Admitted(SubmitJobCallback),
+    /// A response for this request ID is cached. It is valid only if the new image has the same CRC-32.
+    Repeated { done: CompletedJob, checksum: u32 },
+}
+
+/// Runs an admitted job on its image.
+pub type SubmitJobCallback = Box<dyn FnOnce(Bytes) -> BoxFuture<'static, Result<CompletedJob, ProblemDetails>> + Send>;
+
+fn to_admission_result(admission: Admission) -> JobAdmissionResult {
+    match admission {
+        Admission::Repeated { output, checksum } => JobAdmissionResult::Repeated { done: output, checksum },
+        Admission::Admitted(job) => JobAdmissionResult::Admitted(Box::new(move |image| {
+            Box::pin(async move { job.run(std::future::ready(Ok(image))).await.map(|(output, _)| output) })
+        })),
+    }
+}
+
 impl JobQueue {
+    /// Admits a job that has no deadline.
+    pub async fn reserve(&self, request: JobAdmissionRequest) -> Result<JobAdmissionResult, ProblemDetails> {
+        self.admit(request, JobTerms::default()).await.map(to_admission_result)
+    }
+
     #[deprecated(note = "renamed to `track_response`")]
     pub fn sending(&self, bytes: u64) -> ResponseMemoryGuard {
         self.track_response(bytes)
@@ -556,6 +586,16 @@ impl ShareLinkBaseUrl {
 }
 
 impl Node {
+    /// Handles an announcement that has no hints.
+    pub async fn announce(&self, jobs: JobAnnouncementBatch) -> Result<Vec<EncryptionResponse>, ProblemDetails> {
+        self.place_jobs(jobs, PlacementHints::default()).await
+    }
+
+    /// Admits a job that has no deadline.
+    pub async fn reserve(&self, job: JobAdmissionRequest) -> Result<JobAdmissionResult, ProblemDetails> {
+        self.admit(job, JobTerms::default()).await.map(to_admission_result)
+    }
+
     #[deprecated(note = "renamed to `has_host_name`")]
     pub fn is_named(&self, host: &str) -> bool {
         self.has_host_name(host)

@@ -31,3 +31,5 @@ pub mod services;
 pub mod state;
 mod supervisor;
 pub mod transport;
+
+pub use deprecated::JobAdmissionResult;

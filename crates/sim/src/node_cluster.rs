@@ -275,7 +275,7 @@ impl SimCluster {
         let disk_waits_ms = self.world.disk(index).pending_sync_time().as_millis() as u32;
         let heartbeat = self.inspect(index, |core| Heartbeat {
             member: member(index),
-            unix_ms: 0,
+            unix_ms: now().0 / 1000,
             sequence,
             state: core.recovery.state(),
             load,

@@ -16,11 +16,16 @@ pub struct CommandOutcome {
     pub stderr: String,
 }
 
-/// Runs a command with `home` as its home and working directory. It inherits only essential variables such as `PATH`.
-pub fn run_in_home(mut command: Command, home: &Path, arguments: &str, input: &str) -> CommandOutcome {
-    command.args(arguments.split_whitespace()).env_clear().current_dir(home);
+/// Makes `home` the command's home and working directory. It inherits only essential variables such as `PATH`.
+pub(crate) fn set_home(command: &mut Command, home: &Path) {
+    command.env_clear().current_dir(home);
     command.envs(HOME_VARIABLES.iter().map(|name| (name, home)));
     command.envs(INHERITED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+}
+
+/// Runs a command with `home` as its home and working directory, in an otherwise clean environment.
+pub fn run_in_home(mut command: Command, home: &Path, arguments: &str, input: &str) -> CommandOutcome {
+    set_home(command.args(arguments.split_whitespace()), home);
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     // The process may exit without reading its input.

@@ -8,6 +8,7 @@
 pub mod binary_paths;
 mod cli_fixture;
 mod cluster;
+pub mod computer;
 pub mod demo;
 pub mod empty_home;
 pub mod files;

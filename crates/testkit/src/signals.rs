@@ -10,6 +10,7 @@ pub use rustix::process::Signal;
 pub enum Signal {
     INT,
     TERM,
+    HUP,
     KILL,
     STOP,
     CONT,

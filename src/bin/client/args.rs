@@ -121,7 +121,7 @@ pub enum ClientSubcommand {
     Capacity(label_capacity::LabelCapacityArguments),
     /// Send test images for encryption (`client 1 5`)
     Send(send::SendTestImagesArguments),
-    /// Join a cluster with an invitation code
+    /// Join a cluster with an invitation code or a join code
     Join(join::RedeemInvitationArguments),
     /// Create keys on this machine and register a user
     Register(register::RegisterUserArguments),
@@ -289,7 +289,18 @@ pub fn build_command() -> clap::Command {
 
 /// Parses the arguments, including the program name. `client 1 5` is parsed as `client send 1 5`.
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<ClientCli, clap::Error> {
-    parse_with(build_command(), arguments)
+    let arguments: Vec<OsString> = arguments.into_iter().collect();
+    // Only help and errors mention other subcommands, and preparing them all takes a quarter of the startup time.
+    let parsed = with_named_subcommand(&arguments).and_then(|root| parse_with(root, arguments.clone()).ok());
+    parsed.map_or_else(|| parse_with(build_command(), arguments), Ok)
+}
+
+/// Builds the command with only the subcommand that the arguments name.
+fn with_named_subcommand(arguments: &[OsString]) -> Option<clap::Command> {
+    let all = ClientCli::command();
+    let subcommand = all.find_subcommand(find_positional(&all, arguments, 1)?.1)?.clone();
+    let root = clap::Command::new("client").args(all.get_arguments()).groups(all.get_groups());
+    Some(with_tilde_expansion(root.subcommand(subcommand)))
 }
 
 /// Like [`parse`], with a caller-provided clap command, e.g. one with different defaults.
@@ -413,6 +424,18 @@ mod tests {
 
     fn parse_line(line: &str) -> Result<ClientSubcommand, clap::Error> {
         parse(line.split_whitespace().map(OsString::from)).map(|cli| cli.command)
+    }
+
+    #[test]
+    fn named_subcommand_parses_without_the_others() {
+        for line in
+            ["client view ~/a.png", "client --nodes 127.0.0.1:1 --json share a.jpg --to bob=3", "client keys rotate"]
+        {
+            let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let roots = [with_named_subcommand(&arguments).unwrap(), build_command()];
+            let [short, full] = roots.map(|root| format!("{:?}", parse_with(root, arguments.clone()).unwrap()));
+            assert_eq!(short, full);
+        }
     }
 
     #[test]

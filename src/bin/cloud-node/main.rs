@@ -1,6 +1,7 @@
 //! The `cloud-node` binary: runs one or all nodes on this machine and administers their data.
 
 mod env_args;
+mod join;
 mod lan;
 mod link_address;
 mod log_dump;
@@ -12,15 +13,18 @@ mod run_node;
 mod show_config;
 mod up;
 
+use std::ffi::OsString;
 use std::io::Write;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{ArgMatches, CommandFactory, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use image_cloud_base::cli::{format_error, run_generator, with_generators};
 use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
-use image_cloud_base::id::KeyId;
+use image_cloud_base::id::{KeyId, NodeId};
+use image_cloud_client::joining::JoinError;
 use image_cloud_client::node_runner::SelectedCluster;
 use image_cloud_node::admin::key_command::{self, ClusterKeyLocation};
 use image_cloud_node::admin::reset::{reset, reset_all};
@@ -38,11 +42,13 @@ Examples:
   cloud-node up                    start all configured nodes; see also down
   cloud-node up --home             also serve the home network
   cloud-node 1                     run node 1 in this terminal; likewise 2, 3
+  cloud-node create                start a cluster for several computers
+  cloud-node join                  add this computer to it
   cloud-node 2 --listen 127.0.0.1:8012 --data /tmp/two
   cloud-node 4 --listen 127.0.0.1:8004 --join
                                    wait to be added by `client members add`
-  cloud-node init --out secrets    create secrets for a multi-machine cluster
-  cloud-node 1 --secrets node-1    run one of its nodes on that node's machine
+  cloud-node init --out secrets    create bundles; keeps the CA key offline
+  cloud-node 1 --secrets node-1    run a node with its bundle
   cloud-node key rotate            create a new key; old images remain readable
   cloud-node reset 2 --yes         delete node 2's data on this machine
   cloud-node restore FILE 1        restore from a backup; see also rescue
@@ -89,7 +95,13 @@ enum NodeSubcommand {
     /// Check whether nodes accept requests and store all images; exit with code 4 if any does not
     #[command(alias = "status")]
     Ready(ready::ReadinessCheckArguments),
-    /// Create the secrets for a multi-machine cluster: one bundle per node and one for the operator
+    /// Start a cluster for several computers: run node 1 here, and print a join code
+    Create(join::NewNodeArguments),
+    /// Add this computer to a cluster with a join code, and run its node
+    Join(join::JoinArguments),
+    /// Print a new join code, which replaces the previous one
+    Code(join::CodeArguments),
+    /// Create one bundle of secrets per node, for a cluster whose CA key stays offline
     #[command(after_help = "\
 Examples:
   cloud-node init --out secrets           for the nodes in config/cluster.toml
@@ -248,16 +260,33 @@ fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
             print_output(&show_config::render_config(arguments, matches)?);
             Ok(())
         }
-        (None, _) => run_node::run(&arguments.node, matches),
-        (
-            Some(
-                NodeSubcommand::Up(_) | NodeSubcommand::Down(_) | NodeSubcommand::Restart(_) | NodeSubcommand::Ready(_),
-            ),
-            _,
-        ) => {
-            unreachable!("handled in `main`")
-        }
+        (None, _) => run_node::run(&arguments.node, matches, false),
+        (Some(_), _) => unreachable!("handled in `main`"),
     }
+}
+
+/// Runs a node that `create` or `join` has prepared, as `cloud-node N` does.
+fn run_prepared(
+    prepared: Result<(NodeId, Vec<IpAddr>), JoinError>,
+    paths: &up::ClusterPathArguments,
+    is_create: bool,
+) -> ExitCode {
+    let (node, via) = match prepared {
+        Ok(prepared) => prepared,
+        Err(error) => return join_error(&error),
+    };
+    let mut words: Vec<OsString> = vec!["cloud-node".into(), node.to_string().into()];
+    words.extend(paths.config.iter().flat_map(|file| ["--config".into(), file.into()]));
+    words.extend(paths.data.iter().flat_map(|data| ["--data".into(), data.into()]));
+    words.extend(via.iter().map(|host| format!("--via={host}").into()));
+    let matches = NodeCli::command().get_matches_from(words);
+    let arguments = NodeCli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    node_exit_code(run_node::run(&arguments.node, &matches, is_create))
+}
+
+fn join_error(error: &JoinError) -> ExitCode {
+    eprintln!("{}", format_error(error));
+    ExitCode::from(if error.is_usage_error() { 2 } else { 1 })
 }
 
 /// Prints to stdout, ignoring errors: a broken pipe does not undo the command's effects.
@@ -276,7 +305,10 @@ fn parse_and_run() -> ExitCode {
     }
     let (arguments, matches): (NodeCli, _) = parse_with_command(env_args::command(build_command()));
     // A node initializes logging itself, after loading the configured log level.
-    if !matches!(arguments.command, None | Some(NodeSubcommand::Config(_))) {
+    if !matches!(
+        arguments.command,
+        None | Some(NodeSubcommand::Config(_) | NodeSubcommand::Create(_) | NodeSubcommand::Join(_))
+    ) {
         init_command_logging(None);
     }
     let result = match &arguments.command {
@@ -284,6 +316,15 @@ fn parse_and_run() -> ExitCode {
         Some(NodeSubcommand::Down(arguments)) => up::down(arguments),
         Some(NodeSubcommand::Restart(arguments)) => up::restart(arguments),
         Some(NodeSubcommand::Ready(arguments)) => ready::ready(arguments),
+        Some(NodeSubcommand::Create(arguments)) => {
+            return run_prepared(join::create(arguments).map(|node| (node, Vec::new())), &arguments.paths, true);
+        }
+        Some(NodeSubcommand::Join(arguments)) => {
+            return run_prepared(join::join(arguments), &arguments.node.paths, false);
+        }
+        Some(NodeSubcommand::Code(arguments)) => {
+            return join::code(arguments).map_or_else(|error| join_error(&error), |()| ExitCode::SUCCESS);
+        }
         _ => return node_exit_code(run(arguments, &matches)),
     };
     ExitCode::from(result.unwrap_or_else(|error| {

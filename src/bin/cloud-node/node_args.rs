@@ -1,5 +1,6 @@
 //! The command-line arguments of a single node.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use image_cloud_base::config::ElectionStrategyName;
@@ -56,6 +57,9 @@ pub struct NodeArguments {
     /// in the configuration needs --listen
     #[arg(long, conflicts_with = "bootstrap")]
     pub join: bool,
+    /// The new IP address of another node's computer; needed once, after all computers have changed their addresses
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
+    pub via: Vec<IpAddr>,
     /// Random seed for jitter and simulated failures [default: generated and logged]
     #[arg(long, env = "CLOUD_SEED", value_name = "N")]
     pub seed: Option<u64>,

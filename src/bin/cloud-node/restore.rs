@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::cli::format_warning;
-use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, is_bundle};
+use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, SecretDirectory, is_bundle};
+use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_client::api::RunningNode;
@@ -126,6 +126,13 @@ impl<'a> ClusterRecoveryContext<'a> {
         let token = has_custom_paths.then(|| self.config.secrets_directory().join(ADMIN_TOKEN_FILE));
         let client_flags = format!("{config_flag}{}", flag("admin-token-file", token.as_deref()));
 
+        if JoinedNode::exists(&self.config) {
+            return format!(
+                "Next:\n  cloud-node {node}{location_flags}\n  cloud-node code{location_flags}\nThen, on each other \
+                 server:\n  cloud-node reset all --yes\n  cloud-node join\n"
+            );
+        }
+
         // A node at its configured address needs no listen flags.
         let listen_flags = |id: NodeId| match addresses.get(&id) {
             Some(address)
@@ -204,7 +211,7 @@ fn report_images(images: &BackupImageReport) -> String {
 /// Restores a backup with `node` as the only member. Returns the text to print.
 pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> {
     let RestoreBackupArguments { file, node, secrets, paths: place, .. } = arguments;
-    let recovery = ClusterRecoveryContext::new(place, secrets.as_deref().filter(|secrets| is_bundle(secrets)))?;
+    let mut recovery = ClusterRecoveryContext::new(place, secrets.as_deref().filter(|secrets| is_bundle(secrets)))?;
     let secrets = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
     // `indicatif` hides the bar if stderr is not a terminal.
     let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
@@ -226,6 +233,13 @@ pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> 
         return Ok(summary + &finish(images));
     }
     let Some(node) = *node else { return restore_images_only(file, &recovery.config, &options).map(finish) };
+    // A cluster from `cloud-node create` remains one. The node moves to this computer's address when it starts.
+    let mut joined = JoinedNode::load(&ClusterConfig { secrets: Some(secrets.clone()), ..recovery.config.clone() })?;
+    if let Some(joined) = &mut joined {
+        (joined.stage, joined.preferred.id) = (JoinStage::Done, node);
+        joined.nodes = vec![joined.preferred.clone()];
+        recovery.config.nodes.clone_from(&joined.nodes);
+    }
     block_on_runtime(async {
         let mut member = DisasterRecoveryPlan::from_backup(file, node, &recovery.config, &secrets)?;
         let addresses = recovery.member_addresses(&member, node);
@@ -234,6 +248,9 @@ pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> 
         let summary = member.describe()?;
         let images = member.restore_images(&options)?.map(finish).unwrap_or_default();
         member.execute().await?;
+        if let Some(joined) = joined {
+            joined.save(&SecretDirectory::open(&recovery.config.secrets_directory())?)?;
+        }
         Ok(format!(
             "{summary}.\n{images}All changes since the backup are rolled back: spent views and revoked permissions are \
              restored. Users who registered after the backup must register again with the same name.\n{}",
@@ -277,7 +294,9 @@ async fn ensure_no_member_is_running(
 ) -> Result<(), NodeError> {
     let system_error = |error: ClientError| NodeError::System(error.to_string());
     let former = member.former_members().values().map(|address| &address.http);
-    let addresses = former.chain(config.nodes.iter().map(|node| &node.http));
+    let last_known = JoinedNode::load(&ClusterConfig { secrets: Some(secrets.to_owned()), ..config.clone() })?;
+    let known = config.nodes.iter().chain(last_known.iter().flat_map(|joined| &joined.nodes));
+    let addresses = former.chain(known.map(|node| &node.http));
     let urls: BTreeSet<String> = addresses.map(|address| config.http.url(address)).collect();
     let nodes = urls.into_iter().map(|url| NodeAddress { node: None, url }).collect();
     let mut settings = ClientSettings::new(nodes, rand::random());

@@ -2,16 +2,17 @@
 //! the node.
 
 use clap::ArgMatches;
-use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTlsMode};
+use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTlsMode, JoinStage, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_client::node_runner::LinkAddress;
+use image_cloud_client::node_runner::{LinkAddress, SelectedCluster};
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::admin::NodeError;
-use image_cloud_node::daemon::{NodeOptions, init_logging};
+use image_cloud_node::daemon::{NodeOptions, RoamingOptions, init_logging};
 
 use crate::env_args::ArgsWithEnv;
+use crate::join;
 use crate::node_args::NodeArguments;
 
 /// Arguments that override a cluster-wide setting, paired with the setting's key. `cloud-node config` reports the
@@ -27,15 +28,23 @@ const SETTING_OVERRIDES: [(&str, &str); 8] = [
     ("failures", "failures.random"),
 ];
 
-/// Runs the node specified on the command line or by `NODE_ID`.
-pub fn run(arguments: &NodeArguments, matches: &ArgMatches) -> Result<(), NodeError> {
+/// Runs the node specified on the command line or by `NODE_ID`. `is_create` is set for `cloud-node create`.
+pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> Result<(), NodeError> {
     let args = ArgsWithEnv::new(arguments, matches, init_logging)?;
     let id = args.node.expect("clap requires a node unless NODE_ID is set");
     let options = build_options(id, &args)?;
     if let Some(variables) = &args.variables {
         log::info!("node {id}: configured by {variables}");
     }
-    image_cloud_node::daemon::run(options)
+    if let Some(joined) =
+        JoinedNode::load(&options.config)?.filter(|joined| is_create || joined.stage != JoinStage::Done)
+    {
+        join::finish_in_background(SelectedCluster { config: options.config.clone(), file: None }, &joined, is_create);
+    }
+    let mut roaming = RoamingOptions::default();
+    roaming.follows_computer = arguments.listen.is_none() && arguments.peer_listen.is_none();
+    roaming.via.clone_from(&arguments.via);
+    image_cloud_node::daemon::run_roaming(options, &roaming)
 }
 
 /// Merges the configuration file, environment variables and arguments into the options for node `id`.
@@ -55,7 +64,16 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
     }
     apply_arguments(&mut config, args);
     LinkAddress::apply_saved(&mut config)?;
-    let secrets_from = Some(default_secrets).filter(|_| arguments.join && config.secrets.is_none());
+    let joined = JoinedNode::apply(&mut config)?;
+    if let Some(joined) = &joined {
+        if joined.id() != id {
+            let (data, own) = (config.data.display(), joined.id());
+            let text = format!("{data} holds node {own}, not node {id}; hint: run `cloud-node {own}`");
+            return Err(ConfigError::Contradiction(text).into());
+        }
+        config.nodes = vec![joined.preferred.clone()];
+    }
+    let secrets_from = Some(default_secrets).filter(|_| arguments.join && config.secrets.is_none() && joined.is_none());
     // A node added at runtime may be missing from the configuration file. It discovers its peers from its log.
     let was_added = arguments.join || config.node_directory(id).exists();
     if let (Err(_), true, Some(http)) = (config.node(id), was_added, &arguments.listen) {
@@ -78,7 +96,8 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
         reachable_address(&effective.peer_address(), &configured.peer_address()),
     );
     let seed = arguments.seed.unwrap_or_else(image_cloud_base::time::unix_millis);
-    let first_start = match (arguments.join, arguments.bootstrap) {
+    let is_joining = joined.map_or(arguments.join, |joined| joined.stage != JoinStage::Create);
+    let first_start = match (is_joining, arguments.bootstrap) {
         (true, _) => BootstrapMode::Never,
         (false, true) => BootstrapMode::Majority,
         (false, false) => BootstrapMode::Everybody,
@@ -92,6 +111,7 @@ pub fn cluster_config(args: &ArgsWithEnv) -> Result<ClusterConfig, ConfigError> 
     let mut config = load_config(&args.arguments)?;
     apply_arguments(&mut config, args);
     LinkAddress::apply_saved(&mut config)?;
+    JoinedNode::apply(&mut config)?;
     config.validate()?;
     Ok(config)
 }

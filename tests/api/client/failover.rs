@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{ClusterId, NodeId, RequestId};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobPlacementSource, UserRequestSigner};
 use testkit::wait::wait_for;
@@ -156,4 +157,34 @@ async fn invitation_is_not_hedged_against_a_live_node() {
         (invitations == 1).then_some(())
     })
     .await;
+}
+
+fn reject_once(node: &FakeNode, code: ProblemCode) {
+    let rejection = FakeUploadBehavior::Reject(Box::new(ProblemDetails::new(code, "rejected")));
+    node.configure(|script| script.uploads = [rejection].into());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_is_avoided_only_after_it_fails_a_job_that_another_completes() {
+    for (code, is_avoided) in [(ProblemCode::TooLarge, true), (ProblemCode::Internal, true), (ProblemCode::Busy, false)]
+    {
+        let nodes: [FakeNode; 2] = start_nodes();
+        nodes[1].configure(|script| script.load = 9.0);
+        reject_once(&nodes[0], code);
+        let cluster = connect(&nodes);
+        let output = cluster.run(job(1)).await.unwrap();
+        assert_eq!((attempt_outcomes(&output), output.node), (vec![&*code.name(), "ok"], NodeId(2)));
+        assert_eq!(cluster.run(job(2)).await.unwrap().node == NodeId(2), is_avoided, "{code:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_that_is_too_large_for_all_nodes_fails_without_waiting_for_one_that_is_down() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    nodes.iter().for_each(|node| reject_once(node, ProblemCode::TooLarge));
+    let mut settings = relaxed_settings(&nodes);
+    settings.nodes.push(unreachable_address());
+    let error = Cluster::new(settings).unwrap().run(job(1)).await.unwrap_err();
+    assert_eq!((error.last.code(), upload_counts(&nodes)), ("too_large".to_owned(), vec![1, 1]));
+    assert!(error.attempts.len() <= 3, "{error:?}");
 }

@@ -150,7 +150,7 @@ async fn live_page_and_report_lead_with_the_same_numbers() {
     let live_numbers = browser.wait_for_text("#totals", "P95 latency").await.text().await.unwrap();
     assert_first_screen_shows(&browser, "#latency", "live-demo").await;
 
-    testkit::demo::wait_for("the report is written", || sandbox.output_dir().join("events.jsonl").exists());
+    testkit::demo::wait_for("the report is written", || sandbox.output_dir().join("report.json").exists());
     browser.goto(format!("file://{}", sandbox.output_dir().join("report.html").display())).await.unwrap();
     assert_eq!(browser.wait_for_text(".tiles", "P95 latency").await.text().await.unwrap(), live_numbers);
     assert_first_screen_shows(&browser, ".overview figure", "report").await;
@@ -226,7 +226,12 @@ async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
     let nodes: Vec<_> = (1..=3).map(|id| serde_json::json!({ "node": NodeId(id) })).collect();
     let report = |version| {
         let run = serde_json::json!({ "id": "a-run", "started_unix_ms": started_unix_ms });
-        serde_json::json!({ "schema_version": version, "run": run, "nodes": nodes, "timeline": [sample] }).to_string()
+        let metrics = serde_json::json!({ "success_rate": 1, "requests_per_sec": 7 });
+        let report = serde_json::json!({
+            "schema_version": version, "run": run, "metrics": metrics, "totals": { "requests": 7 }, "nodes": nodes,
+            "timeline": [sample],
+        });
+        report.to_string()
     };
     let lines: Vec<String> = events.iter().map(|event| serde_json::to_string(event).unwrap()).collect();
     let write = |name: &str, text: String| std::fs::write(run_dir.join(name), text).unwrap();

@@ -40,7 +40,8 @@ pub fn listen(address: SocketAddr, backlog: i32) -> io::Result<TcpListener> {
         }
     }
     let socket = result?;
-    socket.listen(backlog)?;
+    // Windows caps the queue at about 200, unless the length is negated (`SOMAXCONN_HINT`).
+    socket.listen(if cfg!(windows) { -backlog } else { backlog })?;
     Ok(socket.into())
 }
 
@@ -149,12 +150,24 @@ pub fn default_route() -> DefaultRoute {
         let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
         return DefaultRoute::Interfaces(parse_default_interfaces(&routes));
     }
-    // Connecting a UDP socket only selects a route. The address is reserved for documentation (RFC 5737).
-    let source = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
-        socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
-        socket.local_addr()
-    });
-    DefaultRoute::Source(source.ok().map(|address| address.ip()))
+    DefaultRoute::Source(route_source(INTERNET_ADDRESS))
+}
+
+/// An address that only the default route leads to, because it is reserved for documentation (RFC 5737).
+pub const INTERNET_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+/// Returns the source address of traffic to `destination`, or `None` if there is no route. Sends no packets.
+pub fn route_source(destination: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr = if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    // Connecting a UDP socket only selects a route.
+    socket.connect((destination, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// Whether `address` can be bound, because it belongs to this machine.
+pub fn is_local(address: IpAddr) -> bool {
+    !bind((address, 0).into()).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
 fn parse_default_interfaces(routes: &str) -> Vec<String> {

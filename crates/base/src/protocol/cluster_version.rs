@@ -69,6 +69,8 @@ impl ClusterVersion {
     pub const REMAINING_VIEWS_LIMIT: ClusterVersion = ClusterVersion(10);
     /// The first version in which extending a share link spares the images that the owner gave an earlier expiry.
     pub const OWN_IMAGE_EXPIRY: ClusterVersion = ClusterVersion(10);
+    /// The first version in which a follower reports a member's new address to the leader.
+    pub const ADDRESS_REPORTS: ClusterVersion = ClusterVersion(10);
 }
 
 impl Default for ClusterVersion {

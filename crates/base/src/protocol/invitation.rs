@@ -1,36 +1,24 @@
 //! Invitation codes. An administrator sends a code to a new user; it contains the user name, the invitation secret, the
 //! node addresses and the CA fingerprint.
-//!
-//! Codes are sent by email and chat, so each is a single lowercase alphanumeric word that those clients neither rewrite
-//! nor turn into a link. A length prefix and a checksum let the parser extract a code from surrounding text, rejoin it
-//! after line wrapping, and detect truncation.
 
 use std::fmt;
 use std::str::FromStr;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use data_encoding::BASE32_NOPAD;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::protocol::address::HostAndPort;
-use crate::protocol::codec;
+use crate::protocol::pasted_code::{self, CodeDefect, MAX_NODES};
 use crate::protocol::user::{UnixMillis, check_name};
 
 /// The prefix of every invitation code.
 pub const CODE_PREFIX: &str = "imagecloud";
 
-/// Maximum number of addresses in a code. The client discovers the remaining nodes after joining.
-const MAX_NODES: usize = 6;
-
 /// Length of an invitation secret, in bytes.
 pub const SECRET_BYTES: usize = 24;
-
-/// Header length: a two-byte payload length and the checksum.
-const HEADER_BYTES: usize = 2 + CHECKSUM_BYTES;
-const CHECKSUM_BYTES: usize = 4;
 
 /// An invitation for one user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,11 +71,8 @@ pub enum ParseInvitationError {
 impl fmt::Display for InvitationCode {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let nodes = self.nodes.iter().take(MAX_NODES).cloned().collect();
-        let payload = codec::encode(&VersionedInvitationCode::First(InvitationCode { nodes, ..self.clone() }))
-            .map_err(|_| fmt::Error)?;
-        let length = u16::try_from(payload.len()).map_err(|_| fmt::Error)?;
-        let bytes = [&length.to_be_bytes()[..], &checksum(&payload), &payload].concat();
-        write!(formatter, "{CODE_PREFIX}{}", BASE32_NOPAD.encode(&bytes).to_ascii_lowercase())
+        let payload = VersionedInvitationCode::First(InvitationCode { nodes, ..self.clone() });
+        pasted_code::write(formatter, CODE_PREFIX, &payload)
     }
 }
 
@@ -96,42 +81,14 @@ impl FromStr for InvitationCode {
 
     /// Extracts an invitation code from `text`, ignoring surrounding text and line breaks.
     fn from_str(text: &str) -> Result<Self, ParseInvitationError> {
-        // Strip line breaks, email quote markers and invisible characters. The length prefix determines where the code
-        // ends.
-        let text: String = text.chars().filter(char::is_ascii_alphanumeric).map(|ch| ch.to_ascii_uppercase()).collect();
-        let prefix = CODE_PREFIX.to_ascii_uppercase();
-        let mut result = Err(ParseInvitationError::Missing);
-        // The prefix may also occur in the surrounding text, so try every match.
-        for (offset, _) in text.match_indices(&prefix) {
-            result = decode(&text[offset + prefix.len()..]);
-            if result.is_ok() {
-                break;
-            }
+        match pasted_code::find(CODE_PREFIX, text) {
+            // Codes are untrusted input and the name is printed to the terminal, so validate it.
+            Ok(VersionedInvitationCode::First(code)) if check_name(&code.name).is_ok() => Ok(code),
+            Ok(_) | Err(CodeDefect::Incomplete) => Err(ParseInvitationError::Incomplete),
+            Err(CodeDefect::Missing) => Err(ParseInvitationError::Missing),
+            Err(CodeDefect::Newer) => Err(ParseInvitationError::Newer),
         }
-        result
     }
-}
-
-/// Decodes the payload at the start of `digits`, ignoring any trailing characters.
-fn decode(digits: &str) -> Result<InvitationCode, ParseInvitationError> {
-    let decode_prefix = |count: usize| BASE32_NOPAD.decode(digits.as_bytes().get(..(count * 8).div_ceil(5))?).ok();
-    // Eight base32 digits encode exactly five bytes.
-    let [high, low, ..] = decode_prefix(5).ok_or(ParseInvitationError::Incomplete)?[..] else {
-        return Err(ParseInvitationError::Incomplete);
-    };
-    let length = usize::from(u16::from_be_bytes([high, low]));
-    let decoded = decode_prefix(HEADER_BYTES + length).ok_or(ParseInvitationError::Incomplete)?;
-    let (header, payload) = decoded.split_at(HEADER_BYTES);
-    if header[2..] != checksum(payload) {
-        return Err(ParseInvitationError::Incomplete);
-    }
-    let VersionedInvitationCode::First(code) = codec::decode(payload).map_err(|_| ParseInvitationError::Newer)?;
-    // Codes are untrusted input and the name is printed to the terminal, so validate it.
-    if check_name(&code.name).is_err() { Err(ParseInvitationError::Incomplete) } else { Ok(code) }
-}
-
-fn checksum(payload: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    *blake3::hash(payload).as_bytes().first_chunk().expect("hash is 32 bytes")
 }
 
 #[cfg(test)]

@@ -162,6 +162,18 @@ pub mod route {
     pub const REQUEST_ID: &str = "idempotency-key";
     /// Request header: `true` cancels a queued job when the client closes the connection, even only its sending side.
     pub const CANCEL_ON_CLOSE: &str = "x-cancel-on-close";
+    /// Request header: an ID that the client process chooses. Nodes share their workers fairly between clients.
+    pub const CLIENT_ID: &str = "x-client-id";
+    /// Request header: how long the client will wait for the job, in milliseconds.
+    pub const TIMEOUT_MS: &str = "x-timeout-ms";
+    /// Request header of an announcement: [`PlacementHints`](crate::protocol::placement::PlacementHints).
+    pub const PLACEMENT_HINTS: &str = "x-placement-hints";
+    /// Response header for a request with a client ID: a [`NodeReport`](crate::protocol::placement::NodeReport).
+    pub const NODE_REPORT: &str = "x-node-report";
+    /// Response header: the time that the job waited for a worker, in microseconds.
+    pub const QUEUE_MICROS: &str = "x-queue-micros";
+    /// Response header: the time that the job spent on a worker, in microseconds.
+    pub const WORK_MICROS: &str = "x-work-micros";
     /// Response header: the node that ran the job.
     pub const NODE: &str = "x-node";
     /// Header: the leader's address, if another node handled the request. Sending requests there directly saves a hop.
@@ -170,4 +182,6 @@ pub mod route {
     pub const JOB_MICROS: &str = "x-job-micros";
     /// Response header: `true` if the response came from the deduplication cache.
     pub const REPEATED: &str = "x-repeated";
+    /// Response header of the status: the node's wall-clock time, in Unix milliseconds.
+    pub const UNIX_MS: &str = "x-unix-ms";
 }

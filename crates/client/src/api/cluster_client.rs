@@ -8,11 +8,13 @@ use image_cloud_base::id::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 
+use super::cluster_view::{ClusterView, NodeIndex};
 use super::error::ClientError;
 use super::http;
-use super::job_announcer::{ANNOUNCE_QUEUE_CAPACITY, JobAnnouncer, NodeIndex, PendingJobAnnouncement};
+use super::job_announcer::{ANNOUNCE_QUEUE_CAPACITY, JobAnnouncer, PendingJobAnnouncement};
 use super::node_state::TrackedNodeState;
 use super::placement_policy::PlacementPolicy;
+use super::request_signer::new_request_id;
 use super::retry::{LivenessMonitor, NodeUrl, RetryDriver};
 use super::settings::{ClientSettings, NodeAddress};
 
@@ -32,6 +34,9 @@ pub(crate) struct ClusterClientState {
     pub nodes: Vec<Arc<TrackedNodeState>>,
     /// The URLs of `nodes`.
     pub urls: Vec<NodeUrl>,
+    /// Identifies this client to the nodes' job queues.
+    pub client_id: String,
+    pub view: Arc<Mutex<ClusterView>>,
     pub retry: RetryDriver,
     pub upload_permits: Semaphore,
     /// The number of round-robin placements so far.
@@ -65,20 +70,26 @@ impl Cluster {
         let settings = Arc::new(settings);
         let urls: Vec<NodeUrl> = nodes.iter().map(|node| node.url.as_str().into()).collect();
         let monitor = LivenessMonitor::new(&urls, settings.probe_interval, http.clone(), runtime.clone());
+        // Separate processes start at different nodes.
+        let first_node = (settings.seed % nodes.len() as u64) as usize;
+        let view = Arc::new(Mutex::new(ClusterView::new(nodes.len(), first_node)));
+        let client_id = new_request_id().to_string();
         let spawn_announcer = |(index, node): (NodeIndex, &Arc<TrackedNodeState>)| {
             let (sender, queue) = mpsc::channel(ANNOUNCE_QUEUE_CAPACITY);
             let (http, settings, monitor) = (http.clone(), settings.clone(), monitor.clone());
-            runtime.spawn(JobAnnouncer { index, node: node.clone(), http, settings, monitor, queue }.run());
+            let (node, view, client_id) = (node.clone(), view.clone(), client_id.clone());
+            runtime.spawn(JobAnnouncer { index, node, http, settings, monitor, view, client_id, queue }.run());
             sender
         };
         let announcers = nodes.iter().enumerate().map(spawn_announcer).collect();
         let shared = ClusterClientState {
             upload_permits: Semaphore::new(settings.upload_limit.clamp(1, Semaphore::MAX_PERMITS)),
-            // Separate processes start at different nodes.
-            round_robin_turn: AtomicUsize::new((settings.seed % nodes.len() as u64) as usize),
+            round_robin_turn: AtomicUsize::new(first_node),
             retry: RetryDriver::new(&settings, monitor),
             discovered_urls: Mutex::default(),
             leader_url: Mutex::default(),
+            client_id,
+            view,
             urls,
             settings,
             http,

@@ -140,8 +140,8 @@ pub enum ClientError {
     )]
     BadAddress { address: String, reason: String },
     #[error(
-        "{address} uses TLS, but no CA is configured; hint: pass the cluster's ca.pem with --ca or CLOUD_CA, or set \
-         secrets in the configuration"
+        "{address} uses TLS, but no CA is configured; hint: run `client join` with a join code from `cloud-node code`, \
+         or pass the cluster's ca.pem with --ca or CLOUD_CA, and its admin token if needed"
     )]
     NoAuthority { address: String },
     /// `Cluster::new` was called outside a tokio runtime, which its announcers need.

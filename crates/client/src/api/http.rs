@@ -1,20 +1,17 @@
 //! HTTP helpers that use keep-alive connections and limit the size of every response body.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use image_cloud_base::protocol::problem_details::ProblemDetails;
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
-use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::CertificateDer;
-use rustls::{ClientConfig, RootCertStore};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tower::util::MapFutureLayer;
 
 use super::closed_ports;
 use super::error::{ClientError, NodeRequestError};
+use super::node_identity::tls_config;
 use super::settings::ClientSettings;
 
 /// Maximum size of a JSON response.
@@ -42,16 +39,6 @@ pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, Cli
         .pool_max_idle_per_host(settings.upload_limit.max(128))
         .build()
         .map_err(|error| setup_error(&error))
-}
-
-/// Builds a TLS configuration that trusts only the given CAs.
-fn tls_config(ca_certs: &[CertificateDer<'static>]) -> Result<ClientConfig, rustls::Error> {
-    let mut roots = RootCertStore::empty();
-    for certificate in ca_certs {
-        roots.add(certificate.clone())?;
-    }
-    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    Ok(builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth())
 }
 
 /// Sends a request and returns the response if it has a success status. Dropping the future, e.g. on timeout, closes

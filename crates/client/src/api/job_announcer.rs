@@ -1,18 +1,22 @@
 //! Batches job announcements. The client runs one announcer per node, with at most one POST in flight. Requests that
 //! arrive during a POST are batched into the next one, so fifty concurrent requests need only a few announcements, and
-//! a hung node does not delay the others.
+//! a hung node does not delay the others. Every response updates the client's [`ClusterView`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::UserId;
+use image_cloud_base::id::{NodeId, UserId};
 use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_base::protocol::placement::{NodeReport, PlacementHints};
 use image_cloud_base::protocol::user::BodyHash;
 use image_cloud_base::time::{MonotonicTime, now};
+use parking_lot::Mutex;
+use reqwest::header::HeaderMap;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::cluster_view::{ClusterView, NodeIndex};
 use super::error::NodeRequestError;
 use super::http;
 use super::node_state::{NodeResponsiveness, TrackedNodeState};
@@ -27,11 +31,11 @@ pub(super) const ANNOUNCE_QUEUE_CAPACITY: usize = 4096;
 /// the few requests in it, and a request that skipped this wait would queue for a worker instead.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 
+/// How long an announcement that no job waits for is held back, so that it does not compete with the job's upload.
+const CHOICE_DELAY: Duration = Duration::from_millis(10);
+
 /// Timeout for an announcement to a node that is not known to be silent, e.g. over a saturated link.
 const LIVE_NODE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Index of a node in the client's settings.
-pub(crate) type NodeIndex = usize;
 
 /// An update from a node's announcer to a pending request.
 #[derive(Clone, Debug)]
@@ -42,24 +46,43 @@ pub(crate) enum JobAnnouncerUpdate {
     NoResponse,
     /// The node returned a non-retryable error, e.g. because the caller lacks permission.
     Rejected(NodeRequestError),
-    Response {
-        response: EncryptionResponse,
-        /// When the announcement was sent. The reported load does not include jobs placed after that.
-        sent_at: MonotonicTime,
-    },
+    Response(EncryptionResponse),
+}
+
+pub(crate) type UpdateSender = mpsc::Sender<(NodeIndex, JobAnnouncerUpdate)>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AnnouncementKind {
+    /// The job waits for a placement. It is urgent if a worker is known to be free.
+    Request { is_urgent: bool },
+    /// The job has been sent to this node.
+    Choice(NodeId),
+    /// The job is not announced again, but needs a new report from the node.
+    Poll,
 }
 
 /// A request waiting to be announced, with the channel for the node's response.
 pub(crate) struct PendingJobAnnouncement {
     pub request: EncryptionRequest,
+    pub kind: AnnouncementKind,
     /// Signs the announcement, for nodes that serve only registered users.
     pub signer: Option<Arc<UserRequestSigner>>,
-    pub events: mpsc::Sender<(NodeIndex, JobAnnouncerUpdate)>,
+    pub updates: Option<UpdateSender>,
 }
 
 impl PendingJobAnnouncement {
     fn user(&self) -> Option<UserId> {
         self.signer.as_ref().map(|signer| signer.user)
+    }
+
+    fn choice(&self) -> Option<NodeId> {
+        if let AnnouncementKind::Choice(node) = self.kind { Some(node) } else { None }
+    }
+
+    /// Never blocks, because the channel has capacity for all of a request's updates. The update is dropped if the
+    /// request has already been placed.
+    fn notify(&self, index: NodeIndex, update: JobAnnouncerUpdate) {
+        let _ = self.updates.as_ref().map(|updates| updates.try_send((index, update)));
     }
 }
 
@@ -70,6 +93,8 @@ pub(super) struct JobAnnouncer {
     pub http: reqwest::Client,
     pub settings: Arc<ClientSettings>,
     pub monitor: LivenessMonitor,
+    pub view: Arc<Mutex<ClusterView>>,
+    pub client_id: String,
     pub queue: mpsc::Receiver<PendingJobAnnouncement>,
 }
 
@@ -89,18 +114,32 @@ impl JobAnnouncer {
             if self.node.health() == NodeResponsiveness::Unresponsive {
                 tokio::time::sleep(self.settings.probe_interval.saturating_sub(now().since(last_sent_at))).await;
             }
-            // A client that sends requests sequentially never waits here.
-            if last_batch_size > 1 {
-                tokio::time::sleep(BATCH_INTERVAL.saturating_sub(now().since(last_sent_at))).await;
-            }
-            while let Ok(next) = self.queue.try_recv() {
+            let send_choices_at = now() + CHOICE_DELAY;
+            loop {
+                pending.extend(std::iter::from_fn(|| self.queue.try_recv().ok()));
+                let is_urgent = pending.iter().any(|item| item.kind == AnnouncementKind::Request { is_urgent: true });
+                let send_at = match pending.iter().all(|item| item.choice().is_some()) {
+                    true => send_choices_at,
+                    // A client that sends requests sequentially never waits here.
+                    false if last_batch_size > 1 && !is_urgent => last_sent_at + BATCH_INTERVAL,
+                    false => break,
+                };
+                let delay = send_at.since(now());
+                if delay.is_zero() || pending.len() >= JobAnnouncementBatch::MAX_REQUESTS {
+                    break;
+                }
+                let Ok(Some(next)) = timeout(delay, self.queue.recv()).await else { break };
                 pending.push_back(next);
             }
             // Drop requests that have been placed in the meantime. If a late node is the coordinator, it would
             // otherwise count jobs that never arrive. If none are left, an empty announcement serves as a health probe.
-            if was_late || self.node.health() != NodeResponsiveness::Responsive {
-                pending.retain(|item| !item.events.is_closed());
-            }
+            let (health, has_room) = (self.node.health(), pending.len() <= ANNOUNCE_QUEUE_CAPACITY);
+            let mut has_poll = false;
+            pending.retain(|item| match (&item.updates, item.kind) {
+                (Some(updates), _) => (health == NodeResponsiveness::Responsive && !was_late) || !updates.is_closed(),
+                (None, AnnouncementKind::Poll) => !std::mem::replace(&mut has_poll, true),
+                (None, _) => health != NodeResponsiveness::Unresponsive && has_room,
+            });
             // An announcement has a single signature, so other users' requests go into the next batch.
             let user = pending.front().and_then(PendingJobAnnouncement::user);
             let batch_size =
@@ -114,8 +153,9 @@ impl JobAnnouncer {
     }
 
     async fn announce(&self, batch: Vec<PendingJobAnnouncement>) {
-        let sent_at = now();
-        let result = self.post_batch(&batch).await;
+        let jobs: Vec<&PendingJobAnnouncement> =
+            batch.iter().filter(|item| item.kind != AnnouncementKind::Poll).collect();
+        let result = self.post_batch(&jobs, batch.first()).await;
         self.monitor.record_result(&self.node.url, &result);
         self.node.set_health(match &result {
             Err(NodeRequestError::Timeout(_) | NodeRequestError::Connection(_) | NodeRequestError::Broken(_)) => {
@@ -124,35 +164,45 @@ impl JobAnnouncer {
             _ => NodeResponsiveness::Responsive,
         });
         match result {
-            Ok(responses) => {
+            Ok((responses, report)) => {
                 if let Some(response) = responses.first() {
                     self.node.set_id(response.node);
                 }
-                for (item, response) in batch.into_iter().zip(responses) {
-                    notify(&item, self.index, JobAnnouncerUpdate::Response { response, sent_at });
+                self.view.lock().record_announced(now(), self.index, responses.first(), report);
+                for (job, response) in jobs.into_iter().zip(responses) {
+                    job.notify(self.index, JobAnnouncerUpdate::Response(response));
                 }
             }
             Err(error) => {
                 verbose!("announcement to {}: {error}", self.node.url);
-                let event = if error.is_retryable() {
+                self.view.lock().record_failed_announcement(self.index);
+                let update = if error.is_retryable() {
+                    self.view.lock().record_unavailable(self.index);
                     JobAnnouncerUpdate::NoResponse
                 } else {
                     JobAnnouncerUpdate::Rejected(error)
                 };
-                batch.iter().for_each(|item| notify(item, self.index, event.clone()));
+                jobs.iter().for_each(|job| job.notify(self.index, update.clone()));
             }
         }
     }
 
-    /// Sends one batch. Notifies its requests if the announce timeout expires, and drops the connection if the node
-    /// is silent.
-    async fn post_batch(&self, batch: &[PendingJobAnnouncement]) -> Result<Vec<EncryptionResponse>, NodeRequestError> {
-        let requests: Vec<EncryptionRequest> = batch.iter().map(|item| item.request.clone()).collect();
-        let body = serde_json::to_vec(&JobAnnouncementBatch { requests })
-            .map_err(|error| NodeRequestError::BadAnswer(format!("cannot encode the announcement: {error}")))?;
+    /// Sends one batch, signed like its `first` item. Notifies its jobs if the announce timeout expires, and drops the
+    /// connection if the node is silent.
+    async fn post_batch(
+        &self,
+        jobs: &[&PendingJobAnnouncement],
+        first: Option<&PendingJobAnnouncement>,
+    ) -> Result<(Vec<EncryptionResponse>, Option<NodeReport>), NodeRequestError> {
+        let encoding_error = |error| NodeRequestError::BadAnswer(format!("cannot encode the announcement: {error}"));
+        let requests: Vec<EncryptionRequest> = jobs.iter().map(|job| job.request.clone()).collect();
+        let body = serde_json::to_vec(&JobAnnouncementBatch { requests }).map_err(encoding_error)?;
+        let chosen = jobs.iter().map(|job| job.choice()).collect();
+        let hints = PlacementHints { chosen, ..self.view.lock().announce(now(), self.index) };
         let url = format!("{}{}", self.node.url, route::ANNOUNCEMENTS);
-        let request = self.http.post(&url);
-        let request = match batch.first() {
+        let request = self.http.post(&url).header(route::CLIENT_ID, &self.client_id);
+        let request = request.header(route::PLACEMENT_HINTS, serde_json::to_string(&hints).map_err(encoding_error)?);
+        let request = match first {
             Some(PendingJobAnnouncement { signer: Some(signer), request: first, .. }) => {
                 let id = first.request_id;
                 let signature = signer.authorization("POST", route::ANNOUNCEMENTS, BodyHash::from_body(&body), id);
@@ -161,16 +211,20 @@ impl JobAnnouncer {
             _ => self.settings.credentials.apply(&url, request),
         };
         let request = request.header("content-type", "application/json").body(body);
-        let post = http::send_for_json::<Vec<EncryptionResponse>>(request);
+        let post = async {
+            let response = http::send(request).await?;
+            let report = parse_node_report(response.headers());
+            Ok::<_, NodeRequestError>((http::read_json::<Vec<EncryptionResponse>>(response).await?, report))
+        };
         tokio::pin!(post);
         let soft_timeout = self.settings.announce_timeout;
-        let responses = match timeout(soft_timeout, &mut post).await {
+        let (responses, report) = match timeout(soft_timeout, &mut post).await {
             Ok(result) => result?,
             Err(_) => {
                 if self.node.health() == NodeResponsiveness::Responsive {
                     self.node.set_health(NodeResponsiveness::Slow);
                 }
-                batch.iter().for_each(|item| notify(item, self.index, JobAnnouncerUpdate::Late));
+                jobs.iter().for_each(|job| job.notify(self.index, JobAnnouncerUpdate::Late));
                 let hang_timeout = self.settings.announce_hang;
                 let hang = async {
                     let min_wait = tokio::time::sleep(hang_timeout.saturating_sub(soft_timeout));
@@ -183,16 +237,15 @@ impl JobAnnouncer {
                 }
             }
         };
-        let request_ids = batch.iter().map(|item| item.request.request_id);
+        let request_ids = jobs.iter().map(|job| job.request.request_id);
         if !responses.iter().map(|response| response.request_id).eq(request_ids) {
             return Err(NodeRequestError::BadAnswer("the responses do not match the announced requests".into()));
         }
-        Ok(responses)
+        Ok((responses, report))
     }
 }
 
-/// Sends an event to a pending request. Never blocks, because the channel has capacity for all of a request's events.
-/// The event is dropped if the request has already been placed.
-fn notify(item: &PendingJobAnnouncement, index: NodeIndex, event: JobAnnouncerUpdate) {
-    let _ = item.events.try_send((index, event));
+/// Returns `None` for a node before 0.4.0.
+pub(crate) fn parse_node_report(headers: &HeaderMap) -> Option<NodeReport> {
+    serde_json::from_slice(headers.get(route::NODE_REPORT)?.as_bytes()).ok()
 }

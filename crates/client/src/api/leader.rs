@@ -84,7 +84,9 @@ impl Cluster {
             // A final error does not indicate a leader change.
             Recovery::Fail => {}
             // Another request may have replaced the hint already.
-            Recovery::NextNode | Recovery::Backoff => _ = hint.take_if(|hint| **hint == *url),
+            Recovery::NextNode | Recovery::OtherNodesOnly | Recovery::Backoff => {
+                _ = hint.take_if(|hint| **hint == *url);
+            }
         }
         error
     }

@@ -1,7 +1,8 @@
 //! Finds the local IP addresses from which this machine reaches the nodes.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::IpAddr;
 
+use image_cloud_base::platform::net::route_source;
 use reqwest::Url;
 
 use super::cluster_client::Cluster;
@@ -25,10 +26,5 @@ async fn local_address_for(url: &str) -> Option<IpAddr> {
     let url = Url::parse(url).ok()?;
     let host = url.host_str()?.trim_matches(['[', ']']);
     let remote = tokio::net::lookup_host((host, url.port_or_known_default()?)).await.ok()?.next()?;
-    let unspecified: IpAddr =
-        if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
-    // Connecting a UDP socket sends no packets. It only selects a route and therefore a local address.
-    socket.connect(remote).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+    route_source(remote.ip())
 }

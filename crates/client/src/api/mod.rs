@@ -2,26 +2,32 @@
 //!
 //! [`Cluster`] (`cluster_client.rs`) holds the state shared by all calls. `node_calls.rs` has the calls that target a
 //! specific node. `leader.rs` routes requests to the leader for `kv.rs`, `members.rs`, `backup.rs`, `upgrade.rs` and
-//! `sharing.rs`. `retry/` is the retry policy of all calls. `job_announcer.rs` announces image jobs to one node.
-//! `restore_guard.rs` checks whether a cluster that is presumed lost is still running.
+//! `sharing.rs`. `retry/` is the retry policy of all calls. `job_announcer.rs` announces image jobs to one node, and
+//! `cluster_view.rs` holds what the client knows for placing them. `restore_guard.rs` checks whether a cluster that
+//! is presumed lost is still running.
 
 mod backup;
 mod backup_archive;
 mod blobs;
 mod closed_ports;
 pub(crate) mod cluster_client;
+pub(crate) mod cluster_view;
 mod error;
 pub(crate) mod http;
 mod inbox;
 pub(crate) mod job_announcer;
+mod join;
 mod kv;
 mod kv_watch;
 mod leader;
 mod load;
 mod local_address;
+pub mod mailbox;
 mod members;
 mod network_faults;
 mod node_calls;
+mod node_identity;
+pub mod node_poll;
 pub(crate) mod node_state;
 mod pinned_ca;
 pub(crate) mod placement_policy;
@@ -48,5 +54,5 @@ pub use node_calls::{NodeStatusResult, SimulatedFailureTarget, confirmed_coordin
 pub use request_signer::{UserRequestSigner, new_request_id};
 pub use restore_guard::RunningNode;
 pub use scheme_probe::{detect_scheme as find_scheme, is_node_at, is_reachable};
-pub use settings::{ClientCredentials, ClientSettings, NodeAddress};
+pub use settings::{ClientCredentials, ClientSettings, NodeAddress, credentials_directory};
 pub use standby::{NodeRestartOutcome, RemainingVoters};

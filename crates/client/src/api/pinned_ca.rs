@@ -1,4 +1,4 @@
-//! Bootstraps trust from an invitation code. The code contains the fingerprint of the cluster CA, and each node
+//! Bootstraps trust from an invitation code or a join code. The code contains the fingerprint of the cluster CA, and each node
 //! includes the CA certificate in its chain, so the client can pin the CA before sending any data.
 
 use std::sync::Arc;
@@ -28,9 +28,15 @@ impl ClientSettings {
     /// # Errors
     /// Fails if no node responds or the responding nodes belong to another cluster.
     pub async fn from_invitation(invitation: &InvitationCode) -> Result<ClientSettings, ClientError> {
-        let ca_cert = find_ca(&invitation.nodes, invitation.authority).await?;
-        let nodes =
-            invitation.nodes.iter().map(|address| NodeAddress { node: None, url: https_url(address) }).collect();
+        ClientSettings::from_fingerprint(&invitation.nodes, invitation.authority).await
+    }
+
+    pub(crate) async fn from_fingerprint(
+        nodes: &[HostAndPort],
+        fingerprint: CertificateFingerprint,
+    ) -> Result<ClientSettings, ClientError> {
+        let ca_cert = find_ca(nodes, fingerprint).await?;
+        let nodes = nodes.iter().map(|address| NodeAddress { node: None, url: https_url(address) }).collect();
         let credentials = ClientCredentials { authorities: vec![ca_cert], ..ClientCredentials::default() };
         Ok(ClientSettings { credentials, ..ClientSettings::new(nodes, rand::random()) })
     }
@@ -60,11 +66,10 @@ async fn find_ca(
         let (address, source) = failures.swap_remove(index);
         return Err(ClientError::Exchange { address, source });
     }
-    let why =
-        failures.first().map_or_else(|| "the invitation lists no nodes".to_owned(), |(_, error)| error.to_string());
+    let why = failures.first().map_or_else(|| "the code lists no nodes".to_owned(), |(_, error)| error.to_string());
     let addresses = nodes.iter().map(https_url).collect::<Vec<_>>().join(", ");
-    let advice =
-        "check that the cluster is running and this computer is on the same network (the invitation is still valid)";
+    let advice = "check that the cluster is running, that this computer is on the same network, and that the servers' \
+         firewalls allow that port (the code is still valid); if the servers' addresses have changed, ask for a new code";
     Err(ClientError::NobodyAnswers { addresses, why, advice })
 }
 
@@ -84,8 +89,8 @@ async fn fetch_ca(url: &str, fingerprint: CertificateFingerprint) -> Result<Cert
     match (verifier.matched_ca.lock().take(), result) {
         (Some(Some(ca_cert)), _) => Ok(ca_cert),
         (Some(None), _) => {
-            let message = "this node belongs to a different cluster than the invitation, so no data was sent; hint: ask for a \
-                 new invitation";
+            let message = "this node belongs to a different cluster than the code, so no data was sent; hint: ask for a \
+                 new code";
             Err(NodeRequestError::Certificate(message.to_owned()))
         }
         (None, Err(error)) => Err(NodeRequestError::from_transport(&error)),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use image_cloud_base::config::secrets::{
     ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, NodeSecrets, SecretsError, cluster_name_from_ca, read_certificates,
 };
-use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::route::CLUSTER;
 use image_cloud_image::ImageSizeLimits;
@@ -60,6 +60,15 @@ impl NodeAddress {
         config.nodes.iter().map(address).collect()
     }
 
+    /// Returns the addresses of the members that a node on this computer last knew.
+    pub(crate) fn from_joined_node(config: &ClusterConfig, joined: &JoinedNode) -> Vec<NodeAddress> {
+        // Another node may have one of these addresses by now, so the IDs are taken from the responses.
+        let mut urls: Vec<String> = joined.nodes.iter().map(|node| config.url(node)).collect();
+        urls.sort();
+        urls.dedup();
+        urls.into_iter().map(|url| NodeAddress { node: None, url }).collect()
+    }
+
     /// Returns whether the node has a loopback address.
     pub(super) fn is_local(&self) -> bool {
         Url::parse(&self.url).is_ok_and(|url| is_loopback(&url))
@@ -96,8 +105,8 @@ pub struct ClientSettings {
     /// Minimum time that an image job waits at a live node before it is also sent to another one. Half of the request
     /// deadline is used if that is longer.
     pub attempt_timeout: Duration,
-    /// Time to wait for the coordinator's placement. A node that takes longer to respond to an announcement is
-    /// considered slow.
+    /// Time to wait for the coordinator's placement while the client has no measurements of its own. A node that takes
+    /// longer to respond to an announcement is considered slow.
     pub announce_timeout: Duration,
     /// Minimum time after which an announcement to a silent node is aborted.
     pub announce_hang: Duration,
@@ -137,12 +146,13 @@ pub struct ClientCredentials {
 
 impl ClientCredentials {
     /// Loads credentials from files. Explicit paths must exist, while files in the configured secrets directory are
-    /// optional.
+    /// optional. For a cluster on other machines, the default is a bundle in the working directory.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
     pub fn load(config: &ClusterConfig, token: Option<&Path>, ca: Option<&Path>) -> Result<Self, SecretsError> {
-        let configured_path = |name| Some(config.secrets_directory().join(name)).filter(|path: &PathBuf| path.exists());
+        let directory = credentials_directory(config);
+        let configured_path = |name| Some(directory.join(name)).filter(|path: &PathBuf| path.exists());
         let token = token.map(Path::to_owned).or_else(|| configured_path(ADMIN_TOKEN_FILE));
         let ca_next_to_token =
             || token.as_ref().map(|token| token.with_file_name(CA_CERT_FILE)).filter(|path| path.exists());
@@ -178,6 +188,18 @@ impl ClientCredentials {
         let url = Url::parse(url).ok()?;
         (is_loopback(&url) || url.scheme() == "https").then_some(token)
     }
+}
+
+/// Returns the directory with the secrets of the configured cluster, which may not exist.
+pub fn credentials_directory(config: &ClusterConfig) -> PathBuf {
+    let configured = config.secrets_directory();
+    let is_remote = config.nodes.iter().any(|node| !node.http.is_loopback());
+    if !is_remote || config.secrets.is_some() || configured.exists() {
+        return configured;
+    }
+    let bundles = config.nodes.iter().map(|node| format!("node-{}", node.id));
+    let mut directories = bundles.chain(["secrets/operator", "."].map(str::to_owned)).map(PathBuf::from);
+    directories.find(|directory| directory.join(CA_CERT_FILE).exists()).unwrap_or(configured)
 }
 
 impl ClientSettings {

@@ -1,15 +1,15 @@
 //! Pure state of one announcement round: collects the nodes' responses to a request and decides where to send it.
 //!
-//! The coordinator's placement is used as soon as it arrives. Without one, the client picks the least-loaded node once
-//! no useful response is outstanding.
+//! The coordinator's placement is used as soon as it arrives. Without one, the client chooses a node once no
+//! useful response is outstanding.
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::EncryptionResponse;
 use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::MonotonicTime;
 
 use crate::api::NodeRequestError;
-use crate::api::job_announcer::{JobAnnouncerUpdate, NodeIndex};
+use crate::api::cluster_view::NodeIndex;
+use crate::api::job_announcer::JobAnnouncerUpdate;
 
 /// The state of one node's response.
 #[derive(Clone, Debug)]
@@ -18,7 +18,7 @@ enum AnnounceResponseState {
     Late,
     NoResponse,
     Rejected(NodeRequestError),
-    Responded { response: EncryptionResponse, sent_at: MonotonicTime },
+    Responded(EncryptionResponse),
 }
 
 /// The next step in a round.
@@ -27,21 +27,11 @@ pub(super) enum PlacementDecision {
     /// Upload to the node assigned by the coordinator.
     Placed(NodeIndex),
     /// Stop waiting and pick one of these nodes.
-    Choose(Vec<PlacementCandidate>),
+    Choose(Vec<NodeIndex>),
     /// Wait for more responses.
     Wait,
     /// No node is accepting jobs.
     NoNode,
-}
-
-/// An active node that is eligible for load-based placement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct PlacementCandidate {
-    pub index: NodeIndex,
-    /// The reported load, in hundredths of a job per worker.
-    pub load: u64,
-    /// When the announcement was sent.
-    pub sent_at: MonotonicTime,
 }
 
 /// Client-side node state that is independent of the current round.
@@ -69,9 +59,7 @@ impl JobAnnounceRound {
             JobAnnouncerUpdate::Late => AnnounceResponseState::Late,
             JobAnnouncerUpdate::NoResponse => AnnounceResponseState::NoResponse,
             JobAnnouncerUpdate::Rejected(error) => AnnounceResponseState::Rejected(error),
-            JobAnnouncerUpdate::Response { response, sent_at } => {
-                AnnounceResponseState::Responded { response, sent_at }
-            }
+            JobAnnouncerUpdate::Response(response) => AnnounceResponseState::Responded(response),
         };
     }
 
@@ -104,7 +92,7 @@ impl JobAnnounceRound {
         {
             return PlacementDecision::Placed(index);
         }
-        let candidates: Vec<PlacementCandidate> = self.candidates().collect();
+        let candidates: Vec<NodeIndex> = self.candidates().collect();
         let has_pending = self.entries.iter().any(|entry| matches!(entry, AnnounceResponseState::Pending));
         let has_late =
             self.rejection().is_none() && self.entries.iter().any(|entry| matches!(entry, AnnounceResponseState::Late));
@@ -113,8 +101,7 @@ impl JobAnnounceRound {
         {
             return PlacementDecision::Wait;
         }
-        let healthy: Vec<PlacementCandidate> =
-            candidates.iter().copied().filter(|candidate| !view.is_suspect(candidate.index)).collect();
+        let healthy: Vec<NodeIndex> = candidates.iter().copied().filter(|index| !view.is_suspect(*index)).collect();
         match (healthy.is_empty(), placed, candidates.is_empty()) {
             (false, ..) => PlacementDecision::Choose(healthy),
             (true, Some(index), _) => PlacementDecision::Placed(index),
@@ -126,25 +113,20 @@ impl JobAnnounceRound {
     /// Returns the placement from the coordinator of the highest reported term. Only the coordinator's own response is
     /// authoritative.
     fn placement(&self) -> Option<NodeId> {
-        let latest = self.responses().filter_map(|(_, response, _)| response.coordinator).max()?;
+        let latest = self.responses().filter_map(|(_, response)| response.coordinator).max()?;
         self.responses()
-            .find(|(_, response, _)| response.node == latest.node && response.coordinator == Some(latest))
-            .and_then(|(_, response, _)| response.placement)
+            .find(|(_, response)| response.node == latest.node && response.coordinator == Some(latest))
+            .and_then(|(_, response)| response.placement)
     }
 
-    fn candidates(&self) -> impl Iterator<Item = PlacementCandidate> {
-        self.responses().filter(|(_, response, _)| response.state == NodeState::Active).map(
-            |(index, response, sent_at)| PlacementCandidate {
-                index,
-                load: u64::from(response.load.hundredths()),
-                sent_at,
-            },
-        )
+    /// The Active nodes that have responded.
+    fn candidates(&self) -> impl Iterator<Item = NodeIndex> {
+        self.responses().filter(|(_, response)| response.state == NodeState::Active).map(|(index, _)| index)
     }
 
-    fn responses(&self) -> impl Iterator<Item = (NodeIndex, &EncryptionResponse, MonotonicTime)> {
+    fn responses(&self) -> impl Iterator<Item = (NodeIndex, &EncryptionResponse)> {
         self.entries.iter().enumerate().filter_map(|(index, entry)| match entry {
-            AnnounceResponseState::Responded { response, sent_at } => Some((index, response, *sent_at)),
+            AnnounceResponseState::Responded(response) => Some((index, response)),
             _ => None,
         })
     }
@@ -155,21 +137,6 @@ impl JobAnnounceRound {
 pub(super) enum AnnounceTimeoutState {
     Running,
     Expired,
-}
-
-/// Returns the least-loaded candidates, counting this client's jobs that are not yet reflected in the reported load
-/// (`unreported_jobs`).
-pub(super) fn least_loaded(
-    candidates: &[PlacementCandidate],
-    unreported_jobs: impl Fn(&PlacementCandidate) -> u64,
-) -> Vec<NodeIndex> {
-    let expected_load = |candidate: &PlacementCandidate| candidate.load + 100 * unreported_jobs(candidate);
-    let min_load = candidates.iter().map(expected_load).min();
-    candidates
-        .iter()
-        .filter(|&candidate| Some(expected_load(candidate)) == min_load)
-        .map(|candidate| candidate.index)
-        .collect()
 }
 
 #[cfg(test)]

@@ -9,27 +9,28 @@
 //!   │ 6 ◀───────────────────────────────────────────── PNG, x-node, x-job-micros│
 //! ```
 //!
-//! 1. The client announces the request (ID, operation, size) to **all** nodes. Requests that arrive during an
-//!    announcement are batched into the next one (`api/job_announcer.rs`).
+//! 1. The client announces the request (ID, operation, size) to **all** nodes, with its measurements of the links.
+//!    Requests that arrive during an announcement are batched into the next one (`api/job_announcer.rs`).
 //! 2. Each node responds with its load and its current coordinator. The coordinator's response includes the placement
-//!    (`image_cloud_core::job_placement`). If no placement arrives within 100 ms, the client picks the
-//!    least-loaded node (`announce_round.rs`). The baseline policies skip both steps (`placement.rs`).
+//!    (`image_cloud_core::job_placement`). If waiting for it would not pay, or it is late, the client chooses with the
+//!    same estimate (`api/cluster_view.rs`, `announce_round.rs`). The baseline policies skip both steps (`placement.rs`).
 //! 3. The client uploads the image to the chosen node only, with the request ID as `Idempotency-Key` (`upload.rs`).
 //! 4. The node runs admission control before reading the image. If it is overloaded, it returns `Busy` with a retry
-//!    delay (`image_cloud_core::job_admission`).
+//!    delay (`image_cloud_core::job_admission`). Clients take turns in its queue (`image_cloud_core::job_scheduler`).
 //! 5. A low-priority worker thread seals or labels the image ([`image`](image_cloud_image)). A decoder panic fails only
 //!    that request.
 //! 6. The response body is the output PNG. Nodes serve duplicate IDs from a small bounded cache.
 //!
-//! The client waits at a live node, however long its queue is. If the node falls silent, the client repeats these steps
-//! with another node and the same ID, and takes the first response (`run.rs`, `api/retry/`). It then closes the other
-//! connection, which cancels the job there unless it is already running. Rejected attempts are retried until the
-//! deadline.
+//! The client waits at a live node, unless another one would be much faster (`second_copy.rs`). If the node falls
+//! silent, the client repeats these steps with another node and the same ID, and takes the first response (`run.rs`,
+//! `api/retry/`). It then closes the other connection, which cancels the job there unless it is already running.
+//! Rejected attempts are retried until the deadline.
 
 mod announce_round;
 mod attempt_log;
 mod placement;
 mod run;
+mod second_copy;
 mod upload;
 
 pub use upload::ImageOwnershipTerms;
@@ -39,8 +40,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{ImageJobKind, ImageLabel, SealedImageEncoding};
+use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind, ImageLabel, SealedImageEncoding};
 
 pub use crate::api::placement_policy::PlacementPolicy;
 use crate::api::{NodeRequestError, UserRequestSigner};
@@ -55,6 +57,16 @@ pub struct Job {
     /// The file name, stored in the sealed payload.
     pub name: String,
     pub work: JobSpec,
+}
+
+impl Job {
+    fn size(&self) -> JobSize {
+        JobSize::new(self.work.operation(), self.image.len() as u64)
+    }
+
+    fn announcement(&self) -> EncryptionRequest {
+        EncryptionRequest { request_id: self.id, operation: self.work.operation(), size_bytes: self.image.len() as u64 }
+    }
 }
 
 /// A job's operation and parameters.
@@ -94,7 +106,7 @@ impl JobSpec {
 pub enum JobPlacementSource {
     /// The coordinator assigned the node.
     Coordinator,
-    /// The client picked the least-loaded node because no coordinator responded within 100 ms.
+    /// The client chose the node, because waiting for the coordinator would not pay or it did not respond in time.
     Client,
 }
 
@@ -119,7 +131,8 @@ pub struct JobAttempt {
     /// The portion of `took` spent choosing a node.
     pub announce: Duration,
     /// The error code if the attempt failed: `busy`, `connection`, `not_active`, `dropped`, `no_node`, etc. An attempt
-    /// that was still open when the job ended has `timeout`, or `cancelled` if an earlier attempt succeeded.
+    /// that was still open when the job ended has `timeout`, or `cancelled` if an earlier attempt succeeded or the job
+    /// moved to a faster node.
     pub failure: Option<String>,
 }
 
@@ -136,6 +149,20 @@ pub struct JobOutput {
     pub repeated: bool,
     /// All attempts, ending with the successful one.
     pub attempts: Vec<JobAttempt>,
+}
+
+/// How the time of a successful job divides. The four parts add up to its latency.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobTimes {
+    /// Until the successful upload started, including any earlier attempts.
+    pub placement: Duration,
+    /// The upload and the download.
+    pub transfer: Duration,
+    /// Waiting for a worker.
+    pub queue: Duration,
+    /// On the worker.
+    pub work: Duration,
 }
 
 /// A job that was permanently rejected or exceeded its deadline.

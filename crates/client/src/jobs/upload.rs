@@ -8,12 +8,16 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
+use image_cloud_base::time::{MonotonicTime, now};
 use reqwest::Url;
 use reqwest::header::HeaderMap;
 
+use super::placement::Placement;
 use super::{Job, JobSpec};
 use crate::api::cluster_client::ClusterClientState;
-use crate::api::retry::{NodeUrl, UploadProgress, upload_body};
+use crate::api::cluster_view::NodeIndex;
+use crate::api::job_announcer::parse_node_report;
+use crate::api::retry::{UploadProgress, upload_body};
 use crate::api::{NodeRequestError, UserRequestSigner, http};
 
 /// The owner and access terms of a sealed image.
@@ -38,16 +42,43 @@ pub(super) struct JobUploadResponse {
     pub node: Option<NodeId>,
     pub job_time: Duration,
     pub repeated: bool,
+    /// The job's time in the node's queue and on its worker, if reported.
+    pub queue_and_work: Option<(Duration, Duration)>,
 }
 
-/// Uploads `job` to the node at `base` and reads the output image.
+/// Uploads `job` to the node of its `placement` and reads the output image. The client's view learns from the result.
 pub(super) async fn upload(
     shared: &ClusterClientState,
-    base: &NodeUrl,
+    placement: Placement,
     job: &Job,
+    deadline: MonotonicTime,
     progress: &UploadProgress,
 ) -> Result<JobUploadResponse, NodeRequestError> {
-    let (settings, monitor) = (&shared.settings, &shared.retry.monitor);
+    let index = placement.job.node;
+    let result = exchange(shared, index, job, deadline, progress).await;
+    match &result {
+        Ok(JobUploadResponse { queue_and_work: Some((queue, work)), .. }) => {
+            shared.view.lock().record_response(now(), &placement.job, *queue + *work);
+        }
+        Err(NodeRequestError::Connection(_) | NodeRequestError::Broken(_)) => {
+            shared.view.lock().record_unavailable(index);
+        }
+        Err(error) if error.problem_code() == Some(ProblemCode::NotActive) => {
+            shared.view.lock().record_unavailable(index);
+        }
+        _ => {}
+    }
+    result
+}
+
+async fn exchange(
+    shared: &ClusterClientState,
+    index: NodeIndex,
+    job: &Job,
+    deadline: MonotonicTime,
+    progress: &UploadProgress,
+) -> Result<JobUploadResponse, NodeRequestError> {
+    let (base, settings, monitor) = (&shared.urls[index], &shared.settings, &shared.retry.monitor);
     let url = job_url(base, job)?;
     let request = shared.http.post(url.clone());
     let request = match signature(&url, job) {
@@ -56,17 +87,24 @@ pub(super) async fn upload(
     };
     let request = request
         .header(route::REQUEST_ID, job.id.to_string())
+        .header(route::CLIENT_ID, &shared.client_id)
+        .header(route::TIMEOUT_MS, deadline.since(now()).as_millis() as u64)
         .header(route::CANCEL_ON_CLOSE, "true")
         .header("content-type", "application/octet-stream")
         .body(upload_body(monitor, base, job.image.clone(), progress.clone()));
     let response = http::send(request).await?;
     let headers = response.headers();
     let node = header(headers, route::NODE).and_then(|text| text.parse().ok());
-    let micros = header(headers, route::JOB_MICROS).and_then(|text| text.parse().ok());
+    let time = |name| header(headers, name).and_then(|text| text.parse().ok()).map(Duration::from_micros);
+    let job_time = time(route::JOB_MICROS).unwrap_or_default();
+    let queue_and_work = time(route::QUEUE_MICROS).zip(time(route::WORK_MICROS));
+    if let Some(report) = parse_node_report(headers) {
+        shared.view.lock().record_report(now(), index, report);
+    }
     let repeated = header(headers, route::REPEATED) == Some("true");
     let image =
         http::read_body_with_progress(response, settings.answer_limit, || monitor.record_activity(base)).await?;
-    Ok(JobUploadResponse { image, node, job_time: Duration::from_micros(micros.unwrap_or_default()), repeated })
+    Ok(JobUploadResponse { image, node, job_time, repeated, queue_and_work })
 }
 
 /// Signs the upload if the job has a signer. Signatures expire after two minutes, so each attempt is signed separately.

@@ -6,6 +6,7 @@
 //! cluster, and renamed once the cluster has accepted them. A crash therefore never leaves a user without keys. If two
 //! sets of keys exist, the cluster determines which is current.
 
+mod administered_clusters;
 mod image_catalog;
 mod joined_clusters;
 mod leases;
@@ -14,9 +15,10 @@ mod records;
 mod request_journal;
 
 use std::iter;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+pub use administered_clusters::AdministeredCluster;
 pub use image_catalog::{CatalogEntry, OriginalImageHash};
 pub use joined_clusters::require_single_cluster;
 pub use leases::{OfflineViewLease, StoredViewLeases, ViewLeaseError, ViewLeaseStore};
@@ -29,6 +31,7 @@ use image_cloud_base::config::secrets::{
 };
 use image_cloud_base::id::{ClusterId, UserId};
 use image_cloud_base::identity::UserPrivateKeys;
+use image_cloud_base::platform::fs::user_data_directory;
 use image_cloud_base::protocol::user::UserPublicKeys;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::file_name::safe_stem;
@@ -67,6 +70,11 @@ pub struct UserIdentity {
 }
 
 impl KeyStore {
+    /// Returns the default location of the key store, or `None` if the user has no home directory.
+    pub fn default_directory() -> Option<PathBuf> {
+        Some(user_data_directory()?.join("image-cloud"))
+    }
+
     /// Opens the store in `directory`, creating it if necessary.
     ///
     /// # Errors

@@ -1,12 +1,13 @@
-//! Selects the cluster for a command: the configured one, or a local one created by `cloud-node up -n`.
+//! Selects the cluster for a command: the configured one, or one that `cloud-node up -n`, `create` or `join` set up here.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::fs::create_directory;
 
 use super::NodeRunnerError;
+use crate::NodeAddress;
 
 /// The runner's subdirectory of the data directory.
 const RUN_DIRECTORY: &str = "run";
@@ -28,6 +29,7 @@ impl SelectedCluster {
         let load_from = |file: Option<&Path>| -> Result<SelectedCluster, NodeRunnerError> {
             let mut config = ClusterConfig::load(file)?;
             config.data = data.map_or(config.data, Path::to_owned);
+            JoinedNode::apply(&mut config)?;
             Ok(SelectedCluster { config, file: file.map(Path::to_owned) })
         };
         let selected = load_from(config_path)?;
@@ -65,6 +67,17 @@ impl SelectedCluster {
         }
         selected.config.nodes.truncate(usize::from(count));
         Ok(selected)
+    }
+
+    /// Returns the addresses of all known nodes. A node that has joined a cluster also knows those on other computers.
+    ///
+    /// # Errors
+    /// Fails if that node's record is damaged.
+    pub fn addresses(&self) -> Result<Vec<NodeAddress>, NodeRunnerError> {
+        Ok(match JoinedNode::load(&self.config)? {
+            Some(joined) => NodeAddress::from_joined_node(&self.config, &joined),
+            None => NodeAddress::from_config(&self.config),
+        })
     }
 
     /// The directory for the runner's log and socket.

@@ -3,6 +3,7 @@
 mod blob_copies;
 pub mod describe_events;
 mod log_comparison;
+mod network_advice;
 mod observer;
 mod overview;
 mod upgrade_status;

@@ -7,7 +7,7 @@ use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::protocol::load::PlannedTransfer;
-use image_cloud_base::protocol::membership::format_quorum_loss;
+use image_cloud_base::protocol::membership::{format_quorum_loss, majority};
 use image_cloud_base::protocol::status::{
     ElectedCoordinator, NodeHealthWarning, NodeState, NodeStatus, PeerStatus, RaftRole,
 };
@@ -15,11 +15,9 @@ use image_cloud_base::time::format_local;
 use serde::Serialize;
 
 use super::describe_events::{self, describe_cause};
+use super::network_advice::{RECENT_CONTACT_WINDOW_MS, network_advice};
 use super::upgrade_status::ClusterUpgradeStatus;
 use crate::api::{NodeStatusResult, confirmed_coordinator};
-
-/// A node is considered live if a peer received a heartbeat from it within this window.
-const RECENT_CONTACT_WINDOW_MS: u64 = 1_000;
 
 /// The cluster state as reported by its nodes.
 #[derive(Debug, Serialize)]
@@ -89,6 +87,7 @@ impl ClusterOverview {
             self.upgrade().filter(|_| !self.is_before_first_election()).and_then(|upgrade| upgrade.describe());
         outsider_advice
             .chain(self.bootstrap_advice())
+            .chain(network_advice(&statuses().collect::<Vec<_>>(), self.coordinator.is_some()))
             .chain(self.partition_warnings())
             .chain(self.link_warnings())
             .chain(standby_advice)
@@ -148,7 +147,13 @@ impl ClusterOverview {
     fn bootstrap_advice(&self) -> Option<String> {
         let missing = self.missing_nodes();
         let hint = missing.first().map_or_else(String::new, |node| {
-            format!("; hint: start {}, e.g. with `cloud-node {node}`", describe_events::format_nodes(&missing))
+            let can_bootstrap = self.nodes.len() - missing.len() >= majority(self.nodes.len());
+            let bootstrap =
+                if can_bootstrap { ", or restart a running node with --bootstrap to begin without" } else { "" };
+            format!(
+                "; hint: start {}, e.g. with `cloud-node {node}`{bootstrap}",
+                describe_events::format_nodes(&missing)
+            )
         });
         self.is_bootstrapping()
             .then(|| format!("a new cluster starts once all configured nodes can reach each other{hint}"))

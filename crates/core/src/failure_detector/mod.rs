@@ -1,13 +1,15 @@
 //! The failure detector. Tracks peer liveness from local observations: heartbeats, closed connections, refused
 //! connections and Raft appends.
 //!
-//! It handles three effects, observed in measurements, that would mislead a simpler detector:
+//! It handles four effects, observed in measurements, that would mislead a simpler detector:
 //!
 //! - A killed process closes its connections before its listening port, so one probe is not enough.
 //! - After a local process pause, all peers appear unresponsive, so a late tick raises no suspicions.
 //! - A node whose Raft is hung keeps sending heartbeats, so Raft appends are monitored too.
+//! - Wi-Fi links stall for longer than the timeout, so each peer's timeout adapts (`stall_history.rs`).
 
 mod peer;
+mod stall_history;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +27,7 @@ use peer::{PeerLivenessState, PortProbeSeries};
 pub struct FailureDetectorSettings {
     /// The configured peers. [`FailureDetectorInput::Peers`] replaces them once there is a membership.
     pub peers: Vec<NodeId>,
-    /// Heartbeat timeout (150 ms). A node is suspected once it is exceeded on two consecutive ticks.
+    /// Initial heartbeat timeout (150 ms). A node is suspected once it is exceeded on two consecutive ticks.
     pub suspicion: Duration,
     /// Tick interval (5 ms).
     pub tick: Duration,
@@ -189,6 +191,24 @@ impl FailureDetector {
         effects
     }
 
+    /// Adapts the node's timeout to a heartbeat that it sent at `sent_unix_ms`, by its own clock.
+    pub fn measure_link(&mut self, now: MonotonicTime, node: NodeId, sent_unix_ms: u64) {
+        let is_tick_late = self.is_tick_late(now);
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        if is_tick_late {
+            peer.stalls.ignore_gap();
+        }
+        peer.stalls.record_heartbeat(now, sent_unix_ms, self.settings.suspicion);
+    }
+
+    /// Makes a coordinator subject to suspicion before its first heartbeat. It may be known only from another node's
+    /// report, and have failed before this node started.
+    pub fn expect_heartbeats(&mut self, now: MonotonicTime, coordinator: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&coordinator) {
+            peer.expected_since.get_or_insert(now);
+        }
+    }
+
     /// Returns the currently suspected nodes.
     #[cfg(test)]
     pub fn suspected(&self) -> impl Iterator<Item = NodeId> + '_ {
@@ -221,6 +241,7 @@ impl FailureDetector {
     fn handle_resume(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
         let seen_peers: Vec<NodeId> =
             self.peers.iter().filter(|(_, peer)| peer.last_heartbeat.is_some()).map(|(node, _)| *node).collect();
+        self.peers.values_mut().for_each(|peer| peer.stalls.ignore_gap());
         for node in seen_peers {
             self.handle_heartbeat(now, node, effects);
         }
@@ -306,6 +327,8 @@ impl FailureDetector {
     fn handle_append(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
         if let Some(leader_state) = &mut self.leader_state {
             (leader_state.last_append, leader_state.overdue_ticks) = (now, 0);
+            // A leader whose appends arrive is alive, with or without heartbeats.
+            self.peers.entry(leader_state.leader).and_modify(|peer| peer.expected_since = Some(now));
         }
         self.clear_raft_suspicion(effects);
     }
@@ -339,12 +362,15 @@ impl FailureDetector {
         }
         if was_paused {
             // The pause may explain the missing heartbeats, so give the peers until the next ticks.
-            self.peers.values_mut().for_each(|peer| peer.overdue_ticks = 0);
+            for peer in self.peers.values_mut() {
+                peer.overdue_ticks = 0;
+                peer.stalls.ignore_gap();
+            }
             self.leader_state.iter_mut().for_each(|leader_state| leader_state.overdue_ticks = 0);
             return;
         }
         for (node, peer) in &mut self.peers {
-            if peer.record_tick(now, self.settings.suspicion)
+            if peer.record_tick(now, &self.settings)
                 && peer.suspicion.is_none_or(|cause| cause == ElectionCause::RaftSilence)
             {
                 peer.suspicion = Some(ElectionCause::Silence);
@@ -380,7 +406,9 @@ impl FailureDetector {
     /// Whether the node's heartbeat timeout has elapsed. For a node that has never sent a heartbeat, it is measured
     /// from local startup.
     fn is_unresponsive(&self, now: MonotonicTime, node: NodeId) -> bool {
-        self.last_heard(node).or(self.started_at).is_some_and(|since| now.since(since) > self.settings.suspicion)
+        let configured = self.settings.suspicion;
+        let timeout = self.peers.get(&node).map_or(configured, |peer| peer.stalls.timeout(now, configured));
+        self.last_heard(node).or(self.started_at).is_some_and(|since| now.since(since) > timeout)
     }
 
     /// Reports that the node is not gone: it is either alive or only its Raft is unresponsive.

@@ -7,12 +7,16 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId, ProbeVerdict};
 use image_cloud_base::time::MonotonicTime;
 
-use super::{FailureDetectorEffect, OVERDUE_TICK_THRESHOLD};
+use super::stall_history::StallHistory;
+use super::{FailureDetectorEffect, FailureDetectorSettings, OVERDUE_TICK_THRESHOLD};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PeerLivenessState {
     /// When the last heartbeat arrived, or `None` before the first.
     pub last_heartbeat: Option<MonotonicTime>,
+    /// Since when a peer that has sent no heartbeat is known to be the coordinator.
+    pub expected_since: Option<MonotonicTime>,
+    pub stalls: StallHistory,
     /// Number of consecutive ticks on which the heartbeat was overdue.
     pub overdue_ticks: u8,
     /// The cause of the current suspicion, if any.
@@ -100,8 +104,12 @@ impl PeerLivenessState {
     }
 
     /// Records a tick. Returns whether the heartbeat has been overdue for enough consecutive ticks.
-    pub fn record_tick(&mut self, now: MonotonicTime, timeout: Duration) -> bool {
-        let is_overdue = self.last_heartbeat.is_some_and(|last_heartbeat| now.since(last_heartbeat) > timeout);
+    pub fn record_tick(&mut self, now: MonotonicTime, settings: &FailureDetectorSettings) -> bool {
+        let is_overdue = match self.last_heartbeat {
+            Some(last_heartbeat) => now.since(last_heartbeat) > self.stalls.timeout(now, settings.suspicion),
+            // The first heartbeat needs a new connection.
+            None => self.expected_since.is_some_and(|since| now.since(since) > settings.lease.max(settings.suspicion)),
+        };
         self.overdue_ticks =
             if is_overdue { self.overdue_ticks.saturating_add(1).min(OVERDUE_TICK_THRESHOLD) } else { 0 };
         self.overdue_ticks >= OVERDUE_TICK_THRESHOLD

@@ -289,3 +289,56 @@ fn probe_timeout_is_shorter_than_verdict_timeout() {
     let settings = settings(vec![NODE_1]);
     assert!(settings.probe_limit < settings.patience, "{settings:?}");
 }
+
+/// Delivers heartbeats from node 1, given as arrival and send times, with ticks in between unless `is_paused`. Returns
+/// the detector and the last arrival time.
+fn detector_after(heartbeats: &[(u64, u64)], is_paused: bool) -> (FailureDetector, u64) {
+    let (mut detector, mut now) = (FailureDetector::new(settings(vec![NODE_1])), 0);
+    detector.step(ms(0), FailureDetectorInput::Tick);
+    for &(arrival, sent) in heartbeats {
+        run_ticks(&mut detector, if is_paused { arrival.saturating_sub(5) } else { now }, arrival);
+        detector.measure_link(ms(arrival), NODE_1, sent);
+        detector.step(ms(arrival), FailureDetectorInput::Heard { node: NODE_1 });
+        now = arrival;
+    }
+    (detector, now)
+}
+
+/// Returns how long node 1 must be silent after these heartbeats until it is suspected.
+fn detection_time(heartbeats: &[(u64, u64)], is_paused: bool) -> u64 {
+    let (mut detector, now) = detector_after(heartbeats, is_paused);
+    run_ticks(&mut detector, now, now + 2_000)[0].0 - now
+}
+
+#[test]
+fn only_short_link_stalls_raise_the_timeout() {
+    for (case, heartbeats, is_paused, expected) in [
+        ("a stall", &[(0, 0), (220, 20)][..], false, 445),
+        ("a shorter stall later", &[(0, 0), (400, 20), (600, 40)], false, 805),
+        ("a stall near the limit", &[(0, 0), (900, 20)], false, 1_005),
+        ("jitter", &[(0, 0), (140, 20)], false, 160),
+        ("an outage", &[(0, 0), (5_000, 20)], false, 160),
+        ("the sender paused, failed or restarted", &[(0, 0), (400, 400)], false, 160),
+        ("this node paused", &[(0, 0), (400, 20)], true, 160),
+    ] {
+        assert_eq!(detection_time(heartbeats, is_paused), expected, "{case}");
+    }
+}
+
+#[test]
+fn raised_timeout_decays_over_ten_minutes() {
+    let after = |quiet_ms: u64| detection_time(&[(0, 0), (220, 20), (quiet_ms, quiet_ms)], false);
+    assert_eq!([after(120_000), after(300_000), after(601_000)], [390, 300, 160]);
+}
+
+#[test]
+fn raised_timeout_applies_to_verdicts_but_not_to_refused_connections() {
+    let (mut detector, now) = detector_after(&[(0, 0), (220, 20)], false);
+    assert_eq!(run_ticks(&mut detector, now, 440), []);
+    assert_eq!(detector.step(ms(440), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
+    let verdict = detector.step(ms(440), probe_result(PortProbeOutcome::NoAnswer));
+    assert_eq!(verdict, [verdict_effect(1, ProbeVerdict::Alive)]);
+    detector.step(ms(440), FailureDetectorInput::Closed { node: NODE_1 });
+    let refusal = detector.step(ms(440), probe_result(PortProbeOutcome::Refused));
+    assert_eq!(refusal, [suspected(ElectionCause::ConnectionRefused)]);
+}

@@ -22,14 +22,17 @@ pub fn with_lists(command: Command) -> Command {
         let as_list = |argument: Arg| argument.action(ArgAction::Append).value_name(list_name);
         match argument.get_id().as_str() {
             "clients" => as_list(argument).value_parser(parse_clients),
-            "nodes" | "rate" | "placement" => as_list(argument).value_delimiter(','),
-            "attach" => argument.num_args(0..=1).help(format!("{help} [default: the nodes in config/cluster.toml]")),
+            "nodes" | "down" | "rate" | "placement" => as_list(argument).value_delimiter(','),
+            "attach" => argument
+                .num_args(0..=1)
+                .help(format!("{help} [default: the nodes in config/cluster.toml, or the cluster you joined]")),
             _ => argument,
         }
     };
     let repeat = Arg::new(REPEAT).long(REPEAT).value_name("N").value_parser(integer_parser(1..=MAX_RUNS)).help(
-        "Number of runs per combination; a list in --clients, --rate, --nodes or --placement runs every combination",
+        "Number of runs per combination; a list in --clients, --rate, --nodes, --down or --placement runs every combination",
     );
+    let repeat = repeat.conflicts_with("assist");
     let with_parent = Arg::new(WITH_PARENT).long(WITH_PARENT).action(ArgAction::SetTrue).hide(true);
     command.mut_args(extend).arg(repeat).arg(with_parent)
 }
@@ -66,7 +69,7 @@ pub fn axis_values(matches: &ArgMatches, axis: Axis) -> Vec<String> {
         Axis::Clients => {
             matches.get_many::<Vec<u32>>(name).into_iter().flatten().flatten().map(u32::to_string).collect()
         }
-        Axis::Nodes => values::<u16>(matches, axis),
+        Axis::Nodes | Axis::Down => values::<u16>(matches, axis),
         Axis::Rate => values::<f64>(matches, axis),
         Axis::Placement => {
             matches.get_raw(name).into_iter().flatten().map(|raw| raw.to_string_lossy().into()).collect()

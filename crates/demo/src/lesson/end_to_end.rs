@@ -19,7 +19,7 @@ use image_cloud_image::ImageSizeLimits;
 use super::kv_helpers::{RevisionsByKey, find_missing, get, put, write};
 use super::lesson_cluster::{LessonCluster, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};
-use crate::terminal::error_reason;
+use crate::console::terminal::error_reason;
 
 const PREFIX: &str = "message/";
 const VIEWS: u64 = 2;

@@ -13,8 +13,8 @@ use image_cloud_base::time::now;
 use image_cloud_client::observe::{ClusterObserver, RaftLogComparison, RaftLogComparisonRow};
 use image_cloud_client::{ClientSettings, Cluster};
 
-use crate::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
-use crate::replica_check::wait_for_convergence;
+use crate::cluster::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
+use crate::cluster::replica_check::wait_for_convergence;
 
 /// Five nodes keep a quorum when two are killed or partitioned.
 const NODE_COUNT: u16 = 5;

@@ -16,7 +16,7 @@ use image_cloud_client::Cluster;
 use super::kv_helpers::{get, put, write};
 use super::lesson_cluster::{LessonCluster, all_nodes, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};
-use crate::terminal::error_reason;
+use crate::console::terminal::error_reason;
 
 const COLOR_KEY: &str = "color";
 /// Number of log entries to display.

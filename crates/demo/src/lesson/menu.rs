@@ -6,7 +6,7 @@ use tokio::sync::mpsc::{Receiver, channel};
 
 use super::catalog::{self, LessonSelection};
 use super::{LessonArguments, print, run_sequence, save_walkthrough};
-use crate::terminal::print;
+use crate::console::terminal::print;
 
 /// Runs the lessons that the user selects until they quit. Returns whether all lessons passed.
 ///

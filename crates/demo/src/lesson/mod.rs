@@ -32,9 +32,10 @@ use image_cloud_client::web::dashboard::fault_buttons::DashboardButtonSet;
 use image_cloud_client::web::dashboard::lesson_panel::END_LABEL;
 use image_cloud_client::web::dashboard::{self, DashboardServer};
 
-use crate::local_cluster::LocalClusterError;
-use crate::terminal::error_reason;
-use crate::{interrupt, run_directory, terminal};
+use crate::cluster::local_cluster::LocalClusterError;
+use crate::console::terminal::error_reason;
+use crate::console::{interrupt, terminal};
+use crate::record::run_directory;
 use catalog::{DemoLesson, LessonSelection};
 use lesson_cluster::LessonCluster;
 use transcript::LessonTranscript;

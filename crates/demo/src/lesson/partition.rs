@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::kv_helpers::{get, list, put, write};
 use super::lesson_cluster::{LessonCluster, all_nodes, format_node_list, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};
-use crate::terminal::error_reason;
+use crate::console::terminal::error_reason;
 
 const PREFIX: &str = "side/";
 const MINORITY_KEY: &str = "side/smaller";

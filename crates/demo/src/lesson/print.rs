@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::catalog::DemoLesson;
 use super::transcript::{LessonStep, LessonStepUpdate, LessonStepVerdict, LessonTranscript};
-use crate::report::text::wrap_text;
-use crate::terminal::{TerminalTextStyle, columns, detect_color_mode, paint, print};
+use crate::console::terminal::{TerminalTextStyle, columns, detect_color_mode, paint, print};
+use crate::format::wrap_text;
 
 /// Maximum line width, for readability on wide terminals.
 const MAX_COLUMNS: usize = 80;

@@ -1,23 +1,25 @@
-//! `demo merge RUN…`: combines runs that several client machines sent to one cluster at the same time. `source` reads
-//! the runs, `combine` adds them up, and `render` formats the result.
+//! `demo merge RUN…`: combines runs that several client machines sent to one cluster at the same time.
 
-mod combine;
-mod render;
-mod source;
+pub mod combine;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result};
 use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::time::unix_millis;
 
 use self::combine::{MergeError, MergedRun};
-use self::source::SourceRun;
-use crate::report::hdr_histogram::format_hgrm;
-use crate::setup::SetupError;
-use crate::{compare_runs, run_directory, terminal};
+use crate::analyze::run_analysis::report_of;
+use crate::console::terminal;
+use crate::format::printable;
+use crate::reader::read_run;
+use crate::record::run_directory;
+use crate::record::run_record::RecordedRunError;
+use crate::render::files::write_report_files;
+use crate::render::summary::render_summary;
+use crate::run::setup::SetupError;
 
 /// Combine concurrent runs from several client machines
 #[derive(Clone, Debug, clap::Parser)]
@@ -27,7 +29,7 @@ use crate::{compare_runs, run_directory, terminal};
 Examples:
   demo merge laptop/ desktop/ --out runs/both
 
-Latency histograms and request counts are added. The runs must overlap in time, so the machines' clocks must agree."
+The result is an ordinary run with all their requests. The runs must overlap in time."
 )]
 pub struct MergeArguments {
     /// Directories of two or more runs
@@ -41,16 +43,10 @@ pub struct MergeArguments {
 /// Merges the runs, writes the new run directory and prints a summary.
 pub fn run(arguments: &MergeArguments) -> ExitCode {
     let Err(error) = merge(arguments) else { return ExitCode::SUCCESS };
-    eprintln!("{}", format_error(&error));
-    ExitCode::from(match error.downcast_ref() {
-        Some(MergeError::Corrupt(_)) => 6,
-        Some(MergeError::SameRun { .. } | MergeError::NoOverlap { .. }) => 2,
-        None => error
-            .downcast_ref()
-            .map(compare_runs::exit_code)
-            .or(error.downcast_ref().map(SetupError::exit_code))
-            .unwrap_or(1),
-    })
+    eprintln!("{}", format_error(printable(&error.to_string())));
+    let code =
+        error.downcast_ref().map(RecordedRunError::exit_code).or(error.downcast_ref().map(SetupError::exit_code));
+    ExitCode::from(code.unwrap_or(if error.is::<MergeError>() { 2 } else { 1 }))
 }
 
 fn merge(arguments: &MergeArguments) -> Result<()> {
@@ -60,33 +56,20 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
         let message = format!("{} already exists; hint: choose a new directory with --out DIR", out.display());
         return Err(SetupError::Usage(message).into());
     }
-    let runs = arguments.runs.iter().map(|path| SourceRun::read(path)).collect::<Result<Vec<_>, _>>()?;
+    let runs = arguments.runs.iter().map(|path| read_run(path)).collect::<Result<Vec<_>, _>>()?;
+    let (first, others) = runs.split_first().context("no runs to merge")?;
     let id = run_directory::run_id(unix_millis(), std::process::id());
-    let merged = combine::merge(&runs, &id)?;
-    merged.warnings.iter().for_each(|warning| eprintln!("{}", format_warning(warning)));
+    let merged = MergedRun::new(first, others, &id)?;
+    merged.warnings.iter().for_each(|warning| eprintln!("{}", format_warning(printable(warning))));
     let directory = run_directory::create(arguments.out.as_deref(), &id)?;
-    write_files(&directory, &merged)?;
+    let (record, written) = merged.write(&directory)?;
+    written?;
+    let report = report_of(&record);
+    write_report_files(&directory, &report, record.requests.records())?;
     if arguments.out.is_none() {
         run_directory::update_latest_link(&id);
     }
-    let report = directory.join("report.html");
-    terminal::print(&format!("{}\nHTML report: {}\n", render::render_summary(&merged), report.display()));
+    let has_recovered = report.run.partial || report.failures.iter().all(|failure| failure.active_again_s.is_some());
+    terminal::print(&render_summary(&report, has_recovered, terminal::detect_color_mode()));
     Ok(())
-}
-
-fn write_files(directory: &Path, merged: &MergedRun) -> Result<()> {
-    // `report.json` comes last, so that an incomplete directory is not taken for a run.
-    let files: [(&str, Vec<u8>); 5] = [
-        ("run.hlog", merged.hlog.clone()),
-        ("latency.hgrm", format_hgrm(&merged.latencies).into()),
-        ("events.jsonl", merged.events.iter().map(|event| format!("{event}\n")).collect::<String>().into()),
-        ("report.html", render::render_html(merged).into()),
-        ("report.json", render::render_json(merged).into()),
-    ];
-    files.into_iter().try_for_each(|(name, content)| {
-        let path = directory.join(name);
-        fs::write(&path, content).map_err(|error| {
-            anyhow!("cannot write {}: {error}; hint: choose another directory with --out DIR", path.display())
-        })
-    })
 }

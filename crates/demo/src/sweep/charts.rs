@@ -4,9 +4,9 @@
 use super::plan::{Axis, Combination};
 use super::results::{CombinationSummary, Spread, SweepResults};
 use super::text::{format_range, format_value};
-use crate::report::chart::{self, Canvas, Panel, Scale, Stroke};
-use crate::report::page::{columns, section};
-use crate::report::svg::node_color;
+use crate::render::chart::{self, Canvas, Panel, Scale, Stroke};
+use crate::render::page::{columns, section};
+use crate::render::svg::node_color;
 
 /// Positions in the node palette, ordered so that the first few differ most. Further series get another chart.
 const COLORS: [usize; 6] = [0, 3, 2, 4, 1, 5];

@@ -3,16 +3,19 @@
 //! The child's stdin is a pipe from the sweep. The child stops gracefully when the pipe closes, whether the sweep was
 //! interrupted or killed.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
 use image_cloud_base::platform::process::set_own_process_group;
 use tokio::process::Command;
 
-use crate::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
+use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
+use crate::console::progress::ProgressDisplay;
 
 /// Hidden option that marks a `demo` process as the child of a sweep.
 pub const WITH_PARENT: &str = "with-parent";
@@ -46,6 +49,23 @@ pub async fn run(
     // A child that was killed or interrupted by someone else is a failed run.
     let code = child.wait().await?.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code < 128);
     Ok((code.or(signal.map(ShutdownSignal::exit_code)).unwrap_or(1), signal))
+}
+
+/// Shows what a child is waiting for, whenever its log ends with such a notice.
+pub async fn relay_waits(directory: &Path, progress: &ProgressDisplay) -> Infallible {
+    let last_line = || {
+        let (mut log, mut tail) = (File::open(directory.join(LOG_FILE)).ok()?, Vec::new());
+        log.seek(SeekFrom::Start(log.metadata().ok()?.len().saturating_sub(1024))).ok()?;
+        log.read_to_end(&mut tail).ok()?;
+        String::from_utf8_lossy(&tail).lines().last().map(str::to_owned)
+    };
+    let mut shown = None;
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let notice = last_line().filter(|line| line.contains("; waiting up to ") && Some(line) != shown.as_ref());
+        notice.iter().for_each(|line| progress.println(line));
+        shown = notice.or(shown);
+    }
 }
 
 /// Returns the error and hints at the end of a child's log.

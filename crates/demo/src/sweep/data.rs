@@ -4,7 +4,8 @@ use serde_json::{Map, Value, json};
 
 use super::plan::{Axis, Combination};
 use super::results::{RunMeasurements, RunOutcome, SweepResults};
-use crate::report::{HostMachineSpecs, ToolVersion};
+use crate::load::host_info::HostMachineSpecs;
+use crate::record::settings::ToolVersion;
 
 /// Schema version of `sweep.json`. Increment it when a field is removed or changes meaning.
 const SCHEMA_VERSION: u32 = 1;
@@ -61,10 +62,14 @@ fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Map<String, Value> {
     let (planned, finished) = (&outcome.planned, outcome.finished());
     let setting = |axis: Axis| {
         let swept = results.plan.combinations[planned.combination].value(axis).map(setting_value);
-        let reported = |report: &RunMeasurements| {
-            report.run.others.get(axis.name()).or(report.conditions.get(axis.name())).cloned()
+        let reported = |report: &RunMeasurements| match axis {
+            Axis::Nodes => json!(report.run.nodes),
+            Axis::Down => json!(report.down),
+            Axis::Clients => json!(report.run.clients),
+            Axis::Rate => json!(report.run.rate),
+            Axis::Placement => json!(report.placement),
         };
-        swept.or_else(|| outcome.measurements.as_ref().and_then(reported))
+        swept.or_else(|| outcome.measurements.as_ref().map(reported))
     };
     let (totals, metrics) = (finished.map(|run| &run.totals), finished.map(|run| &run.metrics));
     let latency = metrics.and_then(|metrics| metrics.latency_ms.as_ref());
@@ -91,6 +96,7 @@ fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Map<String, Value> {
         "p99_ms": latency.map(|ms| ms.p99),
         "max_ms": latency.map(|ms| ms.max),
         "directory": planned.directory,
+        "down": setting(Axis::Down),
     }))
 }
 
@@ -105,6 +111,6 @@ mod tests {
         let lines: Vec<&str> = csv.lines().collect();
         assert!(lines[0].starts_with("run,repeat,nodes,clients,rate,placement,seed,status,exit_code,"), "{csv}");
         assert!(lines[4].starts_with("4,2,3,50,,single,8,failed requests,1,10.0,100,50,50,0.5,20.0,"), "{csv}");
-        assert_eq!(lines[6..], ["6,3,3,50,,single,9,interrupted,0,,,,,,,,,,,,run-6-placement-single"]);
+        assert_eq!(lines[6..], ["6,3,3,50,,single,9,interrupted,0,,,,,,,,,,,,run-6-placement-single,0"]);
     }
 }

@@ -4,10 +4,12 @@ use super::plan::{Axis, MAX_RUNS};
 use super::results::SweepResults;
 use super::text::{self, MISSING, format_value};
 use super::{SUMMARY_FILE, charts, child};
-use crate::report::chart::escape;
-use crate::report::page::{Cell, Table, facts, link, list, note, render_page, section};
-use crate::report::text::{format_count, format_thousands};
-use crate::report::{HostMachineSpecs, ToolVersion};
+use crate::format::{format_count, format_thousands};
+use crate::load::host_info::HostMachineSpecs;
+use crate::record::settings::ToolVersion;
+use crate::render::chart::escape;
+use crate::render::page::{facts, link, list, note, render_page, section};
+use crate::render::table::{Cell, Table};
 
 pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
     let names: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.name()).collect();
@@ -35,7 +37,7 @@ fn summary_table(results: &SweepResults) -> String {
         1 => "Each combination ran once. Add --repeat 3 to see how much the results vary.",
         _ => "The ranges, and the whiskers in the charts, span the lowest and the highest repeat.",
     };
-    table.render() + &note(explanation)
+    table.to_html() + &note(explanation)
 }
 
 fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
@@ -73,14 +75,14 @@ fn runs_table(results: &SweepResults) -> String {
         row.extend(values.map(|value| Cell::from(value.as_deref().unwrap_or(MISSING))));
         table.row(row);
     }
-    table.render()
+    table.to_html()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::tests::sample_report;
     use crate::sweep::results::tests::sample_results;
+    use crate::test_fixtures::sample_report;
 
     #[test]
     fn page_links_runs_marks_failures_and_escapes_the_command() {

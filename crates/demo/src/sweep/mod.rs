@@ -1,4 +1,5 @@
-//! Sweeps: a list in `--clients`, `--rate`, `--nodes` or `--placement`, or `--repeat`, runs every combination.
+//! Sweeps: a list in `--clients`, `--rate`, `--nodes`, `--down` or `--placement`, or `--repeat`, runs every
+//! combination.
 //!
 //! [`plan`] orders the runs. Each is an ordinary run in a [`child`] process, with its own run directory. [`results`]
 //! aggregates their reports, and `text`, `html`, `charts` and `data` render the result. Only this module and [`child`]
@@ -18,17 +19,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use image_cloud_base::cli::format_error;
+use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::time::{now, unix_millis};
 
 use self::plan::{PlannedRun, SweepPlan};
 use self::results::{RunOutcome, SweepResults};
-use crate::host_info::host_info;
-use crate::progress::{ProgressBarVisibility, ProgressDisplay};
-use crate::report::HostMachineSpecs;
-use crate::report::text::{format_count, wrap_text};
-use crate::setup::SetupError;
-use crate::{compare_runs, interrupt, run_directory, terminal};
+use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
+use crate::console::{interrupt, terminal};
+use crate::format::{format_count, wrap_text};
+use crate::load::host_info::HostMachineSpecs;
+use crate::load::host_info::host_info;
+use crate::reader;
+use crate::record::run_directory;
+use crate::run::setup::SetupError;
 
 const SUMMARY_FILE: &str = "sweep.json";
 /// Typical time to start and stop a run's cluster, for the first estimate of the remaining time.
@@ -46,6 +49,8 @@ pub struct Sweep {
     pub notes: Vec<String>,
     /// The duration of each run's load, if it is fixed.
     pub duration: Option<Duration>,
+    /// Whether other machines assist.
+    pub has_team: bool,
     pub out: Option<PathBuf>,
     pub bar: ProgressBarVisibility,
 }
@@ -61,8 +66,7 @@ impl Sweep {
 }
 
 /// Runs the sweep and returns its exit code. The reports are rewritten after every run, so that they survive a crash.
-pub async fn run(sweep: &Sweep) -> Result<u8> {
-    let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
+pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> Result<u8> {
     let (plan, host) = (&sweep.plan, host_info());
     let id = run_directory::run_id(unix_millis(), std::process::id());
     if let Some(out) = sweep.out.as_ref().filter(|out| out.join("report.json").exists()) {
@@ -85,14 +89,26 @@ pub async fn run(sweep: &Sweep) -> Result<u8> {
         progress.show(took.len() as u64, "press Ctrl-C to stop and keep the finished runs".to_owned());
 
         let (started, run_directory) = (now(), directory.join(&planned.directory));
-        let exit = child::run(&sweep.flags_for(planned), &run_directory, &signals).await;
+        let mut flags = sweep.flags_for(planned);
+        flags.push(format!("--sweep-id={}", results.id).into());
+        flags.extend((planned.number < total).then(|| "--more-runs".into()));
+        let exit = tokio::select! {
+            exit = child::run(&flags, &run_directory, signals) => exit,
+            never = child::relay_waits(&run_directory, &progress) => match never {},
+        };
         let (code, signal) = exit.with_context(|| format!("cannot start a run in {}", run_directory.display()))?;
         took.push(now().since(started));
-        let measurements = compare_runs::read_report_as(&run_directory).ok();
+        let measurements =
+            reader::read_report(&run_directory).ok().filter(|_| run_directory.join("report.json").exists());
+        let measurements = measurements.map(|(report, warnings)| {
+            warnings.iter().for_each(|warning| progress.println(&format_warning(warning)));
+            report.into()
+        });
         let exit_code = if measurements.is_some() { code } else { code.max(1) };
         let outcome = RunOutcome { planned: planned.clone(), exit_code, measurements, was_stopped: signal.is_some() };
         progress.println(&format!("{:1$} {2}", "", position.len(), text::describe_outcome(&outcome)));
-        let has_error = outcome.measurements.is_none() && signal.is_none();
+        let has_lost_machine = sweep.has_team && outcome.finished().is_none();
+        let has_error = (outcome.measurements.is_none() || has_lost_machine) && signal.is_none();
         if has_error {
             let error =
                 child::last_error(&run_directory).unwrap_or_else(|| "the run did not write a report".to_owned());
@@ -102,8 +118,8 @@ pub async fn run(sweep: &Sweep) -> Result<u8> {
         results.outcomes.push(outcome);
         write_reports(&directory, &results, &host)?;
         interrupted_by = signal;
-        // If even the first run cannot start, the cause is almost always common to all.
-        if signal.is_some() || (has_error && results.finished_runs() == 0) {
+        // If even the first run cannot start, the cause is almost always common to all. Assistants leave after an error.
+        if signal.is_some() || (has_error && (results.finished_runs() == 0 || sweep.has_team)) {
             break;
         }
     }

@@ -14,6 +14,7 @@ pub const MAX_RUNS: u32 = 1000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Axis {
     Nodes,
+    Down,
     Clients,
     Rate,
     Placement,
@@ -21,12 +22,13 @@ pub enum Axis {
 
 impl Axis {
     /// All axes, from the one that changes least often during a sweep.
-    pub const ALL: [Axis; 4] = [Axis::Nodes, Axis::Clients, Axis::Rate, Axis::Placement];
+    pub const ALL: [Axis; 5] = [Axis::Nodes, Axis::Down, Axis::Clients, Axis::Rate, Axis::Placement];
 
     /// The name of the option, the JSON field and the CSV column.
     pub const fn name(self) -> &'static str {
         match self {
             Axis::Nodes => "nodes",
+            Axis::Down => "down",
             Axis::Clients => "clients",
             Axis::Rate => "rate",
             Axis::Placement => "placement",
@@ -37,6 +39,7 @@ impl Axis {
     pub const fn title(self) -> &'static str {
         match self {
             Axis::Nodes => "Nodes",
+            Axis::Down => "Nodes down",
             Axis::Clients => "Clients",
             Axis::Rate => "Rate (req/s)",
             Axis::Placement => "Placement",
@@ -48,6 +51,8 @@ impl Axis {
         match (self, value) {
             (Axis::Nodes, "1") => "1 node".to_owned(),
             (Axis::Clients, "1") => "1 client".to_owned(),
+            (Axis::Down, "1") => "1 node down".to_owned(),
+            (Axis::Down, _) => format!("{value} nodes down"),
             (Axis::Rate, _) => format!("rate {value}"),
             _ => format!("{value} {}", self.name()),
         }

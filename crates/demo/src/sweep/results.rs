@@ -3,33 +3,27 @@
 //! A summary gives the median and range of the runs' own results, which shows how much repeats vary. It does not pool
 //! their requests, so a median P95 is the P95 of a typical run.
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::plan::{Combination, PlannedRun, SweepPlan};
-use crate::statistics::LoadTestMetrics;
+use crate::analyze::report::{LoadTestReport, LoadTestTotals};
+use crate::record::metrics::LoadTestMetrics;
+use crate::record::settings::LoadTestSettings;
 
-/// The part of a run's `report.json` that a sweep uses.
-#[derive(Clone, Debug, Deserialize)]
+/// The part of a run's report that a sweep keeps.
+#[derive(Clone, Debug, Default)]
 pub struct RunMeasurements {
-    pub run: RunSettings,
-    pub conditions: serde_json::Value,
+    pub run: LoadTestSettings,
+    pub placement: String,
+    pub down: u16,
     pub metrics: LoadTestMetrics,
-    pub totals: RunTotals,
+    pub totals: LoadTestTotals,
 }
 
-#[derive(Clone, Debug, Deserialize)]
-pub struct RunSettings {
-    pub partial: bool,
-    #[serde(flatten)]
-    pub others: serde_json::Map<String, serde_json::Value>,
-}
-
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct RunTotals {
-    pub duration_s: f64,
-    pub requests: u64,
-    pub successful: u64,
-    pub failed: u64,
+impl From<LoadTestReport> for RunMeasurements {
+    fn from(LoadTestReport { run, conditions, metrics, totals, .. }: LoadTestReport) -> RunMeasurements {
+        RunMeasurements { run, placement: conditions.placement, down: conditions.down, metrics, totals }
+    }
 }
 
 /// A run whose process has exited.
@@ -152,11 +146,10 @@ pub(super) mod tests {
             let is_last = planned.number == 6;
             let report = json!({
                 "run": {"partial": is_last, "clients": 50, "nodes": 3, "rate": null},
-            "conditions": {"placement": "load"},
                 "metrics": {"success_rate": 1.0 - failed as f64 / 100.0, "requests_per_sec": rate, "latency_ms": latency},
                 "totals": {"duration_s": 10, "requests": 100, "successful": 100 - failed, "failed": failed},
             });
-            let measurements = Some(serde_json::from_value(report).unwrap());
+            let measurements = Some(serde_json::from_value::<LoadTestReport>(report).unwrap().into());
             RunOutcome { planned: planned.clone(), exit_code: u8::from(failed > 0), measurements, was_stopped: is_last }
         };
         let outcomes = plan.runs.iter().zip(runs).map(outcome).collect();

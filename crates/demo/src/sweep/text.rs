@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::plan::Axis;
 use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
-use crate::report::text::{format_count, format_percent, format_significant, format_thousands, wrap_text};
+use crate::format::{format_count, format_percent, format_significant, format_thousands, wrap_text};
 
 /// Placeholder for a value that was not measured.
 pub const MISSING: &str = "-";

@@ -15,9 +15,10 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_client::Cluster;
 use image_cloud_client::keystore::KeyStore;
 
-use crate::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
-use crate::observer::{DemoClusterObserver, PolledClusterState};
-use crate::{interrupt, run_directory, terminal};
+use crate::cluster::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
+use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
+use crate::console::{interrupt, terminal};
+use crate::record::run_directory;
 use steps::DemoTourContext;
 use transcript::TourNarrator;
 

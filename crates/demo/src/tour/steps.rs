@@ -27,12 +27,12 @@ use image_cloud_image::{ImageError, ImageSizeLimits};
 
 use super::transcript::TourNarrator;
 use super::{NODES, wait_until_stable};
-use crate::input_images::{self, InputImage};
-use crate::local_cluster::LocalCluster;
-use crate::observer::DemoClusterObserver;
-use crate::replica_check::wait_for_convergence;
-use crate::report::text::format_count;
-use crate::terminal::{error_reason, print};
+use crate::cluster::local_cluster::LocalCluster;
+use crate::cluster::observer::DemoClusterObserver;
+use crate::cluster::replica_check::wait_for_convergence;
+use crate::console::terminal::{error_reason, print};
+use crate::format::format_count;
+use crate::load::input_images::{self, InputImage};
 
 const BOBS_VIEWS: u64 = 3;
 const CAROLS_VIEWS: u64 = 1;
@@ -503,7 +503,7 @@ fn open_original(photo: &TourPhoto, view_key: &ViewKey) -> Result<Vec<u8>> {
 }
 
 fn check_original(photo: &TourPhoto, plaintext: &[u8], view_key: &ViewKey) -> Result<()> {
-    crate::verification_workers::compare_bytes(plaintext, &photo.original.bytes).map_err(anyhow::Error::msg)?;
+    crate::load::verification_workers::compare_bytes(plaintext, &photo.original.bytes).map_err(anyhow::Error::msg)?;
     ensure!(view_key.name == photo.original.name, "the encrypted image has the unexpected name \"{}\"", view_key.name);
     Ok(())
 }

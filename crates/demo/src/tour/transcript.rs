@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::report::html::escape;
-use crate::report::text::wrap_text;
-use crate::terminal;
+use crate::console::terminal;
+use crate::format::wrap_text;
+use crate::render::html::escape;
 
 const STYLE: &str = include_str!("tour.css");
 const PAGE_FILE_NAME: &str = "index.html";

@@ -160,10 +160,15 @@ impl Actor for NodeActor {
 
     fn started(&mut self, context: &mut Self::Context) {
         context.set_mailbox_capacity(MAILBOX_CAPACITY);
+        let mut views = self.components.raft.views();
+        // Without the stored membership, the first tick would try to bootstrap the cluster again.
+        let stored = views.borrow().clone();
+        if !stored.voters.is_empty() {
+            self.handle(RaftChanged(stored), context);
+        }
         // Tick immediately, so that the local load is known before the first message arrives.
         self.tick(context);
         context.run_interval(self.components.tick, Self::tick);
-        let mut views = self.components.raft.views();
         let actor = context.address();
         spawn(async move {
             loop {

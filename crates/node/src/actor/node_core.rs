@@ -203,6 +203,7 @@ impl NodeCore {
             jobs_accepted: heartbeat.jobs_accepted,
         };
         self.placement.step(now, report);
+        self.liveness.measure_link(now, node, heartbeat.unix_ms);
         let mut effects = self.step(now, failure_detector::FailureDetectorInput::Heard { node });
         self.dispatch(now, election::ElectionInput::Heartbeat(heartbeat), &mut effects);
         effects
@@ -304,6 +305,7 @@ impl NodeCore {
                 enqueue(failure_detector::FailureDetectorInput::Asked { round: *round, node: *node }.into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorConfirmed(coordinator)) => {
+                self.liveness.expect_heartbeats(now, coordinator.node);
                 enqueue(node_lifecycle::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorLost) => {

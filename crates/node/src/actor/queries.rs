@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix::{Handler, Message, MessageResult};
+use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
-use image_cloud_base::protocol::load::JobWork;
+use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse, JobAnnouncementBatch};
+use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::{NodeState, NodeStatus};
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_core::job_placement;
 
 use super::NodeActor;
 use crate::actor::process_stats;
@@ -29,7 +29,7 @@ pub struct GetSyncState(pub StateSync);
 /// A client's request to assign announced image jobs to nodes.
 #[derive(Message)]
 #[rtype(result = "Vec<EncryptionResponse>")]
-pub struct PlaceJobs(pub JobAnnouncementBatch);
+pub struct PlaceJobs(pub JobAnnouncementBatch, pub PlacementHints);
 
 /// Requests this node's status.
 #[derive(Message)]
@@ -65,7 +65,7 @@ impl Handler<GetSyncState> for NodeActor {
 impl Handler<PlaceJobs> for NodeActor {
     type Result = Vec<EncryptionResponse>;
 
-    fn handle(&mut self, PlaceJobs(announcement): PlaceJobs, _context: &mut Self::Context) -> Self::Result {
+    fn handle(&mut self, PlaceJobs(announcement, mut hints): PlaceJobs, _context: &mut Self::Context) -> Self::Result {
         let now = time::now();
         let node_id = self.node_id();
         let state = self.components.cores.recovery.state();
@@ -73,18 +73,12 @@ impl Handler<PlaceJobs> for NodeActor {
         let is_coordinator = coordinator.is_some_and(|coordinator| coordinator.node == node_id);
         let (_, load, _) = self.components.desk.load();
         let mut responses = Vec::with_capacity(announcement.requests.len());
+        let mut chosen = std::mem::take(&mut hints.chosen).into_iter();
         for request in announcement.requests {
-            let request_id = request.request_id;
-            let work = || JobWork::new(request.operation, request.size_bytes);
-            // The client chooses the size, and a placement is only advice.
-            let placement = if is_coordinator { isolate(|| self.place_job(now, work())).flatten() } else { None };
-            if let Some(node) = placement {
-                verbose!(
-                    "node {node_id}: assigned {} {request_id} ({} bytes) to node {node}",
-                    request.operation,
-                    request.size_bytes
-                );
-            }
+            let (request_id, chosen) = (request.request_id, chosen.next().flatten());
+            // The client chooses the size and the hints, and a placement is only advice.
+            let placement = is_coordinator.then(|| isolate(|| self.place_job(now, &request, chosen, &mut hints)));
+            let placement = placement.flatten().flatten();
             responses.push(EncryptionResponse { request_id, node: node_id, state, load, coordinator, placement });
         }
         responses
@@ -102,21 +96,26 @@ impl NodeActor {
         self.components.links.last_dial_error(node).or_else(entry_loss)
     }
 
-    /// Chooses the node for one job. Called only on the coordinator.
-    fn place_job(&mut self, now: MonotonicTime, work: JobWork) -> Option<NodeId> {
+    /// Chooses the node for one job, unless its client has `chosen` one, and logs and counts the decision. Called only
+    /// on the coordinator.
+    fn place_job(
+        &mut self,
+        now: MonotonicTime,
+        EncryptionRequest { request_id, operation, size_bytes }: &EncryptionRequest,
+        chosen: Option<NodeId>,
+        hints: &mut PlacementHints,
+    ) -> Option<NodeId> {
         panic_if_requested("placement");
-        self.components
-            .cores
-            .placement
-            .step(now, job_placement::JobPlacementInput::PlaceWork(work))
-            .into_iter()
-            .find_map(|effect| match effect {
-                job_placement::JobPlacementEffect::Placed(node) => {
-                    self.placements += 1;
-                    Some(node)
-                }
-                job_placement::JobPlacementEffect::NoActiveNode => None,
-            })
+        // A job that has been sent is not pending: the node's next heartbeat includes it, if the last one did not.
+        let size = JobSize::new(*operation, *size_bytes);
+        let node = chosen.or_else(|| self.components.cores.placement.place(now, size, hints))?;
+        self.placements += 1;
+        let decider = if chosen.is_some() { "the client " } else { "" };
+        verbose!(
+            "node {}: {decider}assigned {operation} {request_id} ({size_bytes} bytes) to node {node}",
+            self.node_id()
+        );
+        Some(node)
     }
 }
 

@@ -24,10 +24,9 @@ pub enum NodeError {
     #[error(transparent)]
     Raft(#[from] crate::raft::RaftError),
     #[error(
-        "{address} is not a loopback address, but this node has only single-machine secrets; hint: create a bundle \
-         per node with `cloud-node init --out DIR` (add `--add N=HOST:PORT` for a node joining a running cluster), \
-         copy DIR/node-N to its machine and start it with --secrets node-N, or change {key} in the configuration or \
-         the {flag} flag"
+        "{address} is not a loopback address, but this node has only single-machine secrets; hint: for a cluster on \
+         several computers, use `cloud-node create` and `cloud-node join`, or pass a bundle from `cloud-node init` with \
+         --secrets; otherwise change {key} in the configuration or the {flag} flag"
     )]
     NotLoopback { address: HostAndPort, key: &'static str, flag: &'static str },
     #[error(
@@ -65,10 +64,7 @@ pub enum NodeError {
         .data.display(), format_size(*.bytes), pluralize(*.nodes as u64, "node", "nodes")
     )]
     NotConfirmedAll { data: PathBuf, nodes: usize, bytes: u64 },
-    #[error(
-        "cannot listen on {address}: {source}; hint: stop the process that is using it, or choose another address \
-         with {flag} or in the configuration"
-    )]
+    #[error("cannot listen on {address}: {source}; hint: {}", listen_hint(.source, .flag))]
     PortInUse { address: HostAndPort, flag: &'static str, source: io::Error },
     #[error("cannot listen on {address}: {source}; hint: correct the host name, or choose another address with {flag}")]
     NoAddress { address: HostAndPort, flag: &'static str, source: DnsLookupError },
@@ -76,7 +72,8 @@ pub enum NodeError {
         "node {node} stopped because it was removed from the cluster or replaced, so its data in {directory} is \
          obsolete; hint: to rejoin, delete that directory, start the node with --join, and run `client members \
          replace {node} ADDRESS` if `client members` lists node {node}, or otherwise `client members add {node} \
-         ADDRESS`"
+         ADDRESS`; hint: if it was set up with `cloud-node create` or `join`, run `cloud-node reset all --yes` and \
+         `cloud-node join` instead"
     )]
     Removed { node: NodeId, directory: PathBuf },
     #[error(
@@ -104,6 +101,14 @@ pub enum NodeError {
     Images(String),
     #[error("cannot run the node: {0}")]
     System(String),
+}
+
+fn listen_hint(error: &io::Error, flag: &str) -> String {
+    let cause = match error.kind() {
+        io::ErrorKind::AddrNotAvailable => "this computer does not have that address, so connect it to the network",
+        _ => "stop the process that is using it",
+    };
+    format!("{cause}, or choose another address with {flag} or in the configuration")
 }
 
 fn format_lan_addresses(addresses: &[IpAddr]) -> String {

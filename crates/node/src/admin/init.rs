@@ -1,5 +1,6 @@
 //! `cloud-node init`: generates the secrets for a multi-machine cluster and prints deployment instructions.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::path::Path;
 
@@ -72,6 +73,9 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
         ));
     }
     line("\nAlso copy the same configuration to every machine, as cluster.toml next to that directory.".to_owned());
+    let ports = config.nodes.iter().flat_map(|node| [node.http.port(), node.peer_address().port()]);
+    let ports = ports.collect::<BTreeSet<_>>().iter().map(u16::to_string).collect::<Vec<_>>();
+    line(format!("Allow incoming TCP ports {} in the firewalls of those machines.", format_list(&ports)));
     line(format!("Keep {operator} private: its ca.key can issue certificates for new nodes."));
     line(format!(
         "Clients need two files from it: client --ca {operator}/ca.pem --admin-token-file {operator}/admin.token \

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::key_ring::{self, ClusterKeyState, RetireKeyOutcome};
 use image_cloud_base::config::secrets::{AdminToken, SecretsError, bundles};
+use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::id::KeyId;
 use image_cloud_base::time::format_local;
 
@@ -88,6 +89,10 @@ pub fn rotate_admin_token(location: &ClusterKeyLocation) -> Result<String, NodeE
         ClusterKeyLocation::Directory(path) => {
             AdminToken::renew(path)?;
             let _ = writeln!(text, "Nodes that use the secrets in {} will pick it up within a second.", path.display());
+            if JoinedNode::exists(&ClusterConfig { secrets: Some(path.clone()), ..ClusterConfig::default() }) {
+                text += "The other servers accept the old token until you copy admin.token to them. Then run `cloud-node \
+                         code`, and repeat `client join` on each client computer.\n";
+            }
         }
         ClusterKeyLocation::Bundles(out) => {
             text += "Copy admin.token from each bundle to its machine. The node will pick it up within a second:\n";

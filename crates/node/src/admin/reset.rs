@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::remove_dir_all;
 use image_cloud_base::protocol::blobs::FileHash;
@@ -36,11 +36,16 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
         return Err(NodeError::NotConfirmed { id, path, bytes });
     }
     directory.delete()?;
+    let next_steps = match JoinedNode::exists(config) {
+        true => format!("To rejoin, run: cloud-node join --replace {id}\nTo start over, run: cloud-node reset all"),
+        false => format!(
+            "To rejoin, start it while the other nodes are running, then run: client members replace {id} {address}\n\
+             If it was removed from the cluster, start it with --join and run: client members add {id} {address}\n\
+             To create a new cluster, reset all nodes before starting any of them."
+        ),
+    };
     Ok(format!(
-        "deleted {} ({}, incarnation {})\nThe cluster no longer recognizes this node. To rejoin, start it while the \
-         other nodes are running, then run: client members replace {id} {address}\nIf it was removed from the \
-         cluster, start it with --join and run: client members add {id} {address}\nTo create a new cluster, reset all \
-         nodes before starting any of them.\n",
+        "deleted {} ({}, incarnation {})\nThe cluster no longer recognizes this node. {next_steps}\n",
         path.display(),
         format_size(bytes),
         member.incarnation
@@ -72,7 +77,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
     let count = nodes.len() as u64;
     nodes.into_iter().try_for_each(DataDir::delete)?;
     // Secrets stored elsewhere, such as in a bundle, were not generated on this machine and are left alone.
-    for subdirectory in ["cluster", "run"] {
+    for subdirectory in ["cluster", "cluster.new", "run"] {
         match remove_dir_all(&data.join(subdirectory)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(io_error("delete")(error).into()),
             _ => {}

@@ -1,89 +1,90 @@
-//! Tracks members that have moved to a new address with their data. The leader updates their addresses in the
-//! membership, as `client members replace` does.
+//! Watches for members that advertise other addresses than the membership records, and reports them to the leader.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::membership::{MemberAddresses, MembershipChangeKind, MembershipChangeRequest};
-use image_cloud_base::protocol::peer_frame::HandshakeRejection;
+use futures::future::join_all;
+use image_cloud_base::config::ConfigError;
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::platform::net;
+use image_cloud_base::protocol::membership::MemberAddresses;
 
+use super::own_address::network_host;
+use crate::admin::NodeError;
 use crate::services::MembershipService;
-use crate::transport::DialError;
 
-/// Interval between address checks on the leader.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Backoff after a round in which no address could be updated, e.g. because a member has two host names or another
-/// member still holds the address.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Backoff after the leader has declined every move, e.g. because a member has two host names.
+const DECLINED_DELAY: Duration = Duration::from_secs(5);
 
-pub async fn track_address_changes(members: MembershipService) {
+/// `via` lists hosts at which to look for peers until this node is back in the cluster.
+pub async fn track_address_changes(members: MembershipService, mut via: Vec<IpAddr>) {
+    let (shared, memberships) = (&members.ledger.shared, members.ledger.raft.memberships());
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        let moved_members = find_moved_members(&members);
-        let mut is_done = moved_members.is_empty();
-        for (member, recorded, advertised) in moved_members {
-            // A member that responds at both addresses has not moved: the address in the membership was chosen
-            // deliberately.
-            if is_reachable_at(&members, member, &recorded.peer).await
-                || !is_reachable_at(&members, member, &advertised.peer).await
-            {
-                continue;
-            }
-            let request = MembershipChangeRequest {
-                change: MembershipChangeKind::Replace,
-                node: member.node,
-                address: Some(advertised.http.clone()),
-                peer_address: Some(advertised.peer),
-                wait_ms: None,
-            };
-            match members.change(request).await {
-                Ok(_) => is_done = true,
-                Err(error) => {
-                    log::warn!(
-                        "node {member} moved to {}, but the membership cannot be updated yet: {error}",
-                        advertised.http
-                    );
-                }
-            }
+        let recorded = memberships.borrow().places.get(&shared.member).map(|recorded| recorded.peer.clone());
+        let previous = recorded.filter(|recorded| *recorded != shared.place.peer);
+        if previous.is_none() && shared.view().coordinator.is_some() {
+            via.clear();
         }
-        if !is_done {
-            tokio::time::sleep(RETRY_DELAY).await;
+        // After a swap, a peer has this node's previous address. A peer on this computer has its new one.
+        let own_hosts = previous.iter().flat_map(|previous| [previous, &shared.place.peer]).filter_map(network_host);
+        members.links.set_search_hosts(via.iter().copied().chain(own_hosts).collect());
+        tokio::time::sleep(CHECK_INTERVAL).await;
+
+        let report = async |(member, advertised): (MemberId, MemberAddresses)| {
+            let result = members.report_move(member, advertised).await;
+            result.inspect_err(|error| verbose!("node {}: cannot record the move of {member}: {error}", shared.node()))
+        };
+        let results = join_all(find_moved_members(&members).into_iter().map(report)).await;
+        if !results.is_empty() && results.iter().all(|result| *result == Ok(false)) {
+            tokio::time::sleep(DECLINED_DELAY).await;
         }
     }
 }
 
-/// Returns `(member, recorded, advertised)` for each member whose advertised addresses differ from the membership.
-/// Empty unless this node is the leader.
-fn find_moved_members(members: &MembershipService) -> Vec<(MemberId, MemberAddresses, MemberAddresses)> {
-    let ledger = &members.ledger;
-    let local_member = ledger.shared.member;
-    if ledger.raft.views().borrow().leader != Some(local_member.node) {
-        return Vec::new();
+/// Resolves if this node is a copy after all, because the original, which was silent at first, responds at the recorded
+/// address.
+pub async fn wait_for_original(members: &MembershipService) -> NodeError {
+    let (shared, memberships) = (&members.ledger.shared, members.ledger.raft.memberships());
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let recorded = memberships.borrow().places.get(&shared.member).cloned();
+        // Any other address may lead to this process.
+        let is_elsewhere = |recorded: &MemberAddresses| {
+            recorded.peer != shared.place.peer
+                && network_host(&shared.place.peer).is_some()
+                && network_host(&recorded.peer).is_some_and(|host| !net::is_local(host))
+        };
+        if let Some(recorded) = recorded.filter(is_elsewhere)
+            && members.links.is_at(shared.member, &recorded.peer).await
+        {
+            return copy_error(shared.node(), &recorded);
+        }
     }
-    let membership = ledger.raft.memberships().borrow().clone();
-    let moved = membership.places.iter().filter_map(|(member, recorded)| {
-        let advertised = match *member == local_member {
-            true => ledger.shared.place.clone(),
-            false => members.links.verified_addresses(*member)?,
+}
+
+pub fn copy_error(node: NodeId, original: &MemberAddresses) -> NodeError {
+    NodeError::Config(ConfigError::Contradiction(format!(
+        "node {node} is already running at {}, so this data directory is a copy; hint: delete the copy, and add this \
+         computer as a new node",
+        original.http
+    )))
+}
+
+/// Returns each member whose advertised addresses differ from the membership, with those addresses.
+fn find_moved_members(members: &MembershipService) -> Vec<(MemberId, MemberAddresses)> {
+    let shared = &members.ledger.shared;
+    let places = members.ledger.raft.memberships().borrow().places.clone();
+    let moved = places.into_iter().filter_map(|(member, recorded)| {
+        let advertised = match member == shared.member {
+            true => shared.place.clone(),
+            false => members.links.verified_addresses(member)?,
         };
         // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
         // the new address.
         let is_routable =
             !advertised.http.is_unspecified() && advertised.http.is_loopback() == recorded.http.is_loopback();
-        (is_routable && !recorded.has_same_addresses(&advertised)).then(|| (*member, recorded.clone(), advertised))
+        (is_routable && !recorded.has_same_addresses(&advertised)).then_some((member, advertised))
     });
     moved.collect()
-}
-
-/// Whether `member` responds to a handshake at `address`.
-async fn is_reachable_at(members: &MembershipService, member: MemberId, address: &HostAndPort) -> bool {
-    let version = members.ledger.raft.cluster_version();
-    match members.links.identify(member.node, address.clone(), version, HANDSHAKE_TIMEOUT).await {
-        Ok(handshake) => handshake.member == member,
-        // The leader dialed itself.
-        Err(DialError::Unwelcome { refusal: HandshakeRejection::SameNode { node }, .. }) => node == member.node,
-        Err(_) => false,
-    }
 }

@@ -1,15 +1,17 @@
-//! Validates listen addresses: a non-loopback address requires a secrets bundle.
+//! Validates listen addresses: a non-loopback address requires secrets that other computers share.
 
-use image_cloud_base::config::{ClusterConfig, ConfiguredNode, HttpTlsMode};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, HttpTlsMode, JoinedNode};
 
 use crate::admin::NodeError;
 
-/// Rejects non-loopback addresses if the node has no secrets bundle. Returns a warning if HTTP is not encrypted.
+/// Rejects non-loopback addresses if the node has only single-machine secrets. Returns a warning if HTTP is not encrypted.
 pub(super) fn check(config: &ClusterConfig, node: &ConfiguredNode) -> Result<Option<String>, NodeError> {
     let addresses =
         [(node.http.clone(), "nodes.http", "--listen"), (node.peer_address(), "nodes.peer", "--peer-listen")];
     let non_loopback = addresses.into_iter().find(|(address, ..)| !address.is_loopback());
-    if let (Some((address, key, flag)), None) = (non_loopback, &config.secrets) {
+    if let (Some((address, key, flag)), None) = (non_loopback, &config.secrets)
+        && !JoinedNode::exists(config)
+    {
         return Err(NodeError::NotLoopback { address, key, flag });
     }
     let is_plaintext = config.http.tls == HttpTlsMode::Never;

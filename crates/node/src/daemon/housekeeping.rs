@@ -22,6 +22,7 @@ use image_cloud_base::time::{format_utc, now, unix_millis};
 use log::LevelFilter;
 
 use super::options::NodeOptions;
+use super::own_address::network_host;
 use super::set_log_level;
 use crate::data_dir::DataDir;
 use crate::http::ServerCertificate;
@@ -37,12 +38,26 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Fails if the secrets are unreadable or invalid.
 pub fn load_secrets(options: &NodeOptions, lan_addresses: &[IpAddr]) -> Result<NodeSecrets, SecretsError> {
     let directory = options.config.secrets_directory();
-    match &options.secrets_from {
-        Some(cluster) => secrets::join_local_cluster(cluster, &directory, options.id),
-        None if !lan_addresses.is_empty() => {
-            secrets::load_or_create_with_addresses(&directory, options.id, lan_addresses)
+    match (&options.secrets_from, &options.config.secrets) {
+        (Some(cluster), _) => secrets::join_local_cluster(cluster, &directory, options.id),
+        (None, Some(bundle)) => secrets::load_bundle(bundle, options.id),
+        (None, None) => {
+            let addresses: Vec<IpAddr> =
+                lan_addresses.iter().copied().chain(network_host(&options.place.http)).collect();
+            secrets::load_or_create_with_addresses(&directory, options.id, &addresses)
         }
-        None => options.config.node_secrets(options.id),
+    }
+}
+
+/// Warns if the node's bundle was issued for another address.
+pub fn check_certificate_address(options: &NodeOptions, credentials: &NodeTlsCredentials) {
+    let NodeOptions { id, place, config, .. } = options;
+    if config.http.is_tls(&place.http) && network_host(&place.http).is_some_and(|ip| !credentials.is_valid_for(ip)) {
+        log::warn!(
+            "node {id}: the certificate does not list {0}, so curl, browsers and clients before 0.4.0 reject it; \
+             hint: run `cloud-node init --out secrets --add {id}={0}`, and copy secrets/node-{id} to this computer",
+            place.http
+        );
     }
 }
 

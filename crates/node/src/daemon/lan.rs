@@ -3,12 +3,12 @@
 //! On the LAN, the node uses TLS and admits invited users. It keeps listening on loopback for local clients. Nodes
 //! reach each other over loopback, so a change of LAN address affects neither the membership nor the configuration.
 
-use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use image_cloud_base::config::secrets::ADMIN_TOKEN_FILE;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_base::platform::net;
 
 use super::options::{NodeOptions, bind};
 use crate::admin::NodeError;
@@ -27,11 +27,7 @@ pub fn lan_addresses(config: &ClusterConfig, requested: &[IpAddr]) -> Result<Vec
         return Err(NodeError::HomeWithBundle { path: bundle.clone() });
     }
     let detected = lan_addresses::addresses();
-    let is_nonlocal = |address: &&IpAddr| {
-        let bind_result = TcpListener::bind((**address, 0));
-        bind_result.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
-    };
-    match requested.iter().find(is_nonlocal) {
+    match requested.iter().find(|address| !net::is_local(**address)) {
         Some(address) => Err(NodeError::NotOfThisMachine { address: *address, found: detected }),
         None if !requested.is_empty() => Ok(requested.to_vec()),
         None if detected.is_empty() => Err(NodeError::NoHomeNetwork),

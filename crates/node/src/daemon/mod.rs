@@ -7,10 +7,12 @@ mod data_loss;
 mod fd_limit;
 mod heartbeats;
 mod housekeeping;
+mod joined_node;
 mod lan;
 mod member_events;
 mod network;
 mod options;
+mod own_address;
 mod peer_messages;
 mod persist_cluster_version;
 pub mod raft_log_source;
@@ -35,7 +37,8 @@ pub use crate::output::print_error_line;
 
 pub use lan::lan_addresses;
 pub use options::NodeOptions;
-pub use startup::run;
+pub use own_address::RoamingOptions;
+pub use startup::{run, run_roaming};
 
 /// Initializes logging to stderr according to `RUST_LOG`. If it is unset, nodes log at `level` (default: info) and
 /// dependencies are mostly silenced. While a node runs, logging never waits for stderr.

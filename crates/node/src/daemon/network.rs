@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use image_cloud_base::config::ConfiguredNode;
+use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
@@ -14,6 +14,7 @@ use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_core::membership::Membership;
 
+use super::address_changes::copy_error;
 use super::options::NodeOptions;
 use super::raft_log_source::WeakRaftHandle;
 use super::settings::raft_settings;
@@ -67,8 +68,11 @@ impl NodeNetworkStack {
         weak_raft.open(&raft);
         // The membership in the log supersedes the configuration.
         let membership = raft.group().membership();
+        if let Err(error) = check_move(&membership, member, place, &peers).await {
+            raft.shutdown().await;
+            return Err(error);
+        }
         peers.update_membership(&membership);
-        warn_if_address_differs(&membership, member, place);
         if membership.is_empty() {
             let http = &place.http;
             let is_remote = |node: &ConfiguredNode| !node.http.is_loopback() && !node.http.is_unspecified();
@@ -76,7 +80,13 @@ impl NodeNetworkStack {
                 raft.shutdown().await;
                 return Err(NodeError::FoundNowhere { address: http.clone() });
             }
-            if !has_static_peers {
+            if let Some(joined) = JoinedNode::load(config)? {
+                if joined.stage == JoinStage::Done {
+                    log::warn!(
+                        "node {id}: its data is missing; hint: stop it, and run `cloud-node join --replace {id}`"
+                    );
+                }
+            } else if !has_static_peers {
                 let http = if http.is_unspecified() { format!("HOST:{}", http.port()) } else { http.to_string() };
                 log::info!(
                     "node {id}: waiting to be added with `client members add {id} {http}` (use `replace` if node \
@@ -88,26 +98,33 @@ impl NodeNetworkStack {
     }
 }
 
-/// Logs a warning with the remedy if this node's advertised addresses differ from the membership.
-fn warn_if_address_differs(membership: &Membership, local_member: MemberId, advertised: &MemberAddresses) {
-    if let Some(recorded) = membership.places.get(&local_member)
-        && !recorded.has_same_addresses(advertised)
-        && !advertised.http.is_unspecified()
-    {
-        log::warn!(
-            "node {}: the membership lists this node at {} and {}, but it advertises {} and {}. Peers can reach it \
-             only if their configuration has the new addresses. Otherwise, restart it at the old addresses or run \
-             `client members replace {} {} --peer {}`",
-            local_member.node,
-            recorded.http,
-            recorded.peer,
-            advertised.http,
-            advertised.peer,
-            local_member.node,
-            advertised.http,
-            advertised.peer
-        );
+/// If this node's addresses differ from the membership, checks that it has moved and is not a copy. Two processes with
+/// one incarnation could vote twice in a term.
+async fn check_move(
+    membership: &Membership,
+    member: MemberId,
+    advertised: &MemberAddresses,
+    peers: &PeerPool,
+) -> Result<(), NodeError> {
+    let has_moved = |recorded: &&MemberAddresses| !recorded.has_same_addresses(advertised);
+    let Some(recorded) = membership.places.get(&member).filter(has_moved) else { return Ok(()) };
+    if advertised.http.is_unspecified() {
+        return Ok(());
     }
+    let node = member.node;
+    if recorded.peer != advertised.peer && peers.is_at(member, &recorded.peer).await {
+        return Err(copy_error(node, recorded));
+    }
+    log::warn!(
+        "node {node}: the membership lists this node at {}, until a peer finds it at {}; hint: if the other nodes have \
+         moved too, pass the new address of one of them with --via; if a port has changed, run `client members replace \
+         {node} {} --peer {}`",
+        recorded.http,
+        advertised.http,
+        advertised.http,
+        advertised.peer
+    );
+    Ok(())
 }
 
 /// Sends Raft RPCs over the peer connections.

@@ -1,5 +1,6 @@
 //! Dispatches peer messages to the actor. Raft RPCs bypass the actor's mailbox and go directly to Raft.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use image_cloud_base::id::MemberId;
@@ -42,6 +43,10 @@ impl PeerMessageHandler for InboundPeerHandler {
         if self.0.actor.try_send(LoadReportReceived { heartbeat, report }).is_err() {
             self.log_dropped("a heartbeat");
         }
+    }
+
+    fn connected(&self, member: MemberId, source: IpAddr) {
+        self.0.membership.links.record_source(member, source);
     }
 
     fn closed(&self, member: MemberId) {

@@ -3,7 +3,7 @@
 //! The process keeps serving HTTP (`http/standby.rs`), but Raft, the actor and the peer listener are stopped and all
 //! in-memory state is dropped. On restart, the node recovers from disk like a new process.
 
-use std::net::TcpListener;
+use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 
 use futures::FutureExt;
@@ -14,10 +14,23 @@ use image_cloud_base::protocol::status::{NodeStatus, RaftRole};
 use image_cloud_base::signals::ShutdownSignalListener;
 use tokio::sync::Notify;
 
+use super::own_address::AddressChooser;
 use super::shutdown::{ParentProcess, wait_for_exit_request};
 use crate::admin::NodeError;
 use crate::http::{self, HttpServerSettings, StandbyState};
 use crate::services::Node;
+
+/// The next state of the process after the node has stopped.
+pub enum NodeRunOutcome {
+    /// The process exits.
+    Stopped,
+    /// The node continues at this address, in standby if it has that state.
+    Moved(IpAddr, Option<Arc<StandbyState>>),
+    /// The node leaves standby, and keeps this listener.
+    Restart(TcpListener),
+    /// The node enters standby and keeps serving HTTP on this listener.
+    Standby(Arc<StandbyState>, TcpListener),
+}
 
 /// Captures the status that the node reports in standby.
 ///
@@ -58,33 +71,35 @@ pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError>
     }))
 }
 
-/// Stays in standby until a restart is requested, and returns the listener to restart with. Returns `None` if the
-/// process must exit.
+/// Stays in standby until a restart is requested, the computer moves, or the process must exit.
 ///
 /// # Errors
 /// Fails if the HTTP server or the signal handlers cannot be set up.
-pub async fn wait_for_restart(
+pub(super) async fn wait_for_restart(
     standby: Arc<StandbyState>,
     settings: HttpServerSettings,
     socket: TcpListener,
     parent: Option<ParentProcess>,
-) -> Result<Option<TcpListener>, NodeError> {
-    let node = standby.status.node;
+    chooser: Option<AddressChooser>,
+) -> Result<NodeRunOutcome, NodeError> {
+    let (node, host) = (standby.status.node, socket.local_addr().map_err(NodeError::system)?.ip());
+    let address_change = async { Some(chooser?.wait_for_change(Some(host), Vec::new).await) };
     let restart_socket = socket.try_clone().map_err(NodeError::system)?;
     let server = http::serve_standby(socket, settings, standby.clone()).map_err(NodeError::system)?;
     let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
     log::info!("node {node}: in standby; run `client restart {node}` to rejoin the cluster");
-    let next_socket = tokio::select! {
+    let outcome = tokio::select! {
+        Some(host) = address_change => NodeRunOutcome::Moved(host, Some(standby.clone())),
         reason = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => {
             log::info!("node {node}: {reason}, stopping");
-            None
+            NodeRunOutcome::Stopped
         }
         () = standby.restart.notified() => {
             log::info!("node {node}: restart requested");
-            Some(restart_socket)
+            NodeRunOutcome::Restart(restart_socket)
         }
     };
     server.stop().await;
     // A pending signal takes precedence over a restart request.
-    Ok(next_socket.filter(|_| signals.next().now_or_never().is_none()))
+    Ok(if signals.next().now_or_never().is_some() { NodeRunOutcome::Stopped } else { outcome })
 }

@@ -1,21 +1,24 @@
 //! The node's entry point: binds the ports, opens the data directory, loads the secrets, and alternates between active
 //! and standby modes.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpListener};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use actix::System;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, NodeSecrets};
-use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode};
+use image_cloud_base::platform::net;
 use image_cloud_base::protocol::invitation::CertificateFingerprint;
 use image_cloud_image::CoverImage;
 
-use super::housekeeping::{CertificateReloader, load_secrets};
+use super::housekeeping::{CertificateReloader, check_certificate_address, load_secrets};
 use super::options::{NodeOptions, bind};
+use super::own_address::{AddressChooser, RoamingOptions, move_to};
 use super::settings::image_limits;
 use super::shutdown::ParentProcess;
-use super::wiring::{NodeListeners, NodeRunOutcome, ProcessContext, internal_error, run_member};
+use super::standby::NodeRunOutcome;
+use super::wiring::{NodeListeners, ProcessContext, internal_error, run_member};
 use super::{bind_policy, fd_limit, lan, set_log_level, standby};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
@@ -36,24 +39,49 @@ const FAILURE_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Fails on a startup error, on a disk fault at run time, or if one of the node's tasks panics or ends unexpectedly. To
 /// detect panics, it installs a panic hook that passes those of other threads to the previous hook.
 pub fn run(options: NodeOptions) -> Result<(), NodeError> {
+    run_roaming(options, &RoamingOptions::default())
+}
+
+/// Like [`run`], for a computer whose address may change.
+///
+/// # Errors
+/// See [`run`].
+pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result<(), NodeError> {
     let _output = NonBlockingOutput::begin();
-    let configured = options.config.node(options.id)?.clone();
-    let exposure_warning = bind_policy::check(&options.config, &configured)?;
+    let joined = JoinedNode::load(&options.config)?;
+    let exposure_warning = bind_policy::check(&options.config, options.config.node(options.id)?)?;
     let file_warning = options.config.origins.warning().map(str::to_owned);
-    for warning in [exposure_warning, file_warning, options.config.size_warning()].into_iter().flatten() {
+    let size_warning = options.config.size_warning().filter(|_| joined.is_none());
+    for warning in [exposure_warning, file_warning, size_warning].into_iter().flatten() {
         log::warn!("node {}: {warning}", options.id);
     }
     set_log_level(options.config.log_level.map(log::LevelFilter::from));
     image_cloud_base::config::secrets::disable_core_dumps();
     let bucket = options.config.blob_bucket()?.as_ref().map(Bucket::connect).transpose()?;
-    let bind_peer_socket = || bind(options.id, &configured.peer_address(), "--peer-listen");
-    let (mut http_socket, mut peer_socket) = (bind(options.id, &configured.http, "--listen")?, bind_peer_socket()?);
-    let directory = Arc::new(DataDir::open(&options.config.node_directory(options.id), options.id)?);
+    let chooser = AddressChooser::new(&options, roaming, joined.as_ref());
+    let data_path = options.config.node_directory(options.id);
     let parent = options.exit_with_parent.then(ParentProcess::listen);
-    // One iteration per active period. After standby, the node starts like a new process.
+    // Moves to `host`, or to the best address. Returns `false` if the process must exit while the computer is offline.
+    let relocate = |options: &mut NodeOptions, host: Option<IpAddr>| {
+        let Some(chooser) = &chooser else { return Ok::<_, NodeError>(true) };
+        let host = match host.filter(|host| net::is_local(*host)).or_else(|| chooser.choose(None, &[])) {
+            None => run_in_system(chooser.clone().wait_for_network(options.id, parent.clone()))?,
+            host => host,
+        };
+        Ok(host.map(|host| move_to(options, host)).is_some())
+    };
+    // On the first start, a configured address that this computer lacks is a mistake.
+    if (joined.is_some() || data_path.exists()) && !relocate(&mut options, None)? {
+        return Ok(());
+    }
+    let (mut http_socket, mut peer_socket) = (bind_http_socket(&options)?, bind_peer_socket(&options)?);
+    let directory = Arc::new(DataDir::open(&data_path, options.id)?);
+    // One iteration per active period. After standby or a move, the node starts like a new process.
     loop {
+        let configured = options.config.node(options.id)?.clone();
         let lan_addresses = lan::startup_addresses(&options)?;
         let secrets = load_secrets(&options, &lan_addresses)?;
+        check_certificate_address(&options, &secrets.credentials);
         let worker_context = Arc::new(build_worker_context(
             &options.config,
             ClusterKeyFileCache::open(&options.config.secrets_directory())?,
@@ -75,17 +103,38 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
             directory: directory.clone(),
             parent: parent.clone(),
             bucket: bucket.clone(),
+            chooser: chooser.clone(),
+            via: roaming.via.clone(),
         };
-        let NodeRunOutcome::Standby(standby, socket) = run_in_system(run_member(process, worker_context, listeners))?
-        else {
-            return Ok(());
+        let mut outcome = run_in_system(run_member(process, worker_context, listeners))?;
+        http_socket = loop {
+            match outcome {
+                NodeRunOutcome::Stopped => return Ok(()),
+                NodeRunOutcome::Restart(socket) => break socket,
+                NodeRunOutcome::Standby(standby, socket) => {
+                    let (http, parent, chooser) = (http.clone(), parent.clone(), chooser.clone());
+                    outcome = run_in_system(standby::wait_for_restart(standby, http, socket, parent, chooser))?;
+                }
+                NodeRunOutcome::Moved(host, standby) => {
+                    if !relocate(&mut options, Some(host))? {
+                        return Ok(());
+                    }
+                    let socket = bind_http_socket(&options)?;
+                    let Some(standby) = standby else { break socket };
+                    outcome = NodeRunOutcome::Standby(standby, socket);
+                }
+            }
         };
-        match run_in_system(standby::wait_for_restart(standby, http, socket, parent.clone()))? {
-            None => return Ok(()),
-            Some(socket) => http_socket = socket,
-        }
-        peer_socket = bind_peer_socket()?;
+        peer_socket = bind_peer_socket(&options)?;
     }
+}
+
+fn bind_http_socket(options: &NodeOptions) -> Result<TcpListener, NodeError> {
+    bind(options.id, &options.config.node(options.id)?.http, "--listen")
+}
+
+fn bind_peer_socket(options: &NodeOptions) -> Result<TcpListener, NodeError> {
+    bind(options.id, &options.config.node(options.id)?.peer_address(), "--peer-listen")
 }
 
 /// Runs `task` in a dedicated, supervised actor system. Everything that it spawned is dropped with the system.

@@ -1,7 +1,7 @@
 //! The composition root: builds, runs and stops the components of an active cluster member.
 
 use std::iter;
-use std::net::TcpListener;
+use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,20 +22,22 @@ use tokio::task::JoinHandle;
 use super::housekeeping::{self, CertificateReloader};
 use super::network::NodeNetworkStack;
 use super::options::NodeOptions;
+use super::own_address::{AddressChooser, network_host};
 use super::peer_messages::InboundPeerHandler;
 use super::settings::{
     MIB, election_settings, failure_settings, http_threads, liveness_settings, recovery_settings, worker_count,
 };
 use super::shutdown::{self, ParentProcess, wait_for_exit_request};
+use super::standby::NodeRunOutcome;
 use super::{
-    address_changes, data_loss, heartbeats, member_events, persist_cluster_version, raft_status_log,
+    address_changes, data_loss, heartbeats, joined_node, member_events, persist_cluster_version, raft_status_log,
     share_link_listener, standby,
 };
 use crate::actor::node_core::{self, NodeCore, NodeCoreInput};
 use crate::actor::{NodeActor, NodeActorComponents};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
-use crate::http::{self, HttpListener, StandbyState};
+use crate::http::{self, HttpListener};
 use crate::jobs::{JobQueue, WorkerContext, start_workers};
 use crate::raft::{RaftError, RaftNode};
 use crate::services::{
@@ -57,6 +59,10 @@ pub struct ProcessContext {
     pub parent: Option<ParentProcess>,
     /// The bucket for blobs, if one is configured.
     pub bucket: Option<Bucket>,
+    /// Set if the node follows its computer to a new address.
+    pub(super) chooser: Option<AddressChooser>,
+    /// Hosts at which to look for peers that have moved.
+    pub via: Vec<IpAddr>,
 }
 
 /// The node's HTTP and peer listeners, with their access settings.
@@ -71,14 +77,6 @@ pub struct NodeListeners {
     pub tls: NodeTlsConfig,
     /// Reloads certificates while the node runs.
     pub reloader: CertificateReloader,
-}
-
-/// The next state of the process after the node has stopped.
-pub enum NodeRunOutcome {
-    /// The process exits.
-    Stopped,
-    /// The node enters standby and keeps serving HTTP on this listener.
-    Standby(Arc<StandbyState>, TcpListener),
 }
 
 /// The reason for stopping an active node.
@@ -275,7 +273,14 @@ fn start_tasks(
         ("status log", raft_status_log::log_progress(local_member, raft.as_ref().clone()).boxed()),
         ("member event", member_events::report_presence(node.clone()).boxed()),
         ("cluster version", version.boxed()),
-        ("address tracking", address_changes::track_address_changes(node.membership.clone()).boxed()),
+        (
+            "address tracking",
+            address_changes::track_address_changes(node.membership.clone(), process.via.clone()).boxed(),
+        ),
+        (
+            "member list",
+            joined_node::save_memberships(process.options.clone(), local_member, raft.memberships()).boxed(),
+        ),
         ("blob repair", async move { blobs.run_resync_loop().await }.boxed()),
         ("key sync", async move { keys.run_key_sync_loop().await }.boxed()),
         ("housekeeping", chores.boxed()),
@@ -307,7 +312,17 @@ async fn run_until_stopped(
         // A closed mailbox means that the node is already stopping.
         let _ = node.actor.send(NodeCoreInput::Failure(failure_injection::FailureInjectorInput::End)).await;
     };
+    let memberships = node.ledger.raft.memberships();
+    let members = || memberships.borrow().places.values().filter_map(|member| network_host(&member.peer)).collect();
+    let address_change =
+        async { Some(process.chooser.as_ref()?.wait_for_change(Some(node.shared.address.ip()), members).await) };
     let reason = tokio::select! {
+        error = address_changes::wait_for_original(&node.membership) => return Err(error),
+        // The old address leads to no peer, so a graceful shutdown would only delay the move.
+        Some(host) = address_change => {
+            log::info!("node {id}: this computer's address changed to {host}, restarting there");
+            return Ok(NodeRunOutcome::Moved(host, None));
+        }
         never = data_loss::stop_if_data_is_stale(directory, node) => match never {},
         never = data_loss::monitor_quorum_loss(node) => match never {},
         () = wait_for_removal(node) => StopReason::Removed,

@@ -1,6 +1,6 @@
 //! Hot reloading of the admin token: a new token in the file replaces the old one without a restart.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::AdminToken;
@@ -29,6 +29,11 @@ struct CachedAdminToken {
 impl AdminTokenFile {
     pub fn new(path: PathBuf, token: AdminToken) -> AdminTokenFile {
         AdminTokenFile { path, cached: Mutex::new(CachedAdminToken { checked_at: now(), token, read_error: None }) }
+    }
+
+    /// Returns the secrets directory that holds the file.
+    pub(super) fn directory(&self) -> PathBuf {
+        self.path.parent().map(Path::to_owned).unwrap_or_default()
     }
 
     /// Returns the current token. If the file is unreadable, the previous token remains valid.

@@ -209,7 +209,7 @@ fn describe_action(request: &ServiceRequest) -> String {
     action.to_owned()
 }
 
-fn peer_ip(request: &HttpRequest) -> String {
+pub(super) fn peer_ip(request: &HttpRequest) -> String {
     request.peer_addr().map_or_else(|| "unknown address".to_owned(), |address| address.ip().to_string())
 }
 

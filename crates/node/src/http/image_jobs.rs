@@ -21,9 +21,9 @@ use super::body_limits;
 use super::chunked_body::ChunkedBody;
 use super::error::{self, ApiError};
 use super::openapi_errors::JobErrors;
-use super::server;
 use super::signature_auth::{self, request_id};
-use crate::jobs::{JobAdmissionRequest, JobAdmissionResult};
+use super::{job_clients, server};
+use crate::jobs::{Admission, JobAdmissionRequest, JobStageTimes};
 use crate::services::{Node, UnverifiedSignature};
 
 /// Maximum length of the file name stored in a sealed image, in bytes.
@@ -78,12 +78,16 @@ pub struct EmbedLabelUrlQuery {
     params(
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries so that the job runs only once"),
         ("x-cancel-on-close" = Option<bool>, Header, description = "`true` cancels the job if the connection is closed or half-closed while the job is queued"),
+        ("x-client-id" = Option<String>, Header, description = "Any text that identifies the client, which gets a fair share of the workers. A signature takes precedence; the default is the IP address"),
+        ("x-timeout-ms" = Option<u64>, Header, description = "How long the client waits. A node whose workers are busy rejects a job that cannot finish in time"),
         SealImageUrlQuery,
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
     responses((status = 200, description = "The encrypted PNG", content(([u8] = "image/png"), ([u8] = "application/octet-stream")), headers(
         ("x-node" = NodeId, description = "The node that ran the job"),
         ("x-job-micros" = u64, description = "Time from admission to completion, in microseconds"),
+        ("x-queue-micros" = Option<u64>, description = "Time from the end of the upload until a worker was free, in microseconds"),
+        ("x-work-micros" = Option<u64>, description = "Time on the worker, in microseconds"),
         ("x-repeated" = Option<bool>, description = "`true` if this is the cached response to an earlier request with the same ID"),
     )), JobErrors))]
 pub async fn seal(
@@ -137,12 +141,16 @@ async fn resolve_rights(
     params(
         ("idempotency-key" = Option<RequestId>, Header, description = "Request ID; reuse it in retries so that the job runs only once"),
         ("x-cancel-on-close" = Option<bool>, Header, description = "`true` cancels the job if the connection is closed or half-closed while the job is queued"),
+        ("x-client-id" = Option<String>, Header, description = "Any text that identifies the client, which gets a fair share of the workers. A signature takes precedence; the default is the IP address"),
+        ("x-timeout-ms" = Option<u64>, Header, description = "How long the client waits. A node whose workers are busy rejects a job that cannot finish in time"),
         EmbedLabelUrlQuery,
     ),
     request_body(content = [u8], content_type = "application/octet-stream"),
     responses((status = 200, description = "The labeled PNG", content(([u8] = "image/png"), ([u8] = "application/octet-stream")), headers(
         ("x-node" = NodeId, description = "The node that ran the job"),
         ("x-job-micros" = u64, description = "Time from admission to completion, in microseconds"),
+        ("x-queue-micros" = Option<u64>, description = "Time from the end of the upload until a worker was free, in microseconds"),
+        ("x-work-micros" = Option<u64>, description = "Time on the worker, in microseconds"),
         ("x-repeated" = Option<bool>, description = "`true` if this is the cached response to an earlier request with the same ID"),
     )), JobErrors))]
 pub async fn label(
@@ -195,8 +203,9 @@ async fn admit_and_run(
 ) -> Result<HttpResponse, ApiError> {
     let id = request_id(node, request)?;
     let length = content_length(node, request)?;
-    let reservation = match node.reserve(JobAdmissionRequest { id, work: task, bytes: length }).await {
-        Ok(reservation) => reservation,
+    let terms = job_clients::job_terms(request, claim)?;
+    let admission = match node.admit(JobAdmissionRequest { id, work: task, bytes: length }, terms).await {
+        Ok(admission) => admission,
         Err(problem) => {
             // Drain only small bodies. A large upload is rejected immediately.
             if length <= body_limits::MAX_DRAIN_BYTES as u64 {
@@ -205,22 +214,28 @@ async fn admit_and_run(
             return Err(problem.into());
         }
     };
-    let (output, repeated) = match reservation {
-        JobAdmissionResult::Repeated { done: output, checksum } => {
+    let (output, times) = match admission {
+        Admission::Repeated { output, checksum } => {
             if body_checksum(node, body, length, claim).await? != checksum {
                 return Err(ProblemDetails::reused_id(id).into());
             }
-            (output, true)
+            (output, None)
         }
-        JobAdmissionResult::Admitted(submit) => {
-            let image = read_body(node, body, length, claim).await?;
-            (submit(image).await?, false)
+        Admission::Admitted(job) => {
+            let (output, times) = job.run(read_body(node, body, length, claim)).await?;
+            (output, Some(times))
         }
     };
-    Ok(job_response(node, request, output, repeated))
+    Ok(job_response(node, request, output, times))
 }
 
-fn job_response(node: &web::Data<Node>, request: &HttpRequest, output: CompletedJob, repeated: bool) -> HttpResponse {
+/// `times` is `None` for a cached response.
+fn job_response(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+    output: CompletedJob,
+    times: Option<JobStageTimes>,
+) -> HttpResponse {
     // Some client generators support no other binary media type.
     let accepts_only_bytes = request.headers().get(ACCEPT).is_some_and(|accept| accept == "application/octet-stream");
     let mut response = HttpResponse::Ok();
@@ -228,9 +243,13 @@ fn job_response(node: &web::Data<Node>, request: &HttpRequest, output: Completed
         .content_type(if accepts_only_bytes { "application/octet-stream" } else { "image/png" })
         .insert_header((route::NODE, node.shared.node().to_string()))
         .insert_header((route::JOB_MICROS, output.took.as_micros().to_string()));
-    if repeated {
-        response.insert_header((route::REPEATED, "true"));
-    }
+    match times {
+        Some(JobStageTimes { queue, work }) => response
+            .insert_header((route::QUEUE_MICROS, queue.as_micros() as u64))
+            .insert_header((route::WORK_MICROS, work.as_micros() as u64)),
+        None => response.insert_header((route::REPEATED, "true")),
+    };
+    job_clients::add_node_report(&mut response, node, request);
     let transfer_guard = node.desk.track_response(output.image.len() as u64);
     response.body(ChunkedBody::from_image(output.image, Box::new(transfer_guard)))
 }

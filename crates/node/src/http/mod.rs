@@ -3,6 +3,7 @@
 //! Each handler parses the request, calls the corresponding [`Node`] service and encodes the response.
 
 mod admin_token;
+mod announcements;
 mod authorization;
 mod backup;
 mod blobs;
@@ -12,11 +13,14 @@ mod connection_fairness;
 mod error;
 mod image_jobs;
 mod inbox;
+mod job_clients;
+mod join;
 mod kv;
 mod kv_bulk;
 mod kv_watch;
 mod lan_addresses;
 mod log_tail;
+mod mailbox;
 mod members;
 mod metrics;
 mod middleware;
@@ -82,6 +86,8 @@ pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> s
     let watch_slots = web::Data::new(kv_watch::WatcherLimiter::default());
     let body_budget = web::Data::new(body_limits::BodyMemoryBudget::default());
     let backup_limiter = web::Data::new(backup::BackupLimiter::default());
+    let guesses = web::Data::new(join::GuessLimiter::default());
+    let mailbox = web::Data::new(parking_lot::Mutex::new(mailbox::Mailbox::default()));
     let relays = web::Data::new(relay::RelayState::default());
     let request_metrics = web::Data::new(request_metrics::RequestMetrics::new().map_err(std::io::Error::other)?);
     let limits = node_data.limits;
@@ -93,7 +99,7 @@ pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> s
         let access = web::Data::new(access);
         let (node_data, watch_slots, body_budget) = (node_data.clone(), watch_slots.clone(), body_budget.clone());
         let (backup_limiter, relays, json_config) = (backup_limiter.clone(), relays.clone(), json_config.clone());
-        let request_metrics = request_metrics.clone();
+        let (request_metrics, guesses, mailbox) = (request_metrics.clone(), guesses.clone(), mailbox.clone());
         let app = move || {
             // Runs once per server thread.
             thread_scheduling::set_batch_scheduling();
@@ -104,6 +110,8 @@ pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> s
                 .app_data(watch_slots.clone())
                 .app_data(body_budget.clone())
                 .app_data(backup_limiter.clone())
+                .app_data(guesses.clone())
+                .app_data(mailbox.clone())
                 .app_data(relays.clone())
                 .app_data(request_metrics.clone())
                 .app_data(web::PayloadConfig::new(limits.request_bytes()))

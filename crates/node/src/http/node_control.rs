@@ -1,4 +1,4 @@
-//! Node endpoints: job announcements, status, events, fault injection, shutdown, restart and health checks.
+//! Node endpoints: status, events, fault injection, shutdown, restart and health checks.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use actix_web::http::header::{ACCEPT, USER_AGENT};
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::protocol::election::ElectionDetails;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::load::AddLoadRequest;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -17,43 +17,18 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::authorization::AdminAction;
-use super::body_limits::{SmallJsonBody, SmallRawBody};
+use super::body_limits::SmallJsonBody;
 use super::error::ApiError;
+use super::lan_addresses;
 use super::openapi_errors::{CommandErrors, CommonErrors, QueryErrors, ReadinessErrors};
-use super::{lan_addresses, signature_auth};
 use crate::services::{Node, ReadinessKind};
 use crate::state::SharedNodeState;
 
-/// Announce image jobs
-///
-/// Every node responds with its load. The coordinator also returns the node assigned to each job. An announcement can
-/// contain up to 256 jobs.
-#[utoipa::path(post, path = route::ANNOUNCEMENTS, operation_id = "announce", tag = "images",
-    request_body = JobAnnouncementBatch,
-    responses((status = 200, description = "One response per job, in request order", body = [EncryptionResponse]), CommandErrors))]
-pub async fn announcements(
-    node: web::Data<Node>,
-    request: HttpRequest,
-    body: SmallRawBody,
-) -> Result<HttpResponse, ApiError> {
-    if let Some(claim) = signature_auth::parse_claim(&request)? {
-        signature_auth::check_body(&claim, &body.0)?;
-    }
-    let announcement: JobAnnouncementBatch = signature_auth::parse_json(&body.0)?;
-    if announcement.requests.len() > JobAnnouncementBatch::MAX_REQUESTS {
-        let detail = format!(
-            "the announcement contains {} requests, which exceeds the limit of {}",
-            announcement.requests.len(),
-            JobAnnouncementBatch::MAX_REQUESTS
-        );
-        return Err(ApiError::new(ProblemCode::TooLarge, detail));
-    }
-    Ok(HttpResponse::Ok().json(node.announce(announcement).await?))
-}
-
 /// Get the node's status
 #[utoipa::path(get, path = route::STATUS, operation_id = "status", tag = "node",
-    responses((status = 200, description = "State, load, log position and peers, as seen by this node", body = NodeStatus), CommonErrors))]
+    responses((status = 200, description = "State, load, log position and peers, as seen by this node", body = NodeStatus, headers(
+        ("x-unix-ms" = u64, description = "The node's wall-clock time, in Unix milliseconds"),
+    )), CommonErrors))]
 pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut status = node.status().await?;
     for address in status.peers.iter_mut().filter_map(|peer| peer.address.as_mut()) {
@@ -61,7 +36,12 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
             *address = lan_address.to_string();
         }
     }
-    Ok(HttpResponse::Ok().json(status))
+    Ok(status_response(&status))
+}
+
+/// The time lets a client convert the node's event times to its own clock.
+pub(super) fn status_response(status: &NodeStatus) -> HttpResponse {
+    HttpResponse::Ok().insert_header((route::UNIX_MS, image_cloud_base::time::unix_millis())).json(status)
 }
 
 #[derive(Deserialize, IntoParams)]

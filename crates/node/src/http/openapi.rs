@@ -13,8 +13,8 @@ use utoipa::{Modify, OpenApi};
 
 use super::openapi_errors::CommonErrors;
 use super::{
-    backup, blobs, image_jobs, inbox, kv, kv_bulk, kv_watch, log_tail, members, metrics, node_control, openapi_schemas,
-    relay, rights, share_links, upgrade, users,
+    announcements, backup, blobs, image_jobs, inbox, join, kv, kv_bulk, kv_watch, log_tail, mailbox, members, metrics,
+    node_control, openapi_schemas, relay, rights, share_links, upgrade, users,
 };
 
 #[derive(OpenApi)]
@@ -28,12 +28,13 @@ use super::{
     ),
     paths(
         kv::list, kv::batch, kv::get, kv::put, kv::delete, kv::add, kv_bulk::bulk, kv::hash, kv_watch::watch,
-        image_jobs::seal, image_jobs::label, node_control::announcements,
+        image_jobs::seal, image_jobs::label, announcements::announcements,
         users::identity, users::list, users::register, users::rotate, users::invite, users::expel, users::reset,
         rights::rights, rights::rights_by_id, rights::look, rights::images, rights::header,
         inbox::list, inbox::write, share_links::list, share_links::make, share_links::put, share_links::close, blobs::put, blobs::get, relay::joint,
         blobs::status, blobs::lost,
-        log_tail::log, members::members, members::change, backup::backup, backup::blob, upgrade::finish,
+        log_tail::log, members::members, members::change, join::create_code, join::revoke_code, join::join,
+        backup::backup, backup::blob, upgrade::finish, mailbox::exchange,
         node_control::elections, node_control::status, node_control::events, node_control::faults, node_control::set_faults, node_control::fail,
         node_control::add_load, node_control::shutdown, node_control::restart, document, metrics::metrics, node_control::livez, node_control::readyz,
     ),

@@ -47,6 +47,7 @@ error_responses! {
         OutcomeUnknown, NoClusterId];
     /// Membership changes.
     MembershipErrors [BadRequest, NotLeader, NotFound, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
+    JoinErrors [BadRequest, Denied, NotLeader, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown];
     UpgradeErrors [NotLeader, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown];
     WatchErrors [BadRequest, Forgotten, Overloaded];
     BackupErrors [BadRequest, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];

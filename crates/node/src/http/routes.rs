@@ -13,8 +13,8 @@ use utoipa::openapi::HttpMethod;
 
 use super::authorization::{HttpAccessPolicy, RequiredAuth, SignatureCheckStage};
 use super::{
-    backup, blobs, error, image_jobs, inbox, kv, kv_bulk, kv_watch, log_tail, members, metrics, middleware,
-    node_control, openapi, relay, rights, share_links, upgrade, users,
+    announcements, backup, blobs, error, image_jobs, inbox, join, kv, kv_bulk, kv_watch, log_tail, mailbox, members,
+    metrics, middleware, node_control, openapi, relay, rights, share_links, upgrade, users,
 };
 
 /// A handler for one path and method.
@@ -38,7 +38,7 @@ pub fn all() -> Vec<ApiRoute> {
         endpoint::<kv::__path_batch, _, _>(kv::batch),
         endpoint::<kv_bulk::__path_bulk, _, _>(kv_bulk::bulk),
         endpoint::<kv_watch::__path_watch, _, _>(kv_watch::watch),
-        user_or_admin(endpoint::<node_control::__path_announcements, _, _>(node_control::announcements)),
+        user_or_admin(endpoint::<announcements::__path_announcements, _, _>(announcements::announcements)),
         public(endpoint::<users::__path_identity, _, _>(users::identity)),
         user_or_admin(endpoint::<users::__path_list, _, _>(users::list)),
         signed(endpoint::<users::__path_register, _, _>(users::register)).verified_by(SignatureCheckStage::Handler),
@@ -69,6 +69,9 @@ pub fn all() -> Vec<ApiRoute> {
         endpoint::<log_tail::__path_log, _, _>(log_tail::log),
         read_only(endpoint::<members::__path_members, _, _>(members::members)),
         admin_only(endpoint::<members::__path_change, _, _>(members::change)),
+        admin_only(endpoint::<join::__path_create_code, _, _>(join::create_code)),
+        admin_only(endpoint::<join::__path_revoke_code, _, _>(join::revoke_code)),
+        public(endpoint::<join::__path_join, _, _>(join::join)),
         admin_only(endpoint::<backup::__path_backup, _, _>(backup::backup)),
         admin_only(endpoint::<backup::__path_blob, _, _>(backup::blob)),
         admin_only(endpoint::<upgrade::__path_finish, _, _>(upgrade::finish)),
@@ -80,6 +83,7 @@ pub fn all() -> Vec<ApiRoute> {
         admin_only(endpoint::<node_control::__path_add_load, _, _>(node_control::add_load)),
         admin_only(endpoint::<node_control::__path_shutdown, _, _>(node_control::shutdown)),
         admin_only(endpoint::<node_control::__path_restart, _, _>(node_control::restart)),
+        admin_only(endpoint::<mailbox::__path_exchange, _, _>(mailbox::exchange)),
         public(endpoint::<openapi::__path_document, _, _>(openapi::document)),
         read_only(endpoint::<metrics::__path_metrics, _, _>(metrics::metrics)),
         public(endpoint::<node_control::__path_livez, _, _>(node_control::livez)),

@@ -1,9 +1,11 @@
-//! Image jobs on a node: the admission queue and the worker threads.
+//! Image jobs on a node: the queue and the worker threads.
 
 mod queue;
+mod queue_state;
 mod workers;
 
-pub(crate) use queue::ResponseMemoryGuard;
-pub use queue::{JobAdmissionRequest, JobAdmissionResult, JobQueue, LoadSample};
+pub(crate) use queue::{Admission, JobStageTimes, ResponseMemoryGuard};
+pub use queue::{JobAdmissionRequest, JobQueue};
+pub use queue_state::LoadSample;
 pub(crate) use workers::random_bytes;
 pub use workers::{WorkerContext, start_workers};

@@ -1,29 +1,27 @@
-//! The image job queue: admits jobs (`crates/core/src/job_admission.rs`), dispatches them to the workers and caches
-//! responses for retried requests. It also measures the node's load.
+//! The image job queue: admits jobs (`job_admission.rs` in the core crate), passes them to the workers in a fair order
+//! (`job_scheduler.rs`) and caches responses for retried requests. It also measures the node's load.
 //!
-//! The admission state is behind a mutex, because an actor would cost each upload two thread switches for a few map
-//! operations. The workers' mailbox is unbounded, so admission control also bounds the queue length.
+//! The state is behind a mutex, because an actor would cost each upload two thread switches for a few map operations.
+//! A job enters the workers' mailbox only when its turn has come, because a mailbox is unbounded and cannot be reordered.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use actix::{Message, Recipient};
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use image_cloud_base::id::{NodeLoad, RequestId};
 use image_cloud_base::protocol::job::ImageJobKind;
-use image_cloud_base::protocol::load::{AddedLoad, JobWork, LoadParts, LoadReport};
+use image_cloud_base::protocol::load::JobWork;
+use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_core::external_load::ExternalLoad;
-use image_cloud_core::job_admission::{
-    AdmissionController, CompletedJob, JobAdmissionDecision, JobAdmissionSettings, JobCounters, JobPhase,
-    OverloadRejection,
-};
-use image_cloud_core::service_time::ServiceTimeEstimator;
+use image_cloud_core::job_admission::{CompletedJob, JobAdmissionSettings, JobCounters};
+use image_cloud_core::job_scheduler::{JobTerms, Ticket};
 use image_cloud_image::{ImageSizeLimits, ImageTask};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use super::queue_state::{AdmissionOutcome, CachedJobResponse, JobQueueState, LoadSample, Turn};
 
 /// Decode memory represented by one semaphore permit. One permit per byte would overflow tokio's 32-bit permit count.
 const BYTES_PER_PERMIT: u64 = 1024;
@@ -39,29 +37,29 @@ pub struct JobAdmissionRequest {
 }
 
 impl JobAdmissionRequest {
-    fn size(&self) -> JobWork {
+    fn size(&self) -> (u64, JobWork) {
         let operation = match self.work {
             ImageTask::Seal { .. } => ImageJobKind::Seal,
             ImageTask::Label { .. } => ImageJobKind::Label,
         };
-        JobWork::new(operation, self.bytes)
+        (self.bytes, JobWork::new(operation, self.bytes))
     }
 }
 
 /// The admission result for a [`JobAdmissionRequest`].
-pub enum JobAdmissionResult {
-    /// The job is admitted and its image may be read. Dropping the callback unused releases the job's slot.
-    Admitted(SubmitJobCallback),
-    /// A response for this request ID is cached. It is valid only if the new image has the same checksum.
-    Repeated {
-        done: CompletedJob,
-        /// CRC-32 of the original request's image.
-        checksum: u32,
-    },
+pub(crate) enum Admission {
+    /// The job's image may be read. Dropping the job releases its slot.
+    Admitted(Box<AdmittedJob>),
+    /// A response for this request ID is cached. It is valid only if the new image has the same CRC-32.
+    Repeated { output: CompletedJob, checksum: u32 },
 }
 
-/// Callback that runs an admitted job on its image.
-pub type SubmitJobCallback = Box<dyn FnOnce(Bytes) -> BoxFuture<'static, Result<CompletedJob, ProblemDetails>> + Send>;
+/// How a job's time divides after its upload.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct JobStageTimes {
+    pub queue: Duration,
+    pub work: Duration,
+}
 
 /// A job with its image, ready for a worker.
 #[derive(Message)]
@@ -75,30 +73,10 @@ pub struct QueuedImageJob {
     pub permit: OwnedSemaphorePermit,
 }
 
-/// A node's load at one instant.
-#[derive(Clone, Copy, Debug)]
-pub struct LoadSample {
-    /// The smoothed load, for elections.
-    pub load: NodeLoad,
-    /// The instantaneous load, for job placement.
-    pub pressure: NodeLoad,
-    pub counters: JobCounters,
-    pub report: LoadReport,
-    pub added: Option<AddedLoad>,
-}
-
-/// The state machines of a [`JobQueue`]. They share one mutex, so that a [`LoadSample`] is consistent.
-struct JobQueueState {
-    admission: AdmissionController<CachedJobResponse>,
-    service_time: ServiceTimeEstimator,
-    external_load: ExternalLoad,
-}
-
 /// A node's job queue. Clones share the same state.
 #[derive(Clone)]
 pub struct JobQueue {
     state: Arc<Mutex<JobQueueState>>,
-    simulated_load: NodeLoad,
     finished: Arc<Notify>,
     decode_memory: Arc<Semaphore>,
     decode_bytes: u64,
@@ -116,12 +94,7 @@ impl JobQueue {
         workers: Recipient<QueuedImageJob>,
     ) -> Self {
         JobQueue {
-            simulated_load: NodeLoad::from(settings.simulated_load),
-            state: Arc::new(Mutex::new(JobQueueState {
-                admission: AdmissionController::new(settings, time::now()),
-                service_time: ServiceTimeEstimator::default(),
-                external_load: ExternalLoad::default(),
-            })),
+            state: Arc::new(Mutex::new(JobQueueState::new(settings, time::now()))),
             finished: Arc::new(Notify::new()),
             decode_memory: Arc::new(Semaphore::new((decode_bytes / BYTES_PER_PERMIT) as usize)),
             decode_bytes,
@@ -138,24 +111,12 @@ impl JobQueue {
 
     /// Returns the load with all its details.
     pub fn sample_load(&self) -> LoadSample {
-        let mut state = self.state();
-        let now = time::now();
-        let added = state.external_load.added(now);
-        let parts_with = |admission_load: NodeLoad, cpu_starvation| LoadParts {
-            cpu_starvation,
-            added: added.map(|added| added.load).unwrap_or_default(),
-            // The admission controller's load consists of the jobs and the simulated load.
-            ..LoadParts { simulated: self.simulated_load, ..LoadParts::default() }.with_total(admission_load)
-        };
-        let cpu_starvation = state.external_load.cpu_starvation();
-        let parts = parts_with(state.admission.load(now), cpu_starvation);
-        LoadSample {
-            load: parts.total(),
-            pressure: parts_with(state.admission.pressure(), cpu_starvation).total(),
-            counters: state.admission.counters(),
-            report: LoadReport { parts, work: state.service_time.report(now), ..LoadReport::default() },
-            added,
-        }
+        self.state().sample_load(time::now())
+    }
+
+    /// Returns the load as one client process needs it.
+    pub(crate) fn report_to(&self, process: u64, is_active: bool) -> NodeReport {
+        self.state().report_to(time::now(), process, is_active)
     }
 
     /// Records a tick of a timer that should fire once per `interval`. Late ticks indicate CPU starvation.
@@ -171,60 +132,33 @@ impl JobQueue {
     /// Admits a job, returns the cached response for a retry, or rejects the job.
     ///
     /// # Errors
-    /// Returns `Busy` with a retry delay if a limit is reached.
-    pub async fn reserve(&self, request: JobAdmissionRequest) -> Result<JobAdmissionResult, ProblemDetails> {
+    /// Returns `Busy` with a retry delay if a limit is reached, or if the job would miss its deadline.
+    pub(crate) async fn admit(
+        &self,
+        request: JobAdmissionRequest,
+        terms: JobTerms,
+    ) -> Result<Admission, ProblemDetails> {
         loop {
             // Subscribe before checking, to avoid a lost wakeup.
-            let finished = self.finished.notified();
-            match self.try_admit(&request) {
-                JobAdmissionDecision::Admitted => break,
-                JobAdmissionDecision::Repeated(CachedJobResponse { output: done, task: work, bytes, checksum })
-                    if work == request.work && bytes == request.bytes =>
-                {
-                    return Ok(JobAdmissionResult::Repeated { done, checksum });
+            let (finished, admitted_at) = (self.finished.notified(), time::now());
+            let outcome = self.state().admit(admitted_at, request.id, request.size(), terms);
+            match outcome {
+                AdmissionOutcome::Admitted(ticket, turn) => {
+                    let permit = JobPermit {
+                        queue: self.clone(),
+                        ticket,
+                        admitted_at,
+                        started_at: Arc::default(),
+                        cached: None,
+                    };
+                    return Ok(Admission::Admitted(Box::new(AdmittedJob { permit, task: request.work, turn })));
                 }
-                JobAdmissionDecision::Repeated(_) => return Err(ProblemDetails::reused_id(request.id)),
-                JobAdmissionDecision::Busy(busy) => return Err(busy_error(busy)),
-                JobAdmissionDecision::InProgress => finished.await,
-            }
-        }
-        let job_permit = JobPermit::new(self.clone(), &request);
-        let queue = self.clone();
-        Ok(JobAdmissionResult::Admitted(Box::new(move |image| Box::pin(queue.execute(job_permit, request, image)))))
-    }
-
-    fn try_admit(&self, request: &JobAdmissionRequest) -> JobAdmissionDecision<CachedJobResponse> {
-        let mut state = self.state();
-        let decision = state.admission.try_admit(time::now(), request.id, request.bytes);
-        if matches!(decision, JobAdmissionDecision::Admitted) {
-            state.service_time.admit(request.size());
-        }
-        decision
-    }
-
-    async fn execute(
-        self,
-        job_permit: JobPermit,
-        request: JobAdmissionRequest,
-        image: Bytes,
-    ) -> Result<CompletedJob, ProblemDetails> {
-        let required_bytes = match request.work {
-            ImageTask::Seal { .. } => image_cloud_image::estimate_seal_memory(image.len() as u64),
-            ImageTask::Label { .. } => {
-                image_cloud_image::estimate_label_memory(&image, &self.limits).map_err(|error| error.problem())?
-            }
-        };
-        // An image that exceeds the whole budget takes all of it and runs alone. Every image within the limits is thus
-        // eventually processed, and memory use is bounded by `decode_bytes` or the largest image.
-        let permits = required_bytes.min(self.decode_bytes).div_ceil(BYTES_PER_PERMIT) as u32;
-        let memory_permit = self.decode_memory.clone().acquire_many_owned(permits).await;
-        let memory_permit =
-            memory_permit.map_err(|_| ProblemDetails::new(ProblemCode::Dropped, "the node is stopping"))?;
-        let item = QueuedImageJob { ticket: job_permit, work: request.work, image, permit: memory_permit };
-        match self.workers.send(item).await {
-            Ok(result) => result,
-            Err(error) => {
-                Err(ProblemDetails::new(ProblemCode::Dropped, format!("cannot dispatch the job to a worker: {error}")))
+                AdmissionOutcome::Repeated(cached) if cached.task == request.work && cached.bytes == request.bytes => {
+                    return Ok(Admission::Repeated { output: cached.output, checksum: cached.checksum });
+                }
+                AdmissionOutcome::Repeated(_) => return Err(ProblemDetails::reused_id(request.id)),
+                AdmissionOutcome::Rejected(error) => return Err(error),
+                AdmissionOutcome::InProgress => finished.await,
             }
         }
     }
@@ -253,6 +187,49 @@ impl JobQueue {
     }
 }
 
+/// A job that holds a slot in the queue.
+pub(crate) struct AdmittedJob {
+    permit: JobPermit,
+    task: ImageTask,
+    turn: Turn,
+}
+
+impl AdmittedJob {
+    /// Reads the image from `upload`, waits for a worker and runs the job. An eviction also aborts the upload.
+    pub async fn run<E: From<ProblemDetails>>(
+        self,
+        upload: impl Future<Output = Result<Bytes, E>>,
+    ) -> Result<(CompletedJob, JobStageTimes), E> {
+        let AdmittedJob { permit: job_permit, task, mut turn } = self;
+        let queue = job_permit.queue.clone();
+        let stopping = || ProblemDetails::new(ProblemCode::Dropped, "the node is stopping");
+        let image = tokio::select! {
+            biased;
+            Ok(Err(eviction)) = &mut turn => return Err(eviction.into()),
+            image = upload => image?,
+        };
+        let required_bytes = match task {
+            ImageTask::Seal { .. } => image_cloud_image::estimate_seal_memory(image.len() as u64),
+            ImageTask::Label { .. } => {
+                image_cloud_image::estimate_label_memory(&image, &queue.limits).map_err(|error| error.problem())?
+            }
+        };
+        let (admitted_at, queued_at) = (job_permit.admitted_at, time::now());
+        queue.state().enqueue(queued_at, job_permit.ticket);
+        turn.await.map_err(|_| stopping())??;
+        // An image that exceeds the whole budget takes all of it and runs alone. Every image within the limits is thus
+        // eventually processed, and memory use is bounded by `decode_bytes` or the largest image.
+        let permits = required_bytes.min(queue.decode_bytes).div_ceil(BYTES_PER_PERMIT) as u32;
+        let permit = queue.decode_memory.clone().acquire_many_owned(permits).await.map_err(|_| stopping())?;
+        let started_at = job_permit.started_at.clone();
+        let result = queue.workers.send(QueuedImageJob { ticket: job_permit, work: task, image, permit }).await;
+        let output = result.map_err(|_| stopping())??;
+        let started_at = started_at.get().copied().unwrap_or(queued_at);
+        let work = (admitted_at + output.took).since(started_at);
+        Ok((output, JobStageTimes { queue: started_at.since(queued_at), work }))
+    }
+}
+
 /// Holds the memory reservation of an in-flight response.
 pub struct ResponseMemoryGuard {
     queue: JobQueue,
@@ -266,81 +243,33 @@ impl Drop for ResponseMemoryGuard {
 }
 
 /// The queue slot of an admitted job. It is released on drop, whether the job completes, is discarded from the workers'
-/// queue or is abandoned by the client.
+/// mailbox or is abandoned by the client.
 pub struct JobPermit {
     queue: JobQueue,
-    id: RequestId,
-    bytes: u64,
-    work: JobWork,
+    ticket: Ticket,
     admitted_at: MonotonicTime,
-    started_at: Option<MonotonicTime>,
+    started_at: Arc<OnceLock<MonotonicTime>>,
     cached: Option<CachedJobResponse>,
 }
 
 impl JobPermit {
-    fn new(queue: JobQueue, request: &JobAdmissionRequest) -> Self {
-        JobPermit {
-            queue,
-            id: request.id,
-            bytes: request.bytes,
-            work: request.size(),
-            admitted_at: time::now(),
-            started_at: None,
-            cached: None,
-        }
-    }
-
     /// Marks the job as running.
     pub fn start(&mut self) {
-        let now = time::now();
-        self.started_at = Some(now);
-        let mut state = self.queue.state();
-        state.admission.start(now);
-        state.service_time.start(now, self.id, self.work);
+        self.queue.state().start(*self.started_at.get_or_init(time::now), self.ticket);
     }
 
     /// Marks the job as complete and caches the output for retries with the same input.
     pub fn finish(mut self, image: Bytes, task: ImageTask, original: &[u8]) -> CompletedJob {
         let output = CompletedJob { image, took: time::now().since(self.admitted_at) };
-        let checksum = crc32fast::hash(original);
-        self.cached = Some(CachedJobResponse { output: output.clone(), task, bytes: self.bytes, checksum });
+        let (bytes, checksum) = (original.len() as u64, crc32fast::hash(original));
+        self.cached = Some(CachedJobResponse { output: output.clone(), task, bytes, checksum });
         output
     }
 }
 
 impl Drop for JobPermit {
     fn drop(&mut self) {
-        let now = time::now();
-        let phase =
-            self.started_at.map_or(JobPhase::Queued, |started_at| JobPhase::Running { took: now.since(started_at) });
-        let cached = self.cached.take().map(|cached| {
-            let size = cached.output.image.len() as u64;
-            (cached, size)
-        });
-        let mut state = self.queue.state();
-        // A failed job would make a broken node seem the fastest, and a paused job would make a healthy node seem slow.
-        let was_paused = self.started_at.is_some_and(|start| state.external_load.was_paused_since(now, start));
-        state.service_time.finish(now, self.id, self.work, cached.is_some() && !was_paused);
-        state.admission.finish(now, self.id, self.bytes, phase, cached);
-        drop(state);
+        self.queue.state().end(time::now(), self.ticket, self.cached.take());
         self.queue.finished.notify_waiters();
     }
-}
-
-/// A job's output and the request that produced it, so that a different request that reuses the ID can be detected.
-#[derive(Clone)]
-struct CachedJobResponse {
-    output: CompletedJob,
-    task: ImageTask,
-    bytes: u64,
-    checksum: u32,
-}
-
-fn busy_error(busy: OverloadRejection) -> ProblemDetails {
-    let retry_after_ms = busy.retry_after.as_millis() as u64;
-    let detail = format!(
-        "the node is busy: limit on {} reached; hint: retry in {retry_after_ms} ms or use another node",
-        busy.bound
-    );
-    ProblemDetails::new(ProblemCode::Busy, detail).retry_after(retry_after_ms)
 }

@@ -86,7 +86,7 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_FORWARD_ATTEMPTS: usize = 3;
 
 /// Timeout for a forwarded change, in addition to the learner's catch-up time.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a departing leader abstains from leadership after the transfer, so that its successor can complete the
 /// change.
@@ -188,6 +188,9 @@ impl MembershipService {
 
     /// Handles a change forwarded by a peer. The request and response are JSON.
     pub async fn handle_forwarded_change(self, request: &[u8]) -> Vec<u8> {
+        if let Ok(report) = serde_json::from_slice(request) {
+            return serde_json::to_vec(&self.record_move(report).await).unwrap_or_default();
+        }
         let outcome = match serde_json::from_slice(request) {
             Ok(request) => self.change_as_leader(request).await,
             Err(error) => Err(ProblemDetails::new(ProblemCode::BadRequest, error.to_string())),
@@ -210,17 +213,20 @@ impl MembershipService {
         // Only a leader with a quorum knows the current membership.
         self.ledger.leader_read_barrier().await.map_err(|problem| self.quorum_loss_error().unwrap_or(problem))?;
         let _guard = self.try_lock()?;
-        let node_id = self.ledger.shared.node();
         let summary = match request {
             ValidatedMembershipChange::Remove { node } => self.remove(node).await?,
             ValidatedMembershipChange::Admit { change, node, place: addresses, wait } => {
                 self.admit(change, node, addresses, wait).await?
             }
         };
-        let view = self.ledger.raft.views().borrow().clone();
-        log::info!("node {node_id} term {}: membership changed: {summary}", view.term);
+        self.log_change(&summary);
         let members = self.list().await?;
         Ok(MembershipChangeResponse { done: summary, members })
+    }
+
+    pub(super) fn log_change(&self, summary: &str) {
+        let term = self.ledger.raft.views().borrow().term;
+        log::info!("node {} term {term}: membership changed: {summary}", self.ledger.shared.node());
     }
 
     /// Finalizes an upgrade by raising the cluster version.
@@ -250,7 +256,7 @@ impl MembershipService {
     }
 
     /// Takes the membership lock, or fails if another change is in progress.
-    fn try_lock(&self) -> Result<OwnedMutexGuard<()>, ProblemDetails> {
+    pub(super) fn try_lock(&self) -> Result<OwnedMutexGuard<()>, ProblemDetails> {
         self.changing.clone().try_lock_owned().map_err(|_| MembershipChangeRejectedError::Unfinished.problem())
     }
 

@@ -11,12 +11,14 @@ use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::kv::MAX_REQUEST_OVERHEAD_BYTES;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::share_links::CreateShareLinkResponse;
 use image_cloud_base::protocol::status::{NodeState, NodeStatus};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_core::failure_injection;
+use image_cloud_core::job_scheduler::JobTerms;
 use image_cloud_image::ImageTask;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -31,7 +33,7 @@ use super::members::MembershipService;
 use super::rights::RightsService;
 use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetStatus, NodeActor, PlaceJobs, process_stats};
-use crate::jobs::{JobAdmissionRequest, JobAdmissionResult, JobQueue};
+use crate::jobs::{Admission, JobAdmissionRequest, JobQueue};
 use crate::raft::StateHashError;
 use crate::state::SharedNodeState;
 use crate::state::quorum::time_without_quorum;
@@ -137,18 +139,19 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn announce(
+    pub(crate) async fn place_jobs(
         &self,
         announcement: JobAnnouncementBatch,
+        hints: PlacementHints,
     ) -> Result<Vec<EncryptionResponse>, ProblemDetails> {
-        self.actor.send(PlaceJobs(announcement)).await.map_err(stopping_error)
+        self.actor.send(PlaceJobs(announcement, hints)).await.map_err(stopping_error)
     }
 
     /// Runs admission control for an image job before its image is read.
     ///
     /// # Errors
     /// Fails if the node is not Active or is overloaded, or if the request ID belongs to another job.
-    pub async fn reserve(&self, job: JobAdmissionRequest) -> Result<JobAdmissionResult, ProblemDetails> {
+    pub(crate) async fn admit(&self, job: JobAdmissionRequest, terms: JobTerms) -> Result<Admission, ProblemDetails> {
         let state = self.shared.view().state;
         if state != NodeState::Active {
             return Err(not_active_error(state));
@@ -157,7 +160,7 @@ impl Node {
         if matches!(job.work, ImageTask::Seal { .. }) && self.rights.tools.cluster_id.get().is_none() {
             return Err(self.ledger.no_cluster_id());
         }
-        self.desk.reserve(job).await
+        self.desk.admit(job, terms).await
     }
 
     /// Returns the node's status.

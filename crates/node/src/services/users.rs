@@ -277,7 +277,7 @@ impl RightsService {
         Ok(resolved)
     }
 
-    async fn submit_user_command(
+    pub(super) async fn submit_user_command(
         &self,
         caller: CommandCaller,
         id: RequestId,

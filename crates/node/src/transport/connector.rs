@@ -1,6 +1,6 @@
-//! Outbound connection management for one peer: address selection, reconnect backoff and logging of state changes.
+//! Outbound connection management for one peer: reconnect backoff and logging of state changes.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use crate::transport::faults::{FaultInjector, NetworkFaults};
 use crate::transport::framing::PeerProtocolError;
 use crate::transport::handshake_state::PeerRegistry;
 use crate::transport::log_position::LogPositionSource;
+use crate::transport::peer_addresses::PeerAddresses;
 use crate::transport::tls::NodeTlsConfig;
 use crate::transport::watchdog::PeerWatchdog;
 
@@ -35,6 +36,8 @@ pub(crate) struct PeerConnector {
     incarnation: Arc<OnceLock<Incarnation>>,
     dial_error: Arc<Mutex<Option<String>>>,
     watchdog: Arc<PeerWatchdog>,
+    /// The address and time of the last successful attempt.
+    connected_to: HostAndPort,
     connected_at: MonotonicTime,
     failures: u32,
     next_attempt: MonotonicTime,
@@ -50,6 +53,8 @@ pub(crate) struct PeerDialContext {
     pub tls: NodeTlsConfig,
     pub log_status: Arc<dyn LogPositionSource>,
     pub registry: PeerRegistry,
+    /// Hosts at which to look for unreachable peers.
+    pub search_hosts: Arc<Mutex<Vec<IpAddr>>>,
 }
 
 impl PeerDialContext {
@@ -111,41 +116,6 @@ pub(crate) struct PeerEndpoint {
     pub watchdog: Arc<PeerWatchdog>,
 }
 
-/// The candidate addresses of a peer. Its identity is verified by certificate and incarnation, not by address.
-#[derive(Debug)]
-pub(crate) struct PeerAddresses {
-    /// The address from the membership, followed by the configured one if it differs, in case all nodes have moved at
-    /// the same time.
-    candidates: Vec<HostAndPort>,
-    /// Index of the address that last connected successfully.
-    last_index: AtomicUsize,
-}
-
-impl PeerAddresses {
-    pub fn new(registered: HostAndPort, configured: Option<&HostAndPort>) -> Self {
-        let fallback = configured.filter(|configured| **configured != registered).cloned();
-        PeerAddresses {
-            candidates: [registered].into_iter().chain(fallback).collect(),
-            last_index: AtomicUsize::new(0),
-        }
-    }
-
-    /// Returns the address from the membership.
-    pub fn registered(&self) -> &HostAndPort {
-        &self.candidates[0]
-    }
-
-    /// Returns the address that last connected successfully, defaulting to the one from the membership.
-    pub fn last_reached(&self) -> &HostAndPort {
-        &self.candidates[self.last_index.load(Ordering::Relaxed)]
-    }
-
-    /// Returns the index of the address to try after `failures` consecutive failures.
-    fn next_index(&self, failures: u32) -> usize {
-        (self.last_index.load(Ordering::Relaxed) + failures as usize) % self.candidates.len()
-    }
-}
-
 impl PeerConnector {
     pub fn new(
         dialer: &PeerDialContext,
@@ -159,6 +129,7 @@ impl PeerConnector {
             purpose,
             faults,
             dialer: dialer.clone(),
+            connected_to: addresses.current(),
             addresses,
             incarnation,
             dial_error,
@@ -180,27 +151,24 @@ impl PeerConnector {
         self.next_attempt.since(time::now())
     }
 
-    /// Resolves once the peer's host has become unreachable since the last successful [`connect`](Self::connect).
+    /// Resolves once the peer's host has become unreachable, or the peer has moved, since the last successful
+    /// [`connect`](Self::connect).
     pub async fn wait_until_unreachable(&self) {
-        self.watchdog.wait_until_unreachable(self.connected_at).await;
+        tokio::select! {
+            () = self.watchdog.wait_until_unreachable(self.connected_at) => {}
+            () = self.addresses.wait_until_moved_from(&self.connected_to) => {}
+        }
     }
 
     /// Makes a single connection attempt.
     pub async fn connect(&mut self) -> Result<OutboundPeerConnection, DialError> {
-        let PeerDialContext { local_id, connect_timeout, ref registry, .. } = self.dialer;
-        let index = self.addresses.next_index(self.failures);
-        let address = self.addresses.candidates[index].clone();
-        let result = if self.faults.is_cut(self.peer_id) {
-            tokio::time::sleep(connect_timeout.min(MAX_RECONNECT_DELAY)).await;
-            Err(DialError::Silent { address: address.clone(), limit: connect_timeout })
-        } else {
-            let target = DialTarget {
-                node: self.peer_id,
-                incarnation: self.incarnation.get().copied(),
-                address: address.clone(),
-                level: self.dialer.log_status.level(),
-            };
-            self.dialer.connect(target, self.purpose, connect_timeout).await
+        let PeerDialContext { local_id, ref registry, .. } = self.dialer;
+        let (address, result) = loop {
+            let address = self.addresses.current();
+            tokio::select! {
+                result = self.dial(address.clone()) => break (address, result),
+                () = self.addresses.wait_until_moved_from(&address) => {}
+            }
         };
         // The expected incarnation may have been set during the handshake, so check it again.
         let result = result.and_then(|connection| match self.incarnation.get() {
@@ -208,24 +176,18 @@ impl PeerConnector {
                 let actual = connection.introduction.member;
                 let refusal =
                     HandshakeRejection::AnotherIncarnation { asked: MemberId { incarnation, ..actual }, here: actual };
-                Err(DialError::Unwelcome { address, refusal })
+                Err(DialError::Unwelcome { address: address.clone(), refusal })
             }
             _ => Ok(connection),
         });
-        // A failure at the fallback address is inconclusive: the configuration may be outdated, and another node may be
-        // running there.
-        let is_conclusive = result.is_ok() || index == 0;
-        if is_conclusive {
-            registry.record_handshake(self.peer_id, &result);
-        }
-        if is_conclusive && self.purpose == PeerTrafficClass::Heartbeat {
+        registry.record_handshake(self.peer_id, &result);
+        if self.purpose == PeerTrafficClass::Heartbeat {
             *self.dial_error.lock() = result.as_ref().err().map(ToString::to_string);
         }
         match &result {
             Ok(connection) => {
                 self.failures = 0;
-                self.connected_at = time::now();
-                self.addresses.last_index.store(index, Ordering::Relaxed);
+                (self.connected_to, self.connected_at) = (address, time::now());
                 // Delay reconnects even after a success. If two processes run as the same node, each one's connection
                 // evicts the other's, and they would otherwise reconnect in a tight loop.
                 self.next_attempt = time::now() + MAX_RECONNECT_DELAY;
@@ -238,12 +200,20 @@ impl PeerConnector {
                 let backoff = MIN_RECONNECT_DELAY * (1 << self.failures.min(8));
                 self.failures = self.failures.saturating_add(1);
                 self.next_attempt = time::now() + backoff.min(MAX_RECONNECT_DELAY);
-                if is_conclusive {
-                    self.log_failure(error);
-                }
+                self.log_failure(error);
             }
         }
         result
+    }
+
+    async fn dial(&self, address: HostAndPort) -> Result<OutboundPeerConnection, DialError> {
+        let timeout = self.dialer.connect_timeout;
+        if self.faults.is_cut(self.peer_id) {
+            tokio::time::sleep(timeout.min(MAX_RECONNECT_DELAY)).await;
+            return Err(DialError::Silent { address, limit: timeout });
+        }
+        let (incarnation, level) = (self.incarnation.get().copied(), self.dialer.log_status.level());
+        self.dialer.connect(DialTarget { node: self.peer_id, incarnation, address, level }, self.purpose, timeout).await
     }
 
     fn log_failure(&mut self, error: &DialError) {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use image_cloud_base::platform::net::{DefaultRoute, default_route};
+use image_cloud_base::platform::net::{DefaultRoute, INTERNET_ADDRESS, default_route, route_source};
 use sysinfo::Networks;
 
 struct NetworkInterface {
@@ -21,6 +21,18 @@ pub fn addresses() -> Vec<IpAddr> {
         addresses: network.ip_networks().iter().map(|network| network.addr).collect(),
     });
     select_lan_addresses(interfaces.collect(), &default_route())
+}
+
+/// Returns the address at which other computers, such as `peers`, most likely reach this machine. `None` if it is
+/// offline.
+pub fn address_toward(peers: &[IpAddr]) -> Option<IpAddr> {
+    let (default, lan) = (route_source(INTERNET_ADDRESS), addresses());
+    let mut sources = peers.iter().filter_map(|peer| route_source(*peer));
+    let direct = sources.find(|source| Some(*source) != default && !source.is_loopback());
+    // The bridges of Docker and of virtual machines end in .1, and remain while the machine is offline.
+    let likeliest = lan.iter().copied().find(|ip| matches!(ip, IpAddr::V4(ip) if ip.octets()[3] != 1));
+    // The default route may lead into a VPN, but it is the only evidence on a network with public addresses.
+    direct.or(default.filter(|default| lan.contains(default))).or(likeliest).or(default)
 }
 
 /// Selects the private addresses of interfaces with a default route, because a home router is on the LAN. This excludes

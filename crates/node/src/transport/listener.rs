@@ -6,7 +6,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +58,9 @@ pub trait PeerMessageHandler: Send + Sync + 'static {
     fn heartbeat_with_load(&self, heartbeat: Heartbeat, _report: LoadReport) {
         self.heartbeat(heartbeat);
     }
+
+    /// Called when `member` has opened a connection from `source`.
+    fn connected(&self, _member: MemberId, _source: IpAddr) {}
 
     /// Called when the current heartbeat connection from `member` closes.
     fn closed(&self, member: MemberId);
@@ -209,6 +212,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 return;
             }
         };
+        self.handler.connected(hello.member, remote_addr.ip().to_canonical());
         let key = (hello.member, hello.purpose);
         let (close_tx, close_rx) = oneshot::channel();
         self.lock_slots().insert(key, ConnectionSlot { connection_id, _close_tx: close_tx });

@@ -17,12 +17,15 @@ mod connector;
 mod handshake_state;
 mod heartbeat;
 pub mod listener;
+mod locator;
+mod peer_addresses;
 mod rpc;
 #[cfg(test)]
 mod tests;
 mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -45,7 +48,9 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
-use image_cloud_base::protocol::peer_frame::{OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind};
+use image_cloud_base::protocol::peer_frame::{
+    HandshakeRejection, OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind,
+};
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::StaleData;
 use image_cloud_base::task::spawn;
@@ -54,10 +59,11 @@ use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_core::membership::Membership;
 use image_cloud_core::network_faults::MessageFaultVerdict;
 
-use self::connector::{PeerAddresses, PeerConnector, PeerDialContext, PeerEndpoint};
+use self::connector::{PeerConnector, PeerDialContext, PeerEndpoint};
 use self::dial::DialTarget;
 use self::handshake_state::PeerRegistry;
 use self::log_position::LogPositionSource;
+use self::peer_addresses::PeerAddresses;
 use self::rpc::{OutgoingFrame, SEND_QUEUE_CAPACITY};
 use self::watchdog::probe_host;
 
@@ -122,7 +128,7 @@ type PeerIncarnationKey = (NodeId, Option<Incarnation>);
 struct PeerConnections {
     peer: PeerEndpoint,
     queues: BTreeMap<PeerTrafficClass, mpsc::Sender<OutgoingFrame>>,
-    /// The heartbeat and watchdog tasks. The other tasks exit when their queue closes.
+    /// The heartbeat, watchdog and locator tasks. The other tasks exit when their queue closes.
     _tasks: JoinSet<()>,
 }
 
@@ -144,7 +150,8 @@ impl PeerPoolState {
         ));
         let (watchdog, addresses, timeout) =
             (peer.watchdog.clone(), peer.addresses.clone(), self.dialer.connect_timeout);
-        tasks.spawn(async move { watchdog.run(timeout, || probe_host(addresses.last_reached(), timeout)).await });
+        tasks.spawn(async move { watchdog.run(timeout, || probe_host(addresses.current(), timeout)).await });
+        tasks.spawn(locator::run(self.dialer.clone(), peer.clone(), self.gate.clone(), self.faults.clone()));
         let mut queues = BTreeMap::new();
         for purpose in RaftConnectionKind::ALL.map(PeerTrafficClass::Raft).into_iter().chain([
             PeerTrafficClass::Control,
@@ -168,8 +175,8 @@ impl PeerPool {
     pub fn open(config: &TransportConfig, gate: FailureGate, faults: NetworkFaults) -> PeerPool {
         let TransportConfig { me: local_id, connect_timeout, .. } = *config;
         let (tls, log_status) = (config.tls.clone(), config.logs.clone());
-        let dialer =
-            PeerDialContext { local_id, connect_timeout, tls, log_status, registry: PeerRegistry::new(local_id) };
+        let (registry, search_hosts) = (PeerRegistry::new(local_id), Arc::default());
+        let dialer = PeerDialContext { local_id, connect_timeout, tls, log_status, registry, search_hosts };
         let (heartbeat, next_id) = (watch::Sender::new(None), AtomicU64::new(1));
         let (muted_since, peers) = (Mutex::default(), RwLock::default());
         let configured_addresses = config.peers.clone();
@@ -195,8 +202,8 @@ impl PeerPool {
         let mut previous = std::mem::take(&mut peers.connections);
         for (member, addresses) in membership.places.iter().filter(|(member, _)| **member != local_id) {
             let key = (member.node, Some(member.incarnation));
-            let has_same_address = |entry: &PeerConnections| *entry.peer.addresses.registered() == addresses.peer;
-            let entry = match previous.remove(&key).filter(has_same_address) {
+            let has_same_address = |entry: &PeerConnections| entry.peer.addresses.current() == addresses.peer;
+            let entry = match previous.remove(&key) {
                 Some(entry) => entry,
                 None => {
                     // Connections opened before the first membership have no incarnation. Reuse them if they lead to
@@ -210,6 +217,7 @@ impl PeerPool {
                     adopted.unwrap_or_else(|| shared.connect(member.node, key.1, &addresses.peer))
                 }
             };
+            entry.peer.addresses.register(&addresses.peer);
             peers.connections.insert(key, entry);
         }
         let index_entry =
@@ -268,6 +276,28 @@ impl PeerPool {
         let peers = self.shared.peers();
         if let Some(entry) = peers.connections.get(&peers.key(MessageDestination::Member(member))) {
             entry.peer.watchdog.record_heartbeat();
+        }
+    }
+
+    /// Records that `member` has connected from `source`, where it is looked for if it has moved.
+    pub(crate) fn record_source(&self, member: MemberId, source: IpAddr) {
+        if let Some(entry) = self.shared.peers().connections.get(&(member.node, Some(member.incarnation))) {
+            entry.peer.addresses.record_source(source);
+        }
+    }
+
+    /// Sets further hosts at which to look for unreachable members.
+    pub(crate) fn set_search_hosts(&self, hosts: Vec<IpAddr>) {
+        *self.shared.dialer.search_hosts.lock() = hosts;
+    }
+
+    /// Whether `member` responds to a handshake at `address`. It may be this node itself, or a copy of it.
+    pub(crate) async fn is_at(&self, member: MemberId, address: &HostAndPort) -> bool {
+        let PeerDialContext { log_status, connect_timeout, .. } = &self.shared.dialer;
+        match self.identify(member.node, address.clone(), log_status.level(), *connect_timeout).await {
+            Ok(handshake) => handshake.member == member,
+            Err(DialError::Unwelcome { refusal: HandshakeRejection::SameNode { node }, .. }) => node == member.node,
+            Err(_) => false,
         }
     }
 
@@ -391,7 +421,7 @@ impl PeerPool {
         let (last_seen, addresses) = self.shared.dialer.registry.identity(member.node)?;
         let peers = self.shared.peers();
         let entry = peers.connections.get(&(member.node, Some(member.incarnation)))?;
-        (last_seen == member && *entry.peer.addresses.last_reached() == addresses.peer).then_some(addresses)
+        (last_seen == member && entry.peer.addresses.current() == addresses.peer).then_some(addresses)
     }
 
     /// Checks whether a peer's port accepts connections, without sending any data. Always times out over a cut link.
@@ -399,7 +429,7 @@ impl PeerPool {
         let address = {
             let peers = self.shared.peers();
             let key = peers.key(MessageDestination::Node(to));
-            peers.connections.get(&key).map(|entry| entry.peer.addresses.last_reached().clone())
+            peers.connections.get(&key).map(|entry| entry.peer.addresses.current())
         };
         let Some(address) = address else { return PortProbeOutcome::NoAnswer };
         let faults = &self.shared.faults;

@@ -16,9 +16,9 @@ use crate::transport::dial::probe;
 use crate::transport::dns::resolve;
 
 /// Probes a peer's port. Returns `None` if its name cannot be resolved, which says nothing about its host.
-pub(crate) async fn probe_host(address: &HostAndPort, timeout: Duration) -> Option<PortProbeOutcome> {
-    resolve(address).await.ok()?;
-    Some(probe(address, timeout).await)
+pub(crate) async fn probe_host(address: HostAndPort, timeout: Duration) -> Option<PortProbeOutcome> {
+    resolve(&address).await.ok()?;
+    Some(probe(&address, timeout).await)
 }
 
 #[derive(Debug, Default)]

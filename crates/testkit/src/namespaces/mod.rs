@@ -102,7 +102,7 @@ fn run_checked(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-fn ip(arguments: &str) {
+pub(crate) fn ip(arguments: &str) {
     run_checked(Command::new("ip").args(arguments.split_whitespace()));
 }
 

@@ -1,12 +1,12 @@
 //! Resolves the target cluster. In order of precedence: `--nodes`, CLOUD_NODES, the cluster started here by
-//! `cloud-node up`, the configuration file, 127.0.0.1:8001 to 8003 if a node is running there, and the cluster this
+//! `cloud-node up`, `create` or `join`, the configuration file, 127.0.0.1:8001 to 8003 if a node is running there, and the cluster this
 //! machine has joined.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::ClusterConnectionDetails;
+use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, ClusterConnectionDetails};
 use image_cloud_base::config::{ClusterConfig, expand_tilde};
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::{find_scheme, is_node_at, is_reachable};
@@ -84,10 +84,13 @@ impl ClusterConnectionArguments {
         } else {
             let selected = SelectedCluster::load(self.config.as_deref(), None)?;
             match &self.find_joined_cluster(&selected)?[..] {
-                [] => nodes = NodeAddress::from_config(&selected.config),
+                [] => nodes = selected.addresses()?,
                 joined => {
-                    nodes = unique_nodes(joined);
                     self.trust(joined, &mut credentials);
+                    nodes = match self.administer(joined, &[], &mut credentials)? {
+                        Some(urls) => urls.into_iter().map(|url| NodeAddress { node: None, url }).collect(),
+                        None => unique_nodes(joined),
+                    };
                 }
             }
         }
@@ -156,6 +159,13 @@ impl ClusterConnectionArguments {
             return Ok(());
         }
         let joined = self.joined_clusters()?;
+        let urls: Vec<String> = nodes.iter().map(|node| node.url.clone()).collect();
+        if let Some(members) = self.administer(&joined, &urls, credentials)? {
+            if !urls.iter().any(|url| is_reachable(url)) {
+                *nodes = members.into_iter().map(|url| NodeAddress { node: None, url }).collect();
+            }
+            return Ok(());
+        }
         let matches_address =
             |cluster: &&ClusterConnectionDetails| nodes.iter().any(|node| cluster.nodes.contains(&node.url));
         let matching: Vec<ClusterConnectionDetails> = joined.iter().filter(matches_address).cloned().collect();
@@ -170,6 +180,21 @@ impl ClusterConnectionArguments {
             *nodes = unique_nodes(&matching);
         }
         Ok(())
+    }
+
+    /// Uses the stored admin token of the one of `clusters` that is at `urls`, or at its recorded addresses, unless
+    /// credentials are specified. Returns that cluster's current addresses.
+    fn administer(
+        &self,
+        clusters: &[ClusterConnectionDetails],
+        urls: &[String],
+        credentials: &mut ClientCredentials,
+    ) -> Result<Option<Vec<String>>, CommandError> {
+        let store = self.key_store()?.filter(|_| self.ca.is_none() && self.admin_token_file.is_none());
+        let Some(cluster) = store.and_then(|store| store.find_administered(clusters, urls)) else { return Ok(None) };
+        let token = cluster.directory.join(ADMIN_TOKEN_FILE);
+        *credentials = ClientCredentials::load(&ClusterConfig::default(), Some(&token), None)?;
+        Ok(Some(cluster.nodes))
     }
 
     /// Trusts the CAs of these clusters, unless `--ca` is set.

@@ -9,6 +9,7 @@ use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_client::joining::JoinError;
 use image_cloud_client::keystore::ViewLeaseError;
 use image_cloud_client::node_runner::NodeRunnerError;
 use image_cloud_client::p2p::P2pTransferError;
@@ -290,6 +291,18 @@ impl From<NodeRunnerError> for CommandError {
             NodeRunnerError::Secrets(error) => error.into(),
             NodeRunnerError::Client(error) => error.into(),
             error => CommandError::new(CliExitCode::Failure, error.to_string()),
+        }
+    }
+}
+
+impl From<JoinError> for CommandError {
+    fn from(error: JoinError) -> Self {
+        match error {
+            JoinError::Local(error) => error.into(),
+            JoinError::Client(error) => error.into(),
+            JoinError::Input { ref source, .. } => CommandError::new(exit_for_io(source), error.to_string()),
+            JoinError::Usage(message) => CommandError::new(CliExitCode::Usage, message),
+            error => CommandError::new(CliExitCode::Unavailable, error.to_string()),
         }
     }
 }

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use image_cloud_base::platform::console::HAS_POSIX_SHELL;
-use image_cloud_base::platform::fs::user_data_directory;
 use image_cloud_client::keystore::KeyStore;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -25,7 +24,7 @@ impl KeyStorePathArguments {
     }
 
     pub fn directory(&self) -> Result<PathBuf, CommandError> {
-        let directory = self.keys.clone().or_else(|| Some(user_data_directory()?.join("image-cloud")));
+        let directory = self.keys.clone().or_else(KeyStore::default_directory);
         directory.ok_or_else(|| {
             CommandError::new(CliExitCode::Usage, "cannot determine the key directory; hint: specify it with --keys")
         })

@@ -5,14 +5,14 @@
 //! | `cluster.key` | The current cluster key, which unseals images sealed by the cluster |
 //! | `old-keys.toml` | Previous keys, still valid for unsealing, and the IDs of retired keys; see [`key_ring`] |
 //! | `ca.pem` | The cluster CA certificate. A certificate signed by this CA identifies a node of the cluster |
-//! | `ca.key` | The CA's private key. Stored here in a single-machine cluster; otherwise only the operator has it |
+//! | `ca.key` | The CA's private key. A node's bundle lacks it; only the operator has it then |
 //! | `node-N.pem`, `node-N.key` | Node N's certificate and private key, for peer and non-loopback client connections |
 //! | `admin.token` | The bearer token for admin requests |
 //!
 //! User keys ([`UserIdentityFile`]) are stored separately, with the same permissions.
 //!
-//! In a single-machine cluster, [`load_or_create`] creates any missing files. In a multi-machine cluster,
-//! [`bundles::generate`] generates them and [`load_bundle`] only reads them.
+//! [`load_or_create`] creates any missing files, and other computers receive [`shared_files`] when they join. To keep the
+//! CA key off the nodes, [`bundles::generate`] generates the files and [`load_bundle`] only reads them.
 
 mod admin_token;
 pub mod bundles;
@@ -22,6 +22,7 @@ mod files;
 mod identity_file;
 pub mod key_ring;
 mod node_certificate;
+pub mod shared_files;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -35,7 +36,8 @@ pub use files::{SecretDirectory, random_bytes, read as read_secret};
 pub use identity_file::{ClusterConnectionDetails, Passphrase, SECRET_BYTES, UserIdentityFile};
 pub use key_ring::{ClusterKeyRing, OLD_KEYS_FILE, read_cluster_keys};
 pub use node_certificate::{
-    NodeCertificateError, NodeTlsCredentials, cluster_name_from_ca, node_name, parse_node_name, read_certificates,
+    NodeCertificateError, NodeTlsCredentials, certified_node_name, cluster_name_from_ca, node_name, parse_node_name,
+    read_certificates,
 };
 
 use crate::config::decode_text_file::TextEncodingError;

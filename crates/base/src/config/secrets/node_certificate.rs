@@ -103,7 +103,7 @@ impl NodeTlsCredentials {
     }
 
     /// Returns whether the certificate is valid for clients that connect to `address`.
-    pub(super) fn is_valid_for(&self, address: IpAddr) -> bool {
+    pub fn is_valid_for(&self, address: IpAddr) -> bool {
         let certificate = EndEntityCert::try_from(&self.certificate);
         certificate
             .is_ok_and(|end_entity| end_entity.verify_is_valid_for_subject_name(&ServerName::from(address)).is_ok())
@@ -157,6 +157,12 @@ pub fn node_name(node: NodeId, cluster: &str) -> String {
 pub fn parse_node_name(name: &str) -> Option<(NodeId, &str)> {
     let (node, cluster) = name.strip_suffix(DNS_SUFFIX)?.strip_suffix('.')?.split_once('.')?;
     Some((node.strip_prefix("node-")?.parse().ok()?, cluster))
+}
+
+/// Returns the [`node_name`] that a certificate claims, without verifying the certificate.
+pub fn certified_node_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let certificate = EndEntityCert::try_from(certificate).ok()?;
+    certificate.valid_dns_names().find(|name| parse_node_name(name).is_some()).map(str::to_owned)
 }
 
 pub(super) fn ca_name(cluster: &str) -> String {

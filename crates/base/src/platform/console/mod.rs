@@ -15,5 +15,8 @@ pub const STDIN_PATH: &str = "/dev/stdin";
 /// The name of stdout that commands accept on every system, besides `-`.
 pub const STDOUT_PATH: &str = "/dev/stdout";
 
+/// The name of stderr, on systems that have one.
+pub const STDERR_PATH: &str = "/dev/stderr";
+
 /// The length at which [`TerminalLineReader`] ends a line.
 const MAX_LINE_LENGTH: usize = 64 << 10;

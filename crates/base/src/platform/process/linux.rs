@@ -23,9 +23,19 @@ pub fn set_batch_scheduling(added_niceness: i32) {
 
 /// Returns the peak resident memory of this process.
 pub fn peak_memory_bytes() -> Option<u64> {
+    Some(status_field("VmHWM:")?.parse::<u64>().ok()? * 1024)
+}
+
+/// Returns whether this process is meant to outlive its terminal, as under `nohup`. Call this before listening for
+/// SIGHUP.
+pub fn ignores_hangup() -> bool {
+    // The lowest bit is signal 1.
+    status_field("SigIgn:").and_then(|mask| u128::from_str_radix(&mask, 16).ok()).is_none_or(|mask| mask & 1 == 1)
+}
+
+fn status_field(label: &str) -> Option<String> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?.split_whitespace().next()?;
-    Some(kib.parse::<u64>().ok()? * 1024)
+    Some(status.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?.to_owned())
 }
 
 #[cfg(test)]

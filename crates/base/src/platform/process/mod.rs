@@ -20,7 +20,7 @@ pub use os::{
 };
 
 #[cfg(target_os = "linux")]
-pub use linux::{peak_memory_bytes, set_batch_scheduling};
+pub use linux::{ignores_hangup, peak_memory_bytes, set_batch_scheduling};
 
 /// Does nothing. Niceness would apply to the whole process on macOS, and a lower priority can starve a thread on
 /// Windows.
@@ -31,6 +31,14 @@ pub fn set_batch_scheduling(_added_niceness: i32) {}
 #[cfg(not(target_os = "linux"))]
 pub fn peak_memory_bytes() -> Option<u64> {
     None
+}
+
+/// Returns whether this process is meant to outlive its terminal. Only Linux reports which signals are ignored, but
+/// `nohup` always redirects the output.
+#[cfg(not(target_os = "linux"))]
+pub fn ignores_hangup() -> bool {
+    use std::io::IsTerminal;
+    !std::io::stdout().is_terminal() && !std::io::stderr().is_terminal()
 }
 
 /// The shortest interval that timers can keep. Windows fires them every 15.6 ms.

@@ -5,6 +5,7 @@
 //! - Failing over from one silent node is free, because it adds no work for the live nodes. Hedges beyond that, and
 //!   hedges against a live node, are speculative and spend the retry budget. Replacing a rejected hedge is free,
 //!   and so is leaving a node at which another call's attempt was *overtaken* by its hedge.
+//! - The caller can *move* a call, which starts another attempt at a node that it knows to be faster.
 //! - A node that cannot serve the call is *excluded*, and the next one is tried immediately. Other transient errors
 //!   are retried with exponential backoff and full jitter (M. Brooker, "Exponential Backoff and Jitter", 2015).
 
@@ -53,6 +54,8 @@ pub(crate) enum Recovery {
     Redirect(NodeUrl),
     /// This node cannot serve the call, but another one might.
     NextNode,
+    /// This node will never serve the call. The error is final unless another node can serve it now.
+    OtherNodesOnly,
     /// Retry after a delay, which the node may have requested.
     Backoff,
     /// The error is final.
@@ -106,6 +109,8 @@ pub(super) enum CallInput {
     /// The result of [`CallEffect::Select`].
     Selected(Result<NodeUrl, NodeRequestError>),
     Failed(NodeUrl, NodeRequestError),
+    /// Start an attempt at this node, whatever the state of the others.
+    Move(NodeUrl),
 }
 
 #[derive(Debug)]
@@ -171,6 +176,8 @@ pub(super) struct CallState {
     backoffs: u32,
     has_redirected: bool,
     last_failure: Option<(MonotonicTime, Option<NodeUrl>, NodeRequestError)>,
+    /// The first error that led to [`Recovery::OtherNodesOnly`].
+    final_rejection: Option<(Option<NodeUrl>, NodeRequestError)>,
     outcome_unknown: bool,
 }
 
@@ -192,6 +199,7 @@ impl CallState {
             backoffs: 0,
             has_redirected: false,
             last_failure: None,
+            final_rejection: None,
             outcome_unknown: false,
         };
         call.preferred = preferred.and_then(|url| call.find_or_add(url));
@@ -209,16 +217,14 @@ impl CallState {
             CallInput::Wake => {}
             CallInput::Selected(Ok(url)) => {
                 self.is_selecting = false;
-                // A node that is listed twice has two targets.
-                let is_selected = |target: &Target| target.url == url && target.is_eligible();
-                if let Some(index) = self.targets.iter().position(is_selected) {
-                    (self.targets[index].opened_at, self.preferred) = (Some(now), None);
-                    self.cursor = if index < self.listed { index + 1 } else { self.cursor };
-                    effects.push(CallEffect::Send(url));
-                }
+                effects.extend(self.open(now, url));
             }
+            CallInput::Move(url) => effects.extend(self.open(now, url)),
             CallInput::Selected(Err(error)) => {
                 self.is_selecting = false;
+                if let Some((url, rejection)) = self.final_rejection.clone().filter(|_| !self.has_open_attempt()) {
+                    return vec![self.fail(url, rejection)];
+                }
                 self.clear_exclusions();
                 let recovery = if error.is_retryable() { Recovery::Backoff } else { Recovery::Fail };
                 effects.extend(self.recover(now, None, error, recovery, environment));
@@ -270,6 +276,14 @@ impl CallState {
         open().filter(|target| target.opened_at < winner_opened_at).map(|target| target.url.clone()).collect()
     }
 
+    fn open(&mut self, now: MonotonicTime, url: NodeUrl) -> Option<CallEffect> {
+        // A node that is listed twice has two targets.
+        let index = self.targets.iter().position(|target| target.url == url && target.is_eligible())?;
+        (self.targets[index].opened_at, self.preferred) = (Some(now), None);
+        self.cursor = if index < self.listed { index + 1 } else { self.cursor };
+        Some(CallEffect::Send(url))
+    }
+
     fn recover(
         &mut self,
         now: MonotonicTime,
@@ -284,6 +298,11 @@ impl CallState {
         match recovery {
             Recovery::Fail => return Some(self.fail(url, error)),
             Recovery::NextNode => exclusion = Some(error),
+            Recovery::OtherNodesOnly => {
+                self.rules.outlasts_outages = false;
+                self.final_rejection.get_or_insert((url, error.clone()));
+                exclusion = Some(error);
+            }
             Recovery::Redirect(leader) => {
                 self.preferred = self.find_or_add(leader);
                 if let Some(leader) = self.preferred.map(|leader| &mut self.targets[leader]) {
@@ -365,6 +384,9 @@ impl CallState {
     fn give_up(&self, best: Liveness) -> Option<CallEffect> {
         if self.rules.outlasts_outages {
             return None;
+        }
+        if let Some((url, rejection)) = self.final_rejection.clone() {
+            return (best == Liveness::Lost).then(|| self.fail(url, rejection));
         }
         let exclusions = || self.targets.iter().filter_map(|target| Some((&target.url, target.exclusion.as_ref()?)));
         // The node that has not responded may be the only one that has the resource.

@@ -27,12 +27,20 @@ type NodeRequest<'a, T> = BoxFuture<'a, Result<T, NodeRequestError>>;
 /// Runs a client's calls, and holds the state that they share.
 pub(crate) struct RetryDriver {
     pub monitor: LivenessMonitor,
-    pub rng: Mutex<StdRng>,
+    rng: Mutex<StdRng>,
     budget: Mutex<RetryBudget>,
     /// When an attempt at each node last lost to its hedge.
     overtaken_at: Mutex<BTreeMap<NodeUrl, MonotonicTime>>,
     on_wait: fn(&str),
     has_reported_wait: AtomicBool,
+}
+
+/// What an image job adds to an ordinary call.
+pub(crate) struct JobHooks<'a> {
+    /// The call does not hedge against a live node while this advances.
+    pub progress: &'a UploadProgress,
+    /// Resolves if the job should move to another node.
+    pub better_node: BoxFuture<'a, NodeUrl>,
 }
 
 /// Selects the preferred candidate, for calls that any node can serve.
@@ -66,16 +74,16 @@ impl RetryDriver {
         Selection: Future<Output = Result<NodeUrl, NodeRequestError>> + Send,
         Attempt: Future<Output = Result<T, NodeRequestError>> + Send,
     {
-        self.run_with_progress(rules, nodes, preferred, None, select, send).await
+        self.run_with_hooks(rules, nodes, preferred, None, select, send).await
     }
 
-    /// Like [`run`](Self::run), but does not hedge against a live node while `progress` advances.
-    pub async fn run_with_progress<T: Send, Selection, Attempt>(
+    /// Like [`run`](Self::run), for a call that may be an image job.
+    pub async fn run_with_hooks<T: Send, Selection, Attempt>(
         &self,
         rules: RetryRules,
         nodes: &[NodeUrl],
         preferred: Option<NodeUrl>,
-        progress: Option<&UploadProgress>,
+        hooks: Option<JobHooks<'_>>,
         select: impl Fn(Vec<NodeUrl>) -> Selection + Sync,
         send: impl Fn(NodeUrl) -> Attempt + Sync,
     ) -> Result<(NodeUrl, T), CallFailure>
@@ -87,7 +95,7 @@ impl RetryDriver {
         let response = Mutex::new(None);
         let select = |candidates| select(candidates).boxed();
         let send = |url| send(url).map_ok(|value| *response.lock() = Some(value)).boxed();
-        let url = self.drive(rules, nodes, preferred, progress, &select, &send).await?;
+        let url = self.drive(rules, nodes, preferred, hooks, &select, &send).await?;
         Ok((url, response.lock().take().expect("the successful attempt stored its response")))
     }
 
@@ -97,11 +105,13 @@ impl RetryDriver {
         rules: RetryRules,
         nodes: &[NodeUrl],
         preferred: Option<NodeUrl>,
-        progress: Option<&UploadProgress>,
+        hooks: Option<JobHooks<'_>>,
         select: &(dyn Fn(Vec<NodeUrl>) -> NodeRequest<'a, NodeUrl> + Sync),
         send: &(dyn Fn(NodeUrl) -> NodeRequest<'a, ()> + Sync),
     ) -> Result<NodeUrl, CallFailure> {
         let mut call = CallState::new(now(), rules, nodes, preferred);
+        let progress = hooks.as_ref().map(|hooks| hooks.progress);
+        let mut better_node = hooks.map_or_else(Fuse::terminated, |hooks| hooks.better_node.fuse());
         let mut selection = Fuse::terminated();
         let mut attempts = FuturesUnordered::new();
         let mut watches: Vec<NodeWatch> = Vec::new();
@@ -142,6 +152,7 @@ impl RetryDriver {
                     }
                 }
                 selected = &mut selection => CallInput::Selected(selected),
+                url = &mut better_node => CallInput::Move(url),
                 Ok(()) = changes.changed(), if !watches.is_empty() => CallInput::Wake,
                 () = async { sleep(wake_at.since(now())).await } => CallInput::Wake,
             };

@@ -26,7 +26,7 @@ mod silence_detector;
 mod upload_body;
 
 pub(crate) use call::{CallFailure, Hedging, Recovery, RetryRules};
-pub(crate) use driver::{RetryDriver, select_first};
+pub(crate) use driver::{JobHooks, RetryDriver, select_first};
 pub(crate) use monitor::LivenessMonitor;
 pub(crate) use silence_detector::{Liveness, NodeUrl};
 pub(crate) use upload_body::{UploadProgress, upload_body};

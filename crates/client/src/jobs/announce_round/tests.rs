@@ -41,17 +41,14 @@ fn response_with_coordinator(node: u16, coordinator: u16, term: u64, placement: 
 fn round(responses: impl IntoIterator<Item = EncryptionResponse>) -> JobAnnounceRound {
     let mut round = JobAnnounceRound::new(3);
     for response in responses {
-        round.record(
-            usize::from(response.node.0) - 1,
-            JobAnnouncerUpdate::Response { response, sent_at: MonotonicTime::default() },
-        );
+        round.record(usize::from(response.node.0) - 1, JobAnnouncerUpdate::Response(response));
     }
     round
 }
 
 fn chosen_nodes(decision: &PlacementDecision) -> Vec<NodeIndex> {
     match decision {
-        PlacementDecision::Choose(candidates) => least_loaded(candidates, |_| 0),
+        PlacementDecision::Choose(candidates) => candidates.clone(),
         other => panic!("{other:?}"),
     }
 }
@@ -75,30 +72,23 @@ fn placement_from_follower_is_ignored() {
 fn placement_from_stale_coordinator_is_ignored() {
     let mut round = round([response_with_coordinator(1, 1, 7, Some(1)), response_with_coordinator(2, 3, 8, None)]);
     assert_eq!(round.decide(&NO_SUSPECTS, AnnounceTimeoutState::Running), PlacementDecision::Wait);
-    round.record(
-        2,
-        JobAnnouncerUpdate::Response {
-            response: response_with_coordinator(3, 3, 8, Some(2)),
-            sent_at: MonotonicTime::default(),
-        },
-    );
+    round.record(2, JobAnnouncerUpdate::Response(response_with_coordinator(3, 3, 8, Some(2))));
     assert_eq!(round.decide(&NO_SUSPECTS, AnnounceTimeoutState::Running), PlacementDecision::Placed(1));
 }
 
 #[test]
-fn falls_back_to_least_loaded_without_coordinator() {
+fn client_chooses_once_all_nodes_have_responded_without_a_placement() {
     let mut round = round([node_response(1, 0.5), node_response(2, 0.25)]);
     assert_eq!(round.decide(&NO_SUSPECTS, AnnounceTimeoutState::Running), PlacementDecision::Wait);
-    round
-        .record(2, JobAnnouncerUpdate::Response { response: node_response(3, 2.0), sent_at: MonotonicTime::default() });
-    assert_eq!(chosen_nodes(&round.decide(&NO_SUSPECTS, AnnounceTimeoutState::Running)), [1]);
+    round.record(2, JobAnnouncerUpdate::Response(node_response(3, 2.0)));
+    assert_eq!(chosen_nodes(&round.decide(&NO_SUSPECTS, AnnounceTimeoutState::Running)), [0, 1, 2]);
 }
 
 #[test]
 fn late_node_is_awaited_only_if_no_other_responds() {
     let mut others_responsive = round([node_response(1, 0.5), node_response(2, 0.25)]);
     others_responsive.record(2, JobAnnouncerUpdate::Late);
-    assert_eq!(chosen_nodes(&others_responsive.decide(&NO_SUSPECTS, AnnounceTimeoutState::Running)), [1]);
+    assert_eq!(chosen_nodes(&others_responsive.decide(&NO_SUSPECTS, AnnounceTimeoutState::Running)), [0, 1]);
 
     let mut others_unresponsive = JobAnnounceRound::new(3);
     others_unresponsive.record(0, JobAnnouncerUpdate::NoResponse);
@@ -127,18 +117,6 @@ fn suspect_node_is_used_only_as_last_resort() {
     assert_eq!(chosen_nodes(&round.decide(&view, AnnounceTimeoutState::Running)), [0], "node 1 is also active");
 
     let not_active = EncryptionResponse { state: NodeState::Recovering, ..placed_on_3() };
-    round.record(0, JobAnnouncerUpdate::Response { response: not_active, sent_at: MonotonicTime::default() });
+    round.record(0, JobAnnouncerUpdate::Response(not_active));
     assert_eq!(round.decide(&view, AnnounceTimeoutState::Running), PlacementDecision::Placed(2));
-}
-
-#[test]
-fn unreported_jobs_count_toward_load() {
-    let candidate = |index, load| PlacementCandidate { index, load, sent_at: MonotonicTime::default() };
-    let candidates = [candidate(0, 0), candidate(1, 0), candidate(2, 150)];
-    let mut placed = [0; 3];
-    for _ in 0..50 {
-        let choices = least_loaded(&candidates, |candidate| placed[candidate.index]);
-        placed[choices[0]] += 1;
-    }
-    assert_eq!(placed, [17, 17, 16], "a burst of 50 requests should be spread across the nodes");
 }

@@ -43,7 +43,7 @@ use self::fault_buttons::{ButtonAction, DashboardButtonSet, FaultButtonOutcome, 
 use self::history::DashboardUpdate;
 use self::lesson_panel::{LessonPanel, LessonPanelState};
 use self::poller::ClusterMonitor;
-use self::replay::RecordedRun;
+use self::replay::Replay;
 use self::request_stats::SharedRequestStats;
 use self::run_totals::RunTotals;
 use super::{PageAssets, WebPageServer};
@@ -119,7 +119,7 @@ impl Drop for DashboardServer {
 /// The source of the page's frames.
 enum DashboardSource {
     Running(LiveClusterSource),
-    Recorded(RecordedRun),
+    Recorded(Replay),
 }
 
 struct LiveClusterSource {
@@ -200,7 +200,7 @@ pub fn open(
 ///
 /// # Errors
 /// Fails if no port is free.
-pub fn open_recorded(port: u16, run: RecordedRun) -> Result<DashboardServer, DashboardError> {
+pub fn open_replay(port: u16, run: Replay) -> Result<DashboardServer, DashboardError> {
     Ok(serve(port, DashboardSource::Recorded(run))?)
 }
 

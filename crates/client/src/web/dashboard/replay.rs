@@ -1,10 +1,6 @@
-//! Converts a recorded run to frames, which the page replays like a live cluster. [`RecordedRun::read`] does the I/O,
-//! and [`build_frames`] is pure.
+//! Converts a recorded run to frames, which the page replays like a live cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
@@ -16,49 +12,24 @@ use serde::Deserialize;
 use super::history::{DashboardHistory, TimelineEvent};
 use super::run_totals::RunTotals;
 use super::view_model::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
-use super::with_report_path;
 use crate::observe::describe_events;
 
-const REPORT_FILE: &str = "report.json";
-const EVENTS_FILE: &str = "events.jsonl";
-/// The supported report schema version.
-const SCHEMA_VERSION: u64 = 1;
 /// The interval between frames when there are no events. It is increased for runs that would exceed `MAX_FRAMES`.
 const MIN_FRAME_INTERVAL_MS: u64 = 250;
 const MAX_FRAMES: u64 = 4000;
-
-/// An error from loading a recorded run.
-#[derive(Debug, thiserror::Error)]
-pub enum RecordedRunError {
-    #[error(
-        "no recorded run found in {}; hint: specify a directory that contains {REPORT_FILE} (`demo` creates one in \
-         runs/, but tours and lessons do not)",
-        .0.display()
-    )]
-    NotFound(PathBuf),
-    #[error("cannot read {}: {source}", .path.display())]
-    File { path: PathBuf, source: std::io::Error },
-    #[error("{} is corrupt: {why}; hint: run `demo` to record a new run", .path.display())]
-    Damaged { path: PathBuf, why: String },
-    #[error("{} has schema version {found}, expected {SCHEMA_VERSION}; hint: open it with the release that recorded it", .path.display())]
-    OtherFormat { path: PathBuf, found: String },
-}
+/// Older events only determine the state in the first frame.
+const MAX_LEAD_IN_MS: u64 = 5000;
 
 /// The subset of the report needed for replay.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct RecordedRunReport {
     run: RecordedRunHeader,
-    #[serde(default)]
-    #[serde(rename = "story")]
-    summary: Vec<String>,
-    metrics: Option<RunTotals>,
     nodes: Vec<RecordedNodeId>,
     timeline: Vec<RecordedTimelineSample>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 struct RecordedRunHeader {
-    id: String,
     started_unix_ms: u64,
 }
 
@@ -78,8 +49,9 @@ struct RecordedTimelineSample {
     p99: Option<f64>,
 }
 
+/// What the page shows of a recorded run.
 #[derive(Clone, Debug)]
-pub struct RecordedRun {
+pub struct Replay {
     pub id: String,
     /// The run summary.
     pub story: Vec<String>,
@@ -87,46 +59,6 @@ pub struct RecordedRun {
     pub recent: DashboardHistory,
     /// The report's headline numbers.
     pub totals: Option<RunTotals>,
-}
-
-impl RecordedRun {
-    /// Loads a run directory.
-    ///
-    /// # Errors
-    /// Fails if the directory contains no run, or if a file is corrupt or has an unsupported schema version.
-    pub fn read(directory: &Path) -> Result<RecordedRun, RecordedRunError> {
-        let read_file = |name: &str| {
-            let path = directory.join(name);
-            match fs::read_to_string(&path) {
-                Ok(text) => Ok((path, text)),
-                Err(error) if error.kind() == ErrorKind::NotFound && name == REPORT_FILE => {
-                    Err(RecordedRunError::NotFound(directory.to_owned()))
-                }
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
-                    Err(RecordedRunError::Damaged { path, why: error.to_string() })
-                }
-                Err(source) => Err(RecordedRunError::File { path, source }),
-            }
-        };
-        let (path, report) = read_file(REPORT_FILE)?;
-        let corrupt = |path: &Path, reason: String| RecordedRunError::Damaged { path: path.to_owned(), why: reason };
-        let report: serde_json::Value =
-            serde_json::from_str(&report).map_err(|error| corrupt(&path, error.to_string()))?;
-        let version = &report["schema_version"];
-        if version.as_u64() != Some(SCHEMA_VERSION) {
-            return Err(RecordedRunError::OtherFormat { path, found: version.to_string() });
-        }
-        let report: RecordedRunReport =
-            serde_json::from_value(report).map_err(|error| corrupt(&path, error.to_string()))?;
-        let (path, lines) = read_file(EVENTS_FILE)?;
-        let parse_event = |(number, line): (usize, &str)| {
-            serde_json::from_str(line).map_err(|error| corrupt(&path, format!("line {}: {error}", number + 1)))
-        };
-        let events: Vec<NodeEvent> = lines.lines().enumerate().map(parse_event).collect::<Result<_, _>>()?;
-        let history = build_frames(&report, events);
-        let summary = with_report_path(report.summary, directory);
-        Ok(RecordedRun { id: report.run.id, story: summary, recent: history, totals: report.metrics })
-    }
 }
 
 /// A node's state, reconstructed from its events so far.
@@ -146,14 +78,16 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
     let duration_ms = report.timeline.last().map_or(0, |sample| sample.t.saturating_mul(1000).saturating_add(999));
     let load_end = load_start.saturating_add(duration_ms);
     let start = events.first().map_or(load_start, |event| event.at_unix_ms.min(load_start));
+    let start = start.max(load_start.saturating_sub(MAX_LEAD_IN_MS));
     let end = events.last().map_or(load_end, |event| event.at_unix_ms.max(load_end));
     let step = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
     let describe =
         |event: &NodeEvent| Some(TimelineEvent { at: event.at_unix_ms, text: describe_events::describe_event(event)? });
     let mut history = DashboardHistory::default();
-    history.add_events(events.iter().filter_map(describe), MAX_FRAMES as usize);
+    let shown = &events[events.partition_point(|event| event.at_unix_ms < start)..];
+    history.add_events(shown.iter().filter_map(describe), MAX_FRAMES as usize);
     // Give each event its own frame, so that the user can step to it.
-    let event_times = events.iter().filter(|event| describe(event).is_some()).map(|event| event.at_unix_ms);
+    let event_times = shown.iter().filter(|event| describe(event).is_some()).map(|event| event.at_unix_ms);
     let frame_times: BTreeSet<u64> =
         (start..=end).step_by(step as usize).chain(event_times.take(MAX_FRAMES as usize)).chain([end]).collect();
 

@@ -60,20 +60,16 @@ impl SharedRequestStats {
     /// Returns the metrics for the last second.
     pub fn metrics(&self) -> LiveMetrics {
         let recent = self.lock_and_prune(now()).recent.clone();
-        let mut latencies: Vec<Duration> = recent.iter().filter_map(|(_, latency)| *latency).collect();
-        let failed = recent.len() - latencies.len();
-        latencies.sort_unstable();
-        let percentile = |percent: usize| {
-            let rank = (latencies.len() * percent).div_ceil(100).max(1);
-            latencies.get(rank - 1).map(|latency| latency.as_secs_f64() * 1000.0)
-        };
-        let per_s = |count: usize| count as f64 / SAMPLE_WINDOW.as_secs_f64();
+        let mut latencies = LatencyCounts::default();
+        recent.iter().filter_map(|(_, latency)| *latency).for_each(|latency| latencies.record(latency));
+        let failed = recent.iter().filter(|(_, latency)| latency.is_none()).count();
+        let (per_s, summary) = (|count: usize| count as f64 / SAMPLE_WINDOW.as_secs_f64(), latencies.summary());
         LiveMetrics {
-            per_s: per_s(latencies.len()),
+            per_s: per_s(recent.len() - failed),
             failed_per_s: per_s(failed),
-            typical_ms: percentile(50),
-            p95_ms: percentile(95),
-            slow_ms: percentile(99),
+            typical_ms: summary.as_ref().map(|ms| ms.p50),
+            p95_ms: summary.as_ref().map(|ms| ms.p95),
+            slow_ms: summary.as_ref().map(|ms| ms.p99),
         }
     }
 
@@ -146,9 +142,10 @@ mod tests {
         let expected = LiveMetrics {
             per_s: 100.0,
             failed_per_s: 1.0,
-            typical_ms: Some(50.0),
-            p95_ms: Some(95.0),
-            slow_ms: Some(99.0),
+            // The upper bounds of the histogram's buckets.
+            typical_ms: Some(50.015),
+            p95_ms: Some(95.039),
+            slow_ms: Some(99.007),
         };
         assert_eq!(stats.metrics(), expected);
 
@@ -156,7 +153,7 @@ mod tests {
         assert_eq!(summary[0], "Requests so far: 100 succeeded, 1 failed.");
         assert_eq!(summary[2], "Responses: 33 from node 1, 34 from node 2, 33 from node 3.");
         let totals = stats.totals().unwrap();
-        assert_eq!((totals.success_rate, totals.latency_ms.unwrap().p95), (100.0 / 101.0, 95.0));
+        assert_eq!((totals.success_rate, totals.latency_ms.unwrap().p95), (100.0 / 101.0, 95.039));
         let reported = RunTotals { requests_per_sec: 7.0, success_rate: 0.5, latency_ms: None };
         stats.set_final_totals(reported.clone());
         assert_eq!(stats.totals(), Some(reported));

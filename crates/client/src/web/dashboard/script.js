@@ -80,7 +80,7 @@ function show() {
   if (!frame) return;
   say('headline', frame.headline);
   say('details', frame.details);
-  document.title = frame.headline;
+  document.title = `${frame.headline} · Image Cloud`;
   verdicts(frame);
   picture(frame);
   showNodes(frame);

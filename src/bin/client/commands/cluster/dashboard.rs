@@ -7,8 +7,9 @@ use image_cloud_base::id::NodeId;
 use image_cloud_client::node_runner::SelectedCluster;
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::web::dashboard::fault_buttons::{DashboardButtonSet, KillNodeFn};
-use image_cloud_client::web::dashboard::replay::{RecordedRun, RecordedRunError};
 use image_cloud_client::web::dashboard::{self, DashboardError};
+use image_cloud_demo::record::run_record::RecordedRunError;
+use image_cloud_demo::replay::{RecordedRun, open_recorded};
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
@@ -42,7 +43,7 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let page = match &arguments.run {
-        Some(run) => dashboard::open_recorded(arguments.port, load_run(run)?),
+        Some(run) => open_recorded(arguments.port, load_run(run)?),
         None => {
             let buttons = if arguments.control {
                 DashboardButtonSet::All(kill_callback(target).await)

@@ -9,7 +9,7 @@ use image_cloud_base::protocol::membership::{
 };
 use image_cloud_base::time;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::{ClientError, Cluster, MEMBERSHIP_CHANGE_TIMEOUT, NodeRequestError};
+use image_cloud_client::{Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
 
 use super::member_images::{ensure_other_copies, wait_until_copied};
 use crate::support::cluster_selection::ClusterConnectionArguments;
@@ -122,9 +122,7 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
     old_certificate_warnings(&before, &response.members).for_each(warn);
     if let MembersSubcommand::Add(member) | MembersSubcommand::Replace { member, .. } = command {
         let url = cluster.url_of(&member.address);
-        if let Some(warning) = new_certificate_warning(&cluster, member, &url).await {
-            warn(warning);
-        } else if matches!(command, MembersSubcommand::Replace { force: false, .. }) {
+        if matches!(command, MembersSubcommand::Replace { force: false, .. }) {
             wait_until_copied(&cluster, member.node, &url, member.wait).await?;
         }
     }
@@ -140,22 +138,10 @@ fn old_certificate_warnings(before: &MemberList, after: &MemberList) -> impl Ite
     };
     before.members.iter().filter(has_left).map(|MemberStatus { node, address, .. }| {
         format!(
-            "the certificate of the former node {node} at {address} remains valid; hint: delete the secrets bundle on \
-             that machine, or erase its disk"
+            "the certificate of the former node {node} at {address} remains valid, so that machine can still \
+             impersonate a node; hint: delete its secrets (data/cluster, or its bundle), or erase its disk"
         )
     })
-}
-
-/// Warns if clients reject a new member's certificate. Its peers do not, because they verify only the node ID.
-async fn new_certificate_warning(cluster: &Cluster, member: &NewMemberArguments, url: &str) -> Option<String> {
-    let NewMemberArguments { node, address, .. } = member;
-    match cluster.blob_status_at(url).await {
-        Err(ClientError::Exchange { source: NodeRequestError::Certificate(reason), .. }) => Some(format!(
-            "clients reject the certificate of node {node} at {address}: {reason}; hint: run `cloud-node init --out \
-             secrets --add {node}={address}`, copy secrets/node-{node} to that machine, and check `cloud-node ready`"
-        )),
-        _ => None,
-    }
 }
 
 fn build_request(command: &MembersSubcommand) -> MembershipChangeRequest {

@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::user::BodyHash;
 use image_cloud_base::time::now;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
-use image_cloud_client::{Cluster, Job, JobError, JobOutput, JobSpec};
+use image_cloud_client::{Cluster, ImageOwnershipTerms, Job, JobError, JobOutput, JobSpec, UserRequestSigner};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_image::test_images;
 use serde_json::json;
@@ -18,6 +21,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
 use crate::support::image_job::{ImageEncodingArgument, image_id};
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
+use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -39,6 +43,8 @@ pub struct SendTestImagesArguments {
     /// Encoding of the encrypted images
     #[arg(long = "form", value_name = "FORM", value_enum, default_value_t)]
     pub encoding: ImageEncodingArgument,
+    #[command(flatten)]
+    pub user: UserIdentityArguments,
 }
 
 pub async fn run(
@@ -49,6 +55,7 @@ pub async fn run(
     let SendTestImagesArguments { client, requests, .. } = arguments;
     let cluster = target.open(None)?;
     cluster.ping_any().await?;
+    let signer = find_signer(&cluster, &arguments.user).await?;
     let directory = arguments.out.clone().unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
     std::fs::create_dir_all(&directory).map_err(|error| {
         CommandError::from_io(
@@ -63,7 +70,7 @@ pub async fn run(
     let mut jobs_by_node: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut last_failure = None;
     for number in 1..=requests {
-        let report = match send_one(&cluster, &arguments, number, &directory, &limits).await? {
+        let report = match send_one(&cluster, signer.as_ref(), &arguments, number, &directory, &limits).await? {
             Ok((report, node)) => {
                 *jobs_by_node.entry(node).or_default() += 1;
                 report
@@ -106,10 +113,32 @@ pub async fn run(
     }
 }
 
+/// Returns the user who signs the requests, if one is specified, or if the nodes require credentials and this client has
+/// no admin token.
+async fn find_signer(
+    cluster: &Cluster,
+    user: &UserIdentityArguments,
+) -> Result<Option<Arc<UserRequestSigner>>, CommandError> {
+    let rejection = cluster.non_retryable_error().and_then(|error| error.problem_code());
+    if user.user.is_none() && rejection != Some(ProblemCode::Unauthorized) {
+        return Ok(None);
+    }
+    let session = user.keys.open_with(cluster.clone(), user.user.as_deref()).await.map_err(|error| match user.user {
+        None if error.exit == CliExitCode::NotFound => CommandError::new(
+            CliExitCode::Denied,
+            "the cluster requires the admin token or a user's keys, and this computer has neither; hint: run `client \
+             join` with a code, or pass --admin-token-file",
+        ),
+        _ => error,
+    })?;
+    Ok(Some(Arc::new(session.signer().clone())))
+}
+
 /// Sends one request and writes its result. The inner error fails only this request; the outer error aborts the
 /// command.
 async fn send_one(
     cluster: &Cluster,
+    signer: Option<&Arc<UserRequestSigner>>,
     arguments: &SendTestImagesArguments,
     number: u32,
     directory: &Path,
@@ -119,7 +148,11 @@ async fn send_one(
     let image = test_images::generate(client, number)
         .map_err(|error| CommandError::new(CliExitCode::Failure, format!("cannot generate a test image: {error}")))?;
     let (input, input_bytes) = (image.name.clone(), image.file.len());
-    let work = JobSpec::Seal(form.into());
+    let work = signer.map_or(JobSpec::Seal(form.into()), |signer| {
+        let (signer, body) = (signer.clone(), BodyHash::from_body(&image.file));
+        let terms = ImageOwnershipTerms { signer, to: Vec::new(), expires: None, leases_returnable: false, body };
+        JobSpec::SealOwned(form.into(), terms)
+    });
     let job = Job { id: new_request_id(), image: image.file.into(), name: image.name, work };
     let start = now();
     let job_output = match cluster.run(job).await {

@@ -1,22 +1,20 @@
-//! `client join`: registers with a remote cluster using an invitation code from `client invite NAME`.
+//! `client join`: registers a user with a code from `client invite NAME`, or becomes an administrator with a code from
+//! `cloud-node create` or `code`.
 
-use std::io::{self, IsTerminal, Read, stdin};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use image_cloud_base::config::decode_text;
-use image_cloud_base::config::secrets::read_secret;
 use image_cloud_base::id::ClusterId;
-use image_cloud_base::platform::console::TerminalLineReader;
-use image_cloud_base::protocol::invitation::{CODE_PREFIX, InvitationCode, ParseInvitationError, encode_secret};
+use image_cloud_base::protocol::invitation::{InvitationCode, encode_secret};
+use image_cloud_base::protocol::join::{JoinCode, PastedCode};
+use image_cloud_client::joining::join_as_administrator;
+use image_cloud_client::joining::read_code::read_code;
 use image_cloud_client::sharing::{self, RegistrationOptions};
 use image_cloud_client::{ClientSettings, Cluster};
 use serde_json::json;
-use tokio::time::timeout;
 
 use crate::commands::users::register::backup_hint;
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::confirm::read_line;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::report::{Report, Reporter, warn_waiting};
 use crate::support::user_identity::{KeyUnlockArguments, fetch_cluster_identity};
@@ -24,14 +22,15 @@ use crate::support::user_identity::{KeyUnlockArguments, fetch_cluster_identity};
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  client join                    Prompt for the invitation code
+  client join                    Prompt for the code
   client join invitation.txt     Read it from a file that only you can read
   client join --passphrase       Protect the new keys with a passphrase
 
-The invitation code contains the cluster's addresses and your user name. Your keys are generated locally and never \
-leave this machine. After you join, `client` finds the cluster automatically.")]
+An invitation code from `client invite NAME` registers you as a user. Your keys are generated locally and never leave \
+this machine. A join code from `cloud-node create` or `cloud-node code` stores the admin token instead, for stress tests \
+and administration. After you join, `client` and `demo --attach` find the cluster automatically.")]
 pub struct RedeemInvitationArguments {
-    /// File (readable only by you) containing the invitation code, or - for stdin [default: prompt, or read piped input]
+    /// File (readable only by you) containing the code, or - for stdin [default: prompt, or read piped input]
     #[arg(value_name = "FILE")]
     pub file: Option<PathBuf>,
     /// Protect the keys with a passphrase
@@ -41,12 +40,6 @@ pub struct RedeemInvitationArguments {
     pub keys: KeyUnlockArguments,
 }
 
-/// The maximum amount of input searched for an invitation code.
-const MAX_INPUT_BYTES: u64 = 64 << 10;
-
-/// The longest pause between the lines of one paste.
-const PASTE_WINDOW: Duration = Duration::from_millis(100);
-
 /// How long to wait for the default cluster to identify itself.
 const DEFAULT_CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -55,8 +48,36 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let invitation = read_invitation(arguments.file.as_deref()).await?;
-    let settings = target.with_timeout(ClientSettings::from_invitation(&invitation).await?);
+    match read_code(arguments.file.as_deref(), |prompt| eprint!("{prompt}")).await? {
+        PastedCode::Invitation(invitation) => register(&invitation, arguments, target, reporter).await,
+        PastedCode::Join(code) => administer(&code, arguments, target, reporter).await,
+    }
+}
+
+async fn administer(
+    code: &JoinCode,
+    arguments: &RedeemInvitationArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
+    if arguments.passphrase || arguments.keys.passphrase_file.is_some() {
+        let message = "a join code creates no keys that a passphrase could protect; hint: omit the passphrase";
+        return Err(CommandError::new(CliExitCode::Usage, message));
+    }
+    let joined = join_as_administrator(code, &arguments.keys.store()?).await?;
+    let warning = connection_warning(joined.cluster, &joined.nodes, target).await;
+    let message = "joined the cluster as an administrator; hint: run `client status`, `client 1 5` or `demo --attach`";
+    let fields = json!({ "name": null, "user": null, "cluster": joined.cluster, "nodes": joined.nodes });
+    reporter.print(&Report::new("joined", fields).message(message.to_owned()).warnings(warning))
+}
+
+async fn register(
+    invitation: &InvitationCode,
+    arguments: &RedeemInvitationArguments,
+    target: &ClusterConnectionArguments,
+    reporter: Reporter,
+) -> Result<(), CommandError> {
+    let settings = target.with_timeout(ClientSettings::from_invitation(invitation).await?);
     let cluster = Cluster::new(ClientSettings { on_wait: warn_waiting, ..settings })?;
     let cluster_identity = fetch_cluster_identity(&cluster).await?;
     let (keys, name) = (&arguments.keys, &*invitation.name);
@@ -97,79 +118,4 @@ async fn connection_warning(joined: ClusterId, urls: &[String], target: &Cluster
         return None;
     }
     Some(format!("`client` defaults to a different cluster; hint: pass --nodes {} to use this one", urls.first()?))
-}
-
-/// Reads the invitation from a file, a pipe or the terminal.
-async fn read_invitation(file: Option<&Path>) -> Result<InvitationCode, CommandError> {
-    let explicit_path = file.filter(|path| *path != Path::new("-"));
-    let Some(path) = explicit_path else {
-        return if file.is_none() && stdin().is_terminal() { prompt_for_invitation().await } else { read_piped() };
-    };
-    if path.to_string_lossy().parse::<InvitationCode>() != Err(ParseInvitationError::Missing) {
-        let message = "an invitation code on the command line is visible to other users and saved in your shell history; hint: \
-             run `client join` without arguments and paste the code at the prompt";
-        return Err(CommandError::new(CliExitCode::Usage, message));
-    }
-    if !path.exists() {
-        let message = format!(
-            "file not found: {}; hint: run `client join` without arguments and paste the invitation code",
-            path.display()
-        );
-        return Err(CommandError::new(CliExitCode::NotFound, message));
-    }
-    read_secret(path)?.parse().map_err(|error| invitation_error(error).with_path(path))
-}
-
-fn invitation_error(error: ParseInvitationError) -> CommandError {
-    CommandError::new(CliExitCode::Usage, error.to_string())
-}
-
-fn stdin_error(error: io::Error) -> CommandError {
-    CommandError::from_io("cannot read standard input", &error, "specify a file that contains the invitation code")
-}
-
-fn read_piped() -> Result<InvitationCode, CommandError> {
-    let mut input = Vec::new();
-    stdin().lock().take(MAX_INPUT_BYTES).read_to_end(&mut input).map_err(stdin_error)?;
-    // The code is ASCII, so the text around it may have any encoding.
-    let text = decode_text(&input).unwrap_or_else(|_| String::from_utf8_lossy(&input).into_owned());
-    text.parse().map_err(invitation_error)
-}
-
-/// Prompts for the invitation code. The pasted text may be an entire email with the code wrapped across lines, so this
-/// reads until the code is complete.
-async fn prompt_for_invitation() -> Result<InvitationCode, CommandError> {
-    eprint!("Paste your invitation code: ");
-    let mut terminal = TerminalLineReader::default();
-    let (mut input, mut pasted) = (Vec::new(), None);
-    let parsed = loop {
-        let line = match pasted.take() {
-            Some(line) => line,
-            None => read_line(&mut terminal).await,
-        };
-        let line = line.map_err(stdin_error)?;
-        input.extend_from_slice(&line);
-        let parsed = String::from_utf8_lossy(&input).parse();
-        let is_exhausted = line.is_empty() || input.len() as u64 > MAX_INPUT_BYTES;
-        // Consume the rest of the paste before prompting again.
-        if parsed.is_err()
-            && !is_exhausted
-            && let Ok(next) = timeout(PASTE_WINDOW, read_line(&mut terminal)).await
-        {
-            pasted = Some(next);
-            continue;
-        }
-        let is_last = is_exhausted || line.trim_ascii().is_empty();
-        let retry_prompt = match &parsed {
-            Err(ParseInvitationError::Missing) if !is_last => {
-                format!("The code starts with \"{CODE_PREFIX}\". Paste it")
-            }
-            Err(ParseInvitationError::Incomplete) if !is_last => "The code is incomplete. Paste the rest".to_owned(),
-            _ => break parsed,
-        };
-        eprint!("{retry_prompt}, or press Enter to cancel: ");
-    };
-    // Otherwise the shell would execute the rest of a pasted email.
-    terminal.discard_input();
-    parsed.map_err(invitation_error)
 }

@@ -309,3 +309,29 @@ fn footer_lists_cut_links() {
     assert!(table.ends_with("\nnode 1: link to node 3: cut in both directions"), "{table}");
     assert!(serde_json::to_string(&overview).unwrap().contains("\"faults\":[{\"peer\":3,\"cut_in\":true"));
 }
+
+/// Returns the advice for two running nodes of three that cannot connect to any peer. The membership has the hosts
+/// 10.0.0.N, and the nodes listen on `subnet`.N.
+fn advice_without_contact(subnet: &str, problem: &str) -> String {
+    let unreachable_peer = |node| PeerStatus {
+        address: Some(format!("10.0.0.{node}:8001")),
+        problem: Some(format!("10.0.0.{node}:9001 {problem}")),
+        ..peer(node, None, 0.0)
+    };
+    let reports = [(1, [2, 3]), (2, [1, 3])].map(|(node, peers)| {
+        let mut report = reachable_report(node, 40, (3, 1), peers.map(unreachable_peer).into());
+        let status = report.result.as_mut().unwrap();
+        (status.coordinator, status.address) = (None, format!("{subnet}.{node}:8001"));
+        report
+    });
+    ClusterOverview::from_reports(&reports).advice().join("\n")
+}
+
+#[test]
+fn blocked_port_is_distinguished_from_changed_addresses() {
+    let blocked = advice_without_contact("10.0.0", "did not respond within 1500 ms");
+    assert!(blocked.contains("node 2: 10.0.0.2:9001 did not respond") && blocked.contains("firewall"), "{blocked}");
+    let moved = advice_without_contact("192.168.43", "did not respond within 1500 ms");
+    assert!(moved.contains("`cloud-node 2 --via 192.168.43.1`") && !moved.contains("firewall"), "{moved}");
+    assert!(!advice_without_contact("10.0.0", "has an expired certificate").contains("firewall"));
+}

@@ -1,0 +1,204 @@
+//! Predicts when each node would complete a job. The coordinator and the clients place jobs with this one estimate.
+//!
+//! A node is a pipeline of upload, workers and download. Once the pipeline is full, its slowest stage sets the pace:
+//!
+//! ```text
+//! alone      = round trip + upload + service + download
+//! completion = max(alone, (open jobs + 1) × max(upload, download, service / workers))
+//! ```
+//!
+//! Open jobs count in proportion to their sizes. All times are in seconds.
+
+use std::ops::Range;
+
+use crate::id::NodeLoad;
+use crate::protocol::job::ImageJobKind;
+use crate::protocol::load::{JobWork, ServiceTime, WorkReport};
+use crate::protocol::placement::LinkEstimate;
+use crate::time::MonotonicTime;
+
+/// The time that a job is assumed to take until a node has measured one.
+const DEFAULT_JOB_TIME: f64 = 0.01;
+
+/// How far measurements of equal nodes differ: a fraction of the job's time, and a fixed scheduling delay.
+const PRECISION: (f64, f64) = (0.1, 0.002);
+
+/// The size of a job, for the workers and for the network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JobSize {
+    pub work: JobWork,
+    pub bytes: u64,
+}
+
+impl JobSize {
+    pub fn new(operation: ImageJobKind, bytes: u64) -> JobSize {
+        JobSize { work: JobWork::new(operation, bytes), bytes }
+    }
+}
+
+/// A node that could run a job.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Candidate {
+    pub workers: u32,
+    /// The jobs that the node completes first, and its speed. A node of unknown speed counts as the fastest.
+    pub backlog: WorkReport,
+    /// Load that is not caused by jobs. It counts as that many jobs of mean size per worker.
+    pub extra_load: NodeLoad,
+    pub link: LinkEstimate,
+    pub last_used_at: MonotonicTime,
+}
+
+impl Candidate {
+    /// Hundredths of a job per worker.
+    fn load(&self) -> u64 {
+        u64::from(self.backlog.jobs) * 100 / u64::from(self.workers.max(1)) + u64::from(self.extra_load.hundredths())
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Prediction {
+    /// The time that the job would take if the node had no other jobs.
+    pub alone: f64,
+    pub completion: f64,
+    /// The time in the node's job queue, which excludes waiting for the link.
+    pub worker_wait: f64,
+}
+
+/// The cost of a job as a function of its size, averaged over all nodes so that their speeds are comparable.
+#[derive(Clone, Copy, Debug)]
+pub struct CompletionModel {
+    mean_work: f64,
+    /// The share of the mean job's cost that is proportional to its size.
+    variable_share: f64,
+    /// The fastest node's time for the mean job.
+    best_time: f64,
+}
+
+impl CompletionModel {
+    /// Builds the model from the service times of all Active nodes. Without measurements, all jobs cost the same.
+    pub fn new(times: impl Iterator<Item = ServiceTime> + Clone) -> CompletionModel {
+        let measured = times.clone().filter(|time| !time.is_lower_bound);
+        let count = measured.clone().count().max(1) as f64;
+        let mean = |value: fn(ServiceTime) -> f64| measured.clone().map(value).sum::<f64>() / count;
+        let model = CompletionModel {
+            mean_work: mean(|time| time.mean_work.0 as f64).max(1.0),
+            variable_share: mean(|time| f64::from(time.variable_percent.min(100)) / 100.0),
+            best_time: DEFAULT_JOB_TIME,
+        };
+        // Lower bounds show only which node started first.
+        let unmeasured = || times.map(|time| model.time_range(time).end).fold(DEFAULT_JOB_TIME, f64::max);
+        let best_time = measured.map(|time| model.time_range(time).end).reduce(f64::min).unwrap_or_else(unmeasured);
+        CompletionModel { best_time, ..model }
+    }
+
+    /// The size to assume for a job of unknown size.
+    pub fn mean_work(&self) -> JobWork {
+        JobWork(self.mean_work as u64)
+    }
+
+    /// Whether a node with this service time is measurably slower than the fastest one.
+    pub fn is_slow(&self, time: Option<ServiceTime>) -> bool {
+        self.mean_job_time(time) > self.best_time + imprecision(self.best_time)
+    }
+
+    pub fn predict(&self, node: &Candidate, job: JobSize) -> Prediction {
+        let (job_time, work) = (self.mean_job_time(node.backlog.service_time), job.work.0.max(1) as f64);
+        let (service, transfer) = (job_time * self.cost(1.0, work), node.link.transfer_time(job.bytes));
+        let alone = node.link.round_trip() + 2.0 * transfer + service;
+        let worker_wait = job_time * self.queue_cost(node);
+        let through_link = transfer * (node.backlog.work.0 as f64 / work + 1.0);
+        Prediction { alone, completion: alone.max(worker_wait + service).max(through_link), worker_wait }
+    }
+
+    /// Returns the key of the node that would complete the job first. Among nodes that the measurements cannot tell
+    /// apart, the least loaded wins, and then the least recently used, which is likely to be free first.
+    pub fn choose<K>(&self, nodes: impl Iterator<Item = (K, Candidate)>, job: JobSize) -> Option<(K, Prediction)> {
+        let nodes: Vec<_> = nodes.map(|(key, node)| (key, node, self.predict(&node, job))).collect();
+        let limit = nodes.iter().map(|(_, _, time)| time.completion + imprecision(time.alone)).reduce(f64::min)?;
+        let earliest = nodes.into_iter().filter(|(_, _, time)| time.completion <= limit);
+        earliest.min_by_key(|(_, node, _)| (node.load(), node.last_used_at)).map(|(key, _, time)| (key, time))
+    }
+
+    /// The cost of a number of `jobs` with a total size of `work`. The mean job costs 1.
+    fn cost(&self, jobs: f64, work: f64) -> f64 {
+        (1.0 - self.variable_share) * jobs + self.variable_share * work / self.mean_work
+    }
+
+    /// Bounds on a node's time for the mean job: its measured time, with and without scaling for size.
+    fn time_range(&self, time: ServiceTime) -> Range<f64> {
+        let measured = time.mean_micros.max(1) as f64 / 1e6;
+        let scaled = measured / self.cost(1.0, time.mean_work.0.max(1) as f64);
+        measured.min(scaled)..measured.max(scaled)
+    }
+
+    /// Takes the lower bound. Slow nodes receive the smallest jobs, so an error in the scaling could otherwise keep an
+    /// equal node slow forever.
+    fn mean_job_time(&self, time: Option<ServiceTime>) -> f64 {
+        time.map_or(self.best_time, |time| self.time_range(time).start.max(self.best_time))
+    }
+
+    /// The time that a new job would wait for a worker, in mean jobs.
+    fn queue_cost(&self, node: &Candidate) -> f64 {
+        let workers = f64::from(node.workers.max(1));
+        let (real_jobs, extra_jobs) = (f64::from(node.backlog.jobs), f64::from(node.extra_load) * workers);
+        let backlog = self.cost(real_jobs, node.backlog.work.0 as f64) + extra_jobs;
+        let jobs = real_jobs + extra_jobs;
+        // A worker becomes free when all but `workers - 1` jobs are complete.
+        let jobs_ahead = (jobs - (workers - 1.0)).max(0.0);
+        backlog * jobs_ahead / jobs.max(1.0) / workers
+    }
+}
+
+fn imprecision(time: f64) -> f64 {
+    PRECISION.0 * time + PRECISION.1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JOB: JobSize = JobSize { work: JobWork(1_000_000), bytes: 1_000_000 };
+
+    fn node(job_ms: u64, jobs: u32, transfer_ms: u32) -> Candidate {
+        let service_time =
+            ServiceTime { mean_micros: job_ms * 1000, mean_work: JOB.work, variable_percent: 0, is_lower_bound: false };
+        Candidate {
+            workers: 2,
+            backlog: WorkReport { jobs, work: JobWork(u64::from(jobs) * JOB.work.0), service_time: Some(service_time) },
+            link: LinkEstimate { round_trip_micros: 10_000, micros_per_mb: transfer_ms * 1000 },
+            ..Candidate::default()
+        }
+    }
+
+    fn model(nodes: &[Candidate]) -> CompletionModel {
+        CompletionModel::new(nodes.iter().filter_map(|node| node.backlog.service_time))
+    }
+
+    #[test]
+    fn slowest_stage_sets_the_pace() {
+        let completion_ms = |node: Candidate| (model(&[node]).predict(&node, JOB).completion * 1000.0).round();
+        assert_eq!(completion_ms(node(100, 1, 20)), 150.0, "a worker is free");
+        assert_eq!(completion_ms(node(100, 9, 20)), 500.0, "the workers are the bottleneck");
+        assert_eq!(completion_ms(node(100, 9, 80)), 800.0, "the link is the bottleneck");
+    }
+
+    #[test]
+    fn small_real_differences_decide_but_noise_does_not() {
+        let choose = |nodes: [Candidate; 2]| model(&nodes).choose(nodes.into_iter().enumerate(), JOB).unwrap().0;
+        let just_used = |node| Candidate { last_used_at: MonotonicTime(1), ..node };
+        assert_eq!(choose([node(65, 0, 0), just_used(node(50, 0, 0))]), 1);
+        assert_eq!(choose([node(52, 0, 0), just_used(node(50, 0, 0))]), 0);
+        assert_eq!(choose([node(50, 0, 100), node(50, 3, 1)]), 1);
+    }
+
+    #[test]
+    fn extreme_inputs_still_yield_a_node() {
+        let mut extreme = node(u64::MAX / 1000, u32::MAX, u32::MAX / 1000);
+        (extreme.workers, extreme.extra_load) = (0, NodeLoad::from_hundredths(u32::MAX));
+        for bytes in [0, u64::MAX] {
+            let job = JobSize::new(ImageJobKind::Label, bytes);
+            let (_, prediction) = model(&[extreme]).choose([((), extreme)].into_iter(), job).unwrap();
+            assert!(prediction.completion.is_finite());
+        }
+    }
+}

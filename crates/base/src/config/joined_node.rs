@@ -1,0 +1,94 @@
+//! The record of a node that was set up with `cloud-node create` or `join`. It replaces the configured node list.
+//!
+//! It is stored with the secrets, so that both appear and disappear together.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
+use super::secrets::{SecretDirectory, SecretsError, read_secret};
+use crate::id::NodeId;
+
+const FILE: &str = "joined.toml";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinedNode {
+    pub stage: JoinStage,
+    /// This node, at the address that it uses whenever its computer has it.
+    pub preferred: ConfiguredNode,
+    /// The last known addresses of the members and of this node, for commands on this computer.
+    pub nodes: Vec<ConfiguredNode>,
+}
+
+/// What remains to be done before the node is a voter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JoinStage {
+    /// The node forms the cluster. In any other stage, a node that has lost its data must not form a second one.
+    Create,
+    Add,
+    Replace,
+    /// The node has been a voter.
+    Done,
+}
+
+impl JoinedNode {
+    fn path(config: &ClusterConfig) -> PathBuf {
+        config.secrets_directory().join(FILE)
+    }
+
+    /// Whether the data directory holds such a node.
+    pub fn exists(config: &ClusterConfig) -> bool {
+        JoinedNode::path(config).exists()
+    }
+
+    /// Loads the record, if there is one.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or damaged.
+    pub fn load(config: &ClusterConfig) -> Result<Option<JoinedNode>, ConfigError> {
+        if !JoinedNode::exists(config) {
+            return Ok(None);
+        }
+        let path = JoinedNode::path(config);
+        let invalid = |reason: String| ConfigError::Invalid { path: path.clone(), reason };
+        let text = read_secret(&path).map_err(|error| invalid(error.to_string()))?;
+        toml::from_str(&text).map(Some).map_err(|error| {
+            invalid(format!(
+                "{}; hint: restore the file, or move {} away and run `cloud-node join --replace N`",
+                error.message().escape_debug(),
+                config.data.display()
+            ))
+        })
+    }
+
+    /// Saves the record in a secrets directory.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn save(&self, directory: &SecretDirectory) -> Result<(), SecretsError> {
+        let text = toml::to_string(self).expect("the record is serializable");
+        directory.write(FILE, &format!("# Maintained by cloud-node.\n{text}"))
+    }
+
+    pub fn id(&self) -> NodeId {
+        self.preferred.id
+    }
+
+    /// Returns this node at its last known address.
+    pub fn current(&self) -> &ConfiguredNode {
+        self.nodes.iter().find(|node| node.id == self.id()).unwrap_or(&self.preferred)
+    }
+
+    /// Replaces the configured nodes with the recorded node, if there is one, and returns the record.
+    ///
+    /// # Errors
+    /// See [`load`](Self::load).
+    pub fn apply(config: &mut ClusterConfig) -> Result<Option<JoinedNode>, ConfigError> {
+        let Some(joined) = JoinedNode::load(config)? else { return Ok(None) };
+        config.nodes = vec![joined.current().clone()];
+        config.origins.record("nodes", JoinedNode::path(config).display().to_string());
+        Ok(Some(joined))
+    }
+}

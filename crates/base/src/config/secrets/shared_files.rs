@@ -1,0 +1,58 @@
+//! The secret files that a join code gives to another computer.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::files::{self, SecretDirectory, io_error};
+use super::{ADMIN_TOKEN_FILE, CA_CERT_FILE, CA_KEY_FILE, CLUSTER_KEY_FILE, OLD_KEYS_FILE, SecretsError};
+use crate::fs::sync_parent_directory;
+use crate::platform::fs::{remove_dir_all, rename};
+
+/// The files of an administrator's client.
+pub const CLIENT_FILES: &[&str] = &[CA_CERT_FILE, ADMIN_TOKEN_FILE];
+
+/// The files of a node, which issues its own certificate. The current key is read before the old ones, so that a
+/// concurrent rotation cannot hide a key.
+pub const NODE_FILES: &[&str] = &[CA_CERT_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE, CLUSTER_KEY_FILE, OLD_KEYS_FILE];
+
+/// Reads the files with these names. Only the old keys may be missing.
+///
+/// # Errors
+/// Fails if a file is missing, too permissive or inaccessible.
+pub fn read(directory: &Path, names: &[&str]) -> Result<BTreeMap<String, String>, SecretsError> {
+    let directory = SecretDirectory::open(directory)?;
+    let names = names.iter().filter(|name| **name != OLD_KEYS_FILE || directory.has(name));
+    names.map(|name| Ok(((*name).to_owned(), files::read(&directory.existing_path(name)?)?))).collect()
+}
+
+/// Writes those of `contents` that have these names. Only the old keys may be missing.
+///
+/// # Errors
+/// Fails if a file is missing from `contents`, or on an I/O error.
+pub fn write(
+    directory: &SecretDirectory,
+    names: &[&str],
+    contents: &BTreeMap<String, String>,
+) -> Result<(), SecretsError> {
+    names.iter().try_for_each(|&name| match contents.get(name) {
+        Some(text) => directory.write(name, &format!("{text}\n")),
+        None if name == OLD_KEYS_FILE => Ok(()),
+        None => Err(SecretsError::Missing { path: directory.path(name) }),
+    })
+}
+
+/// Creates the directory at `path` with the files that `fill` writes. After a crash, it is complete or absent.
+///
+/// # Errors
+/// Fails if the directory exists and is not empty, or on an I/O error.
+pub fn create_atomically(
+    path: &Path,
+    fill: impl FnOnce(&SecretDirectory) -> Result<(), SecretsError>,
+) -> Result<(), SecretsError> {
+    let partial = path.with_extension("new");
+    if partial.exists() {
+        remove_dir_all(&partial).map_err(io_error(&partial))?;
+    }
+    fill(&SecretDirectory::create(&partial)?)?;
+    rename(&partial, path).and_then(|()| sync_parent_directory(path)).map_err(io_error(path))
+}

@@ -1,0 +1,77 @@
+//! The measurements that clients and nodes exchange for job placement. They travel as JSON in headers, because the
+//! released message bodies reject unknown fields. Either side works without them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{NodeId, NodeLoad};
+use crate::protocol::load::{JobWork, WorkReport};
+
+/// The network link between a client and a node, as measured by the client. Zero means unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkEstimate {
+    pub round_trip_micros: u32,
+    /// The time to move a million bytes in one direction.
+    pub micros_per_mb: u32,
+}
+
+impl LinkEstimate {
+    /// In seconds.
+    pub fn round_trip(&self) -> f64 {
+        f64::from(self.round_trip_micros) / 1e6
+    }
+
+    /// The time to move `bytes` in one direction, in seconds.
+    pub fn transfer_time(&self, bytes: u64) -> f64 {
+        f64::from(self.micros_per_mb) * bytes as f64 / 1e12
+    }
+}
+
+/// A node's current state, as reported to one client with each announcement and job response.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeReport {
+    pub is_active: bool,
+    pub workers: u32,
+    /// The node's speed, and the jobs of other clients. A client counts its own jobs, so that count is never stale.
+    pub others: WorkReport,
+    /// How many of those jobs start before the client's first waiting job.
+    pub jobs_ahead: u32,
+    /// CPU starvation, simulated load and added load.
+    pub extra_load: NodeLoad,
+    /// Jobs that have left the backlog since the node started.
+    pub jobs_ended: u64,
+}
+
+/// What a client knows about one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeHint {
+    pub node: NodeId,
+    pub link: LinkEstimate,
+    /// The number of the client's jobs that are on their way to the node, at it, or on their way back.
+    pub open_jobs: u32,
+    pub open_work: JobWork,
+    /// From the node's latest [`NodeReport`], which is often newer than its latest heartbeat.
+    pub jobs_ended: u64,
+    /// The client does not send jobs of this size or larger to the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub avoided_from: Option<JobWork>,
+}
+
+/// What a client adds to an announcement. The coordinator does not trust it: apart from `jobs_ended`, which lasts until
+/// the node's next heartbeat, it affects only the jobs of that announcement.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PlacementHints {
+    pub nodes: Vec<NodeHint>,
+    /// For each announced job, the node that the client has already sent it to, if any.
+    pub chosen: Vec<Option<NodeId>>,
+    /// Whether the client tests slow nodes with copies of its jobs, so that the coordinator need not.
+    pub runs_trials: bool,
+}
+
+impl PlacementHints {
+    /// Longer headers are ignored.
+    pub const MAX_BYTES: usize = 16 << 10;
+}

@@ -1,0 +1,61 @@
+//! Creates and redeems join codes, and finds the current addresses of a joined cluster.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::select_ok;
+use image_cloud_base::protocol::invitation::encode_secret;
+use image_cloud_base::protocol::join::{
+    JoinCode, JoinCodeRequest, JoinCodeResponse, JoinRequest, JoinResponse, JoiningNode, route,
+};
+use image_cloud_base::protocol::sharing_api::{self, ClusterIdentityResponse};
+use reqwest::Method;
+
+use super::cluster_client::Cluster;
+use super::error::ClientError;
+use super::http;
+use super::retry::Hedging;
+use super::settings::ClientSettings;
+
+/// Deadline for redeeming a code, so that a cluster without a quorum is reported within seconds.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(6);
+
+impl Cluster {
+    /// Connects to the cluster in a join code, after verifying its CA.
+    pub(crate) async fn from_join_code(code: &JoinCode) -> Result<Cluster, ClientError> {
+        let settings = ClientSettings::from_fingerprint(&code.nodes, code.authority).await?;
+        Cluster::new(ClientSettings { request_deadline: JOIN_TIMEOUT, ..settings })
+    }
+
+    /// Fetches the secrets for `node`, or for a client.
+    pub(crate) async fn redeem(&self, code: &JoinCode, node: Option<JoiningNode>) -> Result<JoinResponse, ClientError> {
+        let body = http::to_json(&JoinRequest { secret: encode_secret(&code.secret), until: code.until, node })?;
+        let build =
+            |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::JOIN)).body(body.clone());
+        self.call_leader_with(Hedging::OnSilence, build, http::read_json).await.map_err(|failure| failure.error)
+    }
+
+    /// Creates a join code, which replaces the previous one. Requires the admin token.
+    pub(crate) async fn create_join_code(&self, ttl: Duration) -> Result<String, ClientError> {
+        let body = http::to_json(&JoinCodeRequest { for_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) })?;
+        let build =
+            |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::JOIN_CODE)).body(body.clone());
+        // A hedged request would replace the code of the one that responds first.
+        let response = self.call_leader_with(Hedging::Never, build, http::read_json::<JoinCodeResponse>).await;
+        response.map(|response| response.code).map_err(|failure| failure.error)
+    }
+
+    pub(crate) async fn revoke_join_code(&self) -> Result<(), ClientError> {
+        let build = |base: &str| self.unsigned_request(Method::DELETE, &format!("{base}{}", route::JOIN_CODE));
+        self.call_leader_with(Hedging::Never, build, async |_| Ok(())).await.map_err(|failure| failure.error)
+    }
+
+    /// Asks all nodes at once for the cluster's identity. Returns the first response and its node's URL.
+    pub(crate) async fn first_identity(&self) -> Option<(String, ClusterIdentityResponse)> {
+        let requests = self.shared.urls.iter().map(|url| {
+            let identity = self.get(url, sharing_api::route::IDENTITY);
+            identity.map(|identity| identity.map(|identity| (url.to_string(), identity))).boxed()
+        });
+        select_ok(requests).await.ok().map(|(response, _)| response)
+    }
+}

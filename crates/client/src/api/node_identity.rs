@@ -1,0 +1,75 @@
+//! Verifies a node's certificate at any address. A node is identified by the name that its cluster's CA gave it, because
+//! its address may change. Any other server, such as a proxy, needs a certificate for its address.
+
+use std::sync::Arc;
+
+use image_cloud_base::config::secrets::{certified_node_name, cluster_name_from_ca, parse_node_name};
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+/// Builds a TLS configuration that trusts only the given CAs.
+pub(super) fn tls_config(ca_certs: &[CertificateDer<'static>]) -> Result<ClientConfig, Error> {
+    let mut roots = RootCertStore::empty();
+    for certificate in ca_certs {
+        roots.add(certificate.clone())?;
+    }
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
+    let clusters: Vec<String> = ca_certs.iter().filter_map(cluster_name_from_ca).collect();
+    if clusters.is_empty() {
+        return Ok(builder.with_root_certificates(roots).with_no_client_auth());
+    }
+    let standard = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+    let verifier = NodeVerifier { standard: standard.map_err(|error| Error::General(error.to_string()))?, clusters };
+    Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
+}
+
+#[derive(Debug)]
+struct NodeVerifier {
+    standard: Arc<WebPkiServerVerifier>,
+    /// The names of the trusted clusters.
+    clusters: Vec<String>,
+}
+
+impl ServerCertVerifier for NodeVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        address: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let is_trusted = |name: &String| {
+            parse_node_name(name).is_some_and(|(_, cluster)| self.clusters.iter().any(|trusted| trusted == cluster))
+        };
+        let node = certified_node_name(certificate).filter(is_trusted).and_then(|name| ServerName::try_from(name).ok());
+        let name = node.as_ref().unwrap_or(address);
+        self.standard.verify_server_cert(certificate, intermediates, name, ocsp_response, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.standard.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.standard.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.standard.supported_verify_schemes()
+    }
+}

@@ -1,0 +1,114 @@
+//! The two queries that observe one node: its status with its clock, and its new events.
+
+use std::ops::RangeInclusive;
+
+use image_cloud_base::protocol::event::NodeEvent;
+use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::status::NodeStatus;
+use image_cloud_base::time::parse_http_date;
+use reqwest::Method;
+use reqwest::header::HeaderMap;
+
+use super::{Cluster, NodeRequestError, http};
+
+/// A node rounds its `Date` header down to seconds, and refreshes it twice per second.
+const MAX_DATE_AGE_MS: u64 = 1500;
+
+/// A node's status, and the time on its clock.
+#[derive(Clone, Debug)]
+pub struct ClockedStatus {
+    pub status: NodeStatus,
+    /// Bounds on the node's wall-clock time when it responded, in Unix milliseconds.
+    pub clock: Option<RangeInclusive<u64>>,
+}
+
+/// Fetches the status of the node at `address`, without a timeout.
+///
+/// # Errors
+/// Fails if the connection fails or the node rejects the request.
+pub async fn fetch_status(cluster: &Cluster, address: &str) -> Result<ClockedStatus, NodeRequestError> {
+    let response = http::send(cluster.unsigned_request(Method::GET, &format!("{address}{}", route::STATUS))).await?;
+    let clock = read_clock(response.headers());
+    Ok(ClockedStatus { status: http::read_json(response).await?, clock })
+}
+
+fn read_clock(headers: &HeaderMap) -> Option<RangeInclusive<u64>> {
+    let header = |name: &str| headers.get(name)?.to_str().ok();
+    let exact = header(route::UNIX_MS).and_then(|text| text.parse().ok()).map(|unix_ms| unix_ms..=unix_ms);
+    // Nodes before 0.4.0 send only the standard header.
+    exact.or_else(|| parse_http_date(header("date")?).map(|unix_ms| unix_ms..=unix_ms + MAX_DATE_AGE_MS))
+}
+
+/// Fetches the events after `last` from the node at `address`. If the node has restarted, its sequence numbers begin at
+/// 1 again and all of its events are returned.
+///
+/// # Errors
+/// Fails if the node does not respond or rejects the request.
+pub async fn fetch_new_events(
+    cluster: &Cluster,
+    address: &str,
+    last: Option<&NodeEvent>,
+) -> Result<Vec<NodeEvent>, NodeRequestError> {
+    if let Some(last) = last
+        && let Some(events) = events_after(last, cluster.events_at(address, last.seq).await?)
+    {
+        return Ok(events);
+    }
+    cluster.events_at(address, 1).await
+}
+
+/// Returns the events after `last`, given the node's `events` from that sequence number onward. Returns `None` if a
+/// restart has reset the sequence numbers.
+fn events_after(last: &NodeEvent, mut events: Vec<NodeEvent>) -> Option<Vec<NodeEvent>> {
+    let first = events.first()?;
+    if first.seq == last.seq {
+        if first != last {
+            return None;
+        }
+        events.remove(0);
+    }
+    Some(events)
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{NodeId, Term};
+    use image_cloud_base::protocol::event::NodeEventKind;
+    use image_cloud_base::protocol::status::NodeState;
+
+    use super::*;
+
+    fn event(seq: u64, at_unix_ms: u64) -> NodeEvent {
+        let what = NodeEventKind::Alarm { text: "a disk stalls".into() };
+        NodeEvent { seq, at_unix_ms, node: NodeId(1), term: Term(1), state: NodeState::Active, what }
+    }
+
+    /// Sequence numbers reset to 1 on restart, so they are not enough to detect one.
+    #[test]
+    fn restart_is_detected_regardless_of_event_count() {
+        let last = event(7, 100);
+        assert_eq!(events_after(&last, vec![event(7, 100), event(8, 101)]), Some(vec![event(8, 101)]));
+        assert_eq!(events_after(&last, vec![event(7, 100)]), Some(Vec::new()));
+        assert_eq!(
+            events_after(&last, vec![event(900, 200)]),
+            Some(vec![event(900, 200)]),
+            "older events were evicted"
+        );
+        assert_eq!(
+            events_after(&last, vec![event(7, 300), event(8, 301)]),
+            None,
+            "restarted, with more events than before"
+        );
+        assert_eq!(events_after(&last, Vec::new()), None, "restarted, with fewer events than before");
+    }
+
+    #[test]
+    fn clock_comes_from_the_exact_header_or_else_from_the_date() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(read_clock(&headers), None);
+        headers.insert("date", "Sun, 06 Nov 1994 08:49:37 GMT".parse().unwrap());
+        assert_eq!(read_clock(&headers), Some(784_111_777_000..=784_111_778_500));
+        headers.insert(route::UNIX_MS, 784_111_777_123_u64.into());
+        assert_eq!(read_clock(&headers), Some(784_111_777_123..=784_111_777_123));
+    }
+}

@@ -1,0 +1,97 @@
+//! Sets up this computer for a cluster on several computers: `cloud-node create`, `join` and `code`, and `client join`.
+//!
+//! A node joins in two steps. [`prepare_node`] checks everything that can fail for good, and then writes the secrets and
+//! the node's record at once. [`finish_joining`] adds the running node to the membership. It needs no code, so any later
+//! start can complete it.
+
+mod node;
+pub mod read_code;
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use image_cloud_base::config::ConfigError;
+use image_cloud_base::config::secrets::{ClusterConnectionDetails, SecretsError};
+use image_cloud_base::protocol::join::JoinCode;
+
+pub use self::node::{NodeLocation, finish_joining, prepare_first_node, prepare_node};
+use crate::keystore::KeyStore;
+use crate::node_runner::{NodeRunnerError, SelectedCluster};
+use crate::{ClientCredentials, ClientError, ClientSettings, Cluster};
+
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum JoinError {
+    #[error(transparent)]
+    Local(#[from] NodeRunnerError),
+    #[error("{}", .0.reason())]
+    Client(#[from] ClientError),
+    /// The arguments or the data directory do not fit the command.
+    #[error("{0}")]
+    Usage(String),
+    #[error("{0}")]
+    Network(String),
+    #[error("cannot read the code from {}: {source}; hint: pass a file that contains it, or paste it at the prompt", .path.display())]
+    Input { path: PathBuf, source: io::Error },
+}
+
+impl From<SecretsError> for JoinError {
+    fn from(error: SecretsError) -> Self {
+        JoinError::Local(error.into())
+    }
+}
+
+impl From<ConfigError> for JoinError {
+    fn from(error: ConfigError) -> Self {
+        JoinError::Local(error.into())
+    }
+}
+
+impl JoinError {
+    pub fn is_usage_error(&self) -> bool {
+        matches!(self, JoinError::Usage(_)) || matches!(self, JoinError::Local(error) if error.is_usage_error())
+    }
+}
+
+/// Stores the CA certificate, admin token and addresses of the cluster in `code`, and returns its record.
+///
+/// # Errors
+/// Fails if the cluster is unreachable or rejects the code.
+pub async fn join_as_administrator(code: &JoinCode, store: &KeyStore) -> Result<ClusterConnectionDetails, JoinError> {
+    let cluster = Cluster::from_join_code(code).await?;
+    let (response, identity) = (cluster.redeem(code, None).await?, cluster.identity().await?);
+    store.save_admin_files(identity.cluster_id, &response.secrets)?;
+    store.remember_cluster(&cluster, &identity)?;
+    let missing =
+        || JoinError::Network("the cluster has no TLS address; hint: check `http.tls` on its nodes".to_owned());
+    store.find_cluster(identity.cluster_id)?.ok_or_else(missing)
+}
+
+/// Creates a join code for the cluster whose node is on this computer. It replaces the previous code.
+///
+/// # Errors
+/// Fails if the cluster is unreachable or has no quorum.
+pub async fn create_code(selected: &SelectedCluster, ttl: Duration) -> Result<String, JoinError> {
+    Ok(connect(selected)?.create_join_code(ttl).await?)
+}
+
+/// Revokes the join code of the cluster whose node is on this computer.
+///
+/// # Errors
+/// See [`create_code`].
+pub async fn revoke_code(selected: &SelectedCluster) -> Result<(), JoinError> {
+    Ok(connect(selected)?.revoke_join_code().await?)
+}
+
+fn connect(selected: &SelectedCluster) -> Result<Cluster, JoinError> {
+    let credentials = ClientCredentials::load(&selected.config, None, None)?;
+    if credentials.token.is_none() {
+        return Err(JoinError::Usage(format!(
+            "{} holds no node; hint: run this command in a node's directory, or start with `cloud-node create`",
+            selected.config.data.display()
+        )));
+    }
+    let settings = ClientSettings::new(selected.addresses()?, rand::random());
+    Ok(Cluster::new(ClientSettings { credentials, request_deadline: Duration::from_secs(8), ..settings })?)
+}

@@ -1,0 +1,102 @@
+//! The clusters that this machine has joined with a join code: their admin token, and their current addresses.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES};
+use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, ClusterConnectionDetails, SecretsError};
+use image_cloud_base::id::ClusterId;
+use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
+
+use super::KeyStore;
+use crate::api::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
+
+/// How long to wait for any node to list the members.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A cluster whose admin token is in the key store.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct AdministeredCluster {
+    /// The URLs of its members.
+    pub nodes: Vec<String>,
+    /// The directory with its `ca.pem` and `admin.token`.
+    pub directory: PathBuf,
+}
+
+fn directory_name(cluster: ClusterId) -> String {
+    format!("{}.admin", KeyStore::cluster_dir_name(cluster))
+}
+
+impl KeyStore {
+    pub(crate) fn save_admin_files(
+        &self,
+        cluster: ClusterId,
+        files: &BTreeMap<String, String>,
+    ) -> Result<(), SecretsError> {
+        shared_files::write(&self.0.child(&directory_name(cluster))?, CLIENT_FILES, files)
+    }
+
+    /// Returns the first of `clusters` that this machine administers and that responds, and updates its record. `urls`
+    /// are tried instead of the recorded addresses, unless it is empty. Blocks for up to two seconds per cluster.
+    ///
+    /// If no node responds, returns the only cluster that is known to have these addresses.
+    pub fn find_administered(
+        &self,
+        clusters: &[ClusterConnectionDetails],
+        urls: &[String],
+    ) -> Option<AdministeredCluster> {
+        let mut silent = None;
+        for joined in clusters {
+            let directory = self.0.path(&directory_name(joined.cluster));
+            if !directory.join(ADMIN_TOKEN_FILE).exists() {
+                continue;
+            }
+            let urls = if urls.is_empty() { &joined.nodes } else { urls };
+            if let Some(nodes) = self.refresh(joined, urls) {
+                return Some(AdministeredCluster { nodes, directory });
+            }
+            let has_address = |cluster: &ClusterConnectionDetails| urls.iter().any(|url| cluster.nodes.contains(url));
+            if clusters.iter().all(|cluster| has_address(cluster) == (cluster == joined)) {
+                silent.get_or_insert(AdministeredCluster { nodes: joined.nodes.clone(), directory });
+            }
+        }
+        silent
+    }
+
+    /// Asks the nodes at `urls` for the members' addresses, and records them.
+    fn refresh(&self, joined: &ClusterConnectionDetails, urls: &[String]) -> Option<Vec<String>> {
+        let (responding, identity) = query_identity(joined, urls)?;
+        let mut updated = joined.clone();
+        updated.nodes = identity.nodes;
+        // The membership may not have recorded a move yet, or a proxy may be in between.
+        if !updated.nodes.contains(&responding) {
+            updated.nodes.push(responding);
+        }
+        updated.nodes.retain(|url| url.starts_with("https:"));
+        updated.nodes.sort();
+        updated.nodes.dedup();
+        if updated != *joined
+            && let Err(error) = self.save_cluster(&updated)
+        {
+            log::warn!("cannot save the cluster's addresses: {error}");
+        }
+        Some(updated.nodes)
+    }
+}
+
+/// Runs on a thread of its own, because the caller may be inside a runtime.
+fn query_identity(joined: &ClusterConnectionDetails, urls: &[String]) -> Option<(String, ClusterIdentityResponse)> {
+    let nodes = urls.iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect();
+    let credentials = ClientCredentials { authorities: joined.authorities(), ..ClientCredentials::default() };
+    let settings = ClientSettings { credentials, query_timeout: REFRESH_TIMEOUT, ..ClientSettings::new(nodes, 0) };
+    let query = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+        let response = runtime.block_on(async { Cluster::new(settings).ok()?.first_identity().await });
+        // Do not wait for name lookups.
+        runtime.shutdown_background();
+        response
+    };
+    std::thread::spawn(query).join().ok()?.filter(|(_, identity)| identity.cluster_id == joined.cluster)
+}

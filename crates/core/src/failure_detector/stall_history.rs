@@ -1,0 +1,49 @@
+//! Learns how long a peer's link stalls, e.g. during Wi-Fi scans, so that a recurring stall is not taken for a failure.
+//!
+//! A stall delays heartbeats that were sent on time. A gap that the sender's timestamps also show has another cause,
+//! such as a restart, a paused process or a simulated failure, and does not raise the timeout.
+
+use std::time::Duration;
+
+use image_cloud_base::time::MonotonicTime;
+
+/// Upper bound of the learned timeout. A longer gap is an outage, and is ignored.
+const MAX_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout as a multiple of the gap. The links at both ends can stall one after the other.
+const SAFETY_FACTOR: u32 = 2;
+
+/// How long a raised timeout takes to return to the configured one. Wi-Fi scans recur within a few minutes.
+const DECAY_WINDOW: Duration = Duration::from_mins(10);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct StallHistory {
+    /// The last heartbeat's arrival time, and its timestamp in Unix milliseconds.
+    last_heartbeat: Option<(MonotonicTime, u64)>,
+    /// When the timeout was last raised, and by how much.
+    raised: Option<(MonotonicTime, Duration)>,
+}
+
+impl StallHistory {
+    /// Returns the heartbeat timeout, which is at least `configured`.
+    pub fn timeout(&self, now: MonotonicTime, configured: Duration) -> Duration {
+        let Some((raised_at, excess)) = self.raised else { return configured };
+        configured + excess.mul_f64(DECAY_WINDOW.saturating_sub(now.since(raised_at)).div_duration_f64(DECAY_WINDOW))
+    }
+
+    pub fn record_heartbeat(&mut self, now: MonotonicTime, sent_unix_ms: u64, configured: Duration) {
+        let Some((last_arrival, last_sent_unix_ms)) = self.last_heartbeat.replace((now, sent_unix_ms)) else { return };
+        let gap = now.since(last_arrival);
+        let sender_gap = Duration::from_millis(sent_unix_ms.abs_diff(last_sent_unix_ms));
+        let is_stall = gap > configured && gap <= MAX_TIMEOUT && sender_gap < gap / 2;
+        let timeout = (gap * SAFETY_FACTOR).min(MAX_TIMEOUT);
+        if is_stall && timeout > self.timeout(now, configured) {
+            self.raised = Some((now, timeout.saturating_sub(configured)));
+        }
+    }
+
+    /// Ignores the current gap, because this node has not been reading heartbeats.
+    pub fn ignore_gap(&mut self) {
+        self.last_heartbeat = None;
+    }
+}

@@ -1,0 +1,309 @@
+//! Decides which admitted job a worker runs next, and which jobs are dropped under overload.
+//!
+//! **Fairness.** Jobs run in rounds, and a client has at most one job per round. A client that is alone thus gets all
+//! workers, and a newcomer waits for at most one job of each other client.
+//!
+//! **Deadlines.** Without them, an overloaded node runs only jobs that are about to time out. A job that cannot finish
+//! in time is therefore rejected, at admission and again before it starts. Estimates can be wrong, so a worker runs such
+//! a job if it would otherwise be idle.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use image_cloud_base::protocol::load::{JobWork, WorkReport};
+use image_cloud_base::time::MonotonicTime;
+
+/// An upload that takes longer is not part of the backlog, because the workers may have long to wait for it.
+const SLOW_UPLOAD: Duration = Duration::from_secs(1);
+
+/// A job starts only if this multiple of its predicted time remains.
+const DEADLINE_MARGIN: f64 = 1.25;
+
+/// Each worker gets up to this many jobs at a time, while they take at most this long in total. Otherwise it would
+/// sleep between short jobs, and the thread switches would cost about 5% of the throughput.
+const LOOKAHEAD: (u32, Duration) = (4, Duration::from_millis(10));
+
+/// Identifies an admitted job. Later jobs have higher numbers.
+pub type Ticket = u64;
+
+/// Who waits for a job, and for how long.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct JobTerms {
+    /// The party that gets a fair share of the workers.
+    pub client: u64,
+    /// The process that sent the job. A client can have several.
+    pub process: u64,
+    pub deadline: Option<MonotonicTime>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SchedulerEffect {
+    /// A worker is free for the job, or is about to be.
+    Start(Ticket),
+    /// The job would miss its deadline, and has been removed.
+    Reject(Ticket),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Uploading { since: MonotonicTime },
+    Waiting { round: u64 },
+    Running,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ScheduledJob {
+    terms: JobTerms,
+    work: JobWork,
+    phase: Phase,
+}
+
+impl ScheduledJob {
+    fn round(&self) -> Option<u64> {
+        if let Phase::Waiting { round } = self.phase { Some(round) } else { None }
+    }
+
+    fn is_late(&self, starts_at: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> bool {
+        self.terms.deadline.is_some_and(|deadline| starts_at + job_time(self.work).mul_f64(DEADLINE_MARGIN) > deadline)
+    }
+}
+
+/// The admitted jobs of one node. Admission control bounds their number. Where a method takes `job_time`, that function
+/// predicts a job's time on a worker, or returns zero if it cannot.
+#[derive(Debug)]
+pub struct JobScheduler {
+    workers: u32,
+    running: u32,
+    jobs: BTreeMap<Ticket, ScheduledJob>,
+    /// The round and ticket of each waiting job.
+    waiting: BTreeSet<(u64, Ticket)>,
+    /// The round of the job that started last.
+    round: u64,
+    last_ticket: Ticket,
+}
+
+impl JobScheduler {
+    pub fn new(workers: u32) -> Self {
+        let (jobs, waiting) = Default::default();
+        JobScheduler { workers: workers.max(1), running: 0, jobs, waiting, round: 0, last_ticket: 0 }
+    }
+
+    /// Whether a new job would miss its deadline.
+    pub fn is_too_late(
+        &self,
+        now: MonotonicTime,
+        terms: JobTerms,
+        work: JobWork,
+        job_time: impl Fn(JobWork) -> Duration,
+    ) -> bool {
+        if self.running < self.workers || terms.deadline.is_none() {
+            return false;
+        }
+        let round = self.next_round(terms.client);
+        let ahead = self.jobs.values().filter(|job| job.round().is_some_and(|other| other <= round));
+        let wait = ahead.map(|job| job_time(job.work)).sum::<Duration>() / self.workers;
+        ScheduledJob { terms, work, phase: Phase::Waiting { round } }.is_late(now + wait, job_time)
+    }
+
+    /// Returns the jobs that may make room for a job of `client`, newest first. They belong to the client with the most
+    /// jobs, which keeps at least as many as `client` will have.
+    pub fn evictable_jobs(&self, client: u64) -> Vec<Ticket> {
+        let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
+        self.jobs.values().for_each(|job| *counts.entry(job.terms.client).or_default() += 1);
+        let own_count = counts.get(&client).copied().unwrap_or(0);
+        let Some((heaviest, count)) = counts.into_iter().max_by_key(|(_, count)| *count) else { return Vec::new() };
+        let jobs =
+            self.jobs.iter().rev().filter(|(_, job)| job.terms.client == heaviest && job.phase != Phase::Running);
+        jobs.map(|(ticket, _)| *ticket).take(count.saturating_sub(own_count + 1)).collect()
+    }
+
+    /// Adds a job whose upload starts. It must end with [`JobScheduler::remove`], unless it is rejected.
+    pub fn add(&mut self, now: MonotonicTime, terms: JobTerms, work: JobWork) -> Ticket {
+        self.last_ticket += 1;
+        self.jobs.insert(self.last_ticket, ScheduledJob { terms, work, phase: Phase::Uploading { since: now } });
+        self.last_ticket
+    }
+
+    /// Queues a job whose upload is complete.
+    pub fn enqueue(&mut self, now: MonotonicTime, ticket: Ticket) {
+        let Some(job @ ScheduledJob { phase: Phase::Uploading { since }, .. }) = self.jobs.get(&ticket).copied() else {
+            return;
+        };
+        let round = self.next_round(job.terms.client);
+        // The response takes about as long as the upload.
+        let terms = JobTerms { deadline: job.terms.deadline.map(|deadline| deadline - now.since(since)), ..job.terms };
+        self.jobs.insert(ticket, ScheduledJob { terms, phase: Phase::Waiting { round }, ..job });
+        self.waiting.insert((round, ticket));
+    }
+
+    pub fn remove(&mut self, ticket: Ticket) {
+        match self.jobs.remove(&ticket).map(|job| job.phase) {
+            Some(Phase::Waiting { round }) => _ = self.waiting.remove(&(round, ticket)),
+            Some(Phase::Running) => self.running -= 1,
+            Some(Phase::Uploading { .. }) | None => {}
+        }
+    }
+
+    /// Assigns waiting jobs to the free workers. Call it after [`JobScheduler::enqueue`] and [`JobScheduler::remove`].
+    pub fn dispatch(&mut self, now: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> Vec<SchedulerEffect> {
+        let mut effects = Vec::new();
+        while !self.waiting.is_empty()
+            && self.has_free_worker(&job_time)
+            && let Some((round, ticket)) = self.waiting.pop_first()
+            && let Some(job) = self.jobs.get_mut(&ticket)
+        {
+            let is_worker_needed = self.waiting.len() >= self.workers.saturating_sub(self.running) as usize;
+            if is_worker_needed && job.is_late(now, &job_time) {
+                self.jobs.remove(&ticket);
+                effects.push(SchedulerEffect::Reject(ticket));
+            } else {
+                (job.phase, self.round, self.running) = (Phase::Running, round, self.running + 1);
+                effects.push(SchedulerEffect::Start(ticket));
+            }
+        }
+        effects
+    }
+
+    /// Returns the number and size of the jobs that need a worker now or soon, apart from those of an `excluded` process.
+    pub fn backlog(&self, now: MonotonicTime, excluded: Option<u64>) -> WorkReport {
+        let is_slow_upload = |phase| matches!(phase, Phase::Uploading { since } if now.since(since) > SLOW_UPLOAD);
+        let mut backlog = WorkReport::default();
+        for job in self.jobs.values().filter(|job| Some(job.terms.process) != excluded && !is_slow_upload(job.phase)) {
+            backlog.jobs += 1;
+            backlog.work.0 += job.work.0;
+        }
+        backlog
+    }
+
+    /// Returns how many jobs of other processes start before the first waiting job of `process`, or 0 if it has none.
+    pub fn jobs_ahead_of(&self, process: u64) -> u32 {
+        let is_own = |ticket: &Ticket| self.jobs.get(ticket).is_some_and(|job| job.terms.process == process);
+        let Some(waiting) = self.waiting.iter().position(|(_, ticket)| is_own(ticket)) else { return 0 };
+        let running = self.jobs.values().filter(|job| job.phase == Phase::Running && job.terms.process != process);
+        (waiting + running.count()) as u32
+    }
+
+    fn has_free_worker(&self, job_time: impl Fn(JobWork) -> Duration) -> bool {
+        let are_short = || {
+            let started = self.jobs.values().filter(|job| job.phase == Phase::Running);
+            let total: Duration = started.map(|job| job_time(job.work)).sum();
+            !total.is_zero() && total < LOOKAHEAD.1 * self.workers
+        };
+        self.running < self.workers || (self.running < LOOKAHEAD.0 * self.workers && are_short())
+    }
+
+    fn next_round(&self, client: u64) -> u64 {
+        let rounds = self.jobs.values().filter(|job| job.terms.client == client).filter_map(ScheduledJob::round);
+        rounds.fold(self.round, u64::max) + 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SchedulerEffect::{Reject, Start};
+    use super::*;
+
+    const NOW: MonotonicTime = MonotonicTime(0);
+    const WORK: JobWork = JobWork(100);
+
+    fn one_second(_: JobWork) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    fn terms(client: u64, deadline_ms: Option<u64>) -> JobTerms {
+        JobTerms { client, process: client, deadline: deadline_ms.map(MonotonicTime::from_millis) }
+    }
+
+    fn submit(scheduler: &mut JobScheduler, terms: JobTerms) -> Vec<SchedulerEffect> {
+        let ticket = scheduler.add(NOW, terms, WORK);
+        scheduler.enqueue(NOW, ticket);
+        scheduler.dispatch(NOW, one_second)
+    }
+
+    /// Returns a scheduler with one worker, which runs the first job. Tickets count from 1.
+    fn with_jobs_of(clients: &[u64]) -> JobScheduler {
+        let mut scheduler = JobScheduler::new(1);
+        clients.iter().for_each(|client| drop(submit(&mut scheduler, terms(*client, None))));
+        scheduler
+    }
+
+    fn finish(scheduler: &mut JobScheduler, ticket: Ticket) -> Ticket {
+        scheduler.remove(ticket);
+        let [Start(next)] = scheduler.dispatch(NOW, one_second)[..] else { panic!("no job started") };
+        next
+    }
+
+    #[test]
+    fn client_alone_gets_all_workers() {
+        let mut scheduler = JobScheduler::new(3);
+        let effects: Vec<_> = (0..4).flat_map(|_| submit(&mut scheduler, terms(7, None))).collect();
+        assert_eq!(effects, [Start(1), Start(2), Start(3)]);
+    }
+
+    #[test]
+    fn only_jobs_known_to_be_short_start_ahead_of_time() {
+        let started = |ms| with_jobs_of(&[7; 9]).dispatch(NOW, |_| Duration::from_millis(ms)).len();
+        assert_eq!([0, 1, 6, 10].map(started), [0, 3, 1, 0]);
+    }
+
+    #[test]
+    fn clients_take_turns() {
+        let mut scheduler = with_jobs_of(&[7, 7, 7, 7, 8, 8, 9]);
+        assert_eq!([7, 8, 9].map(|process| scheduler.jobs_ahead_of(process)), [0, 2, 3]);
+        let mut running = 1;
+        let order = [(); 6].map(|()| {
+            running = finish(&mut scheduler, running);
+            running
+        });
+        assert_eq!(order, [2, 5, 7, 3, 6, 4]);
+    }
+
+    #[test]
+    fn stream_of_newcomers_does_not_starve_a_bulk_client() {
+        let (mut scheduler, mut running) = (with_jobs_of(&[7; 4]), 1);
+        let started = (100..108).map(|client| {
+            submit(&mut scheduler, terms(client, None));
+            running = finish(&mut scheduler, running);
+            running
+        });
+        assert_eq!(started.filter(|ticket| *ticket <= 4).count(), 3);
+    }
+
+    #[test]
+    fn full_queue_evicts_from_the_client_with_the_most_jobs() {
+        let scheduler = with_jobs_of(&[7, 7, 7, 8, 8]);
+        assert_eq!([7, 8, 9].map(|client| scheduler.evictable_jobs(client)), [vec![], vec![], vec![3, 2]]);
+        assert!(with_jobs_of(&[7, 8, 9]).evictable_jobs(10).is_empty());
+    }
+
+    #[test]
+    fn admission_counts_only_the_jobs_that_start_first() {
+        let scheduler = with_jobs_of(&[7; 10]);
+        let is_too_late = |client| scheduler.is_too_late(NOW, terms(client, Some(5000)), WORK, one_second);
+        assert_eq!([7, 8].map(is_too_late), [true, false]);
+    }
+
+    #[test]
+    fn late_job_is_rejected_only_in_favor_of_another() {
+        let (mut scheduler, late) = (JobScheduler::new(1), terms(7, Some(500)));
+        assert!(!scheduler.is_too_late(NOW, late, WORK, one_second));
+        let effects = [late, late, terms(7, Some(5000)), late].map(|terms| submit(&mut scheduler, terms));
+        assert_eq!(effects.concat(), [Start(1)]);
+        scheduler.remove(1);
+        assert_eq!(scheduler.dispatch(NOW, one_second), [Reject(2), Start(3)]);
+        assert_eq!(finish(&mut scheduler, 3), 4);
+    }
+
+    #[test]
+    fn slow_upload_holds_no_worker_and_leaves_the_backlog() {
+        let mut scheduler = JobScheduler::new(1);
+        scheduler.add(NOW, terms(7, None), WORK);
+        assert_eq!(submit(&mut scheduler, terms(8, None)), [Start(2)]);
+        assert_eq!(scheduler.backlog(NOW, None).jobs, 2);
+        assert_eq!(scheduler.backlog(NOW, Some(8)).jobs, 1);
+        assert_eq!(
+            scheduler.backlog(NOW + 2 * SLOW_UPLOAD, None),
+            WorkReport { jobs: 1, work: WORK, service_time: None }
+        );
+    }
+}

@@ -1,0 +1,104 @@
+//! Pure comparison of each node's share of the responses with its share of the cluster's capacity. Equal counts are not
+//! the goal: placement sends fewer jobs to a slow node on purpose.
+
+use image_cloud_base::id::NodeId;
+
+use crate::analyze::report::LoadTestReport;
+
+/// Shares that differ by no more than this are considered equal.
+const SHARE_TOLERANCE: f64 = 0.1;
+
+/// A node's fractions of the cluster's totals.
+pub(crate) struct NodeShare {
+    pub node: NodeId,
+    pub responses: f64,
+    /// `None` if the nodes' speeds are unknown, as in an attached cluster.
+    pub capacity: Option<f64>,
+}
+
+/// Returns one entry per row of `report.nodes`.
+pub(crate) fn node_shares(report: &LoadTestReport) -> Vec<NodeShare> {
+    let capacities: Option<Vec<f64>> = report.nodes.iter().map(|row| capacity(report, row.node)).collect();
+    let total: f64 = capacities.iter().flatten().sum();
+    let shares = report.nodes.iter().enumerate().map(|(index, row)| NodeShare {
+        node: row.node,
+        responses: row.answers as f64 / report.totals.successful.max(1) as f64,
+        capacity: capacities.as_ref().filter(|_| total > 0.0).map(|capacities| capacities[index] / total),
+    });
+    shares.collect()
+}
+
+/// Estimates how many jobs a node could have completed: its workers × its uptime ÷ the time per job. Behind
+/// emulated links, that would not be its capacity.
+fn capacity(report: &LoadTestReport, node: NodeId) -> Option<f64> {
+    if !report.conditions.latency_ms.is_empty() || !report.conditions.bandwidth_mbit.is_empty() {
+        return None;
+    }
+    let nodes = &report.conditions.nodes;
+    let conditions = nodes.iter().find(|conditions| conditions.node == node)?;
+    // A job takes the node's simulated delay plus the real work, which is the same on all local nodes. The fastest
+    // response did not wait in a queue, so it approximates the work.
+    let work_ms = nodes.iter().filter_map(|conditions| {
+        Some(report.by_node.get(&conditions.node)?.latency_ms.as_ref()?.min - conditions.delay_ms? as f64)
+    });
+    let job_ms = conditions.delay_ms? as f64 + work_ms.reduce(f64::min)?.max(1.0);
+    let end_s = report.totals.duration_s;
+    let outages = report.failures.iter().filter(|failure| failure.node == node);
+    let down_s: f64 = outages
+        .map(|failure| (failure.active_again_s.unwrap_or(end_s).min(end_s) - failure.from_s.max(0.0)).max(0.0))
+        .sum();
+    Some(f64::from(conditions.workers) * (end_s - down_s).max(0.0) * 1000.0 / job_ms)
+}
+
+pub(crate) fn format_share(share: f64) -> String {
+    if share > 0.0 && share < 0.01 { "<1%".to_owned() } else { format!("{:.0}%", share * 100.0) }
+}
+
+/// Describes how the responses were distributed. Returns `None` if there is nothing to compare.
+pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
+    // Views go to the coordinator and are not balanced.
+    if report.nodes.len() < 2 || report.totals.successful == 0 || report.run.operation == "share" {
+        return None;
+    }
+    let shares = node_shares(report);
+    let responses = shares.iter().map(|share| format_share(share.responses)).collect::<Vec<_>>().join(", ");
+    let known = || shares.iter().filter_map(|share| Some((share, share.capacity?)));
+    let Some((busiest, capacity)) = known().max_by(|(a, x), (b, y)| (a.responses - x).total_cmp(&(b.responses - y)))
+    else {
+        return Some(format!("Responses by node: {responses}."));
+    };
+    if known().all(|(share, capacity)| (share.responses - capacity).abs() <= SHARE_TOLERANCE) {
+        return Some(format!("Responses by node: {responses}, in line with capacity."));
+    }
+    let (served, capacity) = (format_share(busiest.responses), format_share(capacity));
+    Some(format!("Node {} served {served} of the responses with {capacity} of the capacity.", busiest.node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::node_stats::NodeConditions;
+    use crate::test_fixtures::build_report;
+    use crate::test_fixtures::success_record;
+
+    /// Describes a run in which the nodes, with delays of 50, 50 and 500 ms, served `counts` requests.
+    fn describe(counts: [u64; 3], is_delay_known: bool) -> String {
+        let nodes = [(1, 50), (2, 50), (3, 500)];
+        let per_node = nodes.into_iter().zip(counts);
+        let records: Vec<_> = per_node
+            .flat_map(|((node, ms), count)| (0..count).map(move |index| success_record(index, node, 0, ms + 2)))
+            .collect();
+        let mut report = build_report(&[], &[], &records, None);
+        let conditions =
+            |(node, ms)| NodeConditions { node: NodeId(node), workers: 2, delay_ms: is_delay_known.then_some(ms) };
+        report.conditions.nodes = nodes.map(conditions).into();
+        describe_balance(&report).unwrap()
+    }
+
+    #[test]
+    fn balance_is_judged_by_capacity() {
+        assert_eq!(describe([48, 47, 5], true), "Responses by node: 48%, 47%, 5%, in line with capacity.");
+        assert_eq!(describe([20, 20, 20], true), "Node 3 served 33% of the responses with 5% of the capacity.");
+        assert_eq!(describe([20, 20, 20], false), "Responses by node: 33%, 33%, 33%.");
+    }
+}

@@ -1,0 +1,110 @@
+//! A node's failure, as the report describes it.
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use serde::{Deserialize, Serialize};
+
+/// How a node became unavailable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeUnavailabilityKind {
+    /// The demo or an operator killed the node or injected a simulated failure.
+    #[default]
+    Failed,
+    /// The node was partitioned from all its peers.
+    CutOff,
+    /// The node was stopped, killed or disconnected by someone else.
+    Silent,
+}
+
+impl NodeUnavailabilityKind {
+    /// Returns the verb phrase for a sentence such as "node 1 failed".
+    pub const fn verb(self) -> &'static str {
+        match self {
+            NodeUnavailabilityKind::Failed => "failed",
+            NodeUnavailabilityKind::CutOff => "was partitioned",
+            NodeUnavailabilityKind::Silent => "stopped responding",
+        }
+    }
+}
+
+/// One failure of one node. Times are seconds since the load started.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeFailureReport {
+    /// The node that failed.
+    pub node: NodeId,
+    /// The kind of failure.
+    pub loss: NodeUnavailabilityKind,
+    /// Whether the node was the coordinator when it failed.
+    pub was_coordinator: bool,
+    /// The node's role when it failed. Unlike `was_coordinator`, it can be unknown.
+    pub role: NodeRole,
+    /// The election that replaced the node as coordinator, if any.
+    pub failover: Option<Failover>,
+    /// The reason reported by the node. It includes the requested duration, although the failure may have ended sooner.
+    pub why: String,
+    pub from_s: f64,
+    /// Whether nobody observed the start of the failure. `from_s` is then the latest possible time.
+    pub has_unknown_start: bool,
+    /// When the node started recovering. `None` if the run ended first.
+    pub until_s: Option<f64>,
+    /// When the node became Active again.
+    pub active_again_s: Option<f64>,
+    /// The longest time without any successful response before the node was Active again. `None` if the node failed
+    /// after the load ended.
+    pub cluster_window_ms: Option<f64>,
+    /// Number of affected requests: those with an attempt that failed on the node while it was down.
+    pub touched: u64,
+    /// Number of affected requests that ultimately failed.
+    pub touched_and_failed: u64,
+    /// The longest time until an affected request succeeded, from the failure or the send time, whichever is later.
+    pub longest_wait_ms: Option<f64>,
+    /// How the node caught up.
+    pub recovery: Option<NodeCatchUpStats>,
+}
+
+/// The `why` of a failure that the node did not report.
+pub(super) const NO_REASON: &str = "stopped responding";
+
+impl NodeFailureReport {
+    /// Returns the verb phrase for a sentence such as "node 1 failed".
+    pub(crate) fn verb(&self) -> &'static str {
+        let was_stopped = self.loss == NodeUnavailabilityKind::Silent && self.why != NO_REASON;
+        if was_stopped { "was shut down" } else { self.loss.verb() }
+    }
+}
+
+/// A failed node's role.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum NodeRole {
+    Coordinator,
+    Follower,
+    #[default]
+    Unknown,
+}
+
+/// The replacement of a failed coordinator.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Failover {
+    /// The new coordinator and its term.
+    pub coordinator: ElectedCoordinator,
+    /// Time from the failure to the confirmed election.
+    pub took_ms: f64,
+    /// The largest possible error of `took_ms`.
+    pub error_ms: f64,
+}
+
+/// How a node caught up after a failure.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct NodeCatchUpStats {
+    /// The node that served the `StateSync`.
+    pub from: Option<NodeId>,
+    /// Number of log entries the node had missed.
+    pub entries: u64,
+    /// Time from the end of the failure until the node was Active.
+    pub took_ms: u64,
+}

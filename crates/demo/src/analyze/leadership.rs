@@ -1,0 +1,79 @@
+//! Who was the coordinator and when, according to the nodes' events.
+
+use std::collections::BTreeMap;
+
+use image_cloud_base::id::{NodeId, Term};
+use image_cloud_base::protocol::election::ElectionResult;
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::history::confirmed_by;
+use crate::format::seconds_since;
+
+/// A confirmed election. Times are seconds since the load started, so the first election's time is negative.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Election {
+    /// When Raft confirmed the election.
+    pub at_s: f64,
+    /// The winner, initiator, cause, node loads, votes and duration.
+    #[serde(flatten)]
+    pub result: ElectionResult,
+}
+
+impl Election {
+    /// Returns the winner.
+    pub fn coordinator(&self) -> NodeId {
+        self.result.coordinator.node
+    }
+}
+
+/// Returns the run's elections, oldest first. Of those before the load, only the last is kept, since it determined the
+/// initial coordinator.
+pub fn extract_elections(events: &[NodeEvent], start_unix_ms: u64) -> Vec<Election> {
+    let TermHistory(terms) = TermHistory::from_events(events);
+    let initial = terms.partition_point(|start| start.at_ms < start_unix_ms).saturating_sub(1);
+    let election = |start: &TermStart<'_>| {
+        Some(Election { at_s: seconds_since(start_unix_ms, start.at_ms), result: start.election?.clone() })
+    };
+    terms[initial..].iter().filter_map(election).collect()
+}
+
+/// The start of one coordinator's term.
+#[derive(Clone, Copy)]
+pub(super) struct TermStart<'a> {
+    pub coordinator: ElectedCoordinator,
+    pub at_ms: u64,
+    /// The node whose clock gave `at_ms`.
+    pub reporter: NodeId,
+    /// `None` if only other nodes reported the coordinator.
+    pub election: Option<&'a ElectionResult>,
+}
+
+/// All known terms, in order of both term and time.
+pub(super) struct TermHistory<'a>(Vec<TermStart<'a>>);
+
+impl<'a> TermHistory<'a> {
+    pub fn from_events(events: &'a [NodeEvent]) -> TermHistory<'a> {
+        let mut by_term: BTreeMap<Term, TermStart<'a>> = BTreeMap::new();
+        for (coordinator, event) in events.iter().filter_map(|event| Some((confirmed_by(event)?, event))) {
+            let election = if let NodeEventKind::Elected(result) = &event.what { Some(result) } else { None };
+            let start = TermStart { coordinator, at_ms: event.at_unix_ms, reporter: event.node, election };
+            let best = by_term.entry(coordinator.term).or_insert(start);
+            *best = std::cmp::min_by_key(*best, start, |start| (start.election.is_none(), start.at_ms));
+        }
+        let mut terms: Vec<TermStart<'a>> = by_term.into_values().collect();
+        // Terms give the true order. A time can be late, if a node only learned of a term after it had ended.
+        for index in (1..terms.len()).rev() {
+            terms[index - 1].at_ms = terms[index - 1].at_ms.min(terms[index].at_ms);
+        }
+        TermHistory(terms)
+    }
+
+    /// Returns the latest start that had begun at `at_ms` or by `term`, if any, and all later ones.
+    pub fn split(&self, at_ms: u64, term: Option<Term>) -> (Option<&TermStart<'a>>, &[TermStart<'a>]) {
+        let has_begun = |start: &TermStart<'_>| start.at_ms <= at_ms || Some(start.coordinator.term) <= term;
+        let (earlier, later) = self.0.split_at(self.0.partition_point(has_begun));
+        (earlier.last(), later)
+    }
+}

@@ -1,0 +1,380 @@
+//! The summary of a run in sentences, and the rows that compare each failure with normal operation.
+
+use std::collections::BTreeSet;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_client::observe::describe_events::{describe_election_reason, describe_win};
+
+use super::balance::describe_balance;
+use super::bottleneck::is_rate_sustained;
+use super::failure::{Failover, NodeFailureReport, NodeRole};
+use super::failure_impact::{FailurePeriodMetrics, ProbeWriteStats};
+use super::leadership::Election;
+use super::report::{Concurrency, LoadTestReport};
+use super::silences::ConnectionLoss;
+use crate::format::{format_count, format_ms, format_rate, format_thousands};
+
+/// Maximum number of failures, connection losses and other elections that are described, each. The rest are counted.
+const MAX_SENTENCES: usize = 3;
+/// A failover time with a larger error than this, and than its own value, is unknown.
+const MAX_FAILOVER_ERROR_MS: f64 = 300.0;
+
+/// Number of sentences at the start of the summary that state the outcome and the throughput.
+pub(crate) const HEADLINE_SENTENCES: usize = 2;
+
+/// Summarizes the run: overall result, throughput and its limit, what happened in order of time, user impact, and load
+/// distribution.
+pub fn summarize(report: &LoadTestReport) -> Vec<String> {
+    let rate = report.metrics.requests_per_sec;
+    let throughput = format!("Throughput: {rate:.*} req/s ({}).", usize::from(rate < 10.0), describe_load(report));
+    let mut story = vec![outcome_sentence(report), throughput];
+    story.extend(report.concurrency.as_ref().map(concurrency_sentence));
+    story.extend(report.generator_limits.iter().map(|limit| limit.message.clone()));
+    story.extend(no_failure_sentence(report));
+    story.extend(history_sentences(report));
+    story.extend(impact_sentence(report));
+    story.extend(overall_gap_sentence(report));
+    story.extend(writes_sentence(report));
+    story.extend(describe_balance(report));
+    story
+}
+
+fn outcome_sentence(report: &LoadTestReport) -> String {
+    let totals = &report.totals;
+    let (succeeded, requests) = (format_thousands(totals.successful), format_count(totals.requests, "request"));
+    let outcome = match totals.failed == 0 && totals.requests > 1 {
+        true => format!("All {requests} succeeded"),
+        false => format!("{succeeded} of {requests} succeeded"),
+    };
+    let merged = match report.merged_from.len() {
+        0 | 1 => String::new(),
+        runs => format!("Merged {runs} runs with {}. ", format_count(report.run.clients.into(), "client")),
+    };
+    let interrupted = match totals.planned.saturating_sub(totals.requests) {
+        _ if !report.run.partial => String::new(),
+        0 => " The run was interrupted.".to_owned(),
+        rest => format!(" The run was interrupted before it started the other {}.", format_thousands(rest)),
+    };
+    format!("{merged}{outcome}.{interrupted}")
+}
+
+/// Describes the load. Only an open loop has a target to judge by, because closed-loop clients adapt to any speed.
+pub(crate) fn describe_load(report: &LoadTestReport) -> String {
+    let verdict = match is_rate_sustained(report) {
+        Some(true) => " sustained",
+        Some(false) => " not sustained",
+        None => "",
+    };
+    let ramp = if report.conditions.ramp_s > report.conditions.warm_up_s { "; includes the ramp" } else { "" };
+    match report.run.rate {
+        None => format!("{}, closed loop{ramp}", format_count(report.run.clients.into(), "client")),
+        Some(rate) => format!("open loop, target of {} req/s{verdict}{ramp}", format_rate(rate)),
+    }
+}
+
+fn concurrency_sentence(concurrency: &Concurrency) -> String {
+    let target = concurrency.target_in_flight.map(|target| format!(" of {target}")).unwrap_or_default();
+    format!("In flight: {:.1}{target} requests on average. {}", concurrency.mean_in_flight, concurrency.explanation)
+}
+
+fn no_failure_sentence(report: &LoadTestReport) -> Option<String> {
+    let was_paused = report.generator_limits.iter().any(|limit| limit.name == "paused");
+    let is_observed = !was_paused && !report.nodes.is_empty() && report.nodes.iter().all(|row| row.state.is_some());
+    let is_certain =
+        is_observed && report.connection_losses.iter().all(|loss| loss.was_running) && !report.has_gaps_in_events;
+    let duration =
+        if report.elections.iter().any(|election| election.at_s > 0.0) { "initially" } else { "throughout the run" };
+    let leader = leader_at(&report.elections, 0.0).map(|node| format!("Node {node} was the coordinator {duration}. "));
+    match (report.failures.is_empty(), is_certain) {
+        (true, true) => Some(format!("{}No nodes failed.", leader.unwrap_or_default())),
+        (true, false) => Some("Whether any node failed is unknown.".to_owned()),
+        (false, _) => {
+            report.has_gaps_in_events.then(|| "Events are missing, so there may be further failures.".to_owned())
+        }
+    }
+}
+
+/// Describes the first failures, connection losses and elections that replaced no failed node, in order of time.
+fn history_sentences(report: &LoadTestReport) -> Vec<String> {
+    let failovers: BTreeSet<_> =
+        report.failures.iter().filter_map(|failure| Some(failure.failover?.coordinator)).collect();
+    let is_other = |election: &&Election| election.at_s >= 0.0 && !failovers.contains(&election.result.coordinator);
+    let elections: Vec<&Election> = report.elections.iter().filter(is_other).collect();
+    let failures =
+        report.failures.iter().take(MAX_SENTENCES).map(|failure| (failure.from_s, failure_sentence(failure, report)));
+    let losses = report.connection_losses.iter().take(MAX_SENTENCES).map(|loss| (loss.from_s, loss_sentence(loss)));
+    let others = elections.iter().take(MAX_SENTENCES).map(|election| {
+        let (node, at_s, reason) = (election.coordinator(), election.at_s, describe_election_reason(&election.result));
+        (at_s, format!("Node {node} became coordinator at {at_s:.1} s{reason}."))
+    });
+    let mut sentences: Vec<(f64, String)> = failures.chain(losses).chain(others).collect();
+    sentences.sort_by(|left, right| left.0.total_cmp(&right.0));
+    let counts = [
+        (report.failures.len(), "more failure"),
+        (report.connection_losses.len(), "more lost connection"),
+        (elections.len(), "more election"),
+    ];
+    let omitted = counts
+        .iter()
+        .filter(|(count, _)| *count > MAX_SENTENCES)
+        .map(|(count, noun)| format_count((count - MAX_SENTENCES) as u64, noun));
+    let omitted = omitted.reduce(|list, item| format!("{list}, {item}")).map(|list| format!("Not shown: {list}."));
+    sentences.into_iter().map(|(_, sentence)| sentence).chain(omitted).collect()
+}
+
+/// Returns the coordinator at the given time.
+fn leader_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
+    elections.iter().rfind(|election| election.at_s <= at_s).map(Election::coordinator)
+}
+
+/// Describes when a period began and how long it lasted. Its length is unknown if it began before the load.
+fn describe_period(from_s: f64, until_s: Option<f64>) -> String {
+    match (from_s < 0.0, until_s) {
+        (true, Some(until_s)) => format!("before the load, until {:.1} s", until_s.max(0.0)),
+        (true, None) => "before the load, until the end of the run".to_owned(),
+        (false, Some(until_s)) => format!("at {from_s:.1} s for {:.1} s", until_s - from_s),
+        (false, None) => format!("at {from_s:.1} s until the end of the run"),
+    }
+}
+
+fn loss_sentence(loss: &ConnectionLoss) -> String {
+    let cause = if loss.was_running { "It kept running." } else { "Whether the node or the link failed is unknown." };
+    format!(
+        "The load generator lost contact with node {} {}. {cause}",
+        loss.node,
+        describe_period(loss.from_s, loss.until_s)
+    )
+}
+
+/// Formats a failover time with its error if that matters, or returns `None` if the time is unknown.
+pub(crate) fn format_failover(Failover { took_ms, error_ms, .. }: Failover) -> Option<String> {
+    let error = if error_ms > took_ms / 10.0 { format!(" (±{})", format_ms(error_ms)) } else { String::new() };
+    (error_ms <= took_ms.max(MAX_FAILOVER_ERROR_MS)).then(|| format!("{}{error}", format_ms(took_ms)))
+}
+
+fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> String {
+    let role = if failure.was_coordinator { ", the coordinator," } else { "" };
+    let period = match failure.until_s.filter(|_| failure.has_unknown_start && failure.from_s >= 0.0) {
+        Some(until_s) => format!("at an unknown time before {:.1} s, and restarted at {until_s:.1} s", failure.from_s),
+        None => describe_period(failure.from_s, failure.until_s),
+    };
+    let opening = format!("Node {}{role} {} {period}.", failure.node, failure.verb());
+    let (from_s, until_s) = (failure.from_s, failure.active_again_s.unwrap_or(f64::INFINITY));
+    if let Some(failover) = failure.failover {
+        let election = report.elections.iter().find(|election| election.result.coordinator == failover.coordinator);
+        let merit = election.and_then(|election| describe_win(&election.result));
+        let reason = merit.map_or_else(String::new, |merit| format!(" because it {merit}"));
+        let delay = format_failover(failover)
+            .filter(|_| !failure.has_unknown_start)
+            .unwrap_or_else(|| "an unknown time".to_owned());
+        return format!("{opening} Node {} took over after {delay}{reason}.", failover.coordinator.node);
+    }
+    let is_concurrent =
+        |other: &&NodeFailureReport| other.from_s <= until_s && other.active_again_s.is_none_or(|at_s| at_s >= from_s);
+    let down: BTreeSet<NodeId> = report.failures.iter().filter(is_concurrent).map(|other| other.node).collect();
+    let remained = |leader: &NodeId| {
+        let has_election = report.elections.iter().any(|election| (from_s..until_s).contains(&election.at_s));
+        !down.contains(leader) && 2 * down.len() < report.nodes.len() && !has_election
+    };
+    match (failure.role, leader_at(&report.elections, from_s).filter(remained)) {
+        (NodeRole::Coordinator, _) if failure.until_s.is_some() => format!("{opening} No other node took over."),
+        (NodeRole::Coordinator, _) => format!("{opening} No successor was reported."),
+        (NodeRole::Follower, Some(leader)) => format!("{opening} Node {leader} remained the coordinator."),
+        (NodeRole::Follower, None) => opening,
+        (NodeRole::Unknown, _) => format!("{opening} Its role is unknown."),
+    }
+}
+
+/// Reports what clients saw during the failures, next to the values without a failure.
+fn impact_sentence(report: &LoadTestReport) -> Option<String> {
+    let worst = |is_failure: bool, pick: fn(&FailurePeriodMetrics) -> Option<f64>| {
+        let periods = report.periods.iter().filter(|period| period.failed.is_some() == is_failure);
+        periods.filter_map(pick).reduce(f64::max).map(format_ms)
+    };
+    let compare = |name: &str, pick| {
+        let baseline = worst(false, pick).map(|normal| format!(" (otherwise {normal})")).unwrap_or_default();
+        Some(format!("{name} {}{baseline}", worst(true, pick)?))
+    };
+    let latency = compare("max latency", |period| period.max_ms);
+    let gap = compare("longest gap between responses", |period| period.longest_silence_ms);
+    let values = latency.into_iter().chain(gap).reduce(|latency, gap| format!("{latency}, {gap}"));
+    let without_failures =
+        || Some(format!("Longest gap between responses: {}.", worst(false, |period| period.longest_silence_ms)?));
+    values.map(|values| format!("During failures: {values}.")).or_else(without_failures)
+}
+
+/// Reports a gap that spans several periods, each of which shows only its own part.
+fn overall_gap_sentence(report: &LoadTestReport) -> Option<String> {
+    let longest_part = report.periods.iter().filter_map(|period| period.longest_silence_ms).fold(0.0, f64::max);
+    let gap_ms = report.longest_gap_ms.filter(|gap_ms| *gap_ms > 1.1 * longest_part + 50.0)?;
+    Some(format!("Longest gap between responses in the whole run: {}.", format_ms(gap_ms)))
+}
+
+fn writes_sentence(report: &LoadTestReport) -> Option<String> {
+    let writes = || report.periods.iter().filter_map(|period| period.writes.as_ref());
+    let longest = writes().map(|writes| writes.max_ms).reduce(f64::max)?;
+    let [done, failed] = [|writes: &ProbeWriteStats| writes.done, |writes: &ProbeWriteStats| writes.failed]
+        .map(|count| writes().map(count).sum::<u64>());
+    Some(match failed {
+        0 => format!("Key-value writes: all succeeded, max latency {}.", format_ms(longest)),
+        _ => {
+            format!("Key-value writes: {} of {} failed.", format_thousands(failed), format_thousands(done + failed))
+        }
+    })
+}
+
+/// Metric labels for the period comparison table.
+pub const PERIOD_METRIC_NAMES: [&str; 5] =
+    ["throughput (req/s)", "p50 latency", "max latency", "longest response gap", "key-value writes"];
+
+/// Returns a period's label in the comparison table.
+pub fn period_name(period: &FailurePeriodMetrics) -> String {
+    period.failed.map_or_else(|| "normal operation".to_owned(), |node| format!("node {node} down"))
+}
+
+/// Formats a period's metrics in the order of [`PERIOD_METRIC_NAMES`].
+pub fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
+    let format_optional = |ms: Option<f64>| ms.map_or_else(|| "–".to_owned(), format_ms);
+    let writes = period.writes.as_ref().map_or_else(
+        || "–".to_owned(),
+        |writes| match writes.failed {
+            0 => format!("{} ok", format_thousands(writes.done)),
+            failed => format!("{} of {} ok", format_thousands(writes.done), format_thousands(writes.done + failed)),
+        },
+    );
+    [
+        format!("{:.0}", period.answers_per_sec),
+        format_optional(period.p50_ms),
+        format_optional(period.max_ms),
+        format_optional(period.longest_silence_ms),
+        writes,
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::election::ElectionCause;
+    use image_cloud_base::protocol::event::NodeEvent;
+
+    use super::*;
+    use crate::analyze::in_memory::UnresponsivePeriod;
+    use crate::load::generator_limits::GeneratorLimitHit;
+    use crate::load::request_record::LoadRequestRecord;
+    use crate::test_fixtures::{self, START_UNIX_MS};
+    use crate::test_fixtures::{build_report, sample_report};
+
+    #[test]
+    fn summary_names_failed_node_and_successor() {
+        let mut report = sample_report();
+        let story = summarize(&report).join(" ");
+        for expected in [
+            "60 of 61 requests succeeded.",
+            "Node 1, the coordinator, failed at 2.0 s for 2.0 s. Node 2 took over after 180 ms because it had the \
+             lowest load (0.25 vs. 0.51).",
+            "During failures: max latency 46 ms (otherwise 46 ms), longest gap between responses 101 ms (otherwise",
+        ] {
+            assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
+        }
+        let follower = NodeFailureReport { node: NodeId(3), role: NodeRole::Follower, ..NodeFailureReport::default() };
+        (report.failures, report.concurrency) = (vec![NodeFailureReport { from_s: 2.0, ..follower }], None);
+        report.elections.truncate(1);
+        assert!(summarize(&report)[2].ends_with("Node 1 remained the coordinator."));
+        report.failures.clear();
+        assert_eq!(summarize(&report)[2], "Node 1 was the coordinator throughout the run. No nodes failed.");
+    }
+
+    fn summary_text(
+        events: &[NodeEvent],
+        gaps: &[UnresponsivePeriod],
+        records: &[LoadRequestRecord],
+        rate: Option<f64>,
+    ) -> String {
+        build_report(events, gaps, records, rate).story.join("\n")
+    }
+
+    /// Returns one successful response every 100 ms, except during `pause`.
+    fn steady_responses(until: u64, pause: std::ops::Range<u64>) -> Vec<LoadRequestRecord> {
+        let timestamps = (1..=until / 100).map(|index| index * 100).filter(|at| !pause.contains(at));
+        timestamps.map(|at| test_fixtures::success_record(at / 100, 2, at - 40, at)).collect()
+    }
+
+    fn unresponsive_period(node: u16, from_ms: u64, until_ms: Option<u64>) -> UnresponsivePeriod {
+        let at = |ms| START_UNIX_MS + ms;
+        UnresponsivePeriod { node: NodeId(node), from_unix_ms: at(from_ms), until_unix_ms: until_ms.map(at) }
+    }
+
+    #[test]
+    fn summary_reports_externally_killed_coordinator() {
+        let first = test_fixtures::election_event(1, 1, -90_000, 1, ElectionCause::FirstStart);
+        let events = [first.clone(), test_fixtures::election_event(2, 1, 2300, 2, ElectionCause::ConnectionRefused)];
+        let story =
+            summary_text(&events, &[unresponsive_period(1, 2000, None)], &steady_responses(6000, 2001..2700), None);
+        for expected in [
+            "Node 1, the coordinator, stopped responding at 2.0 s until the end of the run. Node 2 took over after 300 \
+             ms",
+            "longest gap between responses 700 ms (otherwise 100 ms).",
+        ] {
+            assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
+        }
+        // Node 1 was unresponsive too briefly to count as failed, so the election sentence explains what happened.
+        let story = summary_text(&events, &[], &steady_responses(6000, 0..0), None);
+        assert!(
+            story.contains("Node 2 became coordinator at 2.3 s because the previous coordinator exited; node 2 had"),
+            "{story}"
+        );
+        let no_failover =
+            summary_text(&[first], &[unresponsive_period(1, 2000, Some(4500))], &steady_responses(6000, 0..0), None);
+        assert!(
+            no_failover.contains("stopped responding at 2.0 s for 2.5 s. No other node took over."),
+            "{no_failover}"
+        );
+    }
+
+    #[test]
+    fn gap_extends_to_end_when_all_nodes_stay_down() {
+        let mut records = steady_responses(2000, 0..0);
+        records.push(test_fixtures::failed_record(90, "no_node", 2010, 32_000));
+        let gaps = [1, 2, 3].map(|node| unresponsive_period(node, 2000, None));
+        let story = summary_text(
+            &[test_fixtures::election_event(1, 1, -400, 1, ElectionCause::FirstStart)],
+            &gaps,
+            &records,
+            None,
+        );
+        assert!(story.contains("longest gap between responses 30.0 s"), "{story}");
+        assert!(!story.contains("remained the coordinator"), "{story}");
+    }
+
+    #[test]
+    fn summary_reports_unsustained_rate() {
+        // The target rate is 100 req/s, but only 10 req/s complete.
+        let late = |record: LoadRequestRecord| LoadRequestRecord { intended: record.finished / 10, ..record };
+        let records: Vec<LoadRequestRecord> = steady_responses(20_000, 0..0).into_iter().map(late).collect();
+        let events = [test_fixtures::election_event(1, 1, -400, 1, ElectionCause::FirstStart)];
+        let story = summary_text(&events, &[], &records, Some(100.0));
+        let expected = "Throughput: 10 req/s (open loop, target of 100 req/s not sustained).";
+        assert!(story.contains(expected), "{story}");
+        assert!(summary_text(&events, &[], &records, Some(10.0)).contains("target of 10 req/s sustained"));
+    }
+
+    #[test]
+    fn rate_verdict_needs_evidence() {
+        let failed =
+            [0, 1, 2].map(|index| test_fixtures::failed_record(index, "timeout", index * 100, index * 100 + 5));
+        assert!(summary_text(&[], &[], &failed, Some(10.0)).contains("target of 10 req/s not sustained"));
+        assert!(!summary_text(&[], &[], &steady_responses(2000, 0..0), None).contains("sustained"));
+
+        // Every request takes three seconds, but none waits for another.
+        let slow: Vec<_> =
+            (0..20).map(|index| test_fixtures::success_record(index, 1, index * 100, index * 100 + 3000)).collect();
+        let mut report = build_report(&[], &[], &slow, Some(10.0));
+        assert_eq!(is_rate_sustained(&report), Some(true));
+        report.run.partial = true;
+        assert_eq!(is_rate_sustained(&report), None);
+        report.run.partial = false;
+
+        report.generator_limits.push(GeneratorLimitHit::in_flight(8, 12));
+        let story = summarize(&report).join(" ");
+        assert!(story.contains("reached its limit of 8 requests in flight") && !story.contains("sustained"), "{story}");
+    }
+}

@@ -1,0 +1,228 @@
+//! The report model. Every output format is rendered from the one [`LoadTestReport`] struct.
+//!
+//! `report.json` is this struct serialized. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
+//! checks that the two agree. Fields are only ever added, so a missing one has its default value.
+
+use std::collections::BTreeMap;
+
+use image_cloud_base::id::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::failure::NodeFailureReport;
+use super::failure_impact::FailurePeriodMetrics;
+use super::leadership::Election;
+use super::silences::ConnectionLoss;
+use super::statistics::{LatencyDistribution, LatencySummary, PlacementCounts, TimelineBucket};
+use super::threshold::MetricThreshold;
+use crate::cluster::clock_offset::NodeClock;
+use crate::cluster::node_load::NodeLoadHistory;
+use crate::cluster::node_stats::{NodeReportRow, ResourceUsage};
+use crate::load::generator_limits::GeneratorLimitHit;
+use crate::load::host_info::HostMachineSpecs;
+use crate::load::share_workload::reconcile::ViewReconciliationTotals;
+use crate::load::verification_workers::VerificationStats;
+use crate::record::manifest::MergedRunSummary;
+use crate::record::metrics::LoadTestMetrics;
+use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
+
+/// The full report of a run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoadTestReport {
+    pub schema_version: u32,
+    pub tool: ToolVersion,
+    pub host: HostMachineSpecs,
+    pub run: LoadTestSettings,
+    pub conditions: RunConditions,
+    pub story: Vec<String>,
+    /// Headline metrics. Their names and meanings are stable.
+    pub metrics: LoadTestMetrics,
+    pub totals: LoadTestTotals,
+    /// How jobs were distributed across the nodes.
+    pub load_balancing: LoadBalancingStats,
+    /// Latency of successful requests, by operation.
+    pub by_operation: BTreeMap<String, LatencySummary>,
+    /// Latency of successful requests, by node.
+    pub by_node: BTreeMap<NodeId, LatencySummary>,
+    /// Time from the actual send to a successful response. It differs from latency only in the open-loop model, where
+    /// latency includes queueing delay.
+    pub service_time: LatencySummary,
+    /// Time to failure for failed requests.
+    pub failed_requests: LatencySummary,
+    /// Number of failed requests by reason.
+    pub errors: BTreeMap<String, u64>,
+    /// Descriptions of the first few failures.
+    pub error_examples: Vec<String>,
+    pub attempts: AttemptStats,
+    pub pictures: Vec<InputImageStats>,
+    /// Verification results and cost.
+    pub verification: VerificationStats,
+    /// The proof that view counts are consistent. `None` without `--op share`.
+    pub rights: Option<ViewReconciliationTotals>,
+    /// User-defined thresholds and their results.
+    pub thresholds: Vec<ThresholdResult>,
+    /// All elections, oldest first.
+    pub elections: Vec<Election>,
+    pub failures: Vec<NodeFailureReport>,
+    /// Metrics for normal operation, followed by those for each failure.
+    pub periods: Vec<FailurePeriodMetrics>,
+    /// The longest time without a successful response, across all periods.
+    pub longest_gap_ms: Option<f64>,
+    pub nodes: Vec<NodeReportRow>,
+    /// Resource usage of the demo process, which shares the machine with its nodes.
+    pub demo_process: ResourceUsage,
+    /// Per-second metrics.
+    pub timeline: Vec<TimelineBucket>,
+    /// Each node's load over time.
+    pub node_load: NodeLoadHistory,
+    /// The load generator's own limits that the run reached.
+    pub generator_limits: Vec<GeneratorLimitHit>,
+    /// How many requests were in flight, and what limited the run. `None` if the run did not record it.
+    pub concurrency: Option<Concurrency>,
+    /// Periods in which the load generator could not reach nodes that are not known to have failed.
+    pub connection_losses: Vec<ConnectionLoss>,
+    /// Whether events were lost, so that `failures` and `elections` may be incomplete.
+    pub has_gaps_in_events: bool,
+    /// Each node's clock, compared with the load generator's.
+    pub clocks: Vec<NodeClock>,
+    /// The runs that were merged into this one. Empty for a single run.
+    pub merged_from: Vec<MergedRunSummary>,
+    /// Caveats for interpreting the report.
+    pub notes: Vec<String>,
+    /// Paths of the files in the run directory.
+    pub files: Vec<String>,
+    /// Latency histogram of successful requests, for the charts. `latency.hgrm` stores it.
+    #[serde(skip)]
+    pub latencies: LatencyDistribution,
+}
+
+/// Totals for the whole run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoadTestTotals {
+    /// Time from the first send to the last result. In an open loop, at least the length of the schedule.
+    pub duration_s: f64,
+    /// Completed requests, including those that were due but never sent.
+    pub requests: u64,
+    /// Planned requests. Exceeds `requests` only if a run with a fixed number of requests was interrupted.
+    pub planned: u64,
+    /// Requests with a correct response.
+    pub successful: u64,
+    /// Requests without a correct response.
+    pub failed: u64,
+    /// Incorrect responses. Included in `failed`.
+    pub wrong: u64,
+    /// Open-loop requests that were never sent. Included in `failed`.
+    pub not_sent: u64,
+    /// Total input image size of successful requests.
+    pub bytes_in: u64,
+    /// Total size of successful responses.
+    pub bytes_out: u64,
+}
+
+/// Placement decisions by the coordinator and the clients, and how evenly the load was spread.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoadBalancingStats {
+    #[serde(flatten)]
+    pub decisions: PlacementCounts,
+    /// Jain's fairness index of responses per node: 1 if all n nodes served equally many, 1/n if one node served all.
+    pub jain_index: Option<f64>,
+}
+
+/// Attempt counts and failure reasons.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AttemptStats {
+    /// Attempts across all requests.
+    pub total: u64,
+    /// Attempts after each request's first.
+    pub retries: u64,
+    /// Number of failed attempts by reason.
+    pub failed_by_reason: BTreeMap<String, u64>,
+}
+
+/// A user-defined threshold and its result.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ThresholdResult {
+    /// The threshold expression as entered.
+    pub expression: String,
+    /// The measured value. `None` if there were no samples.
+    pub value: Option<f64>,
+    /// Whether the threshold was met.
+    pub ok: bool,
+}
+
+impl ThresholdResult {
+    /// Evaluates all thresholds against the run's metrics.
+    pub fn evaluate_all(thresholds: &[MetricThreshold], metrics: &LoadTestMetrics) -> Vec<ThresholdResult> {
+        let row = |threshold: &MetricThreshold| ThresholdResult {
+            expression: threshold.expression.clone(),
+            value: threshold.value(metrics),
+            ok: threshold.is_met(metrics),
+        };
+        thresholds.iter().map(row).collect()
+    }
+}
+
+/// How busy the clients were, and what limited them.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Concurrency {
+    /// Mean number of requests in flight.
+    pub mean_in_flight: f64,
+    /// The number of requests that a closed loop tries to keep in flight. `None` for an open loop.
+    pub target_in_flight: Option<u32>,
+    /// The fraction of the jobs' service time that they spent in a node's queue or on its workers.
+    pub on_node_fraction: Option<f64>,
+    pub limited_by: Bottleneck,
+    /// A sentence that states `limited_by` and the evidence for it.
+    pub explanation: String,
+    /// How the jobs' service time divides. `None` if the nodes did not report it.
+    pub job_time: Option<JobTimeParts>,
+}
+
+/// Mean times of the successful jobs, in milliseconds. They add up to the mean service time of those jobs.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobTimeParts {
+    /// Until the successful upload started, including any earlier attempts.
+    pub placement_ms: f64,
+    /// The upload and the download.
+    pub transfer_ms: f64,
+    /// Waiting for a worker.
+    pub queue_ms: f64,
+    pub work_ms: f64,
+}
+
+/// What limited a run's throughput.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Bottleneck {
+    Nodes,
+    /// The network between the load generator and the nodes.
+    Link,
+    LoadGenerator,
+    /// The cluster sustained the rate of an open loop.
+    TargetRate,
+    #[default]
+    Unknown,
+}
+
+impl LoadTestReport {
+    /// Returns the count and latency of all successful requests.
+    pub fn all_latencies(&self) -> LatencySummary {
+        LatencySummary { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
+    }
+
+    /// Returns whether the run's directory has a log of each node.
+    pub(crate) fn has_node_logs(&self) -> bool {
+        self.run.attached.is_empty() && self.merged_from.is_empty()
+    }
+
+    /// Returns whether every threshold was met.
+    pub fn meets_thresholds(&self) -> bool {
+        self.thresholds.iter().all(|threshold| threshold.ok)
+    }
+}

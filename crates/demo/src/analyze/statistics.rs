@@ -1,0 +1,438 @@
+//! Pure aggregation of request records into statistics. Latencies are recorded in an HdrHistogram, in microseconds with
+//! three significant digits.
+//!
+//! Percentiles use the nearest rank ⌈p·n⌉, so the p95 of 100 samples is the 95th. The reported value is the upper bound
+//! of that sample's bucket, less than 0.1% above the true value. The minimum, mean and maximum are exact. Percentiles
+//! are never averaged: to combine groups, merge their samples first.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+use image_cloud_base::id::NodeId;
+use image_cloud_client::JobPlacementSource;
+use serde::{Deserialize, Serialize};
+
+use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord, in_completion_order};
+use crate::record::metrics::{LatencyPercentilesMs, LoadTestMetrics};
+
+/// Upper bound of the histogram. Larger samples saturate, but the reported maximum stays exact.
+const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
+
+/// A latency histogram with an exact minimum, mean and maximum.
+#[derive(Clone, Debug)]
+pub struct LatencyDistribution {
+    histogram: Histogram<u64>,
+    sum_micros: u128,
+    min_micros: u64,
+    max_micros: u64,
+}
+
+impl Default for LatencyDistribution {
+    fn default() -> Self {
+        let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
+            .expect("1 µs to 1 h with three significant digits is a valid histogram range");
+        LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
+    }
+}
+
+impl LatencyDistribution {
+    /// Creates a distribution whose memory grows with its largest sample, for callers that need many.
+    pub(crate) fn compact() -> LatencyDistribution {
+        let histogram = Histogram::new(3).expect("three significant digits are a valid precision");
+        LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
+    }
+
+    pub fn record(&mut self, latency: Duration) {
+        let micros = latency.as_micros() as u64;
+        if self.histogram.record(micros).is_err() {
+            self.histogram.saturating_record(micros);
+        }
+        self.sum_micros += u128::from(micros);
+        self.min_micros = self.min_micros.min(micros);
+        self.max_micros = self.max_micros.max(micros);
+    }
+
+    pub fn count(&self) -> u64 {
+        self.histogram.len()
+    }
+
+    /// The underlying histogram, for export to HdrHistogram files.
+    pub fn histogram(&self) -> &Histogram<u64> {
+        &self.histogram
+    }
+
+    /// Returns the latency in microseconds at quantile `per_100_000` / 100,000, or `None` if there are no samples.
+    pub fn percentile_micros(&self, per_100_000: u64) -> Option<u64> {
+        let count = self.count();
+        if count == 0 {
+            return None;
+        }
+        let rank = (u128::from(count) * u128::from(per_100_000)).div_ceil(100_000).max(1);
+        // Query the midpoint of the rank so that floating-point rounding cannot select the next one.
+        let quantile = (rank as f64 - 0.5) / count as f64;
+        Some(self.histogram.value_at_quantile(quantile).clamp(self.min_micros, self.max_micros))
+    }
+
+    /// Returns the summary statistics, or `None` if there are no samples.
+    pub fn summary(&self) -> Option<LatencyPercentilesMs> {
+        let count = self.count();
+        let percentile = |per_100_000| self.percentile_micros(per_100_000).map(micros_to_millis);
+        Some(LatencyPercentilesMs {
+            min: micros_to_millis(self.min_micros),
+            mean: if count == 0 { return None } else { self.sum_micros as f64 / count as f64 / 1000.0 },
+            p50: percentile(50_000)?,
+            p90: percentile(90_000)?,
+            p95: percentile(95_000)?,
+            p99: percentile(99_000)?,
+            p999: percentile(99_900)?,
+            max: micros_to_millis(self.max_micros),
+        })
+    }
+}
+
+fn micros_to_millis(micros: u64) -> f64 {
+    micros as f64 / 1000.0
+}
+
+/// Latency statistics and their sample count.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LatencySummary {
+    pub count: u64,
+    /// `None` if there are no samples.
+    pub latency_ms: Option<LatencyPercentilesMs>,
+}
+
+impl From<&LatencyDistribution> for LatencySummary {
+    fn from(distribution: &LatencyDistribution) -> Self {
+        LatencySummary { count: distribution.count(), latency_ms: distribution.summary() }
+    }
+}
+
+/// Counts of job placement decisions, by decision maker.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PlacementCounts {
+    pub total: u64,
+    /// Placements made by the coordinator.
+    pub by_coordinator: u64,
+    /// Placements made by clients, which choose if waiting for the coordinator would not pay, or if it is late.
+    pub by_clients: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TimelineBucket {
+    /// Start of this one-second bucket, in seconds since the load started.
+    pub t: u64,
+    pub completed: u64,
+    pub failed: u64,
+    /// Successful requests per node.
+    pub by_node: BTreeMap<NodeId, u64>,
+    /// Median latency of the successful requests in this bucket, in milliseconds.
+    pub p50: Option<f64>,
+    /// p95 latency, in milliseconds.
+    pub p95: Option<f64>,
+    /// p99 latency, in milliseconds.
+    pub p99: Option<f64>,
+    /// Maximum latency, in milliseconds.
+    pub max: Option<f64>,
+}
+
+/// Statistics aggregated from a run's request records.
+#[derive(Clone, Debug, Default)]
+pub struct RequestStatistics {
+    /// Number of recorded requests.
+    pub requests: u64,
+    /// Number of correct responses.
+    pub successful: u64,
+    /// Number of responses that failed verification.
+    pub wrong: u64,
+    /// Number of requests that were never sent.
+    pub not_sent: u64,
+    /// Time from the first request's scheduled send to the last result.
+    pub duration: Duration,
+    /// Latency of successful requests, measured from the scheduled send time.
+    pub all: LatencyDistribution,
+    /// Service time of successful requests, measured from the actual send time. Equals `all` in a closed loop.
+    pub service: LatencyDistribution,
+    /// Time to failure for failed requests.
+    pub failed: LatencyDistribution,
+    /// Latency of successful requests, per operation.
+    pub by_operation: BTreeMap<&'static str, LatencyDistribution>,
+    /// Latency of successful requests, per node.
+    pub by_node: BTreeMap<NodeId, LatencyDistribution>,
+    /// Number of failed requests by reason.
+    pub failures: BTreeMap<String, u64>,
+    /// Human-readable descriptions of the first few failures.
+    pub failure_examples: Vec<String>,
+    pub decisions: PlacementCounts,
+    /// Total attempts across all requests.
+    pub attempts: u64,
+    /// Number of failed attempts by reason.
+    pub retries: BTreeMap<String, u64>,
+    /// Image bytes sent in successful requests.
+    pub bytes_in: u64,
+    /// Bytes received in correct responses.
+    pub bytes_out: u64,
+    /// Successful request count and response bytes, per image.
+    pub by_picture: BTreeMap<usize, (u64, u64)>,
+    /// Per-second timeline.
+    pub seconds: Vec<TimelineBucket>,
+}
+
+impl RequestStatistics {
+    const MAX_FAILURE_EXAMPLES: usize = 5;
+
+    pub fn from_records(records: &[LoadRequestRecord]) -> RequestStatistics {
+        let mut builder = StatisticsBuilder::default();
+        in_completion_order(records).iter().for_each(|record| builder.add(record));
+        builder.finish()
+    }
+
+    fn add(&mut self, record: &LoadRequestRecord) {
+        self.requests += 1;
+        for attempt in &record.attempts {
+            self.attempts += 1;
+            if attempt.node.is_some() && record.kind.is_job() {
+                self.decisions.total += 1;
+                match attempt.placed_by {
+                    JobPlacementSource::Coordinator => self.decisions.by_coordinator += 1,
+                    JobPlacementSource::Client => self.decisions.by_clients += 1,
+                }
+            }
+            if let Some(reason) = &attempt.failure {
+                *self.retries.entry(reason.clone()).or_default() += 1;
+            }
+        }
+        if let Some(reason) = record.failure() {
+            *self.failures.entry(reason.to_owned()).or_default() += 1;
+            self.failed.record(record.latency());
+            if self.failure_examples.len() < Self::MAX_FAILURE_EXAMPLES
+                && let Some(example) = describe_failure(record)
+            {
+                self.failure_examples.push(example);
+            }
+        }
+        match &record.outcome {
+            LoadRequestOutcome::Answered { node, bytes_out, .. } => {
+                self.successful += 1;
+                self.all.record(record.latency());
+                self.service.record(record.service_time());
+                self.by_operation.entry(record.kind.name()).or_default().record(record.latency());
+                self.by_node.entry(*node).or_default().record(record.latency());
+                self.bytes_in += record.bytes_in;
+                self.bytes_out += bytes_out;
+                if record.kind.is_job() {
+                    let totals = self.by_picture.entry(record.picture).or_default();
+                    *totals = (totals.0 + 1, totals.1 + bytes_out);
+                }
+            }
+            LoadRequestOutcome::Wrong { .. } => self.wrong += 1,
+            LoadRequestOutcome::NotSent => self.not_sent += 1,
+            LoadRequestOutcome::Failed { .. } => {}
+        }
+    }
+
+    /// Returns the report's `metrics` block.
+    pub fn metrics(&self) -> LoadTestMetrics {
+        let seconds = self.duration.as_secs_f64();
+        LoadTestMetrics {
+            success_rate: if self.requests == 0 { 0.0 } else { self.successful as f64 / self.requests as f64 },
+            requests_per_sec: if seconds > 0.0 { self.successful as f64 / seconds } else { 0.0 },
+            latency_ms: self.all.summary(),
+        }
+    }
+
+    /// Returns Jain's fairness index of responses per node: 1 if all n nodes served equally many, 1/n if one node
+    /// served them all.
+    pub fn balance(&self, nodes: usize) -> Option<f64> {
+        let counts: Vec<f64> = self.by_node.values().map(|latencies| latencies.count() as f64).collect();
+        let sum_of_squares: f64 = counts.iter().map(|count| count * count).sum();
+        let sum: f64 = counts.iter().sum();
+        (sum_of_squares > 0.0 && nodes > 0).then(|| sum * sum / (nodes as f64 * sum_of_squares))
+    }
+}
+
+fn describe_failure(record: &LoadRequestRecord) -> Option<String> {
+    let number = record.index + 1;
+    match &record.outcome {
+        LoadRequestOutcome::Wrong { node, why } => {
+            Some(format!("request {number}: node {node} returned an incorrect response: {why}"))
+        }
+        LoadRequestOutcome::Failed { reason, detail } => Some(format!("request {number}: {reason}: {detail}")),
+        LoadRequestOutcome::Answered { .. } | LoadRequestOutcome::NotSent => None,
+    }
+}
+
+/// Builds [`RequestStatistics`] from a stream of records. It keeps the latencies of only the current second.
+#[derive(Debug, Default)]
+pub(super) struct StatisticsBuilder {
+    statistics: RequestStatistics,
+    /// The earliest scheduled send time.
+    first_start: Option<Duration>,
+    end: Duration,
+    /// Latencies of the successful requests in the last timeline bucket.
+    current_latencies: Option<LatencyDistribution>,
+}
+
+impl StatisticsBuilder {
+    /// Adds a record. Records should arrive in order of completion: a late one is missing from the percentiles of its
+    /// second, but counts everywhere else.
+    pub fn add(&mut self, record: &LoadRequestRecord) {
+        self.statistics.add(record);
+        self.first_start = Some(self.first_start.map_or(record.intended, |first| first.min(record.intended)));
+        self.end = self.end.max(record.finished);
+        self.add_to_timeline(record);
+    }
+
+    /// Returns when the last request completed, relative to the start of the load.
+    pub fn end(&self) -> Duration {
+        self.end
+    }
+
+    pub fn finish(mut self) -> RequestStatistics {
+        self.close_current_second();
+        self.statistics.duration = self.end.saturating_sub(self.first_start.unwrap_or_default());
+        self.statistics
+    }
+
+    fn add_to_timeline(&mut self, record: &LoadRequestRecord) {
+        let (second, known_seconds) = (record.finished.as_secs(), self.statistics.seconds.len() as u64);
+        if second >= known_seconds {
+            self.close_current_second();
+            let new_buckets = (known_seconds..=second).map(|t| TimelineBucket { t, ..TimelineBucket::default() });
+            self.statistics.seconds.extend(new_buckets);
+        }
+        let bucket = &mut self.statistics.seconds[second as usize];
+        let Some(node) = record.successful_node() else {
+            bucket.failed += 1;
+            return;
+        };
+        bucket.completed += 1;
+        *bucket.by_node.entry(node).or_default() += 1;
+        if second + 1 >= known_seconds {
+            self.current_latencies.get_or_insert_with(LatencyDistribution::compact).record(record.latency());
+        }
+    }
+
+    fn close_current_second(&mut self) {
+        let summary = self.current_latencies.take().and_then(|latencies| latencies.summary());
+        if let Some((bucket, ms)) = self.statistics.seconds.last_mut().zip(summary) {
+            [bucket.p50, bucket.p95, bucket.p99, bucket.max] = [ms.p50, ms.p95, ms.p99, ms.max].map(Some);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures;
+
+    fn percentiles_of(count: u64) -> [u64; 6] {
+        let mut distribution = LatencyDistribution::default();
+        // Record in descending order, because the order must not matter.
+        (1..=count).rev().for_each(|micros| distribution.record(Duration::from_micros(micros)));
+        [50_000, 90_000, 95_000, 99_000, 99_900, 100_000]
+            .map(|quantile| distribution.percentile_micros(quantile).unwrap())
+    }
+
+    #[test]
+    fn percentiles_use_nearest_rank() {
+        // The n-th sample is n µs, so a percentile is its own rank: p50, p90, p95, p99, p99.9, max.
+        assert_eq!(percentiles_of(1), [1, 1, 1, 1, 1, 1]);
+        assert_eq!(percentiles_of(2), [1, 2, 2, 2, 2, 2]);
+        assert_eq!(percentiles_of(20), [10, 18, 19, 20, 20, 20]);
+        assert_eq!(percentiles_of(100), [50, 90, 95, 99, 100, 100]);
+    }
+
+    #[test]
+    fn latency_is_none_without_samples() {
+        assert_eq!(LatencyDistribution::default().summary(), None);
+        let metrics = RequestStatistics::from_records(&[]).metrics();
+        assert_eq!(metrics, LoadTestMetrics { success_rate: 0.0, requests_per_sec: 0.0, latency_ms: None });
+    }
+
+    #[test]
+    fn percentiles_have_three_significant_digits_and_max_is_exact() {
+        let mut distribution = LatencyDistribution::default();
+        for millis in [100u64, 200, 7_654_321] {
+            distribution.record(Duration::from_millis(millis));
+        }
+        let summary = distribution.summary().unwrap();
+        assert!((summary.p50 - 200.0).abs() <= 0.2, "{}", summary.p50);
+        assert_eq!((summary.min, summary.max), (100.0, 7_654_321.0));
+    }
+
+    #[test]
+    fn only_correct_responses_count_toward_success_rate_and_throughput() {
+        let records = [
+            test_fixtures::success_record(0, 1, 0, 500),
+            test_fixtures::success_record(1, 2, 0, 1000),
+            test_fixtures::failed_record(2, "timeout", 0, 2000),
+            test_fixtures::corrupt_record(3, 1, 0, 700),
+        ];
+        let statistics = RequestStatistics::from_records(&records);
+        let metrics = statistics.metrics();
+        assert_eq!((metrics.success_rate, metrics.requests_per_sec), (0.5, 1.0));
+        assert_eq!(metrics.latency_ms.unwrap().max, 1000.0);
+        assert_eq!(statistics.failures, [("timeout".to_owned(), 1), ("wrong_answer".to_owned(), 1)].into());
+        assert_eq!(statistics.failed.count(), 2);
+        assert!(statistics.failure_examples[0].contains("request 4: node 1 returned an incorrect response"));
+    }
+
+    #[test]
+    fn open_loop_latency_is_measured_from_scheduled_send_time() {
+        let mut record = test_fixtures::success_record(0, 1, 900, 1000);
+        record.intended = Duration::from_millis(100);
+        let statistics = RequestStatistics::from_records(&[record]);
+        assert_eq!(statistics.all.summary().unwrap().max, 900.0);
+        assert_eq!(statistics.service.summary().unwrap().max, 100.0);
+    }
+
+    #[test]
+    fn attempts_are_counted_as_placements_and_retries() {
+        let mut record = test_fixtures::success_record(0, 2, 0, 300);
+        record.attempts.insert(0, test_fixtures::attempt(Some(1), JobPlacementSource::Client, Some("timeout")));
+        record.attempts.insert(0, test_fixtures::attempt(None, JobPlacementSource::Client, Some("no_node")));
+        let statistics = RequestStatistics::from_records(&[record]);
+        assert_eq!(statistics.decisions, PlacementCounts { total: 2, by_coordinator: 1, by_clients: 1 });
+        assert_eq!(statistics.attempts, 3);
+        assert_eq!(statistics.retries, [("no_node".to_owned(), 1), ("timeout".to_owned(), 1)].into());
+    }
+
+    #[test]
+    fn timeline_includes_seconds_without_responses() {
+        let records = [test_fixtures::success_record(0, 1, 0, 500), test_fixtures::success_record(1, 2, 2000, 2400)];
+        let seconds = RequestStatistics::from_records(&records).seconds;
+        assert_eq!(
+            seconds.iter().map(|second| (second.t, second.completed)).collect::<Vec<_>>(),
+            [(0, 1), (1, 0), (2, 1)]
+        );
+        assert_eq!((seconds[1].p99, seconds[2].p99), (None, Some(400.0)));
+    }
+
+    #[test]
+    fn late_record_counts_in_its_own_second() {
+        let mut builder = StatisticsBuilder::default();
+        for (index, finished_ms) in [(0, 100), (1, 1200), (2, 900), (3, 1300)] {
+            builder.add(&test_fixtures::success_record(index, 1, 0, finished_ms));
+        }
+        let statistics = builder.finish();
+        let seconds: Vec<_> = statistics.seconds.iter().map(|second| (second.completed, second.p95)).collect();
+        assert_eq!(seconds, [(2, Some(100.0)), (2, Some(1300.0))]);
+        assert_eq!((statistics.all.count(), statistics.duration.as_millis()), (4, 1300));
+    }
+
+    #[test]
+    fn balance_ranges_from_one_over_n_to_one() {
+        let records = [
+            test_fixtures::success_record(0, 1, 0, 1),
+            test_fixtures::success_record(1, 2, 0, 1),
+            test_fixtures::success_record(2, 3, 0, 1),
+        ];
+        assert_eq!(RequestStatistics::from_records(&records).balance(3), Some(1.0));
+        assert_eq!(RequestStatistics::from_records(&records[..1]).balance(3), Some(1.0 / 3.0));
+    }
+}

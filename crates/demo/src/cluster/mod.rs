@@ -1,0 +1,13 @@
+//! The cluster under test: starts local nodes, schedules failures and collects what the nodes report.
+
+pub mod clock_offset;
+mod event_log;
+pub mod failure_scenario;
+pub mod history;
+pub mod link_emulator;
+pub mod local_cluster;
+pub mod node_load;
+mod node_poller;
+pub mod node_stats;
+pub mod observer;
+pub mod replica_check;

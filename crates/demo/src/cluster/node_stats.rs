@@ -1,0 +1,85 @@
+//! What the nodes report about their work and capacity.
+
+use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_base::protocol::status::{NodeState, NodeStatus};
+use serde::{Deserialize, Serialize};
+
+/// CPU time and memory usage of a process.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ResourceUsage {
+    /// CPU time during the load, in milliseconds.
+    pub cpu_ms: u64,
+    /// Mean number of cores in use during the load, e.g. 1.5.
+    pub cpu_cores: f64,
+    /// Peak observed resident memory, in bytes.
+    pub memory_max_bytes: u64,
+}
+
+/// Metrics for one node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeReportRow {
+    pub node: NodeId,
+    pub address: String,
+    /// State at the end of the run. `None` if the node was unreachable.
+    pub state: Option<NodeState>,
+    /// Whether the node was the coordinator at the end of the run.
+    pub is_coordinator: bool,
+    /// Successful responses received from this node.
+    pub answers: u64,
+    /// Jobs completed, as counted by the node. Exceeds `answers` if a response was lost.
+    pub jobs_done: u64,
+    /// Jobs rejected with `Busy`.
+    pub jobs_refused: u64,
+    /// Duplicate requests served from the node's response cache.
+    pub repeats_answered: u64,
+    /// Jobs assigned as coordinator, including retries.
+    pub placements: u64,
+    /// Mean sampled load.
+    pub load_mean: f64,
+    /// Maximum sampled load.
+    pub load_max: NodeLoad,
+    pub usage: ResourceUsage,
+}
+
+/// The capacity of one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeConditions {
+    pub node: NodeId,
+    /// Number of image workers.
+    pub workers: u32,
+    /// Minimum duration of every job. `None` for an attached node, which does not report it.
+    pub delay_ms: Option<u64>,
+}
+
+/// Accumulates a node's statuses. Unlike the node's own counters, the sums survive restarts.
+#[derive(Debug, Default)]
+pub(super) struct NodeMeter {
+    sums: NodeReportRow,
+    load_sum: f64,
+    samples: u32,
+}
+
+impl NodeMeter {
+    /// Adds a status. `previous` is the last status of the same process.
+    pub fn add(&mut self, previous: Option<&NodeStatus>, status: &NodeStatus) {
+        let delta = |count: fn(&NodeStatus) -> u64| count(status).saturating_sub(previous.map_or(0, count));
+        let sums = &mut self.sums;
+        sums.usage.cpu_ms += delta(|status| status.cpu_ms);
+        sums.jobs_done += delta(|status| status.jobs_done);
+        sums.jobs_refused += delta(|status| status.jobs_refused);
+        sums.repeats_answered += delta(|status| status.repeats_answered);
+        sums.placements += delta(|status| status.placements);
+        sums.load_max = sums.load_max.max(status.load);
+        sums.usage.memory_max_bytes = sums.usage.memory_max_bytes.max(status.memory_bytes);
+        (self.load_sum, self.samples) = (self.load_sum + f64::from(status.load), self.samples + 1);
+    }
+
+    /// Returns the counters and means of statuses that span `elapsed_ms`.
+    pub fn row(&self, elapsed_ms: u64) -> NodeReportRow {
+        let mut row = self.sums.clone();
+        row.load_mean = self.load_sum / f64::from(self.samples.max(1));
+        row.usage.cpu_cores = if elapsed_ms > 0 { row.usage.cpu_ms as f64 / elapsed_ms as f64 } else { 0.0 };
+        row
+    }
+}

@@ -1,0 +1,247 @@
+//! Observes a cluster for a run or a tour: its current state, its events, and the lines to print about them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_client::{ClientError, ClientSettings};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+
+use super::event_log::{EventLog, describe_event};
+use super::history::{ClusterHistory, ClusterObservations};
+use super::local_cluster::LocalClusterError;
+use super::node_poller::NodePoller;
+use super::node_stats::NodeConditions;
+use crate::format::{format_offset, seconds_since};
+
+/// Time allowed for the nodes to start and elect a coordinator.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The cluster's state at the last poll.
+#[derive(Clone, Debug, Default)]
+pub struct PolledClusterState {
+    /// Every node that has ever responded, with its state, or `None` if it missed the last poll.
+    pub nodes: BTreeMap<NodeId, Option<NodeState>>,
+    /// The confirmed coordinator with the highest term reported by any node.
+    pub coordinator: Option<ElectedCoordinator>,
+}
+
+impl PolledClusterState {
+    /// Returns whether at least `expected` nodes have responded, all are Active, and one of them is the coordinator.
+    pub fn is_settled(&self, expected: usize) -> bool {
+        let active = self.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
+        let has_coordinator = self.coordinator.is_some_and(|leadership| self.nodes.contains_key(&leadership.node));
+        active >= expected && active == self.nodes.len() && has_coordinator
+    }
+
+    /// Formats the nodes for the progress bar, omitting the `Active` state: `1  2*  3 unreachable`.
+    pub fn compact_line(&self) -> String {
+        self.line().replace(&format!(" {}", NodeState::Active), "")
+    }
+
+    /// Formats the nodes and their states on one line. An asterisk marks the coordinator.
+    pub fn line(&self) -> String {
+        let states = self.nodes.iter().map(|(node, state)| {
+            let mark = if self.coordinator.is_some_and(|leadership| leadership.node == *node) { "*" } else { "" };
+            let state = state.map_or_else(|| "unreachable".to_owned(), |state| state.to_string());
+            format!("{node}{mark} {state}")
+        });
+        states.collect::<Vec<_>>().join("  ")
+    }
+}
+
+/// Observes the nodes of one cluster for the demo. All times are on the run's clock.
+pub struct DemoClusterObserver {
+    poller: Arc<NodePoller>,
+    /// Held during a poll, so that a concurrent one waits for responses too.
+    turn: tokio::sync::Mutex<()>,
+    event_log: Mutex<EventLog>,
+}
+
+impl DemoClusterObserver {
+    /// Creates an observer with its own client.
+    ///
+    /// # Errors
+    /// Fails if the client settings are invalid.
+    pub fn new(settings: ClientSettings) -> Result<DemoClusterObserver, ClientError> {
+        let poller = NodePoller::new(settings)?;
+        Ok(DemoClusterObserver { poller, turn: tokio::sync::Mutex::default(), event_log: Mutex::default() })
+    }
+
+    fn history(&self) -> MappedMutexGuard<'_, ClusterHistory> {
+        MutexGuard::map(self.poller.state.lock(), |state| &mut state.history)
+    }
+
+    /// Converts a time to the run's clock, in Unix milliseconds.
+    pub(crate) fn run_time_ms(&self, at: MonotonicTime) -> u64 {
+        self.poller.run_time_ms(at)
+    }
+
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.poller.now_ms()
+    }
+
+    /// Polls all nodes once and returns the new events, oldest first.
+    pub async fn poll(&self) -> Vec<NodeEvent> {
+        let _turn = self.turn.lock().await;
+        self.poller.poll().await;
+        let mut events = std::mem::take(&mut self.poller.state.lock().new_events);
+        events.sort_by_key(|event| event.at_unix_ms);
+        events
+    }
+
+    /// Polls all nodes once and returns the lines to print, in chronological order. Times are relative to
+    /// `start_unix_ms`, the start of the load.
+    pub(crate) async fn poll_lines(&self, start_unix_ms: u64) -> Vec<String> {
+        let polled_ms = self.now_ms();
+        let events = self.poll().await;
+        let mut event_log = self.event_log.lock();
+        event_log.add_events(&events, start_unix_ms);
+        event_log.release(polled_ms, start_unix_ms)
+    }
+
+    /// Returns the lines that [`poll_lines`](Self::poll_lines) is still holding back.
+    pub(crate) fn flush_lines(&self, start_unix_ms: u64) -> Vec<String> {
+        self.event_log.lock().release(u64::MAX, start_unix_ms)
+    }
+
+    /// Adds one of the demo's own actions to the lines to print.
+    pub(crate) fn record_action(&self, at_ms: u64, text: String) {
+        self.event_log.lock().add(at_ms, text);
+    }
+
+    /// Records that a node has accepted a command to fail. It reports the failure itself only after it recovers.
+    pub(crate) fn record_injection(&self, node: NodeId) {
+        self.history().failure_injected(node, self.now_ms());
+    }
+
+    /// Records a failure event on behalf of a killed node. `reason` is the reason to display.
+    pub fn record_kill(&self, node: NodeId, reason: &str) {
+        let mut state = self.poller.state.lock();
+        let from = state.history.states().get(&node).copied().flatten().unwrap_or(NodeState::Active);
+        let what = NodeEventKind::StateChanged { from, to: NodeState::Failed, why: reason.to_owned() };
+        let event = state.history.add_event_for(node, self.now_ms(), what);
+        state.new_events.extend(event);
+    }
+
+    /// Waits until [`poll`](Self::poll), which another task calls, has read the events so far. Then fetches the records
+    /// of elections whose winner failed before it could report them.
+    pub(crate) async fn complete_history(&self) {
+        let until_ms = self.now_ms();
+        let complete = async {
+            while !self.history().has_events_until(until_ms) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            if !self.history().unreported_elections().is_empty()
+                && let Ok(records) = self.poller.cluster.elections().await
+            {
+                self.history().add_election_records(records);
+            }
+        };
+        let _ = tokio::time::timeout(COMPLETION_TIMEOUT, complete).await;
+    }
+
+    /// Polls until the cluster has settled with at least `expected` nodes. Passes each poll's new events to
+    /// `on_poll`, which can abort the wait by returning an error.
+    ///
+    /// # Errors
+    /// Returns [`LocalClusterError::NotReady`] after 30 seconds, or the error from `on_poll`.
+    pub async fn wait_until_settled(
+        &self,
+        expected: usize,
+        mut on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
+    ) -> Result<PolledClusterState, LocalClusterError> {
+        let deadline = now() + STARTUP_TIMEOUT;
+        loop {
+            on_poll(&self.poll().await)?;
+            let snapshot = self.snapshot();
+            if snapshot.is_settled(expected) {
+                return Ok(snapshot);
+            }
+            if now() >= deadline {
+                let status =
+                    if snapshot.nodes.is_empty() { "no node is reachable".to_owned() } else { snapshot.line() };
+                return Err(LocalClusterError::NotReady(format!(
+                    "timed out after {} s: {status}",
+                    STARTUP_TIMEOUT.as_secs()
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub fn snapshot(&self) -> PolledClusterState {
+        let history = self.history();
+        PolledClusterState { nodes: history.states(), coordinator: history.coordinator() }
+    }
+
+    /// Resets the load, CPU and memory measurements at the start of the load.
+    pub fn start_measuring(&self) {
+        self.history().start_load(self.now_ms());
+    }
+
+    /// Returns the events so far, up to 50,000.
+    pub fn events(&self) -> Vec<NodeEvent> {
+        self.history().events().to_vec()
+    }
+
+    pub(crate) fn observations(&self) -> ClusterObservations {
+        self.history().observations(self.now_ms())
+    }
+
+    /// Returns the capacity that each node reports in its status.
+    pub fn node_conditions(&self) -> Vec<NodeConditions> {
+        self.history().node_conditions()
+    }
+}
+
+/// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
+/// start of the load.
+pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
+    let timestamp = format_offset(seconds_since(start_unix_ms, event.at_unix_ms));
+    describe_event(event).map(|text| format!("{timestamp}  {text}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::Term;
+
+    use super::*;
+    use crate::test_fixtures;
+
+    #[test]
+    fn settled_requires_active_nodes_and_coordinator() {
+        let active = Some(NodeState::Active);
+        let leadership = ElectedCoordinator { term: Term(1), node: NodeId(2) };
+        let mut snapshot = PolledClusterState {
+            nodes: [(NodeId(1), active), (NodeId(2), active)].into(),
+            coordinator: Some(leadership),
+        };
+        assert!(snapshot.is_settled(2) && !snapshot.is_settled(3));
+        assert_eq!(snapshot.line(), "1 Active  2* Active");
+        snapshot.nodes.insert(NodeId(3), None);
+        assert!(!snapshot.is_settled(2));
+        assert_eq!(snapshot.line(), "1 Active  2* Active  3 unreachable");
+        assert_eq!(snapshot.compact_line(), "1  2*  3 unreachable");
+        snapshot.nodes.remove(&NodeId(3));
+        snapshot.coordinator = None;
+        assert!(!snapshot.is_settled(2));
+    }
+
+    #[test]
+    fn format_event_skips_minor_events() {
+        let lines: Vec<String> = test_fixtures::events()
+            .iter()
+            .filter_map(|event| format_event(event, test_fixtures::START_UNIX_MS))
+            .collect();
+        assert_eq!(lines.len(), 5);
+        assert!(lines[0].contains("node 1") && lines[0].contains("[COORDINATOR]"), "{}", lines[0]);
+        assert_eq!(lines[1], "t=+2.00 s  node 1: Active → Failed: commanded");
+    }
+}

@@ -1,0 +1,112 @@
+//! Signal handling. The first Ctrl-C, SIGTERM or SIGHUP stops the run gracefully. A second Ctrl-C or SIGTERM exits the
+//! process immediately, which closes each node's stdin and thereby stops the nodes.
+
+use std::future::Future;
+
+use tokio::sync::watch;
+
+use image_cloud_base::platform::process::{Signal, SignalKind, ignores_hangup};
+pub use image_cloud_base::signals::ShutdownSignal;
+use image_cloud_base::signals::ShutdownSignalListener;
+use image_cloud_base::task::spawn;
+
+/// Broadcasts the first signal received.
+pub struct ShutdownSignalWatcher(watch::Receiver<Option<ShutdownSignal>>);
+
+/// Installs the signal handlers.
+///
+/// # Errors
+/// Fails if a handler cannot be registered.
+pub fn listen() -> std::io::Result<ShutdownSignalWatcher> {
+    listen_with(|_| {})
+}
+
+/// Like [`listen`], and treats the end of stdin as SIGTERM. The parent process holds stdin open.
+pub(crate) fn listen_with_parent() -> std::io::Result<ShutdownSignalWatcher> {
+    listen_with(|sender| {
+        std::thread::spawn(move || {
+            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+            sender.send_modify(|first| *first = first.or(Some(ShutdownSignal::Terminated)));
+        });
+    })
+}
+
+fn listen_with(
+    add_source: impl FnOnce(watch::Sender<Option<ShutdownSignal>>),
+) -> std::io::Result<ShutdownSignalWatcher> {
+    let mut signals = ShutdownSignalListener::listen()?;
+    let (sender, receiver) = watch::channel(None);
+    add_source(sender.clone());
+    if !ignores_hangup() {
+        let (mut hangup, sender) = (Signal::listen(SignalKind::Hangup)?, sender.clone());
+        spawn(async move {
+            hangup.recv().await;
+            sender.send_modify(|first| *first = first.or(Some(ShutdownSignal::Terminated)));
+        });
+    }
+    spawn(async move {
+        // If all receivers are gone, the run is already over.
+        let _ = sender.send(Some(signals.next().await));
+        std::process::exit(i32::from(signals.next().await.exit_code()));
+    });
+    Ok(ShutdownSignalWatcher(receiver))
+}
+
+impl ShutdownSignalWatcher {
+    pub(crate) fn received(&self) -> Option<ShutdownSignal> {
+        *self.0.borrow()
+    }
+
+    /// Returns a watcher that also treats the completion of `source` as Ctrl-C.
+    pub(crate) fn or(&self, source: impl Future<Output = ()> + Send + 'static) -> ShutdownSignalWatcher {
+        let (signals, (sender, receiver)) = (ShutdownSignalWatcher(self.0.clone()), watch::channel(None));
+        spawn(async move {
+            tokio::select! {
+                () = sender.closed() => {}
+                result = signals.run_until_interrupted(source) => {
+                    sender.send_replace(Some(result.err().unwrap_or(ShutdownSignal::Interrupted)));
+                }
+            }
+        });
+        ShutdownSignalWatcher(receiver)
+    }
+
+    /// Runs `work`, canceling it on a signal. If a signal was already received, `work` is never polled.
+    ///
+    /// # Errors
+    /// Returns the signal that interrupted the work.
+    pub async fn run_until_interrupted<T>(&self, work: impl Future<Output = T>) -> Result<T, ShutdownSignal> {
+        let mut signals = self.0.clone();
+        let signal = async {
+            let signal = signals.wait_for(Option::is_some).await.ok().and_then(|signal| *signal);
+            match signal {
+                Some(signal) => signal,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            signal = signal => Err(signal),
+            output = work => Ok(output),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn signal_cancels_running_and_later_work() {
+        let (sender, receiver) = watch::channel(None);
+        let signals = ShutdownSignalWatcher(receiver);
+        assert_eq!(signals.run_until_interrupted(async { 7 }).await, Ok(7));
+        let pending_work = signals.run_until_interrupted(async {
+            sender.send(Some(ShutdownSignal::Terminated)).unwrap();
+            std::future::pending::<()>().await;
+        });
+        assert_eq!(pending_work.await, Err(ShutdownSignal::Terminated));
+        let after_signal = signals.run_until_interrupted(async { unreachable!("work must not start after a signal") });
+        assert_eq!(after_signal.await, Err::<(), _>(ShutdownSignal::Terminated));
+    }
+}

@@ -1,0 +1,119 @@
+//! Progress output during a run: a progress bar on a terminal, plain lines otherwise. Both go to stderr, leaving stdout
+//! for results.
+
+use std::io::Write;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+
+/// Whether to draw the progress bar.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProgressBarVisibility {
+    /// Draw it if stderr is a terminal.
+    Shown,
+    /// Never draw it.
+    Hidden,
+}
+
+/// The progress bar and the status lines above it.
+#[derive(Clone, Debug)]
+pub struct ProgressDisplay {
+    bar: ProgressBar,
+    /// The duration of a timed run, whose bar shows time instead of requests.
+    duration: Option<Duration>,
+}
+
+impl ProgressDisplay {
+    /// Creates a progress bar for `total` requests.
+    pub fn new(total: u64, visibility: ProgressBarVisibility) -> ProgressDisplay {
+        Self::with_length(total, None, visibility)
+    }
+
+    /// Creates a progress bar for a run that sends requests for `duration`.
+    pub fn timed(duration: Duration, visibility: ProgressBarVisibility) -> ProgressDisplay {
+        Self::with_length(duration.as_millis() as u64, Some(duration), visibility)
+    }
+
+    fn with_length(total: u64, duration: Option<Duration>, visibility: ProgressBarVisibility) -> ProgressDisplay {
+        let target = match visibility {
+            ProgressBarVisibility::Shown => ProgressDrawTarget::stderr(),
+            ProgressBarVisibility::Hidden => ProgressDrawTarget::hidden(),
+        };
+        let bar = ProgressBar::with_draw_target(Some(total), target);
+        let template =
+            if duration.is_some() { "{bar:20} {prefix}  {wide_msg}" } else { "{bar:20} {pos}/{len}  {wide_msg}" };
+        bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
+        ProgressDisplay { bar, duration }
+    }
+
+    /// Marks the start of the load, from which a timed run's progress is measured.
+    pub fn start_clock(&self) {
+        self.bar.reset_elapsed();
+    }
+
+    /// Prints a line, above the bar if there is one.
+    pub fn println(&self, text: &str) {
+        // The run outlives a closed terminal long enough to write its report.
+        let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{}", text.trim_end()));
+    }
+
+    /// Updates the bar for `done` completed requests and shows `message` next to it.
+    pub fn show(&self, done: u64, message: String) {
+        match self.duration {
+            None => self.bar.set_position(done),
+            Some(duration) => {
+                let elapsed = self.bar.elapsed();
+                self.bar.set_position(elapsed.min(duration).as_millis() as u64);
+                self.bar.set_prefix(match elapsed < duration {
+                    true => format!("{}/{} s  {done} done", elapsed.as_secs(), duration.as_secs_f64()),
+                    false => format!("finishing  {done} done"),
+                });
+            }
+        }
+        self.bar.set_message(message);
+    }
+
+    pub fn end(&self) {
+        self.bar.finish_and_clear();
+    }
+}
+
+/// Measures requests per second over a sliding window of one second.
+#[derive(Debug, Default)]
+pub struct RequestRateMeter {
+    samples: std::collections::VecDeque<(Duration, u64)>,
+}
+
+impl RequestRateMeter {
+    const WINDOW: Duration = Duration::from_secs(1);
+
+    /// Records that `done` requests have completed by `elapsed`, and returns the current rate.
+    pub fn record(&mut self, elapsed: Duration, done: u64) -> f64 {
+        self.samples.push_back((elapsed, done));
+        // Keep one sample that is at least a window old, so that the samples span the full window.
+        while self
+            .samples
+            .get(1)
+            .is_some_and(|(second_oldest, _)| elapsed.saturating_sub(*second_oldest) >= Self::WINDOW)
+        {
+            self.samples.pop_front();
+        }
+        let (first_at, first_done) = self.samples[0];
+        let seconds = elapsed.saturating_sub(first_at).as_secs_f64();
+        if seconds > 0.0 { done.saturating_sub(first_done) as f64 / seconds } else { 0.0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_covers_last_second_and_decays_to_zero() {
+        let mut rate = RequestRateMeter::default();
+        let rates: Vec<f64> =
+            (0..=20u64).map(|tick| rate.record(Duration::from_millis(tick * 100), tick.min(10) * 5)).collect();
+        assert_eq!((rates[0], rates[5], rates[10]), (0.0, 50.0, 50.0));
+        assert_eq!((rates[15], rates[20]), (25.0, 0.0));
+    }
+}

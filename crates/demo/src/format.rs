@@ -1,0 +1,109 @@
+//! Formats numbers and wraps text.
+
+/// Formats a count with its noun: `1 node`, `3 nodes`.
+pub fn format_count(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", format_thousands(count), if count == 1 { "" } else { "s" })
+}
+
+/// Formats a number with thousands separators.
+pub fn format_thousands(number: u64) -> String {
+    let digits = number.to_string();
+    let mut text = String::new();
+    for (position, digit) in digits.chars().enumerate() {
+        if position > 0 && (digits.len() - position).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
+
+/// Formats a number with three significant digits, but at most two decimals.
+pub fn format_significant(value: f64) -> String {
+    match value {
+        value if value < 10.0 => format!("{value:.2}"),
+        value if value < 100.0 => format!("{value:.1}"),
+        _ => format!("{value:.0}"),
+    }
+}
+
+/// Formats a fraction as a percentage. Only exactly 1 is shown as 100%.
+pub fn format_percent(fraction: f64) -> String {
+    let percent = if fraction < 1.0 { (fraction * 10_000.0).floor() / 100.0 } else { 100.0 };
+    format!("{percent:.2}%")
+}
+
+/// Formats a duration as `0.4 ms`, `182 ms` or `4.3 s`.
+pub fn format_ms(ms: f64) -> String {
+    match ms {
+        ms if ms < 10.0 => format!("{ms:.1} ms"),
+        ms if ms < 1000.0 => format!("{ms:.0} ms"),
+        _ => format!("{:.1} s", ms / 1000.0),
+    }
+}
+
+/// Formats seconds since the load started, e.g. `t=+2.00 s`.
+pub fn format_offset(at_s: f64) -> String {
+    if at_s < 0.0 { "before the load".to_owned() } else { format!("t={at_s:+.2} s") }
+}
+
+/// Word-wraps a paragraph to `columns`, with a hanging indent after `prefix`. A number stays with its unit.
+pub fn wrap_text(prefix: &str, text: &str, columns: usize) -> String {
+    let width = |text: &str| text.chars().count();
+    let mut lines = prefix.to_owned();
+    let mut used = width(prefix);
+    for (index, word) in split_words(text).into_iter().enumerate() {
+        if index > 0 && used + 1 + width(word) > columns {
+            lines.push('\n');
+            lines += &" ".repeat(width(prefix));
+            used = width(prefix);
+        } else if index > 0 {
+            lines.push(' ');
+            used += 1;
+        }
+        lines += word;
+        used += width(word);
+    }
+    lines
+}
+
+/// Splits text at spaces, except between a number and its unit.
+fn split_words(text: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    let mut start = 0;
+    for (space, _) in text.match_indices(' ') {
+        let next = text[space + 1..].split([' ', ',', '.', ':', ';', ')']).next();
+        let is_unit = matches!(next, Some("ms" | "s" | "req/s" | "KiB" | "MiB"));
+        if !(is_unit && text[..space].ends_with(|last: char| last.is_ascii_digit())) {
+            words.push(&text[start..space]);
+            start = space + 1;
+        }
+    }
+    words.push(&text[start..]);
+    words
+}
+
+/// Converts a wall-clock time to seconds since the load started. Negative before the load.
+pub fn seconds_since(start_unix_ms: u64, at_unix_ms: u64) -> f64 {
+    (at_unix_ms as f64 - start_unix_ms as f64) / 1000.0
+}
+
+/// Replaces control characters, so that text from a file or a node cannot control the terminal.
+pub fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+/// Formats a target rate, which can be any fraction for one of several machines.
+pub(crate) fn format_rate(rate: f64) -> String {
+    ((rate * 1000.0).round() / 1000.0).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thousands_are_separated_by_commas() {
+        assert_eq!([0, 999, 1000, 1_234_567].map(format_thousands), ["0", "999", "1,000", "1,234,567"]);
+    }
+}

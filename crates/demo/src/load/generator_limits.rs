@@ -1,0 +1,189 @@
+//! The load generator's own limits: requests in flight, open files, verification and pauses. A run either fits them or
+//! says that it did not, so that nobody mistakes the generator's limit for the cluster's.
+
+use std::io::{self, PipeReader, PipeWriter};
+use std::sync::Arc;
+use std::time::Duration;
+
+use image_cloud_base::platform::process::{OPEN_FILE_LIMIT_SETTING, is_out_of_files, open_file_limit};
+use image_cloud_base::task::spawn;
+use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinHandle;
+
+use crate::static_text;
+
+const MACHINE_LOST: &str = "machine_lost";
+/// Maximum number of requests in flight in the open-loop model, unless there are more clients. It bounds the memory
+/// used against an overloaded cluster.
+pub const MAX_OPEN_LOOP_IN_FLIGHT: u32 = 4096;
+/// A request holds two connections while it is retried on a second node.
+pub(crate) const CONNECTIONS_PER_REQUEST: u32 = 2;
+/// Open files for the runtime, the live page and the output files.
+const BASE_FILES: u64 = 48;
+/// Open files for each node's log, pipes, announcements and status polls.
+const FILES_PER_NODE: u64 = 12;
+/// Open files set aside for writing the report.
+const REPORT_RESERVE_FILES: usize = 4;
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// The load generator counts as paused if a probe is this late.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// Bounds the memory of a run on a computer that is overloaded throughout.
+const MAX_PAUSES: usize = 10_000;
+
+/// A limit of the load generator that affected the results.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GeneratorLimitHit {
+    /// `in_flight`, `open_files`, `verification` or `paused`.
+    #[serde(deserialize_with = "static_text::deserialize")]
+    pub name: &'static core::primitive::str,
+    pub limit: u64,
+    /// Number of requests that the limit delayed, if known.
+    pub requests: Option<u64>,
+    /// A sentence that describes the effect and the next step.
+    pub message: String,
+}
+
+impl GeneratorLimitHit {
+    /// Describes open-loop requests that could not be sent on schedule.
+    pub fn in_flight(limit: u32, delayed: u64) -> GeneratorLimitHit {
+        let next_step = match limit < MAX_OPEN_LOOP_IN_FLIGHT {
+            true => format!("Raise the open file limit ({OPEN_FILE_LIMIT_SETTING}) or lower --rate."),
+            false => "Lower --rate.".to_owned(),
+        };
+        let message = format!(
+            "The load generator reached its limit of {limit} requests in flight, and sent {delayed} late or not at \
+             all. {next_step}"
+        );
+        GeneratorLimitHit { name: "in_flight", limit: limit.into(), requests: Some(delayed), message }
+    }
+
+    /// Describes clients that waited for the verification queue, for `fraction` of their time.
+    pub(crate) fn verification(threads: usize, fraction: f64) -> GeneratorLimitHit {
+        let message = format!(
+            "Verification fell behind on {threads} threads, so the clients spent {:.0}% of their time waiting for it. \
+             Use --verify N or --verify none.",
+            fraction * 100.0
+        );
+        GeneratorLimitHit { name: "verification", limit: threads as u64, requests: None, message }
+    }
+
+    /// Describes one of several machines whose records did not arrive.
+    pub(crate) fn machine_lost(machine: &str, cause: &str) -> GeneratorLimitHit {
+        let message = format!("The requests of machine {machine} are missing from this report: {cause}.");
+        GeneratorLimitHit { name: MACHINE_LOST, limit: 0, requests: None, message }
+    }
+
+    /// Whether it held the load back, which a lost machine did not.
+    pub(crate) fn limits_load(&self) -> bool {
+        self.name != MACHINE_LOST
+    }
+
+    fn paused(total: Duration) -> GeneratorLimitHit {
+        let message = format!(
+            "The load generator did not run for {:.1} s: it was suspended, its computer slept or was overloaded, or \
+             its clock was set. The results include the effects. Repeat the run.",
+            total.as_secs_f64()
+        );
+        GeneratorLimitHit { name: "paused", limit: MIN_PAUSE.as_millis() as u64, requests: None, message }
+    }
+
+    fn open_files(limit: u64) -> GeneratorLimitHit {
+        let message = format!(
+            "The load generator reached its limit of {limit} open files, so some connections failed. Raise the limit \
+             ({OPEN_FILE_LIMIT_SETTING}) or use fewer clients."
+        );
+        GeneratorLimitHit { name: "open_files", limit, requests: None, message }
+    }
+}
+
+/// Returns the number of open files needed for `in_flight` concurrent requests to `nodes` nodes.
+pub fn files_needed(in_flight: u32, nodes: usize) -> u64 {
+    u64::from(in_flight) * u64::from(CONNECTIONS_PER_REQUEST) + BASE_FILES + FILES_PER_NODE * nodes as u64
+}
+
+/// Returns the open-loop limit on requests in flight, given a limit of `open_files`.
+pub fn open_loop_in_flight(clients: u32, nodes: usize, open_files: u64) -> u32 {
+    let affordable = open_files.saturating_sub(files_needed(0, nodes)) / u64::from(CONNECTIONS_PER_REQUEST);
+    affordable.clamp(1, MAX_OPEN_LOOP_IN_FLIGHT.max(clients).into()) as u32
+}
+
+/// What the probes of a [`GeneratorMonitor`] have found.
+#[derive(Default)]
+struct ProbeResults {
+    /// The last probe's time on the monotonic and the wall clock.
+    last: (MonotonicTime, u64),
+    pauses: Vec<(MonotonicTime, MonotonicTime)>,
+    paused_for: Duration,
+    is_out_of_files: bool,
+}
+
+impl ProbeResults {
+    fn record(&mut self, at: MonotonicTime, unix_ms: u64) {
+        let (previous, previous_unix_ms) = std::mem::replace(&mut self.last, (at, unix_ms));
+        // The monotonic clock may stand still while the computer sleeps.
+        let elapsed = at.since(previous).max(Duration::from_millis(unix_ms.saturating_sub(previous_unix_ms)));
+        if elapsed >= PROBE_INTERVAL + MIN_PAUSE {
+            self.paused_for += elapsed - PROBE_INTERVAL / 2;
+            self.pauses.extend((self.pauses.len() < MAX_PAUSES).then_some((previous, at)));
+        }
+    }
+}
+
+/// Detects whether the process is paused or runs out of file descriptors. It holds a few descriptors back, so that the
+/// report can be written even then.
+pub(crate) struct GeneratorMonitor {
+    _reserve: Vec<(PipeReader, PipeWriter)>,
+    results: Arc<Mutex<ProbeResults>>,
+    probe: JoinHandle<()>,
+}
+
+impl GeneratorMonitor {
+    pub fn start() -> GeneratorMonitor {
+        let reserve = (0..REPORT_RESERVE_FILES / 2).filter_map(|_| io::pipe().ok()).collect();
+        let results = Arc::new(Mutex::new(ProbeResults { last: (now(), unix_millis()), ..ProbeResults::default() }));
+        let shared = results.clone();
+        let probe = spawn(async move {
+            loop {
+                tokio::time::sleep(PROBE_INTERVAL).await;
+                let mut results = shared.lock();
+                results.record(now(), unix_millis());
+                results.is_out_of_files |= io::pipe().is_err_and(|error| is_out_of_files(&error));
+            }
+        });
+        GeneratorMonitor { _reserve: reserve, results, probe }
+    }
+
+    /// Releases the reserve. Returns the limits that were reached, and the start and end of each pause.
+    pub fn finish(self) -> (Vec<GeneratorLimitHit>, Vec<(MonotonicTime, MonotonicTime)>) {
+        self.probe.abort();
+        let mut results = self.results.lock();
+        results.record(now(), unix_millis());
+        let files = results.is_out_of_files.then(|| GeneratorLimitHit::open_files(open_file_limit()));
+        let paused = (!results.pauses.is_empty()).then(|| GeneratorLimitHit::paused(results.paused_for));
+        (files.into_iter().chain(paused).collect(), std::mem::take(&mut results.pauses))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_probe_is_a_pause_on_either_clock() {
+        let mut results = ProbeResults::default();
+        for (monotonic_ms, unix_ms) in [(200, 200), (900, 900), (6000, 6000), (6200, 0), (6400, 60_100)] {
+            results.record(MonotonicTime::from_millis(monotonic_ms), unix_ms);
+        }
+        assert_eq!((results.pauses.len(), results.paused_for), (2, Duration::from_secs(65)));
+    }
+
+    #[test]
+    fn open_loop_limit_fits_the_open_file_limit() {
+        assert_eq!(open_loop_in_flight(1, 3, u64::MAX), MAX_OPEN_LOOP_IN_FLIGHT);
+        assert_eq!(open_loop_in_flight(10_000, 3, 1 << 20), 10_000);
+        assert_eq!(open_loop_in_flight(50, 3, files_needed(300, 3)), 300);
+        assert_eq!(open_loop_in_flight(50, 3, 0), 1);
+    }
+}

@@ -1,0 +1,55 @@
+//! Host information and this process's CPU and memory usage.
+
+use std::time::Duration;
+
+use image_cloud_base::platform::process::peak_memory_bytes;
+use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_node::actor::process_stats;
+use sysinfo::System;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::node_stats::ResourceUsage;
+use crate::static_text;
+
+pub fn host_info() -> HostMachineSpecs {
+    let mut system = System::new();
+    system.refresh_memory();
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    HostMachineSpecs { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS }
+}
+
+/// Measures this process's resource usage from a starting point.
+#[derive(Debug)]
+pub struct ProcessUsageMeter {
+    started_at: MonotonicTime,
+    cpu_before: Duration,
+}
+
+impl ProcessUsageMeter {
+    pub fn start() -> ProcessUsageMeter {
+        ProcessUsageMeter { started_at: now(), cpu_before: process_stats::usage().cpu }
+    }
+
+    /// Returns the usage so far. Memory is the process's peak, or its current size if the peak is unavailable.
+    pub fn usage(&self) -> ResourceUsage {
+        let process_stats::ResourceUsage { cpu, memory_bytes } = process_stats::usage();
+        let memory_max_bytes = peak_memory_bytes().unwrap_or(memory_bytes);
+        let cpu_ms = cpu.saturating_sub(self.cpu_before).as_millis() as u64;
+        let seconds = now().since(self.started_at).as_secs_f64();
+        let cpu_cores = if seconds > 0.0 { cpu_ms as f64 / 1000.0 / seconds } else { 0.0 };
+        ResourceUsage { cpu_ms, cpu_cores, memory_max_bytes }
+    }
+}
+
+/// The machine on which the demo ran.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostMachineSpecs {
+    /// Number of cores available to the process.
+    pub cores: usize,
+    /// Total memory in bytes.
+    pub memory_bytes: u64,
+    #[serde(deserialize_with = "static_text::deserialize")]
+    pub os: &'static core::primitive::str,
+}

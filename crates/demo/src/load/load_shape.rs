@@ -1,0 +1,157 @@
+//! The pure schedule of a client: when it starts in a closed loop, and when each request is due in an open loop.
+
+use std::time::Duration;
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+
+/// The clients that one machine runs. Machines take the clients of a run in turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MachineShare {
+    /// The machine's zero-based position.
+    pub index: u32,
+    pub machines: u32,
+    /// The number of clients on all machines.
+    pub all_clients: u32,
+}
+
+impl MachineShare {
+    pub fn whole(all_clients: u32) -> MachineShare {
+        MachineShare { index: 0, machines: 1, all_clients }
+    }
+
+    pub fn clients(self) -> u32 {
+        self.all_clients.saturating_sub(self.index).div_ceil(self.machines)
+    }
+
+    /// Returns the machine's part of the whole load.
+    pub fn fraction(self) -> f64 {
+        f64::from(self.clients()) / f64::from(self.all_clients)
+    }
+
+    /// Returns the position of one of the machine's clients among all clients.
+    fn rank(self, client: u32) -> u32 {
+        client * self.machines + self.index
+    }
+}
+
+/// How the load is spread over time. The default is a constant load from one machine.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LoadShape {
+    /// The time in which the load rises from zero.
+    pub ramp: Duration,
+    /// The part of the ramp that a warm-up has already covered.
+    pub head_start: Duration,
+    /// Makes the arrivals of an open loop a Poisson process.
+    pub poisson_seed: Option<u64>,
+    pub share: Option<MachineShare>,
+}
+
+impl LoadShape {
+    /// Returns the schedule of one of this machine's `clients`.
+    pub fn schedule(self, client: u32, clients: u32) -> ClientSchedule {
+        let share = self.share.unwrap_or(MachineShare::whole(clients));
+        let rank = share.rank(client);
+        let random = |seed: u64| Xoshiro256PlusPlus::seed_from_u64(seed ^ u64::from(rank).rotate_right(20));
+        let mut schedule =
+            ClientSchedule { shape: self, share, rank, random: self.poisson_seed.map(random), position: 0.0 };
+        schedule.position = schedule.random_gap().unwrap_or(rank.into());
+        schedule
+    }
+
+    /// Returns when the load has sent as much as it sends in `full_s` seconds at its full rate.
+    fn time_of(self, full_s: f64) -> Duration {
+        let (ramp, head_start) = (self.ramp.as_secs_f64(), self.head_start.min(self.ramp).as_secs_f64());
+        let sent = full_s + if ramp > 0.0 { head_start * head_start / (2.0 * ramp) } else { 0.0 };
+        let time = if sent < ramp / 2.0 { (2.0 * ramp * sent).sqrt() } else { sent + ramp / 2.0 };
+        Duration::from_secs_f64((time - head_start).max(0.0))
+    }
+}
+
+pub(crate) struct ClientSchedule {
+    shape: LoadShape,
+    share: MachineShare,
+    rank: u32,
+    random: Option<Xoshiro256PlusPlus>,
+    /// The number of requests that all clients are expected to send before this client's next one.
+    position: f64,
+}
+
+impl ClientSchedule {
+    /// Returns when the client sends its first request in a closed loop.
+    pub fn start(&self) -> Duration {
+        (self.shape.ramp * self.rank / self.share.all_clients).saturating_sub(self.shape.head_start)
+    }
+
+    /// Returns when the next request of an open loop is due. `rate` is that of this machine.
+    pub fn next_arrival(&mut self, rate: f64) -> Duration {
+        let due = self.shape.time_of(self.position * self.share.fraction() / rate);
+        self.position += self.random_gap().unwrap_or(self.share.all_clients.into());
+        due
+    }
+
+    fn random_gap(&mut self) -> Option<f64> {
+        Some(-(1.0 - self.random.as_mut()?.random::<f64>()).ln() * f64::from(self.share.all_clients))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the arrivals in the first `seconds` of 10 clients on `machines` that send 100 req/s together.
+    fn arrivals(shape: LoadShape, machines: u32, seconds: f64) -> Vec<f64> {
+        let mut all = Vec::new();
+        for share in (0..machines).map(|index| MachineShare { index, machines, all_clients: 10 }) {
+            for client in 0..share.clients() {
+                let mut schedule = LoadShape { share: Some(share), ..shape }.schedule(client, share.clients());
+                let times = std::iter::repeat_with(|| schedule.next_arrival(100.0 * share.fraction()).as_secs_f64());
+                all.extend(times.take_while(|time| *time < seconds - 1e-6));
+            }
+        }
+        all.sort_by(f64::total_cmp);
+        all
+    }
+
+    fn ramp(seconds: u64, head_start: u64) -> LoadShape {
+        LoadShape {
+            ramp: Duration::from_secs(seconds),
+            head_start: Duration::from_secs(head_start),
+            ..LoadShape::default()
+        }
+    }
+
+    #[test]
+    fn machines_together_send_what_one_machine_would() {
+        for shape in [LoadShape::default(), ramp(2, 1), LoadShape { poisson_seed: Some(7), ..ramp(2, 0) }] {
+            let (one, three) = (arrivals(shape, 1, 3.0), arrivals(shape, 3, 3.0));
+            assert_eq!(one.len(), three.len());
+            assert!(one.iter().zip(&three).all(|(left, right)| (left - right).abs() < 1e-6));
+        }
+        assert_eq!(arrivals(LoadShape::default(), 1, 0.03), [0.0, 0.01, 0.02]);
+    }
+
+    #[test]
+    fn ramp_raises_the_rate_linearly_and_continues_after_a_warm_up() {
+        let counts = |shape| [1.0, 2.0, 4.0, 5.0].map(|seconds| arrivals(shape, 1, seconds).len());
+        assert_eq!(counts(ramp(4, 0)), [13, 50, 200, 300]);
+        assert_eq!(counts(ramp(4, 2)), [63, 150, 350, 450]);
+        assert_eq!(counts(ramp(4, 9)), [100, 200, 400, 500]);
+    }
+
+    #[test]
+    fn ramp_starts_the_clients_one_by_one() {
+        let starts = |shape: LoadShape| [0, 1, 2, 3].map(|client| shape.schedule(client, 4).start().as_secs());
+        assert_eq!([starts(ramp(8, 0)), starts(ramp(8, 3)), starts(ramp(0, 0))], [[0, 2, 4, 6], [0, 0, 1, 3], [0; 4]]);
+    }
+
+    #[test]
+    fn poisson_gaps_are_exponential_and_follow_the_seed() {
+        let poisson = |seed| arrivals(LoadShape { poisson_seed: Some(seed), ..LoadShape::default() }, 1, 100.0);
+        let times = poisson(1);
+        let longer_than_mean = times.windows(2).filter(|pair| pair[1] - pair[0] > 0.01).count();
+        assert!((9700..10_300).contains(&times.len()), "{}", times.len());
+        assert!((3500..3860).contains(&longer_than_mean), "1/e of the gaps, but found {longer_than_mean}");
+        assert!(times == poisson(1) && times != poisson(2));
+    }
+}

@@ -1,0 +1,136 @@
+//! Moves request records from the clients to a [`RecordSink`] on a dedicated thread, so that no client waits for
+//! formatting or the disk. Records reach the sink in order of completion, with the result of their verification.
+
+use std::collections::BTreeMap;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
+use tokio::sync::mpsc;
+
+use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord};
+use crate::load::verification_workers::{Verdict, VerdictBoard};
+
+/// Number of records that may wait while the disk stalls before clients have to wait too.
+const CHANNEL_CAPACITY: usize = 16_384;
+/// How long a record is held back for earlier records from other threads.
+const REORDER_WINDOW: Duration = Duration::from_secs(1);
+
+/// The destination of a run's records.
+pub(crate) trait RecordSink: Send + 'static {
+    fn accept(&mut self, record: LoadRequestRecord);
+}
+
+impl RecordSink for Vec<LoadRequestRecord> {
+    fn accept(&mut self, record: LoadRequestRecord) {
+        self.push(record);
+    }
+}
+
+/// The recording thread.
+pub(crate) struct RequestRecorder<S>(JoinHandle<ReorderBuffer<S>>);
+
+impl<S: RecordSink> RequestRecorder<S> {
+    /// Starts the thread, and returns the channel for the clients' records.
+    pub fn start(
+        sink: S,
+        verdicts: VerdictBoard,
+        live_stats: SharedRequestStats,
+    ) -> std::io::Result<(mpsc::Sender<LoadRequestRecord>, RequestRecorder<S>)> {
+        let (sender, mut receiver) = mpsc::channel::<LoadRequestRecord>(CHANNEL_CAPACITY);
+        let thread = std::thread::Builder::new().name("recorder".to_owned()).spawn(move || {
+            let mut buffer = ReorderBuffer { sink, verdicts, held: BTreeMap::new() };
+            while let Some(record) = receiver.blocking_recv() {
+                if record.is_warm_up {
+                    buffer.sink.accept(record);
+                } else {
+                    live_stats.record(record.successful_node().map(|node| (node, record.latency())));
+                    buffer.push(record);
+                }
+            }
+            buffer
+        })?;
+        Ok((sender, RequestRecorder(thread)))
+    }
+
+    /// Blocks until all senders are dropped, and returns the sink, or `None` if the thread panicked. Call this after
+    /// verification has finished.
+    pub fn finish(self) -> Option<S> {
+        self.0.join().ok().map(ReorderBuffer::finish)
+    }
+}
+
+/// Holds records until they are in order and verified.
+struct ReorderBuffer<S> {
+    sink: S,
+    verdicts: VerdictBoard,
+    /// Records by completion time and index.
+    held: BTreeMap<(Duration, u64), LoadRequestRecord>,
+}
+
+impl<S: RecordSink> ReorderBuffer<S> {
+    fn push(&mut self, record: LoadRequestRecord) {
+        let newest = record.finished;
+        self.held.insert((record.finished, record.index), record);
+        while let Some(oldest) = self.held.first_entry()
+            && oldest.get().finished + REORDER_WINDOW <= newest
+        {
+            match self.verdicts.take(oldest.get().index) {
+                Verdict::Pending => break,
+                verdict => self.sink.accept(with_verdict(oldest.remove(), verdict)),
+            }
+        }
+    }
+
+    /// Releases all records. Verification has finished by then.
+    fn finish(mut self) -> S {
+        for record in self.held.into_values() {
+            let verdict = self.verdicts.take(record.index);
+            self.sink.accept(with_verdict(record, verdict));
+        }
+        self.sink
+    }
+}
+
+fn with_verdict(mut record: LoadRequestRecord, verdict: Verdict) -> LoadRequestRecord {
+    if let (Verdict::Wrong(why), Some(node)) = (verdict, record.successful_node()) {
+        record.outcome = LoadRequestOutcome::Wrong { node, why };
+    }
+    record
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures::success_record;
+
+    fn new_buffer() -> ReorderBuffer<Vec<LoadRequestRecord>> {
+        ReorderBuffer { sink: Vec::new(), verdicts: VerdictBoard::default(), held: BTreeMap::new() }
+    }
+
+    #[test]
+    fn records_are_released_in_order_and_only_recent_ones_are_held() {
+        let mut buffer = new_buffer();
+        // Swap each pair of records, which complete 100 ms apart.
+        for index in (0..1000).map(|position| position ^ 1) {
+            buffer.push(success_record(index, 1, 0, index * 100));
+            assert!(buffer.held.len() <= 11);
+        }
+        assert!(buffer.finish().iter().map(|record| record.index).eq(0..1000));
+    }
+
+    #[test]
+    fn record_waits_for_its_verdict() {
+        let mut buffer = new_buffer();
+        [0, 2].into_iter().for_each(|index| buffer.verdicts.announce(index));
+        (0..3).for_each(|index| buffer.push(success_record(index, 1, 0, index * 5000)));
+        assert!(buffer.sink.is_empty());
+        buffer.verdicts.post(0, Err("differs".to_owned()));
+        buffer.push(success_record(3, 1, 0, 15_000));
+        assert_eq!(buffer.sink.len(), 2);
+        buffer.verdicts.post(2, Err("differs".to_owned()));
+        let records = buffer.finish();
+        let failures: Vec<_> = records.iter().map(LoadRequestRecord::failure).collect();
+        assert_eq!(failures, [Some("wrong_answer"), None, Some("wrong_answer"), None]);
+    }
+}

@@ -1,0 +1,195 @@
+//! The task of one request: sends it, records its outcome and queues its response for verification.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::FutureExt;
+use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_client::{Cluster, Job, JobAttempt, JobOutput, JobPlacementSource, JobTimes};
+use tokio::sync::{mpsc, watch};
+
+use super::client_limits::SharedClientLimits;
+use super::input_images::InputImage;
+use super::request_plan::{LoadTestPlan, PlannedRequest};
+use super::request_record::{
+    FailedRequestError, LoadRequestKind, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord,
+};
+use super::share_workload::{SealedImageCheck, ShareOperation, ShareWorkload, WorkloadResponse};
+use super::verification_workers::{ResponseVerifyMode, VerificationJob, VerificationQueue};
+
+/// The target of the load: the cluster, or a fake in tests.
+pub trait LoadTestTarget: Send + Sync + 'static {
+    /// Runs one logical request, including retries.
+    fn run(&self, job: Job) -> impl Future<Output = Result<JobOutput, FailedRequestError>> + Send;
+
+    /// Like `run`, but also returns how the request's time divides, if that is known.
+    fn run_timed(
+        &self,
+        job: Job,
+    ) -> impl Future<Output = Result<(JobOutput, Option<JobTimes>), FailedRequestError>> + Send {
+        self.run(job).map(|result| Ok((result?, None)))
+    }
+}
+
+impl LoadTestTarget for Cluster {
+    async fn run(&self, job: Job) -> Result<JobOutput, FailedRequestError> {
+        Cluster::run(self, job).await.map_err(FailedRequestError::from)
+    }
+
+    async fn run_timed(&self, job: Job) -> Result<(JobOutput, Option<JobTimes>), FailedRequestError> {
+        Cluster::run_timed(self, job).await.map_err(FailedRequestError::from)
+    }
+}
+
+/// Determines when requests are sent.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum RequestArrivalModel {
+    /// Closed loop: a client sends its next request when the previous one completes.
+    Closed,
+    /// Open loop: requests are sent at a fixed rate, regardless of outstanding responses.
+    Open {
+        /// Requests per second across all clients.
+        rate: f64,
+    },
+}
+
+/// Live counters for a run.
+#[derive(Debug, Default)]
+pub struct LoadTestCounters {
+    /// Completed requests, including failures.
+    pub done: AtomicU64,
+    /// Failed requests.
+    pub failed: AtomicU64,
+    /// Total time that clients were blocked on the full verification queue, in microseconds.
+    pub waited_for_checks_micros: AtomicU64,
+}
+
+/// State shared by all clients of a run.
+pub struct LoadTestContext<S> {
+    pub service: Arc<S>,
+    pub plan: LoadTestPlan,
+    pub pictures: Vec<InputImage>,
+    pub model: RequestArrivalModel,
+    /// Selects the responses to verify.
+    pub verify: ResponseVerifyMode,
+    /// Queue of responses awaiting verification.
+    pub queue: VerificationQueue,
+    pub counters: Arc<LoadTestCounters>,
+    /// Set to `true` to stop sending requests.
+    pub stop: watch::Receiver<bool>,
+    /// Receives one record per request.
+    pub records: mpsc::Sender<LoadRequestRecord>,
+    pub start: MonotonicTime,
+    /// With `--op share`, generates and sends the requests instead of the plan's jobs.
+    pub share: Option<Arc<ShareWorkload>>,
+}
+
+impl<S: LoadTestTarget> LoadTestContext<S> {
+    /// Runs a request, and records it whether it completes, panics or is interrupted. `due` is the scheduled send time
+    /// in the open-loop model.
+    pub(super) async fn run_request(
+        &self,
+        planned: PlannedRequest,
+        due: Option<MonotonicTime>,
+        limits: &SharedClientLimits,
+        interrupted: impl Future<Output = ()>,
+    ) {
+        let (index, mut record) = (planned.index, self.new_record(&planned, limits));
+        let result = tokio::select! {
+            biased;
+            result = AssertUnwindSafe(self.send(planned, &mut record)).catch_unwind() => {
+                result.unwrap_or_else(|_| Err(abandoned("panicked", "the load generator panicked on this request")))
+            }
+            () = interrupted => Err(abandoned("interrupted", "no response when the run was interrupted")),
+        };
+        record.finished = now().since(self.start);
+        record.intended = due.map_or(record.sent, |due| due.since(self.start));
+        let (attempts, check) = match result {
+            Ok(WorkloadResponse { kind, node, job_time, bytes_in, bytes_out, attempts, check }) => {
+                (record.kind, record.bytes_in) = (kind, bytes_in);
+                record.outcome = LoadRequestOutcome::Answered { node, job_time, bytes_out };
+                (attempts, check.filter(|_| limits.selects(self.verify, &record, self.plan.total())))
+            }
+            Err(FailedRequestError { reason, detail, attempts }) => {
+                record.outcome = LoadRequestOutcome::Failed { reason, detail };
+                (attempts, None)
+            }
+        };
+        let attempt =
+            |JobAttempt { node, placed_by, took, failure, .. }| RequestAttemptRecord { node, placed_by, took, failure };
+        record.attempts = attempts.into_iter().map(attempt).collect();
+        if check.is_some() {
+            self.queue.verdicts.announce(index);
+        }
+        self.record(record).await;
+        if let Some(SealedImageCheck { sealed, picture, work, key }) = check {
+            let waited = self.queue.submit(VerificationJob { index, work, picture, answer: sealed, key }).await;
+            self.counters.waited_for_checks_micros.fetch_add(waited.as_micros() as u64, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) async fn record_not_sent(
+        &self,
+        planned: &PlannedRequest,
+        due: MonotonicTime,
+        limits: &SharedClientLimits,
+    ) {
+        self.record(LoadRequestRecord { intended: due.since(self.start), ..self.new_record(planned, limits) }).await;
+    }
+
+    async fn record(&self, record: LoadRequestRecord) {
+        self.counters.done.fetch_add(1, Ordering::Relaxed);
+        self.counters.failed.fetch_add(record.failure().is_some().into(), Ordering::Relaxed);
+        let _ = self.records.send(record).await;
+    }
+
+    async fn send(
+        &self,
+        planned: PlannedRequest,
+        record: &mut LoadRequestRecord,
+    ) -> Result<WorkloadResponse, FailedRequestError> {
+        if let Some(share) = &self.share {
+            let operation = share.next(planned.client, (planned.index / u64::from(self.plan.clients)) as u32).await?;
+            // A recipient's wait for the first image is not part of its latency.
+            record.sent = now().since(self.start);
+            if matches!(operation, ShareOperation::View(_)) {
+                record.kind = LoadRequestKind::View;
+            }
+            return share.send(operation, &planned).await;
+        }
+        let (PlannedRequest { id, work, .. }, picture) = (planned, self.pictures[record.picture].clone());
+        let job = Job { id, image: picture.bytes.clone(), name: picture.name.clone(), work: work.clone() };
+        let (JobOutput { image, node, job_time, attempts, .. }, times) = self.service.run_timed(job).await?;
+        record.times = times;
+        let (kind, bytes_in, bytes_out) = (record.kind, record.bytes_in, image.len() as u64);
+        let check = Some(SealedImageCheck { sealed: image, picture, work, key: None });
+        Ok(WorkloadResponse { kind, node, job_time, bytes_in, bytes_out, attempts, check })
+    }
+
+    /// Returns the record of a request that has not been sent yet.
+    fn new_record(&self, planned: &PlannedRequest, limits: &SharedClientLimits) -> LoadRequestRecord {
+        let elapsed = now().since(self.start);
+        LoadRequestRecord {
+            index: planned.index,
+            client: planned.client,
+            kind: planned.work.operation().into(),
+            picture: planned.picture,
+            intended: elapsed,
+            sent: elapsed,
+            finished: elapsed,
+            bytes_in: self.pictures[planned.picture].bytes.len() as u64,
+            attempts: Vec::new(),
+            outcome: LoadRequestOutcome::NotSent,
+            times: None,
+            is_warm_up: limits.is_warm_up,
+        }
+    }
+}
+
+/// Describes a request that the load generator gave up. Its attempts are unknown, and count as one.
+fn abandoned(reason: &str, detail: &str) -> FailedRequestError {
+    let (placed_by, failure, zero) = (JobPlacementSource::Client, Some(reason.to_owned()), std::time::Duration::ZERO);
+    let attempts = vec![JobAttempt { node: None, placed_by, took: zero, announce: zero, failure }];
+    FailedRequestError { reason: reason.to_owned(), detail: detail.to_owned(), attempts }
+}

@@ -1,0 +1,273 @@
+//! Pure reconciliation of each image's audit report, fetched by its owner after the run, with the outcomes that
+//! recipients observed. Any discrepancy fails the run.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use image_cloud_base::id::{RequestId, UserId};
+use image_cloud_base::protocol::rights::ImageRightsAction;
+use image_cloud_client::sharing::audit::{self, ImageAuditReport};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of faults that get a descriptive message.
+const MAX_FAULT_MESSAGES: usize = 10;
+
+/// Outcomes of one recipient's view requests for one image.
+#[derive(Clone, Debug, Default)]
+pub struct ViewOutcomes {
+    /// Requests that received a key.
+    pub released: BTreeSet<RequestId>,
+    /// Number of denied requests.
+    pub denied: u64,
+    /// Requests with an unknown outcome.
+    pub unknown: BTreeSet<RequestId>,
+}
+
+/// The three records to reconcile for one image: the owner's grants, the recipients' outcomes and the cluster's report.
+#[derive(Clone, Debug)]
+pub struct ImageViewAccounting {
+    /// Index of the image within the run.
+    pub number: u32,
+    /// Views granted by the owner, per recipient.
+    pub given: BTreeMap<UserId, u64>,
+    /// Request outcomes, per recipient.
+    pub asked: BTreeMap<UserId, ViewOutcomes>,
+    /// The cluster's audit report, or the error from fetching it.
+    pub told: Result<ImageAuditReport, String>,
+}
+
+/// Reconciliation totals across all images. Views were lost unless `granted = left + spent + revoked + burnt + leased`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ViewReconciliationTotals {
+    pub images: u64,
+    /// Total views granted.
+    pub granted: u64,
+    /// Views remaining.
+    pub left: u64,
+    /// Views spent.
+    pub spent: u64,
+    /// Views revoked by owners.
+    pub revoked: u64,
+    /// Views forfeited by recipients.
+    pub burnt: u64,
+    /// Views reserved for offline use.
+    pub leased: u64,
+    /// Keys released to recipients, one per distinct request.
+    pub keys_released: u64,
+    /// Denied view requests.
+    pub refused: u64,
+    /// Keys released beyond the quota or without an audit entry. Must be 0.
+    pub overspent: u64,
+    /// Views that are unaccounted for, or were spent without a key being received. Must be 0.
+    pub lost: u64,
+    /// Recipients that were denied despite having views left. Must be 0.
+    pub refused_wrongly: u64,
+    /// Requests with an unknown outcome, plus images without an audit report. Must be 0.
+    pub unanswered: u64,
+    /// Images whose audit chain is broken or does not start with the rights that the owner granted. Must be 0.
+    pub broken_chains: u64,
+    /// Messages for the first few faults.
+    pub faults: Vec<String>,
+}
+
+impl ViewReconciliationTotals {
+    /// Reconciles every image and sums the results.
+    pub fn from_accounts(accounts: &[ImageViewAccounting]) -> ViewReconciliationTotals {
+        let mut proof = ViewReconciliationTotals::default();
+        accounts.iter().for_each(|account| proof.add(account));
+        proof
+    }
+
+    /// Returns `true` if no fault was found.
+    pub const fn is_valid(&self) -> bool {
+        self.overspent == 0
+            && self.lost == 0
+            && self.refused_wrongly == 0
+            && self.unanswered == 0
+            && self.broken_chains == 0
+    }
+
+    fn record_fault(&mut self, image: u32, message: &str) {
+        if self.faults.len() < MAX_FAULT_MESSAGES {
+            self.faults.push(format!("image {}: {message}", image + 1));
+        }
+    }
+
+    fn add(&mut self, account: &ImageViewAccounting) {
+        let number = account.number;
+        self.images += 1;
+        for outcomes in account.asked.values() {
+            self.keys_released += outcomes.released.len() as u64;
+            self.refused += outcomes.denied;
+            self.unanswered += outcomes.unknown.len() as u64;
+            if !outcomes.unknown.is_empty() {
+                self.record_fault(number, &format!("{} requests have an unknown outcome", outcomes.unknown.len()));
+            }
+        }
+        let report = match &account.told {
+            Ok(report) => report,
+            Err(error) => {
+                self.unanswered += 1;
+                return self.record_fault(number, &format!("the owner cannot fetch the audit report: {error}"));
+            }
+        };
+        if let Err(error) = audit::verify(report) {
+            self.broken_chains += 1;
+            self.record_fault(number, &error.to_string());
+        } else if report.terms.rights != account.given {
+            self.broken_chains += 1;
+            self.record_fault(number, "the initial permissions differ from those granted by the owner");
+        }
+        let recipients: BTreeSet<UserId> = report.rights.keys().chain(account.asked.keys()).copied().collect();
+        for recipient in recipients {
+            self.add_recipient(account, report, recipient);
+        }
+    }
+
+    fn add_recipient(&mut self, account: &ImageViewAccounting, report: &ImageAuditReport, recipient: UserId) {
+        let right = report.rights.get(&recipient).copied().unwrap_or_default();
+        let empty = ViewOutcomes::default();
+        let outcomes = account.asked.get(&recipient).unwrap_or(&empty);
+        self.granted += right.granted;
+        self.left += right.left;
+        self.spent += right.spent;
+        self.revoked += right.revoked;
+        self.burnt += right.burnt;
+        self.leased += right.leased;
+
+        let accounted = right.left + right.spent + right.revoked + right.burnt + right.leased;
+        let views =
+            report.audit.iter().filter(|entry| entry.by == recipient && entry.action == ImageRightsAction::View);
+        let spent: BTreeSet<RequestId> = views.map(|entry| entry.id).collect();
+        let keys = outcomes.released.len() as u64;
+        let without_entry = outcomes.released.difference(&spent).count() as u64;
+        let overspent =
+            without_entry.max(keys.saturating_sub(right.granted)).max(accounted.saturating_sub(right.granted));
+        let without_key = spent.difference(&outcomes.released).count() as u64;
+        let miscounted = right.spent.abs_diff(spent.len() as u64);
+        let lost = without_key.max(miscounted).max(right.granted.saturating_sub(accounted));
+        self.overspent += overspent;
+        self.lost += lost;
+        if overspent + lost > 0 {
+            let entries = spent.len();
+            self.record_fault(
+                account.number,
+                &format!("recipient {recipient} received {keys} keys and has {entries} audit entries: {right:?}"),
+            );
+        }
+        if outcomes.denied > 0 && right.left > 0 {
+            self.refused_wrongly += 1;
+            self.record_fault(
+                account.number,
+                &format!("recipient {recipient} was denied access despite having {} views left", right.left),
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{ImageId, NodeId};
+    use image_cloud_base::protocol::rights::{ImageAuditEntry, Link, UnwrappedAccessTerms, ViewBalance, genesis_hash};
+    use image_cloud_base::protocol::user::UnixMillis;
+
+    use super::*;
+
+    const RECIPIENT: UserId = UserId([2; 32]);
+
+    fn id(number: u8) -> RequestId {
+        RequestId([number; 16])
+    }
+
+    /// An image with one recipient, who spent two of three views and was never denied.
+    fn valid_account() -> ImageViewAccounting {
+        let rights = [(RECIPIENT, 3)].into();
+        let terms = UnwrappedAccessTerms { owner: UserId([1; 32]), rights, expires: None, leases_returnable: false };
+        let image = ImageId([9; 32]);
+        let mut link = genesis_hash(image, &terms);
+        let mut right = ViewBalance { granted: 3, left: 3, ..ViewBalance::default() };
+        let audit: Vec<ImageAuditEntry> = (1..=2)
+            .map(|number: u8| {
+                (right.left, right.spent) = (right.left - 1, right.spent + 1);
+                let mut entry = ImageAuditEntry {
+                    number: number.into(),
+                    commit: number.into(),
+                    at: UnixMillis(number.into()),
+                    by: RECIPIENT,
+                    node: NodeId(1),
+                    id: id(number),
+                    action: ImageRightsAction::View,
+                    right: Some(right),
+                    link: Link([0; 32]),
+                };
+                entry.link = entry.compute_hash(link);
+                link = entry.link;
+                entry
+            })
+            .collect();
+        let granted = terms.rights.clone();
+        let rights = [(RECIPIENT, right)].into();
+        let report =
+            ImageAuditReport { image, terms, expires: None, rights, leases_returnable: false, audit, entries: 2, link };
+        let outcomes = ViewOutcomes { released: [id(1), id(2)].into(), ..ViewOutcomes::default() };
+        ImageViewAccounting { number: 0, given: granted, asked: [(RECIPIENT, outcomes)].into(), told: Ok(report) }
+    }
+
+    fn outcomes_mut(account: &mut ImageViewAccounting) -> &mut ViewOutcomes {
+        account.asked.get_mut(&RECIPIENT).unwrap()
+    }
+
+    #[test]
+    fn consistent_accounts_have_no_overspent_or_lost_views() {
+        let proof = ViewReconciliationTotals::from_accounts(&[valid_account(), valid_account()]);
+        assert!(proof.is_valid(), "{proof:?}");
+        assert_eq!((proof.images, proof.granted, proof.left, proof.spent, proof.keys_released), (2, 6, 2, 4, 4));
+    }
+
+    #[test]
+    fn each_fault_kind_is_detected() {
+        let fault_counts = |mutate: &dyn Fn(&mut ImageViewAccounting)| {
+            let mut mutated = valid_account();
+            mutate(&mut mutated);
+            let proof = ViewReconciliationTotals::from_accounts(&[mutated]);
+            assert!(!proof.is_valid() && !proof.faults.is_empty(), "{proof:?}");
+            [proof.overspent, proof.lost, proof.refused_wrongly, proof.unanswered, proof.broken_chains]
+        };
+        assert_eq!(
+            fault_counts(&|account| _ = outcomes_mut(account).released.insert(id(3))),
+            [1, 0, 0, 0, 0],
+            "key without an audit entry"
+        );
+        assert_eq!(
+            fault_counts(&|account| _ = outcomes_mut(account).released.remove(&id(1))),
+            [0, 1, 0, 0, 0],
+            "audit entry without a key"
+        );
+        assert_eq!(
+            fault_counts(&|account| outcomes_mut(account).denied = 1),
+            [0, 0, 1, 0, 0],
+            "denied with a view left"
+        );
+        assert_eq!(
+            fault_counts(&|account| _ = outcomes_mut(account).unknown.insert(id(4))),
+            [0, 0, 0, 1, 0],
+            "unknown outcome"
+        );
+        assert_eq!(
+            fault_counts(&|account| account.told = Err("no quorum".into())),
+            [0, 0, 0, 1, 0],
+            "missing audit report"
+        );
+        assert_eq!(
+            fault_counts(&|account| _ = account.given.insert(RECIPIENT, 4)),
+            [0, 0, 0, 0, 1],
+            "rights differ from the owner's grant"
+        );
+        let lost = fault_counts(&|account| account.told.as_mut().unwrap().rights.get_mut(&RECIPIENT).unwrap().left = 0);
+        assert_eq!(lost, [0, 1, 0, 0, 1], "view missing from every counter");
+        let unauthorized = fault_counts(&|account| {
+            let outcomes = ViewOutcomes { released: [id(7)].into(), ..ViewOutcomes::default() };
+            account.asked.insert(UserId([5; 32]), outcomes);
+        });
+        assert_eq!(unauthorized, [1, 0, 0, 0, 0], "key released to an unauthorized user");
+    }
+}

@@ -1,0 +1,410 @@
+//! Response verification on worker threads, after latency has been measured: reads labels back, unseals images and
+//! compares them with the originals byte for byte.
+//!
+//! The work queue is bounded in bytes. When it is full, backpressure delays the client's next request, and the delay is
+//! recorded.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use bytes::Bytes;
+use image_cloud_base::time::now;
+use image_cloud_client::JobSpec;
+use image_cloud_image::{DataKey, ImageSizeLimits, unseal_with_data_key};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use crate::load::input_images::InputImage;
+
+/// Selects the responses to verify.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResponseVerifyMode {
+    /// Every response.
+    All,
+    /// No responses.
+    None,
+    /// About this many responses, spread evenly over the run.
+    Sample(u64),
+}
+
+impl ResponseVerifyMode {
+    /// Returns `true` if the response to request `index`, out of `total` requests, should be verified.
+    pub fn includes(self, index: u64, total: u64) -> bool {
+        match self {
+            ResponseVerifyMode::All => true,
+            ResponseVerifyMode::None => false,
+            ResponseVerifyMode::Sample(sample_size) if sample_size >= total => true,
+            // Take one request from each of `size` equal stretches. A fixed position within the stretches would always
+            // select the same operation or client.
+            ResponseVerifyMode::Sample(size) => {
+                let [index, size, total] = [index, size, total].map(u128::from);
+                let stretch = index * size / total;
+                let [first, end] = [stretch, stretch + 1].map(|stretch| (stretch * total).div_ceil(size.max(1)));
+                let random = blake3::hash(&stretch.to_le_bytes()).as_bytes()[..8]
+                    .iter()
+                    .fold(0, |sum, byte| sum << 8 | u128::from(*byte));
+                size > 0 && index == first + random % (end - first)
+            }
+        }
+    }
+}
+
+impl std::str::FromStr for ResponseVerifyMode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "all" => Ok(ResponseVerifyMode::All),
+            "none" | "0" => Ok(ResponseVerifyMode::None),
+            number => number
+                .parse()
+                .map(ResponseVerifyMode::Sample)
+                .map_err(|_| "expected all, none or the number of responses to verify".to_owned()),
+        }
+    }
+}
+
+impl std::fmt::Display for ResponseVerifyMode {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            ResponseVerifyMode::All => formatter.pad("all"),
+            ResponseVerifyMode::None => formatter.pad("none"),
+            ResponseVerifyMode::Sample(count) => formatter.pad(&count.to_string()),
+        }
+    }
+}
+
+/// Memory budget for queued responses, in KiB. A larger response waits until the queue is empty.
+const MAX_QUEUE_KIB: u32 = 256 * 1024;
+/// Maximum number of queued responses.
+const MAX_QUEUE_LENGTH: usize = 256;
+/// Maximum number of incorrect responses that each worker lists in its results.
+const MAX_LISTED_WRONG: usize = 1000;
+
+/// Verifies that responses are correct.
+pub trait ResponseChecker: Send + Sync + 'static {
+    /// Verifies the response to one job.
+    ///
+    /// # Errors
+    /// Returns a one-line reason if the response is incorrect.
+    fn check(&self, work: &JobSpec, image: &InputImage, response: &[u8]) -> Result<(), String>;
+
+    /// Verifies that a released key unseals the image and yields the original.
+    ///
+    /// # Errors
+    /// Returns a one-line reason if unsealing fails or the result differs from the original.
+    fn opens(&self, key: &DataKey, image: &InputImage, sealed: &[u8]) -> Result<(), String> {
+        let unsealed = unseal_with_data_key(sealed, key, &ImageSizeLimits::default());
+        compare_bytes(&unsealed.map_err(|error| format!("the key does not decrypt the image: {error}"))?, &image.bytes)
+    }
+}
+
+/// A response awaiting verification.
+#[derive(Debug)]
+pub struct VerificationJob {
+    /// Request index.
+    pub index: u64,
+    /// The requested operation.
+    pub work: JobSpec,
+    /// The input image.
+    pub picture: InputImage,
+    pub answer: Bytes,
+    /// The key released to a recipient, if any, which is then used to unseal the image.
+    pub key: Option<DataKey>,
+}
+
+/// Aggregated verification results.
+#[derive(Debug, Default)]
+pub struct VerificationResults {
+    /// Number of responses verified.
+    pub checked: u64,
+    /// Request index and reason for each incorrect response, up to 1,000 per worker.
+    pub wrong: Vec<(u64, String)>,
+    /// Total worker time spent on verification.
+    pub work: Duration,
+}
+
+/// The state of one response's verification.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Pending,
+    /// The response is correct, or was not selected for verification.
+    Accepted,
+    Wrong(String),
+}
+
+/// Passes verdicts from the workers to the recorder, by request index. Clones share state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct VerdictBoard(Arc<Mutex<PostedVerdicts>>);
+
+#[derive(Debug, Default)]
+struct PostedVerdicts {
+    /// The verdicts that are pending, or wrong and not yet taken.
+    open: BTreeMap<u64, Verdict>,
+    wrong_count: u64,
+}
+
+impl VerdictBoard {
+    /// Marks a response as pending. Call this before the recorder receives its record.
+    pub fn announce(&self, index: u64) {
+        self.0.lock().open.insert(index, Verdict::Pending);
+    }
+
+    /// Posts the result for an announced response.
+    pub fn post(&self, index: u64, result: Result<(), String>) {
+        let mut verdicts = self.0.lock();
+        if let (Some(_), Err(reason)) = (verdicts.open.remove(&index), result) {
+            verdicts.open.insert(index, Verdict::Wrong(reason));
+            verdicts.wrong_count += 1;
+        }
+    }
+
+    /// Returns a response's verdict, and forgets it unless it is pending.
+    pub fn take(&self, index: u64) -> Verdict {
+        let mut verdicts = self.0.lock();
+        match verdicts.open.get(&index) {
+            Some(Verdict::Pending) => Verdict::Pending,
+            _ => verdicts.open.remove(&index).unwrap_or(Verdict::Accepted),
+        }
+    }
+
+    /// Returns the number of incorrect responses so far.
+    pub fn wrong_count(&self) -> u64 {
+        self.0.lock().wrong_count
+    }
+}
+
+type QueuedVerification = (VerificationJob, OwnedSemaphorePermit);
+
+/// A handle for submitting responses to the workers. Clones share one queue.
+#[derive(Clone, Debug)]
+pub struct VerificationQueue {
+    sender: mpsc::Sender<QueuedVerification>,
+    memory_budget: Arc<Semaphore>,
+    pub(crate) verdicts: VerdictBoard,
+}
+
+#[derive(Debug)]
+pub struct VerificationWorkers {
+    threads: Vec<JoinHandle<VerificationResults>>,
+}
+
+/// Returns the number of verification threads for a computer.
+///
+/// The scheduler shares the processors among threads. Verifying an image costs about as much as encrypting it, so it
+/// keeps up only with as many threads as the local nodes and the clients have together.
+pub(crate) fn worker_count(cores: usize) -> usize {
+    (cores * 2).max(4)
+}
+
+/// Spawns `count` worker threads.
+///
+/// # Errors
+/// Fails if a thread cannot be spawned.
+pub fn spawn_workers(
+    checker: Arc<dyn ResponseChecker>,
+    count: usize,
+) -> std::io::Result<(VerificationQueue, VerificationWorkers)> {
+    let (sender, receiver) = mpsc::channel::<QueuedVerification>(MAX_QUEUE_LENGTH);
+    let receiver = Arc::new(Mutex::new(receiver));
+    let verdicts = VerdictBoard::default();
+    let threads = (0..count)
+        .map(|number| {
+            let (checker, receiver, verdicts) = (checker.clone(), receiver.clone(), verdicts.clone());
+            std::thread::Builder::new()
+                .name(format!("check-{}", number + 1))
+                .spawn(move || run_worker(checker.as_ref(), &receiver, &verdicts))
+        })
+        .collect::<Result<_, _>>()?;
+    Ok((
+        VerificationQueue { sender, memory_budget: Arc::new(Semaphore::new(MAX_QUEUE_KIB as usize)), verdicts },
+        VerificationWorkers { threads },
+    ))
+}
+
+fn run_worker(
+    checker: &dyn ResponseChecker,
+    receiver: &Mutex<mpsc::Receiver<QueuedVerification>>,
+    verdicts: &VerdictBoard,
+) -> VerificationResults {
+    let mut results = VerificationResults::default();
+    loop {
+        // One worker blocks on the channel while the others block on the mutex, which is equivalent.
+        let next = receiver.lock().blocking_recv();
+        let Some((job, _permit)) = next else { return results };
+        let started_at = now();
+        // Treat a panic as an incorrect response. Left uncaught, it would discard this worker's earlier results.
+        let run_check = || match &job.key {
+            Some(key) => checker.opens(key, &job.picture, &job.answer),
+            None => checker.check(&job.work, &job.picture, &job.answer),
+        };
+        let verdict = catch_unwind(AssertUnwindSafe(run_check))
+            .unwrap_or_else(|_| Err("the checker panicked on this response".to_owned()));
+        results.work += now().since(started_at);
+        results.checked += 1;
+        if let Err(reason) = &verdict
+            && results.wrong.len() < MAX_LISTED_WRONG
+        {
+            results.wrong.push((job.index, reason.clone()));
+        }
+        verdicts.post(job.index, verdict);
+    }
+}
+
+impl VerificationQueue {
+    /// Queues a response for verification and returns the time spent blocked by backpressure.
+    pub async fn submit(&self, job: VerificationJob) -> Duration {
+        let started_at = now();
+        let size_kib = (job.answer.len() as u64).div_ceil(1024).clamp(1, u64::from(MAX_QUEUE_KIB)) as u32;
+        let is_full = self.sender.capacity() == 0 || self.memory_budget.available_permits() < size_kib as usize;
+        if let Ok(permit) = self.memory_budget.clone().acquire_many_owned(size_kib).await {
+            // The send cannot fail: workers exit only after all queue handles, including this one, are dropped.
+            let _ = self.sender.send((job, permit)).await;
+        }
+        if is_full { now().since(started_at) } else { Duration::ZERO }
+    }
+}
+
+impl VerificationWorkers {
+    /// Waits for the queue to drain and merges the workers' results. Blocks until every [`VerificationQueue`] is
+    /// dropped.
+    pub fn finish(self) -> VerificationResults {
+        let mut merged = VerificationResults::default();
+        for thread in self.threads {
+            match thread.join() {
+                Ok(results) => {
+                    merged.checked += results.checked;
+                    merged.wrong.extend(results.wrong);
+                    merged.work += results.work;
+                }
+                // Checker panics are caught, so this is a bug in the worker loop.
+                Err(_) => log::error!("verification worker panicked; its results are lost"),
+            }
+        }
+        merged.wrong.sort();
+        merged
+    }
+}
+
+/// Compares an unsealed image with the original.
+///
+/// # Errors
+/// Reports the offset of the first differing byte.
+pub fn compare_bytes(unsealed: &[u8], original: &[u8]) -> Result<(), String> {
+    if unsealed == original {
+        return Ok(());
+    }
+    let offset = unsealed.iter().zip(original).take_while(|(left, right)| left == right).count();
+    Err(format!(
+        "the decrypted image differs from the original at byte {offset} ({} bytes instead of {})",
+        unsealed.len(),
+        original.len()
+    ))
+}
+
+/// Verification results and cost.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VerificationStats {
+    /// Number of responses verified.
+    pub checked: u64,
+    /// Number of responses that failed verification.
+    pub wrong: u64,
+    /// Verification time in seconds, summed over all workers.
+    pub work_s: f64,
+    /// Time that clients were blocked by verification backpressure, in seconds, summed over all clients. Excluded from
+    /// latency.
+    pub clients_waited_s: f64,
+    /// Number of verification workers.
+    pub workers: usize,
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::protocol::job::SealedImageEncoding;
+
+    use super::*;
+
+    /// Accepts a response that equals the input image.
+    struct EqualityChecker;
+
+    impl ResponseChecker for EqualityChecker {
+        fn check(&self, _work: &JobSpec, image: &InputImage, response: &[u8]) -> Result<(), String> {
+            compare_bytes(response, &image.bytes)
+        }
+    }
+
+    fn make_job(index: u64, response: Bytes) -> VerificationJob {
+        let bytes = Bytes::from_static(b"the original");
+        let image = InputImage { name: "a.png".into(), format: "png", size: (1, 1), takes_label: false, bytes };
+        VerificationJob {
+            index,
+            work: JobSpec::Seal(SealedImageEncoding::Compact),
+            picture: image,
+            answer: response,
+            key: None,
+        }
+    }
+
+    #[test]
+    fn sample_has_its_size_and_covers_both_operations_of_a_mix() {
+        for (size, total) in [(100, 10_000), (7, 100), (99, 100), (0, 10)] {
+            let is_selected = |index: &u64| ResponseVerifyMode::Sample(size).includes(*index, total);
+            let sample: Vec<u64> = (0..total).filter(is_selected).collect();
+            let labels = sample.iter().filter(|index| *index % 2 == 1).count() as u64;
+            assert_eq!(sample.len() as u64, size);
+            assert!(size < 99 || (35..=65).contains(&labels), "{labels} of {size} are labels");
+        }
+    }
+
+    #[tokio::test]
+    async fn flipped_bit_is_reported_with_its_offset() {
+        let (queue, workers) = spawn_workers(Arc::new(EqualityChecker), 2).unwrap();
+        queue.submit(make_job(1, Bytes::from_static(b"the original"))).await;
+        queue.submit(make_job(2, Bytes::from_static(b"the originam"))).await;
+        queue.submit(make_job(3, Bytes::from_static(b"the"))).await;
+        drop(queue);
+        let results = workers.finish();
+        assert_eq!(results.checked, 3);
+        assert_eq!(results.wrong.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [2, 3]);
+        assert!(results.wrong[0].1.contains("at byte 11"), "{}", results.wrong[0].1);
+        assert!(results.wrong[1].1.contains("3 bytes instead of 12"), "{}", results.wrong[1].1);
+    }
+
+    /// Panics on one specific response.
+    struct PanickingChecker;
+
+    impl ResponseChecker for PanickingChecker {
+        fn check(&self, _work: &JobSpec, _image: &InputImage, response: &[u8]) -> Result<(), String> {
+            if response == b"poison" { panic!("simulated decoder panic") } else { Err("wrong".to_owned()) }
+        }
+    }
+
+    #[tokio::test]
+    async fn checker_panic_fails_the_response_and_preserves_other_results() {
+        let (queue, workers) = spawn_workers(Arc::new(PanickingChecker), 1).unwrap();
+        for (index, response) in [(1, &b"a"[..]), (2, b"poison"), (3, b"b")] {
+            queue.submit(make_job(index, Bytes::from_static(response))).await;
+        }
+        drop(queue);
+        let results = workers.finish();
+        assert_eq!(results.checked, 3);
+        assert_eq!(results.wrong.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [1, 2, 3]);
+        assert!(results.wrong[1].1.contains("panicked"), "{}", results.wrong[1].1);
+    }
+
+    #[tokio::test]
+    async fn oversized_responses_are_processed_one_at_a_time() {
+        let (queue, workers) = spawn_workers(Arc::new(EqualityChecker), 1).unwrap();
+        let large = Bytes::from(vec![0; (MAX_QUEUE_KIB as usize + 1) << 10]);
+        for index in 0..3 {
+            queue.submit(make_job(index, large.clone())).await;
+        }
+        drop(queue);
+        assert_eq!(workers.finish().checked, 3);
+    }
+}

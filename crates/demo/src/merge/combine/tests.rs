@@ -1,0 +1,119 @@
+use image_cloud_base::id::NodeId;
+
+use super::*;
+use crate::analyze::report::LoadTestReport;
+use crate::analyze::statistics::RequestStatistics;
+use crate::cluster::clock_offset::NodeClock;
+use crate::cluster::history::Silence;
+use crate::load::request_record::in_completion_order;
+use crate::test_fixtures::{self, START_UNIX_MS, failed_record, success_record};
+
+/// Returns `count` requests of about `latency_ms` each, which span 10 s.
+fn records(count: u64, latency_ms: u64) -> Vec<LoadRequestRecord> {
+    let record = |index| {
+        let (sent, node) = (index * (10_000 - latency_ms) / (count - 1), 2 + (index % 2) as u16);
+        success_record(index, node, sent + index % 3, sent + latency_ms)
+    };
+    (0..count).map(record).collect()
+}
+
+/// Returns a run that starts `late_ms` after the sample events, on a computer whose clock is `skew_ms` ahead.
+fn run(id: &str, late_ms: u64, skew_ms: u64, records: &[LoadRequestRecord]) -> RunRecord {
+    let mut manifest = test_fixtures::manifest();
+    (manifest.run.id, manifest.run.started_unix_ms) = (id.to_owned(), START_UNIX_MS + late_ms + skew_ms);
+    manifest.notes = vec![format!("about {id}")];
+    manifest.cluster.cluster_id = Some("cluster".to_owned());
+    manifest.cluster.clocks = vec![NodeClock { node: NodeId(1), offset_ms: -(skew_ms as i64), error_ms: 1 }];
+    let shift = |event: NodeEvent| NodeEvent { at_unix_ms: event.at_unix_ms + skew_ms, ..event };
+    let (events, requests) =
+        (test_fixtures::events().into_iter().map(shift).collect(), Box::new(in_completion_order(records)));
+    RunRecord { directory: id.into(), manifest, events, requests, warnings: Vec::new() }
+}
+
+fn merge(runs: &[RunRecord]) -> Result<RunRecord, MergeError> {
+    let merged = MergedRun::new(&runs[0], &runs[1..], "merged")?;
+    let requests = Box::new(merged.requests().collect::<Vec<_>>());
+    Ok(RunRecord {
+        directory: "merged".into(),
+        manifest: merged.manifest,
+        events: merged.events,
+        requests,
+        warnings: Vec::new(),
+    })
+}
+
+fn merged_report(runs: &[RunRecord]) -> LoadTestReport {
+    report_of(&merge(runs).unwrap())
+}
+
+#[test]
+fn merged_run_has_all_requests_and_each_event_once_despite_wrong_clocks() {
+    let (fast, mut slow) = (records(970, 10), records(30, 1000));
+    slow.push(failed_record(30, "timeout", 0, 500));
+    let merged = merge(&[run("b", 2000, 180_000, &slow), run("a", 0, 0, &fast)]).unwrap();
+    let (expected, report) = (RequestStatistics::from_records(&[fast, slow].concat()), report_of(&merged));
+    assert_eq!(report.metrics.latency_ms, expected.all.summary());
+    assert_eq!(report.by_node, expected.by_node.iter().map(|(node, all)| (*node, all.into())).collect());
+    assert_eq!((report.totals.duration_s, report.metrics.requests_per_sec), (12.0, 1000.0 / 12.0));
+    assert_eq!((report.run.clients, report.errors["timeout"], report.timeline[2].failed), (100, 1, 1));
+    assert_eq!(
+        Vec::from_iter(report.failures.iter().map(|failure| (failure.from_s, failure.was_coordinator))),
+        [(2.0, true)]
+    );
+    assert_eq!(
+        (merged.events.len(), report.elections.len(), report.nodes.len()),
+        (test_fixtures::events().len(), 2, 3)
+    );
+    assert_eq!(merged.requests.records().map(|record| record.index).collect::<BTreeSet<_>>().len(), 1001);
+}
+
+#[test]
+fn silence_that_two_runs_saw_is_one_failure() {
+    let silent = |id, until_ms: Option<u64>| {
+        let (mut run, from_ms) = (run(id, 0, 0, &records(5, 10)), START_UNIX_MS + 6000 + id.len() as u64);
+        let until_ms = until_ms.map(|until_ms| START_UNIX_MS + until_ms);
+        run.manifest.cluster.silences.push(Silence {
+            node: NodeId(1),
+            from_ms,
+            until_ms,
+            active_ms: until_ms,
+            is_down: true,
+            ..Silence::default()
+        });
+        run
+    };
+    let failures = merged_report(&[silent("a", None), silent("bb", Some(9000))]).failures;
+    assert_eq!(
+        Vec::from_iter(failures.iter().map(|failure| (failure.from_s, failure.until_s))),
+        [(2.0, Some(4.0)), (6.001, Some(9.0))]
+    );
+}
+
+#[test]
+fn merged_run_can_be_merged_again_but_not_with_its_parts() {
+    let [a, b, c] = [("a", 10), ("b", 200), ("c", 900)].map(|(id, ms)| move || run(id, ms, ms * 100, &records(20, ms)));
+    let pair = || merge(&[a(), b()]).unwrap();
+    let stepwise = merged_report(&[c(), pair()]);
+    assert_eq!(stepwise.metrics, merged_report(&[a(), b(), c()]).metrics);
+    assert_eq!(stepwise.merged_from.len(), 3);
+    assert_eq!(stepwise.notes, ["c: about c", "merged: a: about a", "merged: b: about b"]);
+    assert!(matches!(merge(&[pair(), b()]), Err(MergeError::SameRun { .. })));
+    assert!(matches!(merge(&[a(), a()]), Err(MergeError::SameRun { .. })));
+}
+
+#[test]
+fn runs_must_overlap() {
+    let merge_with = |late_ms| merge(&[run("b", late_ms, 0, &records(5, 10)), run("a", 0, 0, &records(5, 10))]);
+    let error = merge_with(13_000).err().unwrap().to_string();
+    assert!(error.contains("3.0 s before b started"), "{error}");
+    assert!(merge_with(8000).unwrap().manifest.notes[0].contains("overlap for only 2.0 s of 18.0 s"));
+}
+
+#[test]
+fn histories_of_different_clusters_are_not_mixed() {
+    let mut other = run("b", 0, 0, &records(5, 10));
+    other.manifest.cluster.cluster_id = Some("other".to_owned());
+    let report = merged_report(&[run("a", 0, 0, &records(5, 10)), other]);
+    assert!(report.failures.is_empty() && report.story.contains(&"Whether any node failed is unknown.".to_owned()));
+    assert!(report.notes[0].contains("different clusters"), "{:?}", report.notes);
+}

@@ -1,0 +1,44 @@
+//! Opens a recorded run of any release, for comparisons, merges, sweeps and replays.
+
+mod histogram_requests;
+mod report_file;
+
+use std::path::Path;
+
+use self::report_file::REPORT_FILE;
+use crate::analyze::report::LoadTestReport;
+use crate::analyze::run_analysis::report_of;
+use crate::record::request_csv;
+use crate::record::run_record::{MANIFEST_FILE, RecordedRunError, RunRecord, without_hint};
+
+pub(crate) use self::report_file::parse_report;
+
+/// Opens a run, given its directory or its `report.json`.
+pub(crate) fn read_run(path: &Path) -> Result<RunRecord, RecordedRunError> {
+    let directory = if path.is_file() { path.parent().unwrap_or(path) } else { path };
+    let is_complete = [MANIFEST_FILE, request_csv::FILE_NAME].iter().all(|name| directory.join(name).exists());
+    if is_complete && (path == directory || path.ends_with(REPORT_FILE)) {
+        return RunRecord::read(directory);
+    }
+    report_file::to_record(directory, report_file::read(path)?)
+}
+
+/// Returns a run's report and any warnings. The report is computed from the run's records if they are intact, and is
+/// otherwise read from `report.json`.
+pub(crate) fn read_report(path: &Path) -> Result<(LoadTestReport, Vec<String>), RecordedRunError> {
+    if !path.join(MANIFEST_FILE).exists() {
+        let report = report_file::read(path)?;
+        let warnings = Vec::from_iter(report_file::missing_manifest_warning(path, &report));
+        return Ok((report, warnings));
+    }
+    match RunRecord::read(path) {
+        Ok(record) => Ok((report_of(&record), record.warnings)),
+        Err(error) => match report_file::read(path) {
+            Ok(report) => Ok((report, vec![format!("{}; using {REPORT_FILE} instead", without_hint(&error))])),
+            Err(_) => Err(error),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests;

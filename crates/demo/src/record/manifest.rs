@@ -1,0 +1,55 @@
+//! `run.json`: everything that a report needs besides the requests and the events.
+
+use serde::{Deserialize, Serialize};
+
+use super::metrics::LoadTestMetrics;
+use super::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
+use crate::cluster::history::ClusterObservations;
+use crate::cluster::node_stats::ResourceUsage;
+use crate::load::generator_limits::GeneratorLimitHit;
+use crate::load::host_info::HostMachineSpecs;
+use crate::load::share_workload::reconcile::ViewReconciliationTotals;
+use crate::load::verification_workers::VerificationStats;
+use crate::load::write_probe::WriteProbeGroup;
+
+/// The settings of a run, and what its load generator observed. Times in milliseconds are on the run's clock.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RunManifest {
+    pub tool: ToolVersion,
+    pub host: HostMachineSpecs,
+    pub run: LoadTestSettings,
+    pub conditions: RunConditions,
+    /// `None` for a timed run.
+    pub planned: Option<u64>,
+    /// The number of requests that a closed loop tries to keep in flight.
+    pub target_in_flight: Option<u32>,
+    /// The input images, with the response counts left at zero.
+    pub images: Vec<InputImageStats>,
+    pub thresholds: Vec<String>,
+    pub cluster: ClusterObservations,
+    pub demo_process: ResourceUsage,
+    pub verification: VerificationStats,
+    pub generator_limits: Vec<GeneratorLimitHit>,
+    /// The start and end of each period in which the load generator did not run.
+    pub pauses_ms: Vec<(u64, u64)>,
+    pub writes: Vec<WriteProbeGroup>,
+    pub rights: Option<ViewReconciliationTotals>,
+    pub notes: Vec<String>,
+    pub merged_from: Vec<MergedRunSummary>,
+}
+
+/// One of the runs in a merged run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MergedRunSummary {
+    pub id: String,
+    /// The path from which it was first merged.
+    pub path: String,
+    /// When its load started, on the merged run's clock.
+    pub started_unix_ms: u64,
+    pub duration_s: f64,
+    pub clients: u32,
+    pub requests: u64,
+    pub metrics: LoadTestMetrics,
+}

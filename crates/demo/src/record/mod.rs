@@ -1,0 +1,10 @@
+//! The run directory, which is the only source of a report.
+
+pub(crate) mod checksum;
+pub mod manifest;
+pub mod metrics;
+pub(crate) mod request_csv;
+mod request_row;
+pub mod run_directory;
+pub mod run_record;
+pub mod settings;

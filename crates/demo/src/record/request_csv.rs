@@ -1,0 +1,189 @@
+//! `requests.csv`: one row per request, written during the run. Every statistic is computed by reading it back, so a
+//! run's memory does not grow with its length.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::checksum::{self, LineChecksum};
+use super::request_row::{HEADER, RowFormat};
+use super::settings::InputImageStats;
+use crate::load::request_record::LoadRequestRecord;
+use crate::load::request_recorder::RecordSink;
+
+/// The file's name in the run directory.
+pub const FILE_NAME: &str = "requests.csv";
+/// Rows are written when this many bytes are buffered, or when they span [`FLUSH_INTERVAL`].
+const FLUSH_BYTES: usize = 64 * 1024;
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The requests of a run, which can be read several times.
+pub(crate) trait RequestSource: Send {
+    /// Returns the measured records in order of completion. Only one iterator may be in use at a time.
+    fn records(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_>;
+
+    /// Describes why the records are not completely stored, or could not be read, if so.
+    fn problem(&self) -> Option<String> {
+        None
+    }
+}
+
+impl RequestSource for Vec<LoadRequestRecord> {
+    fn records(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
+        Box::new(self.iter().cloned())
+    }
+}
+
+/// An open `requests.csv`. If a write fails, the remaining rows stay in memory so that the report is still complete.
+#[derive(Debug)]
+pub(crate) struct RequestCsv {
+    path: PathBuf,
+    file: File,
+    format: RowFormat,
+    /// Number of bytes in the file.
+    written: u64,
+    /// The rows that follow those in the file.
+    unwritten: String,
+    checksum: LineChecksum,
+    last_flush: Duration,
+    write_error: Option<io::Error>,
+    /// Whether the rows that were read back differ from those that were written.
+    is_damaged: Cell<bool>,
+}
+
+impl RequestCsv {
+    /// Creates or truncates the file in `directory`.
+    pub fn create(directory: &Path, images: &[InputImageStats]) -> io::Result<RequestCsv> {
+        let path = directory.join(FILE_NAME);
+        let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+        let mut csv = RequestCsv { unwritten: HEADER.to_owned(), ..RequestCsv::new(path, file, images) };
+        csv.checksum.add(HEADER.as_bytes());
+        Ok(csv)
+    }
+
+    /// Opens the file in `directory`, and checks that every row is valid and ends within `max_end`.
+    pub fn open(directory: &Path, images: &[InputImageStats], max_end: Duration) -> io::Result<RequestCsv> {
+        let path = directory.join(FILE_NAME);
+        let mut csv = RequestCsv::new(path.clone(), File::open(path)?, images);
+        csv.written = csv.file.metadata()?.len();
+        for (line, number) in checksum::lines(BufReader::new(&csv.file)).zip(1_u64..) {
+            let line = line?;
+            csv.checksum.add(line.as_bytes());
+            let is_valid = match number {
+                1 => line.starts_with("request,") && HEADER.starts_with(&line),
+                _ => csv.format.parse(&line).is_some_and(|record| record.finished <= max_end),
+            };
+            if !is_valid {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, format!("line {number} is not valid")));
+            }
+        }
+        Ok(csv)
+    }
+
+    fn new(path: PathBuf, file: File, images: &[InputImageStats]) -> RequestCsv {
+        RequestCsv {
+            path,
+            file,
+            format: RowFormat::new(images.iter().map(|image| image.name.as_str())),
+            written: 0,
+            unwritten: String::new(),
+            checksum: LineChecksum::default(),
+            last_flush: Duration::MAX,
+            write_error: None,
+            is_damaged: Cell::new(false),
+        }
+    }
+
+    /// Writes the buffered rows, unless an earlier write failed.
+    pub fn flush(&mut self) {
+        if self.write_error.is_some() {
+            return;
+        }
+        match self.file.write_all(self.unwritten.as_bytes()) {
+            Ok(()) => {
+                self.written += self.unwritten.len() as u64;
+                self.unwritten.clear();
+            }
+            Err(error) => {
+                log::warn!("cannot write {}: {error}; the run continues", self.path.display());
+                // Remove any partial row. The write error is reported either way.
+                let _ = self.file.set_len(self.written);
+                self.write_error = Some(error);
+            }
+        }
+    }
+
+    pub fn checksum(&self) -> String {
+        self.checksum.finish()
+    }
+
+    fn contents(&self) -> impl BufRead {
+        self.is_damaged.set(self.is_damaged.get() || (self.written > 0 && (&self.file).rewind().is_err()));
+        BufReader::new((&self.file).take(self.written).chain(self.unwritten.as_bytes()))
+    }
+}
+
+impl RecordSink for RequestCsv {
+    fn accept(&mut self, record: LoadRequestRecord) {
+        let start = self.unwritten.len();
+        // Writing to a string cannot fail.
+        let _ = self.format.write(&mut self.unwritten, &record);
+        self.checksum.add(&self.unwritten.as_bytes()[start..]);
+        if self.unwritten.len() >= FLUSH_BYTES || record.finished.abs_diff(self.last_flush) >= FLUSH_INTERVAL {
+            self.last_flush = record.finished;
+            self.flush();
+        }
+    }
+}
+
+impl RequestSource for RequestCsv {
+    fn records(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
+        let records = checksum::lines(self.contents()).skip(1).map_while(|row| {
+            let record = row.ok().and_then(|row| self.format.parse(&row));
+            self.is_damaged.set(self.is_damaged.get() || record.is_none());
+            record
+        });
+        Box::new(records.filter(|record| !record.is_warm_up))
+    }
+
+    fn problem(&self) -> Option<String> {
+        let (path, mut stored) = (self.path.display(), LineChecksum::default());
+        checksum::lines(self.contents()).map_while(Result::ok).for_each(|line| stored.add(line.as_bytes()));
+        if self.is_damaged.get() || stored.finish() != self.checksum() {
+            return Some(format!("{path} is unreadable or was modified while in use, so the report is incomplete"));
+        }
+        self.write_error.as_ref().map(|error| format!("{path} is incomplete: {error}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures::{images, varied_records};
+
+    #[test]
+    fn rows_survive_a_write_error_which_is_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        let (records, mut csv) = (varied_records(), RequestCsv::create(directory.path(), &images()).unwrap());
+        csv.accept(records[0].clone());
+        // A read-only handle rejects writes, as a full disk does.
+        csv.file = File::open(&csv.path).unwrap();
+        records[1..].iter().for_each(|record| csv.accept(record.clone()));
+        assert_eq!(std::fs::read_to_string(&csv.path).unwrap().lines().count(), 2);
+        assert_eq!(csv.records().collect::<Vec<_>>(), records);
+        assert!(csv.problem().unwrap().contains("requests.csv is incomplete: "));
+    }
+
+    #[test]
+    fn truncation_by_another_process_is_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut csv = RequestCsv::create(directory.path(), &images()).unwrap();
+        varied_records().into_iter().for_each(|record| csv.accept(record));
+        csv.flush();
+        assert_eq!(csv.problem(), None);
+        std::fs::write(&csv.path, HEADER).unwrap();
+        assert!(csv.problem().unwrap().contains("was modified"));
+    }
+}

@@ -1,0 +1,143 @@
+//! The run directory: naming, report files and the `runs/latest` link.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, anyhow};
+use image_cloud_base::platform::fs::{link_directory, remove_dir_all};
+
+use super::request_csv::{self, RequestCsv};
+use super::run_record::MANIFEST_FILE;
+use super::settings::InputImageStats;
+
+/// Default parent of run directories.
+const RUNS_DIR: &str = "runs";
+/// Marks `runs/latest` as a copy of a run, which the next run may delete.
+const COPY_MARKER_FILE: &str = ".copy";
+
+/// The files written after the load for every report, complete or partial, in the order the report lists them.
+pub const REPORT_FILES: [&str; 7] =
+    ["report.html", "report.txt", "report.json", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl"];
+
+/// Returns a run ID: the UTC start time plus four hex digits that distinguish runs started in the same second.
+pub fn run_id(unix_ms: u64, pid: u32) -> String {
+    let digest = blake3::hash(format!("{unix_ms} {pid}").as_bytes()).to_hex();
+    let (year, month, day) = civil_from_days(unix_ms / 86_400_000);
+    let seconds = unix_ms / 1000 % 86_400;
+    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{}", &digest[..4])
+}
+
+/// Converts days since the Unix epoch to a Gregorian date, using the algorithm from Howard Hinnant's "chrono-compatible
+/// low-level date algorithms".
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
+    let shifted = days + 719_468;
+    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
+    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let shifted_month = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
+    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
+    (year_of_era + era * 400 + u64::from(month <= 2), month, day)
+}
+
+/// Creates the run directory: the one the user specified, or a new one under `runs/`.
+///
+/// # Errors
+/// Fails if the directory cannot be created.
+pub fn create(requested: Option<&Path>, run_id: &str) -> Result<PathBuf> {
+    let directory = requested.map_or_else(|| Path::new(RUNS_DIR).join(run_id), Path::to_path_buf);
+    fs::create_dir_all(&directory).map_err(|error| {
+        anyhow!("cannot create the run directory {}: {error}; hint: choose another with --out DIR", directory.display())
+    })?;
+    Ok(directory)
+}
+
+/// Creates `requests.csv`, and removes the manifest of an earlier run in the same directory, which no longer matches it.
+pub(crate) fn start_recording(directory: &Path, images: &[InputImageStats]) -> Result<RequestCsv> {
+    // If the file cannot be removed, writing its replacement reports the reason.
+    let _ = fs::remove_file(directory.join(MANIFEST_FILE));
+    RequestCsv::create(directory, images).map_err(|error| {
+        let path = directory.join(request_csv::FILE_NAME);
+        anyhow!("cannot create {}: {error}; hint: choose another directory with --out DIR", path.display())
+    })
+}
+
+/// Points `runs/latest` at a run. Call this only after writing the report, so that failed runs, tours and lessons do
+/// not move the link.
+pub fn update_latest_link(run_id: &str) {
+    if let Err(error) = replace_latest(Path::new(RUNS_DIR), run_id, link_directory) {
+        log::warn!("cannot update {RUNS_DIR}/latest: {error}");
+    }
+}
+
+/// Links `latest` to a run, or copies the run on a file system without links, such as exFAT.
+fn replace_latest(runs: &Path, run_id: &str, link: fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+    let latest = runs.join("latest");
+    if latest.join(COPY_MARKER_FILE).exists() {
+        remove_dir_all(&latest)?;
+    }
+    link(Path::new(run_id), &latest).or_else(|error| {
+        // This fails if `latest` is the user's own directory.
+        fs::create_dir(&latest).map_err(|_| error)?;
+        File::create(latest.join(COPY_MARKER_FILE))?;
+        copy_contents(&runs.join(run_id), &latest)
+    })
+}
+
+fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let copy = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            fs::create_dir(&copy)?;
+            copy_contents(&entry.path(), &copy)?;
+        } else {
+            fs::copy(entry.path(), copy)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn run_id_starts_with_utc_timestamp() {
+        let time_of = |unix_ms| run_id(unix_ms, 1)[..15].to_owned();
+        assert_eq!(time_of(0), "19700101-000000");
+        assert_eq!(time_of(951_782_399_000), "20000228-235959");
+        assert_eq!(time_of(951_782_400_000), "20000229-000000");
+        assert_eq!(time_of(1_795_230_886_000), "20261121-031446");
+        assert_ne!(run_id(0, 1), run_id(0, 2));
+    }
+
+    #[test]
+    fn latest_follows_most_recent_run_with_or_without_links() {
+        let no_links: fn(&Path, &Path) -> io::Result<()> = |_, _| Err(io::ErrorKind::Unsupported.into());
+        for link in [link_directory, no_links] {
+            let runs = tempfile::tempdir().unwrap();
+            for id in ["a", "b"] {
+                fs::create_dir_all(runs.path().join(id).join("run-1")).unwrap();
+                fs::write(runs.path().join(id).join("run-1/report.txt"), id).unwrap();
+                replace_latest(runs.path(), id, link).unwrap();
+                assert_eq!(fs::read_to_string(runs.path().join("latest/run-1/report.txt")).unwrap(), id);
+            }
+            assert!(runs.path().join("a/run-1/report.txt").exists());
+            assert_eq!(fs::read_dir(runs.path()).unwrap().count(), 3, "no temporary link should remain");
+        }
+    }
+
+    #[test]
+    fn users_own_latest_directory_is_kept() {
+        let runs = tempfile::tempdir().unwrap();
+        for name in ["a", "latest"] {
+            fs::create_dir(runs.path().join(name)).unwrap();
+            fs::write(runs.path().join(name).join("report.txt"), name).unwrap();
+        }
+        assert!(replace_latest(runs.path(), "a", link_directory).is_err());
+        assert_eq!(fs::read_to_string(runs.path().join("latest/report.txt")).unwrap(), "latest");
+    }
+}

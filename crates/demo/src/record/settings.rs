@@ -1,0 +1,140 @@
+//! The settings of a run, as recorded.
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::node_stats::NodeConditions;
+use crate::static_text;
+
+/// The tool that produced the report.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ToolVersion {
+    #[serde(deserialize_with = "static_text::deserialize")]
+    pub name: &'static core::primitive::str,
+    #[serde(deserialize_with = "static_text::deserialize")]
+    pub version: &'static core::primitive::str,
+    /// `release build` or `debug build`.
+    #[serde(deserialize_with = "static_text::deserialize")]
+    pub profile: &'static core::primitive::str,
+}
+
+impl ToolVersion {
+    /// Describes the running binary.
+    pub const fn current() -> ToolVersion {
+        let profile = if cfg!(debug_assertions) { "debug build" } else { "release build" };
+        ToolVersion { name: "image-cloud demo", version: env!("CARGO_PKG_VERSION"), profile }
+    }
+}
+
+/// The settings of the run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoadTestSettings {
+    /// Run ID, from which the request IDs are derived.
+    pub id: String,
+    /// When the load started, in Unix milliseconds.
+    pub started_unix_ms: u64,
+    pub seed: u64,
+    /// `closed`: each client waits for a response before its next request. `open`: requests are sent on a fixed
+    /// schedule.
+    #[serde(deserialize_with = "static_text::deserialize")]
+    pub model: &'static core::primitive::str,
+    /// Requests per second across all clients, in the open-loop model.
+    pub rate: Option<f64>,
+    pub clients: u32,
+    /// Requests per client. 0 in a timed run.
+    pub requests_each: u32,
+    /// `seal`, `label`, `mix` or `share`.
+    pub operation: String,
+    /// `none`, `scenario` or `random`.
+    pub failures: String,
+    /// `all`, `none` or a number.
+    pub verify: String,
+    pub nodes: usize,
+    /// Image workers per node. `None` for an attached cluster, or if the nodes differ.
+    pub workers_per_node: Option<usize>,
+    /// Node addresses of an attached cluster.
+    pub attached: Vec<String>,
+    /// Whether the run was interrupted, making the report partial.
+    pub partial: bool,
+}
+
+/// Statistics for one input image.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InputImageStats {
+    pub name: String,
+    #[serde(deserialize_with = "static_text::deserialize")]
+    pub format: &'static core::primitive::str,
+    /// Width in pixels, or 0 if unknown.
+    pub width: u32,
+    /// Height in pixels, or 0 if unknown.
+    pub height: u32,
+    pub bytes: u64,
+    /// Number of successful responses for this image.
+    pub answers: u64,
+    /// Mean response size.
+    pub mean_answer_bytes: Option<u64>,
+}
+
+/// The conditions of a run, for the report.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RunConditions {
+    /// How long requests were sent. `None` if the run had a fixed number of requests.
+    pub duration_s: Option<f64>,
+    /// The requested duration of each failure, if any.
+    pub fail_for_s: Option<f64>,
+    /// `load`, `round-robin` or `single`.
+    pub placement: String,
+    pub nodes: Vec<NodeConditions>,
+    /// The emulated round-trip times to the nodes: none, one for all, or one per node.
+    pub latency_ms: Vec<u64>,
+    /// The emulated bandwidths in Mbit/s, likewise.
+    pub bandwidth_mbit: Vec<f64>,
+    /// The number of nodes that were kept failed for the whole run.
+    pub down: u16,
+    /// How long requests were sent before the measured load.
+    pub warm_up_s: Option<f64>,
+    /// The time in which the load rose from zero, including the warm-up.
+    pub ramp_s: Option<f64>,
+    /// `uniform` or `poisson`.
+    pub arrivals: String,
+    /// The requested deadline of each request, if any.
+    pub timeout_s: Option<f64>,
+}
+
+impl RunConditions {
+    /// Returns the number of workers per node, if all nodes have the same number.
+    pub fn uniform_workers(&self) -> Option<usize> {
+        let workers = self.nodes.first()?.workers;
+        self.nodes.iter().all(|node| node.workers == workers).then_some(workers as usize)
+    }
+
+    /// Returns the seconds over which an open loop scheduled its `requests`, if that is known.
+    pub(crate) fn schedule_s(&self, run: &LoadTestSettings, requests: u64) -> Option<f64> {
+        let rate = run.rate?;
+        match self.arrivals == "poisson" || self.ramp_s > self.warm_up_s {
+            true => self.duration_s.filter(|_| !run.partial),
+            false => Some(requests as f64 / rate),
+        }
+    }
+}
+
+impl Default for RunConditions {
+    fn default() -> Self {
+        RunConditions {
+            duration_s: None,
+            fail_for_s: None,
+            placement: "load".to_owned(),
+            nodes: Vec::new(),
+            latency_ms: Vec::new(),
+            bandwidth_mbit: Vec::new(),
+            down: 0,
+            warm_up_s: None,
+            ramp_s: None,
+            arrivals: "uniform".to_owned(),
+            timeout_s: None,
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Drawing primitives for SVG charts that fit any width without scripts. An x coordinate is a fraction of the plot's
+//! width and a y coordinate is in pixels, so text keeps its size on a phone.
+
+use std::fmt::Write;
+
+use crate::format::format_thousands;
+
+/// The charts' stylesheet, with light and dark variants.
+pub const STYLE: &str = include_str!("chart.css");
+
+/// Space to the left of the plot, for tick labels. `report.css` reserves the same space.
+const LEFT_MARGIN: f64 = 48.0;
+/// Width of a standalone file.
+const FILE_WIDTH: f64 = 960.0;
+/// Approximate width of a character in a label, in pixels.
+const CHARACTER_WIDTH: f64 = 6.2;
+/// A narrow screen has room for this many labels on the x axis.
+const MAX_NARROW_TICKS: usize = 6;
+
+/// A fraction of the plot's width, and pixels from the top.
+pub(crate) type Point = (f64, f64);
+
+/// The style of a line.
+#[derive(Clone, Copy)]
+pub(crate) enum Stroke<'a> {
+    Color(&'a str),
+    /// A class from `chart.css`.
+    Class(&'a str),
+}
+
+impl Stroke<'_> {
+    fn attributes(self) -> String {
+        match self {
+            Stroke::Color(color) => format!("class=\"series\" stroke=\"{color}\""),
+            Stroke::Class(class) => format!("class=\"{class}\""),
+        }
+    }
+}
+
+/// An axis that starts and ends at round values.
+#[derive(Clone, Copy)]
+pub(crate) enum Scale {
+    Linear { step: f64, max: f64 },
+    Log { min: f64, max: f64 },
+}
+
+impl Scale {
+    /// Returns a scale from 0 to at least `max`.
+    pub(crate) fn linear(max: f64) -> Scale {
+        let step = round_up(max / 5.0);
+        Scale::Linear { step, max: (max / step).ceil().max(1.0) * step }
+    }
+
+    /// Returns a logarithmic scale that covers `min` to `max`.
+    pub(crate) fn log(min: f64, max: f64) -> Scale {
+        let min = round_values().take_while(|value| *value <= min).last().unwrap_or(0.001);
+        Scale::Log { min, max: round_values().find(|value| *value >= max && *value > min).unwrap_or(min * 10.0) }
+    }
+
+    /// Returns the position of `value`, from 0 to 1.
+    pub(crate) fn fraction(self, value: f64) -> f64 {
+        let fraction = match self {
+            Scale::Linear { max, .. } => value / max,
+            Scale::Log { min, max } => (value.max(min) / min).ln() / (max / min).ln(),
+        };
+        fraction.clamp(0.0, 1.0)
+    }
+
+    pub(crate) fn ticks(self) -> Vec<f64> {
+        match self {
+            Scale::Linear { step, max } => (0..=(max / step).round() as u32).map(|n| f64::from(n) * step).collect(),
+            Scale::Log { min, max } => {
+                let has_room = max / min <= 100.0;
+                let is_power_of_ten = |value: f64| (value.log10() - value.log10().round()).abs() < 1e-9;
+                let values = round_values().filter(|value| (min..=max).contains(value));
+                values.filter(|value| has_room || is_power_of_ten(*value)).collect()
+            }
+        }
+    }
+}
+
+/// Returns 0.001, 0.002, 0.005, 0.01 and so on.
+fn round_values() -> impl Iterator<Item = f64> {
+    (-3..12).flat_map(|exponent| [1.0, 2.0, 5.0].map(|digit| digit * 10f64.powi(exponent)))
+}
+
+/// Rounds up to 1, 2 or 5 times a power of ten.
+pub(crate) fn round_up(value: f64) -> f64 {
+    round_values().find(|round| value > 0.0 && *round >= value * 0.999_999).unwrap_or(1.0)
+}
+
+pub(crate) fn format_tick(value: f64) -> String {
+    if value >= 1000.0 { format_thousands(value.round() as u64) } else { ((value * 1e3).round() / 1e3).to_string() }
+}
+
+/// A horizontal band of a chart, with its own y axis.
+#[derive(Clone, Copy)]
+pub(crate) struct Panel {
+    pub top: f64,
+    pub bottom: f64,
+    pub scale: Scale,
+}
+
+impl Panel {
+    pub(crate) fn y(&self, value: f64) -> f64 {
+        self.bottom - self.scale.fraction(value) * (self.bottom - self.top)
+    }
+}
+
+/// A chart under construction. Later elements are drawn on top of earlier ones.
+pub(crate) struct Canvas {
+    height: f64,
+    description: String,
+    elements: String,
+}
+
+impl Canvas {
+    /// Creates an empty chart. `description` is its text for screen readers.
+    pub(crate) fn new(height: f64, description: &str) -> Canvas {
+        Canvas { height, description: escape(description), elements: String::new() }
+    }
+
+    /// Appends markup. Writing to a `String` never fails.
+    pub(super) fn add(&mut self, markup: std::fmt::Arguments<'_>) {
+        let _ = writeln!(self.elements, "{markup}");
+    }
+
+    pub(crate) fn text(&mut self, at: Point, class: &str, text: &str) {
+        self.shifted_text(at, 0.0, class, text);
+    }
+
+    /// Draws text `shift` pixels to the right of a point.
+    pub(crate) fn shifted_text(&mut self, (x, y): Point, shift: f64, class: &str, text: &str) {
+        let (x, text) = (percent(x), escape(text));
+        self.add(format_args!("<text x=\"{x}\" y=\"{y:.1}\" dx=\"{shift:.0}\" class=\"{class}\">{text}</text>"));
+    }
+
+    pub(crate) fn line(&mut self, (x1, y1): Point, (x2, y2): Point, stroke: Stroke<'_>) {
+        let (x1, x2, style) = (percent(x1), percent(x2), stroke.attributes());
+        self.add(format_args!("<line x1=\"{x1}\" y1=\"{y1:.1}\" x2=\"{x2}\" y2=\"{y2:.1}\" {style}/>"));
+    }
+
+    pub(crate) fn rect(&mut self, [left, top, right, bottom]: [f64; 4], attributes: &str, tooltip: &str) {
+        let (x, width, height) = (percent(left), percent((right - left).max(0.0)), (bottom - top).max(0.0));
+        self.add(format_args!(
+            "<rect x=\"{x}\" y=\"{top:.1}\" width=\"{width}\" height=\"{height:.1}\" {attributes}><title>{}</title></rect>",
+            escape(tooltip)
+        ));
+    }
+
+    pub(crate) fn dot(&mut self, (x, y): Point, color: &str, tooltip: &str) {
+        let (x, tooltip) = (percent(x), escape(tooltip));
+        self.add(format_args!(
+            "<circle cx=\"{x}\" cy=\"{y:.1}\" r=\"3.5\" fill=\"{color}\"><title>{tooltip}</title></circle>"
+        ));
+    }
+
+    /// Connects the points. A single point is drawn as a dot.
+    pub(crate) fn curve(&mut self, points: &[Point], stroke: Stroke<'_>) {
+        let Some((x, y)) = points.first() else { return };
+        let points: String = points.iter().map(|(x, y)| format!(" {:.1},{y:.1}", x * 1000.0)).collect();
+        let height = self.height;
+        // Paths do not accept percentages, so stretch a nested coordinate system instead.
+        self.add(format_args!(
+            "<svg viewBox=\"0 0 1000 {height}\" height=\"{height}\" preserveAspectRatio=\"none\" overflow=\"visible\"><path \
+             d=\"M{:.1},{y:.1}L{points}\" {}/></svg>",
+            x * 1000.0,
+            stroke.attributes(),
+        ));
+    }
+
+    /// Draws a title above `top`.
+    pub(crate) fn title(&mut self, top: f64, class: &str, title: &str) {
+        self.shifted_text((0.0, top - 14.0), -LEFT_MARGIN, class, title);
+    }
+
+    /// Draws a panel's title, grid lines and tick labels. The title needs 34 pixels above the panel.
+    pub(crate) fn grid(&mut self, panel: &Panel, title: &str) {
+        self.title(panel.top, "title", title);
+        for tick in panel.scale.ticks() {
+            let y = panel.y(tick);
+            self.line((0.0, y), (1.0, y), Stroke::Class("grid"));
+            self.shifted_text((0.0, y + 4.0), -6.0, "tick end", &format_tick(tick));
+        }
+    }
+
+    /// Draws an x axis, which needs 40 pixels below `y`. A narrow screen shows only some of the labels.
+    pub(crate) fn x_axis(&mut self, y: f64, ticks: impl IntoIterator<Item = (f64, String)>, title: &str) {
+        let ticks: Vec<_> = ticks.into_iter().collect();
+        let narrow_step = ticks.len().div_ceil(MAX_NARROW_TICKS);
+        for (index, (x, label)) in ticks.iter().enumerate() {
+            self.line((*x, y), (*x, y + 4.0), Stroke::Class("axis"));
+            let class = if index % narrow_step == 0 { "tick middle" } else { "tick middle wide" };
+            self.text((*x, y + 17.0), class, label);
+        }
+        self.line((0.0, y), (1.0, y), Stroke::Class("axis"));
+        self.text((0.5, y + 35.0), "tick middle", title);
+    }
+
+    /// Draws a right-aligned legend on one line, with its baseline at `y`.
+    pub(crate) fn legend(&mut self, y: f64, entries: &[(Stroke<'_>, &str)]) {
+        let mut shift = 10.0;
+        for (stroke, name) in entries.iter().rev() {
+            shift -= 27.0 + CHARACTER_WIDTH * name.chars().count() as f64;
+            let (style, middle) = (stroke.attributes(), y - 4.0);
+            self.add(format_args!(
+                "<svg x=\"100%\" overflow=\"visible\"><path d=\"M{shift:.0},{middle}h13\" {style}/></svg>"
+            ));
+            self.shifted_text((1.0, y), shift + 17.0, "tick", name);
+        }
+    }
+
+    /// Returns the chart as HTML that fills the available width.
+    pub(crate) fn into_figure(self) -> String {
+        let Canvas { height, description, elements } = self;
+        format!(
+            "<figure><svg width=\"100%\" height=\"{height}\" role=\"img\" aria-label=\"{description}\">\n{elements}</svg></figure>\n"
+        )
+    }
+
+    /// Returns the chart as an `<svg>` element with a fixed aspect ratio. It needs [`STYLE`].
+    pub(super) fn into_element(self) -> String {
+        self.wrap("")
+    }
+
+    /// Returns the chart as a standalone SVG file.
+    pub(crate) fn into_file(self) -> String {
+        self.wrap(&format!("<style>\n{STYLE}</style>\n<rect width=\"100%\" height=\"100%\" class=\"ground\"/>\n"))
+    }
+
+    fn wrap(self, prefix: &str) -> String {
+        const PADDING: f64 = 12.0;
+        let Canvas { height, description, elements } = self;
+        let (x, width, outer_height) =
+            (LEFT_MARGIN + PADDING, FILE_WIDTH - LEFT_MARGIN - 3.0 * PADDING, height + 2.0 * PADDING);
+        format!(
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {FILE_WIDTH} {outer_height}\" role=\"img\" \
+             aria-label=\"{description}\">\n{prefix}<svg x=\"{x}\" y=\"{PADDING}\" width=\"{width}\" height=\"{height}\" \
+             overflow=\"visible\">\n{elements}</svg>\n</svg>\n"
+        )
+    }
+}
+
+/// Renders an HTML legend, which wraps on a narrow screen.
+pub(crate) fn legend<'a>(entries: impl IntoIterator<Item = (Stroke<'a>, impl AsRef<str>)>) -> String {
+    let mut html = "<p class=\"legend\">".to_owned();
+    for (stroke, name) in entries {
+        let (style, name) = (stroke.attributes(), escape(name.as_ref()));
+        html += &format!("<span><svg width=\"16\" height=\"10\"><path d=\"M2,5h12\" {style}/></svg> {name}</span> ");
+    }
+    html + "</p>\n"
+}
+
+fn percent(fraction: f64) -> String {
+    format!("{:.2}%", fraction * 100.0)
+}
+
+/// Escapes text for HTML and SVG, including attribute values.
+pub fn escape(text: &str) -> String {
+    text.chars().fold(String::with_capacity(text.len()), |mut escaped, character| {
+        match character {
+            '&' => escaped.push_str("&amp;"),
+            '<' => escaped.push_str("&lt;"),
+            '>' => escaped.push_str("&gt;"),
+            '"' => escaped.push_str("&quot;"),
+            '\'' => escaped.push_str("&#39;"),
+            other => escaped.push(other),
+        }
+        escaped
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scales_cover_the_data_with_round_ticks() {
+        let labels = |scale: Scale| scale.ticks().into_iter().map(format_tick).collect::<Vec<_>>().join(" ");
+        assert_eq!(labels(Scale::linear(310.0)), "0 100 200 300 400");
+        assert_eq!(labels(Scale::linear(0.25)), "0 0.05 0.1 0.15 0.2 0.25");
+        assert_eq!(labels(Scale::linear(0.0)), "0 1");
+        assert_eq!(labels(Scale::log(43.0, 460.0)), "20 50 100 200 500");
+        assert_eq!(labels(Scale::log(3.0, 28_000.0)), "10 100 1,000 10,000");
+        assert_eq!(labels(Scale::log(50.0, 50.0)), "50 100");
+        assert_eq!(Scale::log(0.0, 0.0).fraction(0.0), 0.0);
+    }
+}

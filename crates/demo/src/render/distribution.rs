@@ -1,0 +1,99 @@
+//! The latency distribution of a report, drawn from the HdrHistogram: a histogram and a percentile curve.
+
+use crate::analyze::statistics::LatencyDistribution;
+use crate::format::{format_count, format_significant};
+use crate::record::metrics::LatencyPercentilesMs;
+use crate::render::chart::{Canvas, Panel, Scale, Stroke, format_tick};
+use crate::render::page;
+use crate::render::svg::node_color;
+
+const BARS: usize = 60;
+const TOP: f64 = 34.0;
+const BOTTOM: f64 = 190.0;
+const HEIGHT: f64 = BOTTOM + 40.0;
+/// The ticks of the percentile axis. Each has a tenth as many samples above it as the previous one.
+const PERCENTILE_TICKS: [&str; 6] = ["min", "p90", "p99", "p99.9", "p99.99", "p99.999"];
+/// Points of the percentile curve between two ticks.
+const POINTS_PER_TICK: usize = 30;
+
+/// Renders the section with both charts, or nothing if there are no samples.
+pub(crate) fn distribution_section(latencies: &LatencyDistribution) -> String {
+    let Some(summary) = latencies.summary() else { return String::new() };
+    let charts = page::columns(&[histogram(latencies, &summary), percentile_curve(latencies, &summary)]);
+    page::section("Latency distribution (successful requests)", &charts)
+}
+
+/// Counts the samples in equally wide intervals of `axis`.
+fn count_by_bar(latencies: &LatencyDistribution, axis: Scale) -> [u64; BARS] {
+    let mut counts = [0; BARS];
+    for step in latencies.histogram().iter_recorded() {
+        let bar = axis.fraction(step.value_iterated_to() as f64 / 1000.0) * BARS as f64;
+        counts[(bar as usize).min(BARS - 1)] += step.count_at_value();
+    }
+    counts
+}
+
+fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> String {
+    let axis = Scale::log(summary.min, summary.max);
+    let counts = count_by_bar(latencies, axis);
+    let highest = counts.iter().copied().max().unwrap_or(0).max(5);
+    let panel = Panel { top: TOP, bottom: BOTTOM, scale: Scale::linear(highest as f64) };
+    let mut canvas = Canvas::new(HEIGHT, "Histogram of request latency");
+    canvas.grid(&panel, "Requests");
+    let fill = format!("fill=\"{}\" class=\"bar\"", node_color(0));
+    for (bar, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
+        let [left, right] = [bar, bar + 1].map(|edge| edge as f64 / BARS as f64);
+        // Keep a single outlier visible.
+        let top = panel.y(count as f64).min(BOTTOM - 2.5);
+        canvas.rect([left, top, right, BOTTOM], &fill, &format_count(count, "request"));
+    }
+    let markers = [("p50", summary.p50), ("p95", summary.p95), ("p99", summary.p99)];
+    for (name, ms) in markers {
+        canvas.line((axis.fraction(ms), TOP), (axis.fraction(ms), BOTTOM), Stroke::Class(name));
+    }
+    canvas.legend(TOP - 14.0, &markers.map(|(name, _)| (Stroke::Class(name), name)));
+    let ticks = axis.ticks().into_iter().map(|ms| (axis.fraction(ms), format_tick(ms)));
+    canvas.x_axis(BOTTOM, ticks, "Latency (ms, log scale)");
+    canvas.into_figure()
+}
+
+fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> String {
+    // Extend the axis until it includes the slowest sample.
+    let decades = ((latencies.count() as f64).log10().ceil() as usize).clamp(2, PERCENTILE_TICKS.len() - 1);
+    let x = |quantile: f64| -(1.0 - quantile).log10() / decades as f64;
+    let panel = Panel { top: TOP, bottom: BOTTOM, scale: Scale::linear(summary.max) };
+    let mut canvas = Canvas::new(HEIGHT, "Latency by percentile");
+    canvas.grid(&panel, "Latency (ms)");
+    let point = |step: usize| {
+        let quantile = 1.0 - 10f64.powf(-(step as f64) / POINTS_PER_TICK as f64);
+        let micros = latencies.percentile_micros((quantile * 100_000.0).round() as u64)?;
+        Some((x(quantile), panel.y(micros as f64 / 1000.0)))
+    };
+    let points: Vec<_> = (0..=decades * POINTS_PER_TICK).filter_map(point).collect();
+    canvas.curve(&points, Stroke::Color(node_color(0)));
+    for (name, quantile, ms) in [("p50", 0.5, summary.p50), ("p95", 0.95, summary.p95), ("p99", 0.99, summary.p99)] {
+        let (x, y) = (x(quantile), panel.y(ms));
+        canvas.dot((x, y), node_color(0), &format!("{name}: {} ms", format_significant(ms)));
+        canvas.text((x, y - 9.0), "halo middle", name);
+    }
+    let ticks = (0..=decades).map(|decade| (decade as f64 / decades as f64, PERCENTILE_TICKS[decade].to_owned()));
+    canvas.x_axis(BOTTOM, ticks, "Percentile");
+    canvas.into_figure()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn histogram_counts_every_sample_once() {
+        let mut latencies = LatencyDistribution::default();
+        assert_eq!(distribution_section(&latencies), "");
+        [10, 10, 100, 1000].into_iter().for_each(|ms| latencies.record(Duration::from_millis(ms)));
+        let counts = count_by_bar(&latencies, Scale::log(10.0, 1000.0));
+        assert_eq!((counts[0], counts[BARS / 2], counts[BARS - 1], counts.iter().sum()), (2, 1, 1, 4));
+        assert!(!distribution_section(&latencies).contains("NaN"));
+    }
+}

@@ -1,0 +1,122 @@
+//! HdrHistogram output: the percentile distribution (`.hgrm`) and the interval log (`.hlog`).
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::io;
+use std::time::{Duration, UNIX_EPOCH};
+
+use hdrhistogram::serialization::V2DeflateSerializer;
+use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, IntervalLogWriterError, Tag};
+
+use crate::analyze::statistics::LatencyDistribution;
+use crate::load::request_record::{LoadRequestRecord, in_completion_order};
+
+/// Formats the percentile distribution in milliseconds, for the HdrHistogram plotter.
+pub fn format_hgrm(latencies: &LatencyDistribution) -> String {
+    let histogram = latencies.histogram();
+    let mut text = format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
+    let mut samples = 0;
+    for step in histogram.iter_quantiles(5) {
+        samples += step.count_since_last_iteration();
+        let value = step.value_iterated_to() as f64 / 1000.0;
+        let quantile = step.quantile_iterated_to();
+        let _ = write!(text, "{value:>12.3} {quantile:>14.12} {samples:>10}");
+        let _ = if quantile < 1.0 { writeln!(text, " {:>14.2}", 1.0 / (1.0 - quantile)) } else { writeln!(text) };
+    }
+    let (mean, deviation) = (histogram.mean() / 1000.0, histogram.stdev() / 1000.0);
+    let _ = writeln!(text, "#[Mean    = {mean:>12.3}, StdDeviation   = {deviation:>12.3}]");
+    let maximum = histogram.max() as f64 / 1000.0;
+    let _ = writeln!(text, "#[Max     = {maximum:>12.3}, Total count    = {:>12}]", histogram.len());
+    let _ = writeln!(text, "#[Buckets = {:>12}, SubBuckets     = {:>12}]", histogram.buckets(), 2048);
+    text
+}
+
+/// Encodes the interval log in microseconds. Each second has one histogram for all successful requests, one per
+/// operation and one per node.
+///
+/// # Errors
+/// Fails if serialization fails, which should not happen for latency histograms.
+pub fn encode_hlog(records: &[LoadRequestRecord], start_unix_ms: u64) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    write_hlog(&mut bytes, in_completion_order(records), start_unix_ms).map_err(|error| error.to_string())?;
+    Ok(bytes)
+}
+
+/// Like [`encode_hlog`], for a stream of requests in order of completion. Holds only one second's histograms.
+///
+/// # Errors
+/// Fails if `out` cannot be written.
+pub fn write_hlog(
+    out: &mut impl io::Write,
+    samples: impl IntoIterator<Item = LoadRequestRecord>,
+    start_unix_ms: u64,
+) -> io::Result<()> {
+    let start = UNIX_EPOCH + Duration::from_millis(start_unix_ms);
+    let mut serializer = V2DeflateSerializer::new();
+    let mut log = IntervalLogWriterBuilder::new()
+        .add_comment("latency of successful requests in microseconds, per second; tags: operation and node")
+        .with_start_time(start)
+        .with_base_time(start)
+        .with_max_value_divisor(1000.0)
+        .begin_log_with(out, &mut serializer)?;
+    let mut samples = samples.into_iter().peekable();
+    while let Some(second) = samples.peek().map(|sample| sample.finished.as_secs()) {
+        let mut by_tag: BTreeMap<String, LatencyDistribution> = BTreeMap::new();
+        while let Some(sample) = samples.next_if(|sample| sample.finished.as_secs() <= second) {
+            let Some(node) = sample.successful_node() else { continue };
+            for tag in [String::new(), sample.kind.name().to_owned(), format!("node{node}")] {
+                by_tag.entry(tag).or_insert_with(LatencyDistribution::compact).record(sample.latency());
+            }
+        }
+        for (tag, latencies) in &by_tag {
+            let tag = if tag.is_empty() { None } else { Tag::new(tag) };
+            log.write_histogram(latencies.histogram(), Duration::from_secs(second), Duration::from_secs(1), tag)
+                .map_err(|error| match error {
+                    IntervalLogWriterError::IoError(error) => error,
+                    IntervalLogWriterError::SerializeError(error) => io::Error::other(error),
+                })?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
+
+    use super::*;
+    use crate::analyze::statistics::RequestStatistics;
+    use crate::test_fixtures;
+
+    #[test]
+    fn interval_log_round_trips_with_one_line_per_second_and_tag() {
+        let records = [
+            test_fixtures::success_record(0, 1, 0, 500),
+            test_fixtures::success_record(1, 2, 0, 700),
+            test_fixtures::success_record(2, 2, 2000, 2400),
+        ];
+        let bytes = encode_hlog(&records, test_fixtures::START_UNIX_MS).unwrap();
+        let lines: Vec<(u64, String, f64)> = IntervalLogIterator::new(&bytes)
+            .filter_map(|entry| match entry.unwrap() {
+                LogEntry::Interval(line) => {
+                    let tag = line.tag().map_or_else(String::new, |tag| tag.as_str().to_owned());
+                    Some((line.start_timestamp().as_secs(), tag, line.max()))
+                }
+                _ => None,
+            })
+            .collect();
+        let tags: Vec<String> = lines.iter().map(|(second, tag, _)| format!("{second}{tag}")).collect();
+        assert_eq!(tags, ["0", "0node1", "0node2", "0seal", "2", "2node2", "2seal"]);
+        assert!((lines[0].2 - 700.0).abs() < 1.0, "the maximum should be in milliseconds: {}", lines[0].2);
+    }
+
+    #[test]
+    fn percentile_distribution_includes_all_samples() {
+        let records: Vec<_> = (1..=100).map(|index| test_fixtures::success_record(index, 1, 0, index)).collect();
+        let text = format_hgrm(&RequestStatistics::from_records(&records).all);
+        let last = text.lines().rfind(|line| !line.starts_with('#')).unwrap();
+        let fields: Vec<&str> = last.split_whitespace().collect();
+        assert_eq!((fields[1], fields[2]), ("1.000000000000", "100"));
+        assert!(text.contains("Total count    =          100"), "{text}");
+    }
+}

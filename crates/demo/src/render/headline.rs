@@ -1,0 +1,72 @@
+//! The six numbers that every report leads with: throughput, success rate, and mean, p50, p95 and p99 latency.
+
+use image_cloud_client::web::dashboard::run_totals::{RunLatencyMs, RunTotals};
+
+use crate::format::{format_percent, format_significant, format_thousands};
+use crate::record::metrics::{LatencyPercentilesMs, LoadTestMetrics};
+
+/// A formatted headline number.
+pub(crate) struct Tile {
+    pub label: &'static str,
+    pub value: String,
+    pub unit: &'static str,
+    /// Whether the value indicates failed requests.
+    pub is_bad: bool,
+}
+
+pub(crate) fn headline_tiles(metrics: &LoadTestMetrics) -> [Tile; 6] {
+    let tile = |label, value, unit| Tile { label, value, unit, is_bad: false };
+    let latency = |label, pick: fn(&LatencyPercentilesMs) -> f64| match metrics.latency_ms.as_ref().map(pick) {
+        None => tile(label, "–".to_owned(), ""),
+        Some(ms) if ms < 1000.0 => tile(label, format_significant(ms), " ms"),
+        Some(ms) => tile(label, format_significant(ms / 1000.0), " s"),
+    };
+    let throughput = match metrics.requests_per_sec {
+        rate if rate < 1000.0 => format_significant(rate),
+        rate => format_thousands(rate.round() as u64),
+    };
+    [
+        tile("Throughput", throughput, " req/s"),
+        Tile { is_bad: metrics.success_rate < 1.0, ..tile("Success rate", format_percent(metrics.success_rate), "") },
+        latency("Mean latency", |ms| ms.mean),
+        latency("P50 latency", |ms| ms.p50),
+        latency("P95 latency", |ms| ms.p95),
+        latency("P99 latency", |ms| ms.p99),
+    ]
+}
+
+/// Formats the numbers for a terminal: a line of labels and a line of values, without a final newline.
+pub(crate) fn format_headline(metrics: &LoadTestMetrics) -> String {
+    let (mut labels, mut values) = (String::new(), String::new());
+    for Tile { label, value, unit, .. } in headline_tiles(metrics) {
+        let value = value + unit;
+        let width = label.len().max(value.chars().count()) + 2;
+        labels += &format!("{label:<width$}");
+        values += &format!("{value:<width$}");
+    }
+    format!("{}\n{}", labels.trim_end(), values.trim_end())
+}
+
+/// Returns the numbers for the live page.
+pub(crate) fn run_totals(metrics: &LoadTestMetrics) -> RunTotals {
+    let latency_ms =
+        metrics.latency_ms.as_ref().map(|ms| RunLatencyMs { mean: ms.mean, p50: ms.p50, p95: ms.p95, p99: ms.p99 });
+    RunTotals { requests_per_sec: metrics.requests_per_sec, success_rate: metrics.success_rate, latency_ms }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures::sample_report;
+
+    #[test]
+    fn headline_fits_80_columns_with_large_or_missing_values() {
+        let mut metrics = LoadTestMetrics { requests_per_sec: 12_345.6, ..sample_report().metrics };
+        metrics.latency_ms.as_mut().unwrap().p99 = 4321.0;
+        let text = format_headline(&metrics);
+        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+        assert!(text.contains("\n12,346 req/s  98.36%") && text.ends_with("46.0 ms      4.32 s"), "{text}");
+        metrics.latency_ms = None;
+        assert_eq!(format_headline(&metrics).matches('–').count(), 4);
+    }
+}

@@ -1,0 +1,218 @@
+//! `report.html`: the report as one self-contained page. The first screen has the headline numbers, the timeline and the
+//! summary; charts and tables with the details follow.
+
+use image_cloud_base::units::format::format_size;
+
+use crate::analyze::narrative::HEADLINE_SENTENCES;
+use crate::analyze::report::LoadTestReport;
+use crate::format::format_count;
+pub use crate::render::chart::escape;
+use crate::render::distribution::distribution_section;
+use crate::render::headline::headline_tiles;
+use crate::render::page;
+use crate::render::run_conditions::{
+    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_workers,
+};
+use crate::render::sections;
+use crate::render::svg::RunTimeline;
+
+/// The page embeds a copy of `report.json` unless the copy would be larger than this.
+const MAX_EMBEDDED_BYTES: usize = 700_000;
+
+/// Renders the full page.
+pub fn render_html(report: &LoadTestReport) -> String {
+    let timeline = RunTimeline::new(report);
+    let (nodes, notes) = (sections::nodes(report), sections::notes(report));
+    let html = [
+        page::tiles(&headline_tiles(&report.metrics)),
+        overview(report, &timeline),
+        sections::merged_runs(report).to_html(),
+        sections::permissions(report).to_html(),
+        distribution_section(&report.latencies),
+        page::section(nodes.title, &(timeline.load_figure().unwrap_or_default() + &nodes.content_html())),
+        sections::elections(report).to_html(),
+        sections::failures(report).to_html(),
+        sections::latencies(report).to_html(),
+        sections::job_time(report).to_html(),
+        page::columns(&[sections::results(report).to_html(), sections::images(report).to_html()]),
+        sections::errors(report).to_html(),
+        page::section("Conditions", &conditions(report)),
+        page::section("Notes and files", &(notes.content_html() + &related_files(report))),
+        embedded_json(report),
+    ];
+    page::render_page(&format!("Image Cloud load test {}", report.run.id), &subtitle(report), &html.concat())
+}
+
+/// Lists the conditions that matter most when comparing runs.
+fn subtitle(report: &LoadTestReport) -> String {
+    let (run, conditions) = (&report.run, &report.conditions);
+    let parts = [
+        Some(describe_amount(run, conditions)),
+        Some(describe_model(run, conditions)),
+        Some(format_count(run.nodes as u64, "node")),
+        Some(format!("placement: {}", conditions.placement)),
+        describe_workers(run, conditions).map(|workers| format!("workers: {workers}")),
+        describe_delays(conditions).map(|delays| format!("delay: {delays}")),
+        describe_links(conditions).map(|links| format!("links: {links}")),
+        Some(format!("failures: {}", describe_failures(run, conditions))),
+        Some(format!("took {:.1} s", report.totals.duration_s)),
+        Some(report.tool.profile.to_owned()),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
+}
+
+/// Renders the timeline next to the summary and the thresholds.
+fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
+    let caveats: String = timeline.caveats().iter().map(|caveat| page::note(caveat)).collect();
+    let outcome = report.story.first().map_or("Summary", String::as_str);
+    // The tile already shows the throughput. Only an open loop has a target to compare it with.
+    let sentences = report.story.iter().skip(HEADLINE_SENTENCES - usize::from(report.run.rate.is_some()));
+    let summary = sections::thresholds(report).content_html()
+        + &page::list(sentences.map(|text| text.replace(" ms", "\u{a0}ms")));
+    let sections =
+        [page::section("Timeline", &(timeline.draw().into_figure() + &caveats)), page::section(outcome, &summary)];
+    format!("<div class=\"overview\">\n{}</div>\n", page::columns(&sections))
+}
+
+fn conditions(report: &LoadTestReport) -> String {
+    let LoadTestReport { run, conditions, host, tool, .. } = report;
+    let nodes = format_count(run.nodes as u64, "node");
+    let (cluster, no_delay) = match run.attached.is_empty() {
+        true => (format!("{nodes}, local"), "none"),
+        false => (format!("{nodes}, attached"), "unknown"),
+    };
+    page::facts(&[
+        ("Load", describe_amount(run, conditions)),
+        ("Model", describe_model(run, conditions)),
+        ("Operation", run.operation.clone()),
+        ("Cluster", cluster),
+        ("Placement", conditions.placement.clone()),
+        ("Workers per node", describe_workers(run, conditions).unwrap_or_else(|| "unknown".to_owned())),
+        ("Simulated delay", describe_delays(conditions).unwrap_or_else(|| no_delay.to_owned())),
+        ("Emulated links", describe_links(conditions).unwrap_or_else(|| "none".to_owned())),
+        ("Failures", describe_failures(run, conditions)),
+        ("Verification", run.verify.clone()),
+        ("Seed", run.seed.to_string()),
+        ("Host", format!("{}, {}", format_count(host.cores as u64, "core"), format_size(host.memory_bytes))),
+        ("Version", format!("{}, {}", tool.version, tool.profile)),
+    ])
+}
+
+/// Renders links to the run's other files.
+fn related_files(report: &LoadTestReport) -> String {
+    let names = report
+        .files
+        .iter()
+        .filter_map(|path| path.rsplit(std::path::is_separator).next())
+        .filter(|name| *name != "report.html");
+    let local_nodes = report.nodes.iter().filter(|_| report.has_node_logs());
+    let names = names.map(str::to_owned).chain(local_nodes.map(|row| format!("node-{}.log", row.node)));
+    let links: Vec<String> = names.map(|name| page::link(&name, &name)).collect();
+    format!(
+        "<p class=\"note\">In this report's directory: {}. To replay the run, pass the directory to <code>client \
+         dashboard</code>.</p>\n",
+        links.join(", ")
+    )
+}
+
+fn embedded_json(report: &LoadTestReport) -> String {
+    // Escape "<", so that no text in the data can close the element.
+    let data = serde_json::to_string(report).unwrap_or_default().replace('<', "\\u003c");
+    if data.len() > MAX_EMBEDDED_BYTES {
+        return page::note("The raw data is too large to embed in this page. See report.json.");
+    }
+    format!("<script type=\"application/json\" id=\"report\">{data}</script>\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+    use crate::analyze::failure::NodeFailureReport;
+    use crate::analyze::leadership::Election;
+    use crate::analyze::statistics::TimelineBucket;
+    use crate::cluster::node_stats::NodeReportRow;
+    use crate::test_fixtures::{build_report, sample_report};
+
+    #[test]
+    fn page_is_self_contained_and_escapes_data() {
+        let mut report = sample_report();
+        let hostile = "</script><b>x</b>";
+        for text in [
+            &mut report.pictures[0].name,
+            &mut report.nodes[0].address,
+            &mut report.error_examples[0],
+            &mut report.notes[0],
+            &mut report.story[2],
+        ] {
+            *text = hostile.to_owned();
+        }
+        report.errors.insert(hostile.to_owned(), 1);
+        let page = render_html(&report);
+        assert!(!page.contains("http://") && !page.contains("https://"), "the page should not reference the network");
+        assert!(!page.contains("<b>"), "untrusted text became markup");
+        assert_eq!((page.matches("<script").count(), page.matches("</script>").count()), (1, 1));
+        let data = page.split_once("id=\"report\">").unwrap().1.split_once("</script>").unwrap().0;
+        let value: serde_json::Value = serde_json::from_str(data).unwrap();
+        assert_eq!(value["notes"][0], hostile);
+    }
+
+    #[test]
+    fn page_leads_with_headline_numbers_then_timeline() {
+        let page = render_html(&sample_report());
+        let mut rest = page.split_once("<body>").unwrap().1;
+        for expected in [
+            "50 clients × 2 requests = 100 · closed loop · 3 nodes · placement: load",
+            "<dt>Throughput</dt><dd>10.1<small> req/s",
+            "<dt>Success rate</dt><dd class=\"bad\">98.36%",
+            "<dt>P95 latency</dt><dd>46.0<small> ms",
+            "<h2>Timeline</h2>",
+            "<h2>60 of 61 requests succeeded.</h2>",
+            ">FAIL<",
+            "<h2>Latency distribution",
+            "<h2>Elections</h2>",
+            "node\u{a0}2:\u{a0}0.25",
+        ] {
+            rest = rest
+                .split_once(expected)
+                .unwrap_or_else(|| panic!("{expected:?} is missing or misplaced in\n{page}"))
+                .1;
+        }
+    }
+
+    #[test]
+    fn run_without_requests_renders() {
+        assert!(!render_html(&build_report(&[], &[], &[], None)).contains("NaN"));
+    }
+
+    #[test]
+    fn long_run_with_many_nodes_and_failures_stays_under_2_mb() {
+        let mut report = sample_report();
+        let ids = || (1..=9).map(NodeId);
+        report.nodes = ids().map(|node| NodeReportRow { node, ..report.nodes[0].clone() }).collect();
+        let second = TimelineBucket {
+            by_node: ids().map(|node| (node, 111)).collect(),
+            failed: 1,
+            ..report.timeline[0].clone()
+        };
+        report.timeline = (0..1800).map(|t| TimelineBucket { t, ..second.clone() }).collect();
+        report.node_load.interval_s = 4;
+        report.node_load.by_node = ids().map(|node| (node, vec![Some(1.25); 450])).collect();
+        for count in [100, 900] {
+            let times = || (0..count).map(|index| f64::from(index) * 2.0);
+            let failure = |from_s| NodeFailureReport {
+                from_s,
+                until_s: Some(from_s + 1.0),
+                active_again_s: Some(from_s + 1.1),
+                ..report.failures[0].clone()
+            };
+            report.failures = times().map(failure).collect();
+            report.elections = times().map(|at_s| Election { at_s, ..report.elections[0].clone() }).collect();
+            let page = render_html(&report);
+            assert!(page.len() < 2_000_000, "{} bytes", page.len());
+            assert!(page.contains("Each column covers 8 s"));
+            assert_eq!(page.contains("Showing the first 100 of 900 rows."), count == 900);
+        }
+    }
+}

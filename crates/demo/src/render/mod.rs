@@ -1,0 +1,16 @@
+//! Renders a report as text, HTML, SVG, JSON and histogram files.
+
+pub(crate) mod chart;
+pub(crate) mod distribution;
+pub mod files;
+pub mod hdr_histogram;
+pub(crate) mod headline;
+pub mod html;
+pub mod json;
+pub(crate) mod page;
+mod run_conditions;
+pub mod sections;
+pub mod summary;
+pub mod svg;
+pub(crate) mod table;
+pub mod text;

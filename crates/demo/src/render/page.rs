@@ -1,0 +1,63 @@
+//! Building blocks of the HTML reports: the document, cards, tiles and lists. Pages need no scripts or network access.
+//!
+//! Every argument is escaped, except those named `html`.
+
+use crate::render::chart::{self, escape};
+use crate::render::headline::Tile;
+
+const STYLE: &str = include_str!("report.css");
+
+/// Renders a complete document.
+pub(crate) fn render_page(title: &str, subtitle: &str, html: &str) -> String {
+    format!(
+        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
+         content=\"width=device-width, initial-scale=1\">\n<meta name=\"color-scheme\" content=\"light dark\">\n\
+         <title>{title}</title>\n<style>\n{chart_style}{STYLE}</style>\n</head>\n<body>\n<header>\n<h1>{title}</h1>\n\
+         <p>{subtitle}</p>\n</header>\n<main>\n{html}</main>\n</body>\n</html>\n",
+        title = escape(title),
+        subtitle = escape(subtitle),
+        chart_style = chart::STYLE,
+    )
+}
+
+/// Renders a row of large numbers.
+pub(crate) fn tiles(tiles: &[Tile]) -> String {
+    let render = |tile: &Tile| {
+        let class = if tile.is_bad { " class=\"bad\"" } else { "" };
+        let [label, value, unit] = [tile.label, &tile.value, tile.unit].map(escape);
+        format!("<div><dt>{label}</dt><dd{class}>{value}<small>{unit}</small></dd></div>\n")
+    };
+    format!("<dl class=\"tiles\">\n{}</dl>\n", tiles.iter().map(render).collect::<String>())
+}
+
+/// Renders a card with a heading.
+pub(crate) fn section(title: &str, html: &str) -> String {
+    format!("<section>\n<h2>{}</h2>\n{html}</section>\n", escape(title))
+}
+
+/// Places blocks of HTML side by side. On a narrow screen they are stacked.
+pub(crate) fn columns(html: &[String]) -> String {
+    format!("<div class=\"columns\">\n{}</div>\n", html.concat())
+}
+
+/// Renders a small explanatory paragraph.
+pub(crate) fn note(text: &str) -> String {
+    format!("<p class=\"note\">{}</p>\n", escape(text))
+}
+
+/// Renders a list, or nothing if there are no items.
+pub(crate) fn list(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let items: String = items.into_iter().map(|item| format!("<li>{}</li>\n", escape(item.as_ref()))).collect();
+    if items.is_empty() { items } else { format!("<ul>\n{items}</ul>\n") }
+}
+
+/// Renders a grid of labeled values.
+pub(crate) fn facts(facts: &[(&str, String)]) -> String {
+    let render =
+        |(label, value): &(&str, String)| format!("<div><dt>{}</dt><dd>{}</dd></div>\n", escape(label), escape(value));
+    format!("<dl class=\"facts\">\n{}</dl>\n", facts.iter().map(render).collect::<String>())
+}
+
+pub(crate) fn link(href: &str, text: &str) -> String {
+    format!("<a href=\"{}\">{}</a>", escape(href), escape(text))
+}

@@ -1,0 +1,153 @@
+//! The full report as plain text, at most 80 columns wide.
+
+use super::headline::format_headline;
+use super::run_conditions::{
+    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_workers,
+};
+use super::sections;
+use super::table::{Block, Section};
+use crate::analyze::leadership::Election;
+use crate::analyze::report::LoadTestReport;
+use crate::format::{format_count, format_offset, format_thousands, printable, wrap_text};
+use crate::load::host_info::HostMachineSpecs;
+use crate::record::settings::{LoadTestSettings, RunConditions, ToolVersion};
+
+/// Renders the run settings and seed for a run with the default conditions.
+pub fn render_header(tool: &ToolVersion, host: &HostMachineSpecs, run: &LoadTestSettings) -> String {
+    render_header_with_conditions(tool, host, run, &RunConditions::default())
+}
+
+/// Renders the run settings and seed, which the demo also prints before the load starts.
+pub(crate) fn render_header_with_conditions(
+    tool: &ToolVersion,
+    host: &HostMachineSpecs,
+    run: &LoadTestSettings,
+    conditions: &RunConditions,
+) -> String {
+    let (nodes, placement) = (format_count(run.nodes as u64, "node"), format!("placement: {}", conditions.placement));
+    let cluster = if run.attached.is_empty() {
+        let workers = describe_workers(run, conditions).map(|workers| format!("   workers: {workers}"));
+        let delays = describe_delays(conditions).map(|delays| format!("   delay: {delays}"));
+        let links = describe_links(conditions).map(|links| format!("   links: {links}"));
+        format!("{nodes} (local)   {placement}{}", [workers, delays, links].map(Option::unwrap_or_default).concat())
+    } else {
+        format!("{nodes} attached: {}   {placement}", run.attached.join(", "))
+    };
+    let (build, cores) = (&tool.profile, format_count(host.cores as u64, "core"));
+    let lines = [
+        format!("seed {}   {} {}   run {}", run.seed, tool.name, tool.version, run.id),
+        cluster,
+        format!("{}   {}   op: {}", describe_amount(run, conditions), describe_model(run, conditions), run.operation),
+        format!("failures: {}   verify: {}   {build}   {cores}", describe_failures(run, conditions), run.verify),
+    ];
+    lines.map(|line| wrap_text("", &printable(&line), 80) + "\n").concat()
+}
+
+/// Renders the contents of `report.txt`.
+pub fn render_text(report: &LoadTestReport) -> String {
+    render_header_with_conditions(&report.tool, &report.host, &report.run, &report.conditions) + &render_body(report)
+}
+
+/// Renders the report without its header.
+pub fn render_body(report: &LoadTestReport) -> String {
+    let mut text = format!("\n{}\n", format_headline(&report.metrics));
+    if report.run.partial {
+        let (requests, planned) = (report.totals.requests, report.totals.planned);
+        let of_planned = if planned > requests { format!(" of {}", format_thousands(planned)) } else { String::new() };
+        text += &format!("\nPARTIAL: interrupted after {}{of_planned} requests\n", format_thousands(requests));
+    }
+    text += &Section { title: "Summary", blocks: vec![Block::List(report.story.clone())] }.to_text();
+    let details = [
+        sections::results,
+        sections::merged_runs,
+        sections::permissions,
+        sections::thresholds,
+        sections::latencies,
+        sections::job_time,
+        sections::errors,
+        sections::images,
+        sections::elections,
+        sections::failures,
+        sections::nodes,
+        sections::notes,
+    ];
+    text.extend(details.map(|section| section(report).to_text()));
+    text + &footer(report)
+}
+
+/// Formats an election for the report and the live output.
+pub fn election(election: &Election) -> String {
+    format!("{}  {}", format_offset(election.at_s), election.result)
+}
+
+fn footer(report: &LoadTestReport) -> String {
+    let mut steps = Vec::new();
+    if let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
+        let directory = html.trim_end_matches("report.html").trim_end_matches(std::path::is_separator);
+        steps.push(("View charts:", format!("open {html} in a browser")));
+        steps.push(("Replay:", format!("client dashboard {directory}")));
+    }
+    steps.extend(
+        report.merged_from.is_empty().then(|| ("Reproduce:", format!("rerun with --seed {}", report.run.seed))),
+    );
+    steps.push(("Benchmark:", "cargo run --release --bin demo -- --failures none --verify none".to_owned()));
+    steps.push((
+        "Open loop:",
+        format!("cargo run --bin demo -- --rate {}", sustainable_rate(report.metrics.requests_per_sec)),
+    ));
+    let files: String = report.files.iter().map(|file| format!("  {}\n", printable(file))).collect();
+    let steps: String =
+        steps.iter().map(|(purpose, action)| format!("  {purpose:<14}{}\n", printable(action))).collect();
+    format!("\nFILES\n{files}\nNEXT STEPS\n{steps}")
+}
+
+/// Returns a round request rate that the cluster can sustain with one node down: at most two thirds of the measured
+/// throughput.
+fn sustainable_rate(requests_per_sec: f64) -> f64 {
+    let max_rate = (requests_per_sec * 2.0 / 3.0).max(1.0);
+    let power = 10f64.powf(max_rate.log10().floor());
+    (max_rate / power).floor() * power
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::format_percent;
+    use crate::test_fixtures::sample_report;
+
+    #[test]
+    fn text_report_matches_snapshot() {
+        let report = sample_report();
+        let text = render_text(&report);
+        let expected = include_str!("text_snapshot.txt");
+        assert!(text == expected, "the report changed; if that is intended, update text_snapshot.txt to:\n{text}");
+    }
+
+    #[test]
+    fn lines_fit_80_columns() {
+        for line in render_text(&sample_report()).lines() {
+            assert!(line.chars().count() <= 80, "{} columns: {line}", line.chars().count());
+        }
+    }
+
+    #[test]
+    fn wrapping_breaks_only_between_words() {
+        assert_eq!(wrap_text("  ", "one two  three", 80), "  one two  three");
+        assert_eq!(wrap_text("- ", "one two three", 9), "- one two\n  three");
+        assert_eq!(wrap_text("", "a-very-long-word b", 5), "a-very-long-word\nb");
+        assert_eq!(wrap_text("", "took 180 ms, then 2 more", 9), "took\n180 ms,\nthen 2\nmore");
+    }
+
+    #[test]
+    fn suggested_rate_is_round_and_below_throughput() {
+        assert_eq!([0.0, 9.7, 82.0, 400.0, 1900.0].map(sustainable_rate), [1.0, 6.0, 50.0, 200.0, 1000.0]);
+    }
+
+    #[test]
+    fn near_perfect_rate_is_not_rounded_to_100_percent() {
+        assert_eq!(
+            (format_percent(0.99999), format_percent(1.0), format_percent(0.5)),
+            ("99.99%".into(), "100.00%".into(), "50.00%".into())
+        );
+    }
+}

@@ -1,0 +1,206 @@
+//! The conditions of an experiment: its duration, the length of its failures, the placement policy and each node's
+//! capacity and link. [`ConditionArguments`] holds the flags, and [`RunConditions`] their record in the report.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use image_cloud_base::config::JobsConfig;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::membership::MAX_MEMBERS;
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::units::parse::{integer_parser, parse_duration, parse_millis};
+use image_cloud_client::jobs::PlacementPolicy;
+
+use crate::cluster::link_emulator::LinkShape;
+use crate::cluster::node_stats::NodeConditions;
+use crate::record::settings::RunConditions;
+use crate::run::shape_arguments::{Arrivals, ShapeArguments};
+use crate::run::team_arguments::TeamArguments;
+
+/// Clients abandon a request after 30 s, so no job with a longer delay could succeed.
+const MAX_DELAY_MS: u64 = 29_999;
+
+/// How long `--down` outlasts the load: for a new election, the common start of several machines and the last responses.
+const DOWN_MARGIN: Duration = Duration::from_secs(6);
+
+/// The flags that set an experiment's conditions.
+#[derive(Clone, Debug, Default, clap::Args)]
+#[command(about = None, long_about = None)]
+pub struct ConditionArguments {
+    /// Send requests for this long, e.g. 10s or 5m, instead of a fixed number
+    #[arg(long, short = 'd', value_name = "TIME", value_parser = parse_run_duration, conflicts_with = "requests")]
+    pub duration: Option<Duration>,
+    /// Duration of each injected failure, e.g. 3s [default: 20% of the run, at most 5s]
+    #[arg(long, value_name = "TIME", value_parser = parse_failure_duration)]
+    pub fail_for: Option<Duration>,
+    /// Keep N nodes failed for the whole run, the coordinator first; implies --failures none
+    #[arg(long, value_name = "N", value_parser = integer_parser(0..=MAX_MEMBERS as u16 - 1))]
+    pub down: Option<u16>,
+    /// Minimum duration of every job in milliseconds: one value, or one per node, e.g. 50,50,500 [default: 0]
+    #[arg(long, value_name = "MS,...", value_delimiter = ',', value_parser = parse_delay)]
+    pub delay: Vec<u64>,
+    /// Number of image workers: one value, or one per node, e.g. 1,2,8 [default: cores divided by nodes]
+    #[arg(long, value_name = "N,...", value_delimiter = ',', value_parser = integer_parser::<u32>(1..=1024))]
+    pub workers: Vec<u32>,
+    /// Emulated round-trip time between the clients and a node in milliseconds: one value, or one per node, e.g. 2,2,80
+    #[arg(long, value_name = "MS,...", value_delimiter = ',', value_parser = parse_latency)]
+    pub latency: Vec<u64>,
+    /// Emulated bandwidth between the clients and a node in Mbit/s: one value, or one per node, e.g. 200,200,20
+    #[arg(long, value_name = "MBIT,...", value_delimiter = ',', value_parser = parse_bandwidth)]
+    pub bandwidth: Vec<f64>,
+    /// Job placement policy
+    #[arg(long, value_enum, default_value_t = Placement::Load)]
+    pub placement: Placement,
+    #[command(flatten)]
+    pub shape: ShapeArguments,
+    #[command(flatten)]
+    pub team: TeamArguments,
+}
+
+fn parse_run_duration(text: &str) -> Result<Duration, String> {
+    let range = Duration::from_secs(1)..=Duration::from_secs(24 * 3600);
+    Some(parse_duration(text)?).filter(|duration| range.contains(duration)).ok_or_else(|| "expected 1s to 24h".into())
+}
+
+fn parse_failure_duration(text: &str) -> Result<Duration, String> {
+    let range = Duration::from_millis(100)..=Duration::from_secs(600);
+    Some(parse_duration(text)?)
+        .filter(|duration| range.contains(duration))
+        .ok_or_else(|| "expected 100ms to 10m".into())
+}
+
+fn parse_delay(text: &str) -> Result<u64, String> {
+    Some(parse_millis(text)?)
+        .filter(|millis| *millis <= MAX_DELAY_MS)
+        .ok_or_else(|| "expected less than 30s, which is the request timeout".into())
+}
+
+fn parse_latency(text: &str) -> Result<u64, String> {
+    Some(parse_millis(text)?).filter(|millis| *millis <= 2000).ok_or_else(|| "expected at most 2s".into())
+}
+
+fn parse_bandwidth(text: &str) -> Result<f64, String> {
+    let mbit = text.parse().ok().filter(|mbit| (0.1..=100_000.0).contains(mbit));
+    mbit.ok_or_else(|| "expected a number of Mbit/s from 0.1 to 100000, e.g. 20".into())
+}
+
+impl ConditionArguments {
+    /// Returns the emulated link to the node at `index`, or `None` if the run emulates no links.
+    pub(crate) fn link(&self, index: usize) -> Option<LinkShape> {
+        let (latency, mbit_per_s) = (value_for_node(&self.latency, index), value_for_node(&self.bandwidth, index));
+        let round_trip = Duration::from_millis(latency.unwrap_or(0));
+        (latency.is_some() || mbit_per_s.is_some()).then_some(LinkShape { round_trip, mbit_per_s })
+    }
+
+    /// Returns the length of a failure that covers a timed run, unless that exceeds the limit of a simulated failure.
+    pub(super) fn down_duration(&self) -> Option<Duration> {
+        let duration = self.duration? + self.shape.warm_up.unwrap_or_default() + DOWN_MARGIN;
+        (duration <= SimulateFailureRequest::MAX_DURATION).then_some(duration)
+    }
+
+    /// An emulated link has two sockets of its own for each connection.
+    pub(crate) fn sockets_per_connection(&self) -> u32 {
+        if self.link(0).is_some() { 3 } else { 1 }
+    }
+
+    /// Returns the job settings of each of the demo's own nodes.
+    ///
+    /// Every node can queue all `concurrent_requests`. With shorter queues, a run with many clients would measure their
+    /// backoff after rejections instead of the cluster.
+    pub fn node_jobs(&self, nodes: u16, cores: usize, concurrent_requests: u32) -> Vec<JobsConfig> {
+        let defaults = JobsConfig::default();
+        let default_workers = (cores / usize::from(nodes)).max(1) as u32;
+        let jobs = |index: usize| {
+            let workers = value_for_node(&self.workers, index).unwrap_or(default_workers);
+            JobsConfig {
+                workers,
+                waiting_per_worker: defaults.waiting_per_worker.max(concurrent_requests.div_ceil(workers)),
+                simulated_delay_ms: value_for_node(&self.delay, index).unwrap_or(0),
+                ..defaults.clone()
+            }
+        };
+        (0..usize::from(nodes)).map(jobs).collect()
+    }
+}
+
+/// Returns a node's value from a list that has no value, one for all nodes, or one per node.
+fn value_for_node<T: Copy>(values: &[T], index: usize) -> Option<T> {
+    values.get(index).or(values.first()).copied()
+}
+
+/// How jobs are assigned to nodes. All policies share one retry policy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Placement {
+    /// The coordinator assigns each job by load
+    #[default]
+    Load,
+    /// Clients use the nodes in turn
+    RoundRobin,
+    /// Clients use one node, and another only if it fails
+    Single,
+}
+
+impl Placement {
+    /// Returns the name used in flags and reports.
+    pub const fn name(self) -> &'static str {
+        self.policy().as_str()
+    }
+
+    /// Returns the client's implementation of this policy.
+    pub const fn policy(self) -> PlacementPolicy {
+        match self {
+            Placement::Load => PlacementPolicy::Load,
+            Placement::RoundRobin => PlacementPolicy::RoundRobin,
+            Placement::Single => PlacementPolicy::Single,
+        }
+    }
+}
+
+impl RunConditions {
+    /// Describes a run. `node_jobs` has the settings of the demo's own nodes, and is empty for an attached cluster.
+    pub fn new(arguments: &ConditionArguments, node_jobs: &[JobsConfig]) -> RunConditions {
+        let node = |(id, jobs): (u16, &JobsConfig)| NodeConditions {
+            node: NodeId(id),
+            workers: jobs.workers,
+            delay_ms: Some(jobs.simulated_delay_ms),
+        };
+        let (shape, seconds) = (&arguments.shape, |time: Option<Duration>| time.map(|time| time.as_secs_f64()));
+        RunConditions {
+            duration_s: seconds(arguments.duration),
+            fail_for_s: seconds(arguments.fail_for),
+            placement: arguments.placement.name().to_owned(),
+            nodes: (1..).zip(node_jobs).map(node).collect(),
+            latency_ms: arguments.latency.clone(),
+            bandwidth_mbit: arguments.bandwidth.clone(),
+            down: arguments.down.unwrap_or(0),
+            warm_up_s: seconds(shape.warm_up),
+            ramp_s: seconds(shape.ramp),
+            arrivals: if shape.arrivals == Some(Arrivals::Poisson) { "poisson" } else { "uniform" }.to_owned(),
+            timeout_s: seconds(shape.timeout),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_value_applies_to_all_nodes_and_a_list_to_each() {
+        let arguments = ConditionArguments { delay: vec![50], workers: vec![1, 2, 8], ..Default::default() };
+        let conditions = RunConditions::new(&arguments, &arguments.node_jobs(3, 2, 10));
+        let nodes: Vec<_> = conditions.nodes.iter().map(|node| (node.node.0, node.workers, node.delay_ms)).collect();
+        assert_eq!(nodes, [(1, 1, Some(50)), (2, 2, Some(50)), (3, 8, Some(50))]);
+        assert_eq!(conditions.uniform_workers(), None);
+
+        let defaults = ConditionArguments::default();
+        assert_eq!(RunConditions::new(&defaults, &defaults.node_jobs(3, 8, 10)).uniform_workers(), Some(2));
+    }
+
+    #[test]
+    fn every_node_can_queue_all_concurrent_requests() {
+        let arguments = ConditionArguments { workers: vec![1, 3, 100], ..Default::default() };
+        let queues: Vec<u32> = arguments.node_jobs(3, 2, 1000).iter().map(|jobs| jobs.waiting_per_worker).collect();
+        assert_eq!(queues, [1000, 334, 32]);
+    }
+}

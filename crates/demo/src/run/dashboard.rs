@@ -1,0 +1,53 @@
+//! The live page for a run. It has almost no overhead while no browser is connected, and the run continues if it cannot
+//! be served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use image_cloud_client::ClientSettings;
+use image_cloud_client::web::dashboard::fault_buttons::{DashboardButtonSet, KillNodeFn};
+use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
+use image_cloud_client::web::dashboard::{self, DashboardServer};
+
+use crate::cluster::local_cluster::SharedLocalCluster;
+use crate::cluster::observer::DemoClusterObserver;
+use crate::console::progress::ProgressDisplay;
+use crate::console::terminal;
+
+/// Delay before a killed node is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(8);
+
+/// Serves the page and prints its URL. Failure injection buttons are shown only for the demo's own cluster.
+pub fn open(
+    settings: ClientSettings,
+    live_stats: &SharedRequestStats,
+    local_cluster: Option<&SharedLocalCluster>,
+    observer: &Arc<DemoClusterObserver>,
+    progress: &ProgressDisplay,
+) -> Option<DashboardServer> {
+    let buttons = local_cluster.map_or_else(DashboardButtonSet::default, |local_cluster| {
+        let killer = Arc::new(local_cluster.killer(RESTART_DELAY));
+        let observer = observer.clone();
+        let kill: KillNodeFn = Arc::new(move |node| {
+            let (killer, observer) = (killer.clone(), observer.clone());
+            Box::pin(async move {
+                killer(node).map_err(|error| error.to_string())?;
+                observer.record_kill(node, "killed from the live page");
+                Ok(format!("killed node {node}; it will restart in {} s", RESTART_DELAY.as_secs()))
+            })
+        });
+        DashboardButtonSet::All(Some(kill))
+    });
+    // Non-interactive demos may run concurrently, so use any free port.
+    let port = if terminal::is_terminal() { dashboard::DEFAULT_PORT } else { 0 };
+    match dashboard::open(port, settings, Some(live_stats.clone()), buttons) {
+        Ok(page) => {
+            progress.println(&format!("live page: {}", page.address));
+            Some(page)
+        }
+        Err(error) => {
+            progress.println(&format!("cannot serve the live page: {error}"));
+            None
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Keeps the cluster running after the report in interactive use, injecting random failures and showing events until
+//! Ctrl-C. A terminal shows only the latest event, on one line, so that the summary stays on the screen.
+
+use std::time::Duration;
+
+use image_cloud_base::time::now;
+
+use crate::cluster::failure_scenario::RandomFailureScheduler;
+use crate::cluster::observer::PolledClusterState;
+use crate::console::terminal;
+use crate::format::{format_offset, seconds_since};
+use crate::run::options::FailureInjectionMode;
+use crate::run::scenario_driver::{POLL_INTERVAL, build_observation, execute_command};
+use crate::run::setup::PreparedLoadTest;
+
+/// Idle time after which the node states are printed to a file or pipe.
+const STATE_LINE_INTERVAL: Duration = Duration::from_secs(30);
+/// Moves the cursor to the start of the line and clears the line.
+const ERASE_LINE: &str = "\r\u{1b}[K";
+
+/// Injects failures and prints events until the output is closed. The caller drops the future on Ctrl-C. Printed times
+/// are relative to `start_unix_ms`, the start of the load.
+pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
+    let PreparedLoadTest { options, cluster, observer, own, .. } = prepared;
+    let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
+    // Inject failures into an attached cluster only on request. With `--failures random`, the demo's nodes simulate
+    // failures themselves.
+    let may_fail = own.is_some() || options.arguments.failures.is_some_and(|mode| mode != FailureInjectionMode::None);
+    let injects_failures = may_fail && options.failures != FailureInjectionMode::Random;
+    let start = now();
+    let failure_note = if injects_failures {
+        "and the demo will occasionally inject a failure"
+    } else {
+        "and the demo will not inject failures"
+    };
+    if !terminal::print(&format!("\nThe nodes are still running, {failure_note}.\nPress Ctrl-C to stop them.\n")) {
+        return;
+    }
+    let mut random_failures = RandomFailureScheduler::new(options.seed, Duration::ZERO);
+    let mut output = match terminal::is_terminal() {
+        true => EventOutput::StatusLine { latest_event: String::new(), shown: String::new() },
+        false => EventOutput::Log { next_state_line: STATE_LINE_INTERVAL },
+    };
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let events = observer.poll_lines(start_unix_ms).await;
+        let (elapsed, snapshot) = (now().since(start), observer.snapshot());
+        let timestamp = format_offset(seconds_since(start_unix_ms, observer.now_ms()));
+        if injects_failures {
+            for command in random_failures.step(&build_observation(elapsed, 0, &snapshot)) {
+                let at_unix_ms = observer.now_ms();
+                let (Ok(line) | Err(line)) = execute_command(cluster, inputs.as_ref(), &command).await;
+                observer.record_action(at_unix_ms, line);
+            }
+        }
+        if !terminal::print(&output.update(&events, &snapshot, elapsed, &timestamp, terminal::columns())) {
+            return;
+        }
+    }
+}
+
+/// How events and node states are shown.
+enum EventOutput {
+    /// One line that is rewritten in place.
+    StatusLine { latest_event: String, shown: String },
+    /// One line per event, followed by the node states.
+    Log { next_state_line: Duration },
+}
+
+impl EventOutput {
+    /// Returns the text to print after one poll.
+    fn update(
+        &mut self,
+        events: &[String],
+        snapshot: &PolledClusterState,
+        elapsed: Duration,
+        timestamp: &str,
+        columns: usize,
+    ) -> String {
+        match self {
+            EventOutput::StatusLine { latest_event, shown } => {
+                if let Some(event) = events.last().and_then(|event| event.lines().next()) {
+                    *latest_event = event.replace(char::is_control, " ");
+                }
+                let line = format!("nodes {}   {latest_event}", snapshot.compact_line());
+                // A line that wraps cannot be erased.
+                let line: String = line.trim_end().chars().take(columns.saturating_sub(1)).collect();
+                if line == *shown {
+                    return String::new();
+                }
+                *shown = line;
+                format!("{ERASE_LINE}{shown}")
+            }
+            EventOutput::Log { next_state_line } => {
+                let mut text: String = events.iter().flat_map(|event| [event.trim_end(), "\n"]).collect();
+                if !events.is_empty() || elapsed >= *next_state_line {
+                    text += &format!("{timestamp}  nodes {}\n", snapshot.line());
+                    *next_state_line = elapsed + STATE_LINE_INTERVAL;
+                }
+                text
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn terminal_never_scrolls_and_a_log_keeps_every_event() {
+        let snapshot = PolledClusterState { nodes: [(NodeId(1), None)].into(), coordinator: None };
+        let events = ["first".to_owned(), "second event, which is long\n  details".to_owned()];
+        let update = |output: &mut EventOutput, events| output.update(events, &snapshot, Duration::ZERO, "t", 35);
+
+        let mut status = EventOutput::StatusLine { latest_event: String::new(), shown: String::new() };
+        assert_eq!(update(&mut status, &events[..]), format!("{ERASE_LINE}nodes 1 unreachable   second event"));
+        assert_eq!(update(&mut status, &[]), "");
+
+        let mut log = EventOutput::Log { next_state_line: STATE_LINE_INTERVAL };
+        assert_eq!(update(&mut log, &[]), "");
+        assert_eq!(update(&mut log, &events[..]), format!("first\n{}\nt  nodes 1 unreachable\n", events[1]));
+    }
+}

@@ -1,0 +1,176 @@
+//! A single run and its phases: setup, load, report, and random failures until Ctrl-C.
+
+pub mod conditions;
+pub mod dashboard;
+pub mod idle_after_report;
+pub mod load_phase;
+pub(crate) mod nodes_down;
+pub mod options;
+pub mod scenario_driver;
+pub mod setup;
+pub mod shape_arguments;
+pub mod team_arguments;
+
+use anyhow::Result;
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_client::web::dashboard::with_report_path;
+
+use self::load_phase::{RecordedLoad, run_load_into};
+use self::nodes_down::NodesDown;
+use self::options::{DemoArguments, DemoRunOptions};
+use self::setup::{PreparedLoadTest, prepare};
+use crate::analyze::report::LoadTestReport;
+use crate::analyze::run_analysis::report_of;
+use crate::analyze::threshold::ThresholdMetric;
+use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
+use crate::console::terminal;
+use crate::load::input_images::InputImage;
+use crate::load::share_workload::reconcile::ViewReconciliationTotals;
+use crate::record::manifest::RunManifest;
+use crate::record::request_csv::RequestCsv;
+use crate::record::run_directory;
+use crate::record::run_record::RunRecord;
+use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
+use crate::render::files::write_report_files;
+use crate::render::{headline, summary, text};
+
+const EXIT_THRESHOLD_MISSED: u8 = 99;
+
+/// A run whose load has ended.
+pub(crate) struct FinishedRun {
+    pub record: RunRecord,
+    /// Whether the record is completely in its directory.
+    pub written: Result<()>,
+    pub interrupted_by: Option<ShutdownSignal>,
+    pub all_recovered: bool,
+}
+
+impl FinishedRun {
+    /// Sends the load at once, and records it.
+    pub async fn record(
+        prepared: &mut PreparedLoadTest,
+        signals: &ShutdownSignalWatcher,
+        down: NodesDown,
+    ) -> Result<Self> {
+        let images: Vec<InputImageStats> = prepared.pictures.iter().map(image_row).collect();
+        let csv = run_directory::start_recording(&prepared.directory, &images)?;
+        let load = run_load_into(prepared, signals, down, csv).await?;
+        let (interrupted_by, all_recovered) = (load.result.cut_short_by, load.result.all_back);
+        let (record, written) = record_run(prepared, images, load);
+        Ok(FinishedRun { record, written, interrupted_by, all_recovered })
+    }
+
+    /// Prints the report and writes its files. Returns its summary.
+    pub fn publish(self, report: &LoadTestReport, arguments: &DemoArguments) -> Result<String> {
+        let is_settled = self.all_recovered || self.interrupted_by.is_some();
+        // Show a short summary on a terminal and the full report when output is redirected.
+        let summary = summary::render_summary(report, is_settled, terminal::detect_color_mode());
+        let body = (!terminal::is_terminal()).then(|| text::render_body(report));
+        terminal::print(body.as_ref().unwrap_or(&summary));
+        // Print before reporting errors, so that the user still gets the results if the disk is full.
+        let rendered = write_report_files(&self.record.directory, report, self.record.requests.records());
+        if rendered.is_ok() && arguments.out.is_none() {
+            run_directory::update_latest_link(&report.run.id);
+        }
+        rendered.and(self.written).map(|()| summary)
+    }
+}
+
+/// Performs the run and returns its exit code.
+pub(crate) async fn run(options: DemoRunOptions, signals: &ShutdownSignalWatcher) -> Result<u8> {
+    let start = async {
+        let prepared = prepare(options).await?;
+        anyhow::Ok((NodesDown::begin(&prepared).await?, prepared))
+    };
+    let (down, mut prepared) = match signals.run_until_interrupted(start).await {
+        Ok(started) => started?,
+        Err(signal) => return Ok(signal.exit_code()),
+    };
+    let finished = FinishedRun::record(&mut prepared, signals, down).await?;
+    let (interrupted_by, all_recovered) = (finished.interrupted_by, finished.all_recovered);
+    let report = report_of(&finished.record);
+    prepared.progress.end();
+    let story = [vec!["The run has finished.".to_owned()], report.story.clone()].concat();
+    prepared.answers.set_final_totals(headline::run_totals(&report.metrics));
+    prepared.answers.finish(with_report_path(story, &prepared.directory));
+    let summary = finished.publish(&report, &prepared.options.arguments)?;
+    if let Some(signal) = interrupted_by {
+        return Ok(signal.exit_code());
+    }
+    let arguments = &prepared.options.arguments;
+    if arguments.keep_running || (terminal::is_terminal() && !arguments.exit) {
+        let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
+        if signals.run_until_interrupted(keep_alive).await.is_err() {
+            terminal::print(&format!("\nstopping\n{summary}"));
+        }
+    }
+    Ok(exit_code(arguments, &report, all_recovered))
+}
+
+/// Writes the settings, the observations and the events next to the requests.
+fn record_run(
+    prepared: &PreparedLoadTest,
+    images: Vec<InputImageStats>,
+    load: RecordedLoad<RequestCsv>,
+) -> (RunRecord, Result<()>) {
+    let PreparedLoadTest { options, run, conditions, host, directory, observer, own, .. } = prepared;
+    let RecordedLoad { result, sink, writes, generator_limits, pauses_ms } = load;
+    let (arguments, start_ms, cluster) = (&options.arguments, result.start_unix_ms, observer.observations());
+    let nodes = if own.is_some() { conditions.nodes.clone() } else { observer.node_conditions() };
+    let manifest = RunManifest {
+        tool: ToolVersion::current(),
+        host: host.clone(),
+        run: LoadTestSettings { started_unix_ms: start_ms, partial: result.cut_short_by.is_some(), ..run.clone() },
+        conditions: RunConditions { nodes, ..conditions.clone() },
+        planned: conditions.duration_s.is_none().then(|| arguments.total()),
+        target_in_flight: run.rate.is_none().then(|| arguments.concurrent_requests()),
+        images,
+        thresholds: arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect(),
+        cluster,
+        demo_process: result.demo_process,
+        verification: result.verification,
+        generator_limits,
+        pauses_ms,
+        writes,
+        rights: result.rights,
+        notes: result.notes,
+        merged_from: Vec::new(),
+    };
+    let mut events = observer.events();
+    events.retain(|event| own.is_some() || event.at_unix_ms >= start_ms || describes_state(event));
+    events.sort_by_key(|event| event.at_unix_ms);
+    RunRecord::write(directory, manifest, events, sink)
+}
+
+/// Whether an event from before the load may be needed to know the nodes' states and roles.
+fn describes_state(event: &NodeEvent) -> bool {
+    use NodeEventKind::{CoordinatorKnown, Elected, HandedOver, LinkFaults, StateChanged};
+    matches!(
+        event.what,
+        StateChanged { .. } | Elected(_) | CoordinatorKnown { .. } | HandedOver { .. } | LinkFaults { .. }
+    )
+}
+
+fn image_row(image: &InputImage) -> InputImageStats {
+    InputImageStats {
+        name: image.name.clone(),
+        format: image.format,
+        width: image.size.0,
+        height: image.size.1,
+        bytes: image.bytes.len() as u64,
+        answers: 0,
+        mean_answer_bytes: None,
+    }
+}
+
+pub(crate) fn exit_code(arguments: &DemoArguments, report: &LoadTestReport, all_recovered: bool) -> u8 {
+    if !report.meets_thresholds() {
+        return EXIT_THRESHOLD_MISSED;
+    }
+    // A success rate threshold overrides the default of zero failures. Incorrect responses are never tolerated.
+    let tolerates_failures =
+        arguments.threshold.iter().any(|threshold| threshold.metric == ThresholdMetric::SuccessRate);
+    let is_complete = report.totals.failed == 0 || tolerates_failures;
+    let rights_are_consistent = report.rights.as_ref().is_none_or(ViewReconciliationTotals::is_valid);
+    u8::from(!(rights_are_consistent && is_complete && report.totals.wrong == 0 && all_recovered))
+}

@@ -1,0 +1,563 @@
+//! The demo's command line: [`DemoArguments`] holds the parsed flags and [`DemoRunOptions`] the validated settings.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Parser, ValueEnum};
+use image_cloud_base::cli::split_hints;
+use image_cloud_base::config::secrets::{self, AdminToken, SecretsError};
+use image_cloud_base::platform::process::{OPEN_FILE_LIMIT_SETTING, max_open_file_limit};
+use image_cloud_base::protocol::membership::MAX_MEMBERS;
+use image_cloud_base::units::parse::integer_parser;
+use image_cloud_client::ClientCredentials;
+use thiserror::Error;
+
+use crate::analyze::threshold::MetricThreshold;
+use crate::load::request_plan::OperationMix;
+use crate::load::verification_workers::ResponseVerifyMode;
+use crate::load::{generator_limits, share_workload};
+use crate::run::conditions::{ConditionArguments, Placement};
+use crate::{compare_runs, lesson, tour};
+
+const EXAMPLES: &str = "\
+Examples:
+  demo                             run 3 nodes and 50 clients, with two failures
+  demo tour                        follow one photo through encryption
+  demo lesson                      choose one of five guided experiments
+  demo compare runs/A runs/B       compare two runs
+  demo --clients 10 --requests 20 --seed 7
+                                   start a small, reproducible run
+  demo --duration 30s --fail-for 3s
+                                   run for 30 s, with two failures of 3 s
+  demo --delay 50,50,500 --placement round-robin --duration 10s
+                                   slow down node 3, and ignore the nodes' load
+  demo --workers 1,2,8 --delay 200 --duration 10s
+                                   give the nodes unequal capacity
+  demo --bandwidth 200,200,20 --latency 5 --duration 10s
+                                   put node 3 behind a slow link
+  demo -c 1,10,50 --placement load,round-robin -d 10s --repeat 3
+                                   run every combination, and chart the results
+  demo --down 0,1,2 --duration 10s --warm-up 2s
+                                   compare runs with 0, 1 and 2 nodes down
+  demo merge runs/A runs/B         combine runs from two client machines
+  demo --op mix --images DIR       encrypt and label your own images
+  demo --op share                  race recipients for views while nodes fail
+  demo --failures none --verify none
+                                   measure performance only
+  demo --rate 300 --threshold \"p95<250ms\"
+                                   send 300 req/s; exit 99 if p95 is too high
+  demo --attach                    use the nodes that are running here
+  demo --attach 127.0.0.1:8001     use the cluster of this node
+  demo --attach --machines 3       send the load from three computers
+  demo --attach --assist           be one of the other two";
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0         success
+  1         a request failed, a response was incorrect, or a machine was lost
+  2         usage error
+  3         run not found
+  4         cluster or machine unavailable
+  6         corrupt run
+  99        a threshold failed
+  130, 143  interrupted by Ctrl-C, or by SIGTERM or SIGHUP; the report is partial";
+
+/// Start a cluster, send it images while injecting failures, verify every response and print a report
+#[derive(Clone, Debug, Parser)]
+#[command(name = "demo", bin_name = "demo", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct DemoArguments {
+    /// Subcommand to run instead of a load test.
+    #[command(subcommand)]
+    pub command: Option<DemoSubcommand>,
+    /// Number of concurrent clients
+    #[arg(long, short = 'c', default_value_t = 50, value_name = "N", value_parser = integer_parser::<u32>(1..=10_000))]
+    pub clients: u32,
+    /// Number of requests per client
+    #[arg(long, short = 'n', default_value_t = 200, value_name = "N", value_parser = integer_parser::<u32>(1..=1_000_000))]
+    pub requests: u32,
+    /// Number of nodes to start
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = integer_parser(1..=MAX_MEMBERS as u16), conflicts_with = "attach")]
+    pub nodes: u16,
+    /// Operation to request
+    #[arg(long, value_enum, default_value_t = OperationMix::Seal)]
+    pub op: OperationMix,
+    /// Use the image files in this directory (not recursive) [default: eight images generated from the seed]
+    #[arg(long, value_name = "DIR")]
+    pub images: Option<PathBuf>,
+    /// Total request rate in req/s (open loop); latency is measured from the scheduled send time
+    #[arg(long, short = 'r', value_name = "R")]
+    pub rate: Option<f64>,
+    /// Failure injection mode [default: scenario, or none with --attach]
+    #[arg(long, value_enum)]
+    pub failures: Option<FailureInjectionMode>,
+    #[command(flatten)]
+    pub conditions: ConditionArguments,
+    /// Random seed, printed at the start of the run [default: generated]
+    #[arg(long, value_name = "SEED")]
+    pub seed: Option<u64>,
+    /// Responses to verify: all, none, or a sample of about N
+    #[arg(long, default_value = "all", value_name = "all|none|N")]
+    pub verify: ResponseVerifyMode,
+    /// Pass/fail threshold, e.g. "p95<250ms" or "success_rate>=1"; can be repeated; exits with code 99 on failure
+    #[arg(long, value_name = "EXPR", value_parser = parse_threshold)]
+    pub threshold: Vec<MetricThreshold>,
+    /// Use a running cluster instead of starting one: the HTTP address of one or more of its nodes
+    #[arg(long, value_name = "URL,...", value_delimiter = ',')]
+    pub attach: Vec<String>,
+    /// With --attach: cluster key for verifying encrypted images [default: data/cluster/cluster.key]
+    #[arg(long, value_name = "PATH", requires = "attach")]
+    pub cluster_key: Option<PathBuf>,
+    /// With --attach: CA certificate for https addresses
+    #[arg(long, env = "CLOUD_CA", value_name = "FILE")]
+    pub ca: Option<PathBuf>,
+    /// With --attach: admin token file [default: data/cluster/admin.token, if it exists]
+    #[arg(long, env = "CLOUD_ADMIN_TOKEN_FILE", value_name = "FILE")]
+    pub admin_token_file: Option<PathBuf>,
+    /// Output directory for the report [default: runs/TIME-ID]
+    #[arg(long, value_name = "DIR")]
+    pub out: Option<PathBuf>,
+    /// After the report, keep the cluster running with random failures until Ctrl-C (the default in a terminal)
+    #[arg(long, conflicts_with = "exit")]
+    pub keep_running: bool,
+    /// Exit after the report, even in a terminal
+    #[arg(long)]
+    pub exit: bool,
+    /// Hide the progress bar
+    #[arg(long)]
+    pub no_progress: bool,
+    /// Do not serve the live page
+    #[arg(long)]
+    pub no_page: bool,
+}
+
+/// Parses a threshold. Clap prints the error, so its hint must already be on a separate line.
+fn parse_threshold(text: &str) -> Result<MetricThreshold, String> {
+    text.parse().map_err(split_hints)
+}
+
+/// Alternatives to the default load test.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum DemoSubcommand {
+    /// Follow one photo through encryption, step by step, with illustrations
+    Tour(tour::TourArguments),
+    /// Run five guided experiments with node failures and network partitions
+    Lesson(lesson::LessonArguments),
+    /// Compare two runs and show whether the differences exceed noise
+    Compare(compare_runs::CompareArguments),
+}
+
+/// How failures are injected during the load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FailureInjectionMode {
+    /// No failures
+    None,
+    /// The coordinator fails at 25% of the run, and another node at 65%
+    Scenario,
+    /// Every 30 s, each node has a 20% chance of failing for 10 to 20 s
+    Random,
+}
+
+/// Invalid or conflicting arguments (exit code 2). Each message names the flags involved.
+#[derive(Debug, Error, PartialEq, Eq)]
+pub enum CliUsageError {
+    #[error("--rate {0} is out of range; hint: use a rate from 0.1 to 100000 req/s")]
+    Rate(String),
+    #[error(
+        "--clients {clients} × --requests {requests} is {total} requests, but a run is limited to {}; hint: lower \
+         --clients or --requests, or use --duration",
+        DemoRunOptions::MAX_TOTAL_REQUESTS
+    )]
+    TooMany { clients: u32, requests: u32, total: u64 },
+    #[error("--op share requires at least two clients; hint: use --clients 2 or more")]
+    Alone,
+    #[error(
+        "--verify {verify} requires the attached cluster's key: {why}; hint: specify the key with \
+         --cluster-key PATH, or use --verify none"
+    )]
+    NoKey { verify: String, looked_at: String, why: String },
+    #[error(
+        "--attach \"{0}\" is not a valid address; hint: use http://HOST:PORT or https://HOST:PORT, separating \
+         multiple addresses with commas"
+    )]
+    Address(String),
+    #[error("{flag}: {why}")]
+    Secret { flag: &'static str, why: String },
+    #[error(
+        "{flag} has {values} values, but --nodes is {nodes}; hint: specify one value for all nodes, or one per node"
+    )]
+    ListLength { flag: &'static str, values: usize, nodes: u16 },
+    #[error("{flag} cannot be used with {other}; hint: {hint}")]
+    Conflict { flag: &'static str, other: &'static str, hint: &'static str },
+    #[error(
+        "--clients {clients} needs {needed} open files, but the limit is {limit}; hint: use fewer clients, or raise \
+         the hard limit to {needed} ({})",
+        OPEN_FILE_LIMIT_SETTING
+    )]
+    OpenFiles { clients: u32, needed: u64, limit: u64 },
+}
+
+/// The cluster to run against.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClusterTarget {
+    Own {
+        /// Number of local nodes to start.
+        nodes: u16,
+    },
+    /// A cluster that is already running.
+    Attached {
+        /// Node addresses, as `http://host:port` or `https://host:port`.
+        addresses: Vec<String>,
+    },
+}
+
+impl DemoArguments {
+    /// Returns the number of requests that the clients keep in flight in the closed-loop model.
+    pub fn concurrent_requests(&self) -> u32 {
+        self.clients * if self.op == OperationMix::Share { share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT } else { 1 }
+    }
+
+    /// Returns the total number of requests across all clients, unless the run has a `--duration`.
+    pub fn total(&self) -> u64 {
+        u64::from(self.clients) * u64::from(self.requests)
+    }
+}
+
+/// Validated arguments with defaults applied.
+#[derive(Clone, Debug)]
+pub struct DemoRunOptions {
+    /// The raw arguments.
+    pub arguments: DemoArguments,
+    pub target: ClusterTarget,
+    pub failures: FailureInjectionMode,
+    pub seed: u64,
+    /// The attached cluster's key, if verification needs it.
+    pub cluster_key: Option<secrets::ClusterKeyBytes>,
+    /// Admin token and trusted CAs for an attached cluster.
+    pub credentials: ClientCredentials,
+}
+
+impl DemoRunOptions {
+    /// Maximum requests in a run without `--duration`.
+    pub const MAX_TOTAL_REQUESTS: u64 = 5_000_000;
+    /// Default cluster key path for a cluster on this machine.
+    pub const DEFAULT_KEY: &str = "data/cluster/cluster.key";
+    /// Default admin token path for a cluster on this machine.
+    pub const DEFAULT_TOKEN: &str = "data/cluster/admin.token";
+
+    /// Validates the arguments and applies defaults. Uses `fresh_seed` if no seed is given.
+    ///
+    /// # Errors
+    /// Fails on invalid or conflicting arguments.
+    pub fn resolve(arguments: DemoArguments, fresh_seed: u64) -> Result<DemoRunOptions, CliUsageError> {
+        if let Some(rate) = arguments.rate
+            && !(0.1..=100_000.0).contains(&rate)
+        {
+            return Err(CliUsageError::Rate(rate.to_string()));
+        }
+        let total = arguments.total();
+        if total > Self::MAX_TOTAL_REQUESTS && arguments.conditions.duration.is_none() {
+            return Err(CliUsageError::TooMany { clients: arguments.clients, requests: arguments.requests, total });
+        }
+        if arguments.op == OperationMix::Share && arguments.clients < 2 {
+            return Err(CliUsageError::Alone);
+        }
+        let target = if arguments.attach.is_empty() {
+            ClusterTarget::Own { nodes: arguments.nodes }
+        } else {
+            ClusterTarget::Attached {
+                addresses: arguments.attach.iter().map(|text| parse_address(text)).collect::<Result<_, _>>()?,
+            }
+        };
+        let is_attached = matches!(target, ClusterTarget::Attached { .. });
+        let is_quiet = is_attached || arguments.conditions.down.is_some();
+        let default_failures = if is_quiet { FailureInjectionMode::None } else { FailureInjectionMode::Scenario };
+        let failures = arguments.failures.unwrap_or(default_failures);
+        check_conditions(&arguments, failures)?;
+        check_open_files(&arguments, max_open_file_limit())?;
+        let needs_cluster_key = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
+        let cluster_key = if is_attached && needs_cluster_key {
+            let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(Self::DEFAULT_KEY));
+            let key = secrets::read_cluster_key(path).map_err(|error| CliUsageError::NoKey {
+                verify: arguments.verify.to_string(),
+                looked_at: path.display().to_string(),
+                why: error.to_string(),
+            })?;
+            Some(key)
+        } else {
+            None
+        };
+        Ok(DemoRunOptions {
+            target,
+            failures,
+            seed: arguments.seed.unwrap_or(fresh_seed),
+            cluster_key,
+            credentials: if is_attached { load_credentials(&arguments)? } else { ClientCredentials::default() },
+            arguments,
+        })
+    }
+}
+
+/// Checks that the conditions fit each other and the cluster.
+fn check_conditions(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
+    let ConditionArguments { duration, fail_for, delay, workers, latency, bandwidth, placement, down, shape, team } =
+        &arguments.conditions;
+    let (is_attached, is_share) = (!arguments.attach.is_empty(), arguments.op == OperationMix::Share);
+    let has_links = arguments.conditions.link(0).is_some();
+    let link_flag = if latency.is_empty() { "--bandwidth" } else { "--latency" };
+    let (nodes_down, machines) = (down.unwrap_or(0), team.machines.unwrap_or(1));
+    let outlasts_failure = arguments.conditions.down_duration().is_none();
+    let conflicts = [
+        (
+            down.is_some() && failures != FailureInjectionMode::None,
+            ("--down", "--failures scenario or random", "omit one of the two options"),
+        ),
+        (down.is_some() && fail_for.is_some(), ("--down", "--fail-for", "omit one of the two options")),
+        (
+            !is_attached && nodes_down >= arguments.nodes,
+            ("--down", "--nodes that leave no node running", "lower --down or raise --nodes"),
+        ),
+        (
+            is_attached && nodes_down > 0 && outlasts_failure,
+            (
+                "--down",
+                "--attach unless the run has a short --duration",
+                "add a --duration that is at most 9m54s with its --warm-up, so that the nodes return by themselves",
+            ),
+        ),
+        (
+            machines > arguments.clients,
+            ("--machines", "a lower number of --clients", "use at least one client per machine"),
+        ),
+        (is_share && machines > 1, ("--machines", "--op share", "use --op seal, label or mix")),
+        (is_share && shape.warm_up.is_some(), ("--warm-up", "--op share", "use --op seal, label or mix")),
+        (is_share && shape.timeout.is_some(), ("--timeout", "--op share", "use --op seal, label or mix")),
+        (is_share && shape.ramp.is_some(), ("--ramp", "--op share", "use --op seal, label or mix")),
+        (is_attached && has_links, (link_flag, "--attach", "omit --attach, so that the demo starts its own nodes")),
+        (is_share && has_links, (link_flag, "--op share", "use --op seal, label or mix")),
+        (
+            is_attached && !delay.is_empty(),
+            ("--delay", "--attach", "start each node with `cloud-node N --simulated-delay MS` instead"),
+        ),
+        (
+            is_attached && !workers.is_empty(),
+            ("--workers", "--attach", "start each node with `cloud-node N --workers COUNT` instead"),
+        ),
+        (
+            is_share && duration.is_some(),
+            ("--duration", "--op share", "use --requests, which determines the number of views to grant"),
+        ),
+        (
+            is_share && *placement != Placement::Load,
+            ("--placement", "--op share", "use --op seal, label or mix, because views always go to the coordinator"),
+        ),
+        (
+            fail_for.is_some() && is_attached && failures != FailureInjectionMode::Scenario,
+            ("--fail-for", "--attach unless the demo injects failures", "add --failures scenario"),
+        ),
+        (
+            fail_for.is_some() && failures == FailureInjectionMode::None,
+            ("--fail-for", "--failures none", "omit one of the two options"),
+        ),
+        (
+            fail_for.zip(*duration).is_some_and(|(fail_for, duration)| fail_for >= duration),
+            ("--fail-for", "a --duration that is not longer", "shorten --fail-for or lengthen --duration"),
+        ),
+    ];
+    if let Some((_, (flag, other, hint))) = conflicts.into_iter().find(|(is_conflict, _)| *is_conflict) {
+        return Err(CliUsageError::Conflict { flag, other, hint });
+    }
+    let lengths = [delay.len(), workers.len(), latency.len(), bandwidth.len()];
+    for (flag, values) in ["--delay", "--workers", "--latency", "--bandwidth"].into_iter().zip(lengths) {
+        if values > 1 && values != usize::from(arguments.nodes) {
+            return Err(CliUsageError::ListLength { flag, values, nodes: arguments.nodes });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that all clients of a closed loop can connect. An open loop adapts its number of requests in flight instead.
+fn check_open_files(arguments: &DemoArguments, limit: u64) -> Result<(), CliUsageError> {
+    let in_flight = if arguments.rate.is_some() { 1 } else { arguments.concurrent_requests() };
+    let in_flight = in_flight.div_ceil(arguments.conditions.team.machines.unwrap_or(1));
+    let needed = generator_limits::files_needed(
+        in_flight * arguments.conditions.sockets_per_connection(),
+        arguments.attach.len().max(arguments.nodes.into()),
+    );
+    if needed > limit { Err(CliUsageError::OpenFiles { clients: arguments.clients, needed, limit }) } else { Ok(()) }
+}
+
+/// Loads the CA certificate and admin token for an attached cluster. Explicitly specified files must exist; the default
+/// token is optional.
+fn load_credentials(arguments: &DemoArguments) -> Result<ClientCredentials, CliUsageError> {
+    let flag_error = |flag| move |error: SecretsError| CliUsageError::Secret { flag, why: error.to_string() };
+    let ca_certs = arguments.ca.as_deref().map(secrets::read_certificates).transpose().map_err(flag_error("--ca"))?;
+    let default = Path::new(DemoRunOptions::DEFAULT_TOKEN);
+    let token = arguments.admin_token_file.as_deref().or(Some(default).filter(|path| path.exists()));
+    let token = token.map(AdminToken::read).transpose().map_err(flag_error("--admin-token-file"))?;
+    Ok(ClientCredentials { authorities: ca_certs.unwrap_or_default(), token, cluster: None })
+}
+
+fn parse_address(text: &str) -> Result<String, CliUsageError> {
+    let invalid = || CliUsageError::Address(text.to_owned());
+    let trimmed = text.trim().trim_end_matches('/');
+    let with_scheme = if trimmed.contains("://") { trimmed.to_owned() } else { format!("http://{trimmed}") };
+    let authority = with_scheme.strip_prefix("https://").or(with_scheme.strip_prefix("http://")).ok_or_else(invalid)?;
+    let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
+    let is_address = !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port > 0);
+    if is_address { Ok(with_scheme) } else { Err(invalid()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resolve(line: &[&str]) -> Result<DemoRunOptions, CliUsageError> {
+        let arguments = DemoArguments::try_parse_from(std::iter::once(&"demo").chain(line)).unwrap();
+        DemoRunOptions::resolve(arguments, 99)
+    }
+
+    #[test]
+    fn help_has_description_usage_examples_and_exit_codes_in_order() {
+        let help = DemoArguments::try_parse_from(["demo", "--help"]).unwrap_err().to_string();
+        let positions = ["Start a cluster", "\nUsage: ", "\nExamples:\n  demo ", "\n  99        a threshold failed"]
+            .map(|section| help.find(section).unwrap_or_else(|| panic!("{section:?} is missing in\n{help}")));
+        assert!(positions[0] == 0 && positions.is_sorted(), "{help}");
+    }
+
+    #[test]
+    fn threshold_hint_is_on_its_own_line() {
+        let error = DemoArguments::try_parse_from(["demo", "--threshold", "p95"]).unwrap_err().to_string();
+        assert!(error.starts_with("error: ") && error.contains("operator\nhint: use METRIC<LIMIT"), "{error}");
+    }
+
+    #[test]
+    fn defaults_are_3_nodes_50_clients_200_requests() {
+        let options = resolve(&[]).unwrap();
+        assert_eq!((options.arguments.clients, options.arguments.requests), (50, 200));
+        assert_eq!(options.target, ClusterTarget::Own { nodes: 3 });
+        assert_eq!(
+            (options.failures, options.arguments.verify, options.seed),
+            (FailureInjectionMode::Scenario, ResponseVerifyMode::All, 99)
+        );
+    }
+
+    #[test]
+    fn attached_cluster_failures_are_opt_in() {
+        let options = resolve(&["--attach", "127.0.0.1:8001,http://127.0.0.1:8002/", "--verify", "none"]).unwrap();
+        let addresses = vec!["http://127.0.0.1:8001".to_owned(), "http://127.0.0.1:8002".to_owned()];
+        assert_eq!(options.target, ClusterTarget::Attached { addresses });
+        assert_eq!(options.failures, FailureInjectionMode::None);
+        let explicit = resolve(&["--attach", "127.0.0.1:8001", "--verify", "none", "--failures", "scenario"]).unwrap();
+        assert_eq!(explicit.failures, FailureInjectionMode::Scenario);
+    }
+
+    #[test]
+    fn missing_cluster_key_error_names_both_flags() {
+        let line = ["--attach", "127.0.0.1:8001", "--cluster-key", "no/such.key"];
+        let error = resolve(&line).unwrap_err().to_string();
+        assert!(
+            error.contains("--verify all") && error.contains("--cluster-key") && error.contains("no/such.key"),
+            "{error}"
+        );
+        assert!(resolve(&["--attach", "127.0.0.1:8001", "--cluster-key", "no/such.key", "--op", "label"]).is_ok());
+    }
+
+    #[test]
+    fn invalid_argument_error_names_flag() {
+        assert!(resolve(&["--rate", "0"]).unwrap_err().to_string().contains("--rate"));
+        assert!(resolve(&["--rate", "NaN"]).unwrap_err().to_string().contains("--rate"));
+        assert!(resolve(&["--clients", "10000", "--requests", "1000"]).unwrap_err().to_string().contains("--clients"));
+        assert!(resolve(&["--op", "share", "--clients", "1"]).unwrap_err().to_string().contains("--clients 2"));
+        assert!(resolve(&["--attach", "here", "--verify", "none"]).unwrap_err().to_string().contains("--attach"));
+        for line in
+            [["--clients", "0"], ["--verify", "some"], ["--threshold", "p95<250"], ["--nodes", "0"], ["--nodes", "32"]]
+        {
+            let error = DemoArguments::try_parse_from(["demo", line[0], line[1]]).unwrap_err();
+            assert!(error.exit_code() == 2 && error.to_string().contains(line[0]), "{error}");
+        }
+    }
+
+    fn words(line: &str) -> Vec<&str> {
+        line.split(' ').collect()
+    }
+
+    #[test]
+    fn conditions_accept_units_and_lists() {
+        let line = "--duration 1m30s --fail-for 2s --delay 50,50ms,0.5s --workers 2 --placement round-robin";
+        let conditions = resolve(&words(line)).unwrap().arguments.conditions;
+        assert_eq!([conditions.duration, conditions.fail_for].map(|time| time.unwrap().as_secs()), [90, 2]);
+        assert_eq!((conditions.delay, conditions.workers), (vec![50, 50, 500], vec![2]));
+        assert_eq!(conditions.placement.name(), "round-robin");
+    }
+
+    #[test]
+    fn conflicting_conditions_name_both_flags() {
+        for (line, expected) in [
+            ("--delay 1,2", "--delay has 2 values, but --nodes is 3; hint: "),
+            ("--workers 1,2,8 --nodes 5", "--workers has 3 values, but --nodes is 5; hint: "),
+            ("--delay 5 --attach 127.0.0.1:8001", "--delay cannot be used with --attach; hint: "),
+            ("--workers 5 --attach 127.0.0.1:8001", "--workers cannot be used with --attach; hint: "),
+            ("--bandwidth 20,200", "--bandwidth has 2 values, but --nodes is 3; hint: "),
+            ("--latency 5 --attach 127.0.0.1:8001", "--latency cannot be used with --attach; hint: "),
+            ("--bandwidth 5 --op share", "--bandwidth cannot be used with --op share; hint: "),
+            ("--duration 5s --op share", "--duration cannot be used with --op share; hint: "),
+            ("--placement single --op share", "--placement cannot be used with --op share; hint: "),
+            ("--fail-for 1s --failures none", "--fail-for cannot be used with --failures none; hint: "),
+            ("--fail-for 1s --attach 127.0.0.1:8001", "hint: add --failures scenario"),
+            ("--fail-for 5s --duration 5s", "hint: shorten --fail-for"),
+            ("--down 1 --failures random", "--down cannot be used with --failures"),
+            ("--down 3", "hint: lower --down"),
+            ("--down 1 --attach h:1", "hint: add a --duration"),
+            ("--down 1 --attach h:1 --duration 9m50s --warm-up 5s", "hint: add a --duration"),
+            ("--machines 3 --clients 2 --attach h:1", "one client per machine"),
+            ("--warm-up 1s --op share", "--warm-up cannot be used with --op share; hint: "),
+        ] {
+            let error = resolve(&words(line)).unwrap_err().to_string();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
+        for line in [
+            "--duration 5s --requests 200",
+            "--duration 10",
+            "--duration 0s",
+            "--duration 2d",
+            "--fail-for 0s",
+            "--delay 30s",
+            "--delay 50,,50",
+            "--workers 0",
+            "--latency 3s",
+            "--bandwidth 0",
+            "--bandwidth NaN",
+            "--placement random",
+            "--arrivals poisson",
+            "--timeout 0s",
+            "--machines 2",
+            "--assist --attach h:1 --clients 5",
+            "--team red",
+            "--team ../red --assist --attach h:1",
+        ] {
+            let error = DemoArguments::try_parse_from(words(&format!("demo {line}"))).unwrap_err();
+            assert!(error.exit_code() == 2 && error.to_string().contains(words(line)[0]), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn closed_loop_must_fit_the_open_file_limit() {
+        let check = |line, limit| check_open_files(&DemoArguments::try_parse_from(words(line)).unwrap(), limit);
+        assert_eq!(check("demo", 256), Ok(()));
+        assert_eq!(check("demo --clients 1000 --rate 50", 256), Ok(()));
+        let error = CliUsageError::OpenFiles { clients: 1000, needed: 2084, limit: 1024 };
+        assert_eq!(check("demo --clients 1000", 1024), Err(error));
+    }
+
+    #[test]
+    fn verification_sample_is_exact_and_evenly_spread() {
+        for (sample_size, total) in [(1, 10), (3, 10), (10, 10), (99, 10), (7, 10_000)] {
+            let sampled: Vec<u64> =
+                (0..total).filter(|index| ResponseVerifyMode::Sample(sample_size).includes(*index, total)).collect();
+            assert_eq!(sampled.len() as u64, sample_size.min(total), "{sample_size} of {total}");
+        }
+        let sampled: Vec<u64> = (0..100).filter(|index| ResponseVerifyMode::Sample(4).includes(*index, 100)).collect();
+        assert_eq!(sampled, [21, 37, 69, 98]);
+    }
+}

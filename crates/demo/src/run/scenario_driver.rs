@@ -1,0 +1,130 @@
+//! Executes the commands of the pure [`FailureScenario`] and updates the progress bar.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_client::node_runner::StdinHandles;
+use image_cloud_client::{Cluster, SimulatedFailureTarget};
+
+use crate::cluster::failure_scenario::{FailureCommand, FailureScenario, ScenarioObservation};
+use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
+use crate::console::progress::{ProgressDisplay, RequestRateMeter};
+use crate::load::request_task::LoadTestCounters;
+
+/// How often the observer polls the nodes.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the scenario is stepped and the progress bar redrawn.
+const STEP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Polls the nodes indefinitely and prints their events above the progress bar.
+pub async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressDisplay, start_unix_ms: u64) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        observer.poll_lines(start_unix_ms).await.iter().for_each(|line| progress.println(line));
+    }
+}
+
+/// Runs the failure scenario concurrently with the load.
+pub struct FailureScenarioDriver {
+    /// Client for sending commands to the nodes.
+    pub cluster: Cluster,
+    /// Stdin handles of the demo's nodes, which work even during a simulated failure. `None` for an attached cluster.
+    pub inputs: Option<StdinHandles>,
+    /// Tracks node states.
+    pub observer: Arc<DemoClusterObserver>,
+    /// Counts of completed and failed requests.
+    pub counters: Arc<LoadTestCounters>,
+    pub progress: ProgressDisplay,
+    /// Decides which nodes fail and when. `None` disables failure injection.
+    pub scenario: Option<FailureScenario>,
+    pub start: MonotonicTime,
+    /// Error messages from failed commands, for the report.
+    pub troubles: Vec<String>,
+    /// Number of failures injected.
+    pub commanded: u32,
+}
+
+impl FailureScenarioDriver {
+    /// Runs the scenario and updates the progress bar indefinitely. The caller drops the future when the clients
+    /// finish.
+    pub async fn drive(&mut self) {
+        let mut ticks = tokio::time::interval(STEP_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut rate = RequestRateMeter::default();
+        loop {
+            ticks.tick().await;
+            let (elapsed, done) = (now().since(self.start), self.counters.done.load(Ordering::Relaxed));
+            let failed = self.counters.failed.load(Ordering::Relaxed);
+            let snapshot = self.observer.snapshot();
+            let failed = if failed > 0 { format!("  {failed} failed") } else { String::new() };
+            self.progress.show(
+                done,
+                format!("{:.0} req/s{failed}  nodes {}", rate.record(elapsed, done), snapshot.compact_line()),
+            );
+            self.step(done, &snapshot).await;
+        }
+    }
+
+    /// Advances the scenario by one step and executes its commands.
+    pub async fn step(&mut self, done: u64, snapshot: &PolledClusterState) {
+        let Some(scenario) = &mut self.scenario else { return };
+        let observed = build_observation(now().since(self.start), done, snapshot);
+        for command in scenario.step(&observed) {
+            let at_unix_ms = self.observer.now_ms();
+            match execute_command(&self.cluster, self.inputs.as_ref(), &command).await {
+                Ok(line) => {
+                    if let FailureCommand::Fail { node, .. } = command {
+                        self.commanded += 1;
+                        self.observer.record_injection(node);
+                    }
+                    self.observer.record_action(at_unix_ms, line);
+                }
+                Err(error) => self.troubles.push(error),
+            }
+        }
+    }
+
+    /// Returns whether an injected failure is still in progress.
+    pub fn is_failing(&self) -> bool {
+        self.scenario.as_ref().is_some_and(FailureScenario::is_failing)
+    }
+}
+
+/// Builds the input for [`FailureScenario`] and for the random failures after the report.
+pub fn build_observation(elapsed: Duration, done: u64, snapshot: &PolledClusterState) -> ScenarioObservation {
+    ScenarioObservation {
+        now: elapsed,
+        done,
+        nodes: snapshot.nodes.clone(),
+        coordinator: snapshot.coordinator.map(|leadership| leadership.node),
+    }
+}
+
+/// Executes a failure command and returns a status line.
+///
+/// # Errors
+/// Returns a user-facing message if the node did not accept the command.
+pub async fn execute_command(
+    cluster: &Cluster,
+    inputs: Option<&StdinHandles>,
+    command: &FailureCommand,
+) -> Result<String, String> {
+    match command {
+        FailureCommand::Fail { node, duration } => {
+            let seconds = duration.as_secs_f64();
+            match cluster.fail(SimulatedFailureTarget::Node(*node), *duration).await {
+                Ok(_) => Ok(format!("injecting a failure into node {node} for up to {seconds:.1} s")),
+                Err(error) => Err(format!("cannot inject a failure into node {node} for {seconds:.1} s: {error}")),
+            }
+        }
+        FailureCommand::Recover { node } => match inputs.map(|inputs| inputs.end_failure(*node)) {
+            Some(Ok(())) => Ok(format!("ending the simulated failure of node {node}")),
+            Some(Err(error)) => Err(format!("cannot end the simulated failure of node {node}: {error}")),
+            None => Err(format!("cannot end the simulated failure of node {node}: not a child of this process")),
+        },
+    }
+}

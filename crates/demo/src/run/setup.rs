@@ -1,0 +1,392 @@
+//! Run setup: prepares the images, the run directory, a cluster with a coordinator and, for `--op share`, the users.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use image_cloud_base::config::FailureConfig;
+use image_cloud_base::platform::process::raise_open_file_limit;
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::task::spawn_blocking;
+use image_cloud_base::time::{now, unix_millis};
+use image_cloud_client::api::NodeAddress;
+use image_cloud_client::web::dashboard::DashboardServer;
+use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
+use image_cloud_client::{ClientSettings, Cluster};
+use thiserror::Error;
+
+use crate::cluster::link_emulator::EmulatedLink;
+use crate::cluster::local_cluster::{
+    LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho, SharedLocalCluster,
+};
+use crate::cluster::observer::{DemoClusterObserver, format_event};
+use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
+use crate::console::terminal;
+use crate::format::format_count;
+use crate::load::generator_limits::{self, CONNECTIONS_PER_REQUEST};
+use crate::load::host_info::HostMachineSpecs;
+use crate::load::host_info::host_info;
+use crate::load::input_images::{self, InputImage, InputImageError};
+use crate::load::request_plan::OperationMix;
+use crate::load::share_workload::ShareWorkload;
+use crate::load::share_workload::plan::ShareWorkloadPlan;
+use crate::load::verification_workers::ResponseVerifyMode;
+use crate::record::run_directory;
+use crate::record::settings::RunConditions;
+use crate::record::settings::{LoadTestSettings, ToolVersion};
+use crate::render::text;
+use crate::run::conditions::ConditionArguments;
+use crate::run::dashboard;
+use crate::run::options::{ClusterTarget, DemoRunOptions, FailureInjectionMode};
+use crate::run::scenario_driver::POLL_INTERVAL;
+
+/// Leaves time for a TLS handshake on a slow link.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An error that prevents a run from starting. Each variant has its own exit code.
+#[derive(Debug, Error)]
+pub enum SetupError {
+    /// The arguments are invalid.
+    #[error("{0}")]
+    Usage(String),
+    /// No cluster is available.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl SetupError {
+    /// Returns the exit code documented in `demo --help`.
+    pub const fn exit_code(&self) -> u8 {
+        match self {
+            SetupError::Usage(_) => 2,
+            SetupError::Unavailable(_) => 4,
+        }
+    }
+}
+
+/// The state of a run that is ready to start its load.
+pub struct PreparedLoadTest {
+    pub options: DemoRunOptions,
+    /// Run settings, for the report.
+    pub run: LoadTestSettings,
+    /// The conditions of the experiment, for the report.
+    pub conditions: RunConditions,
+    /// Maximum number of requests in flight.
+    pub max_in_flight: u32,
+    pub host: HostMachineSpecs,
+    /// Output directory.
+    pub directory: PathBuf,
+    /// The images to send.
+    pub pictures: Vec<InputImage>,
+    /// Notes for the report.
+    pub notes: Vec<String>,
+    /// The progress bar and status lines.
+    pub progress: ProgressDisplay,
+    /// Client for sending requests.
+    pub cluster: Cluster,
+    /// With emulated links or a `--timeout`, the client that sends the load. Commands still use `cluster`.
+    pub behind_links: Option<(Cluster, Vec<EmulatedLink>)>,
+    /// Tracks node states.
+    pub observer: Arc<DemoClusterObserver>,
+    /// The users and their images, with `--op share`.
+    pub share: Option<Arc<ShareWorkload>>,
+    /// Response statistics for the live page.
+    pub answers: SharedRequestStats,
+    /// The live page, served until dropped.
+    pub page: Option<DashboardServer>,
+    /// The demo's local nodes, stopped on drop. `None` for an attached cluster.
+    pub own: Option<SharedLocalCluster>,
+}
+
+const NO_KEY_NOTE: &str = "This computer does not have the cluster key, so encrypted images are checked for their format \
+                           and checksums, but not decrypted. Pass --cluster-key for a full check.";
+
+pub(crate) const NO_TOKEN: &str = "the cluster requires the admin token; hint: run `client join` with a code from \
+                                   `cloud-node code`, or pass --admin-token-file";
+
+/// Prepares a run. Dropping the future stops everything it has started.
+///
+/// # Errors
+/// Returns a [`SetupError`] or a system error.
+pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
+    let arguments = &options.arguments;
+    let run_id = run_directory::run_id(unix_millis(), std::process::id());
+    let host = host_info();
+    let echo = if std::env::var_os("RUST_LOG").is_some() { NodeLogEcho::On } else { NodeLogEcho::Off };
+    let bar = if arguments.no_progress || echo == NodeLogEcho::On {
+        ProgressBarVisibility::Hidden
+    } else {
+        ProgressBarVisibility::Shown
+    };
+    let progress = match arguments.conditions.duration {
+        Some(duration) => ProgressDisplay::timed(duration, bar),
+        None => ProgressDisplay::new(arguments.total(), bar),
+    };
+    let open_files = raise_open_file_limit();
+    let (images, mut notes) = load_or_generate_images(&options).await?;
+    let verifies_seals = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
+    if verifies_seals && !arguments.attach.is_empty() && options.cluster_key.is_none() {
+        notes.push(NO_KEY_NOTE.to_owned());
+    }
+    for note in &notes {
+        progress.println(note);
+    }
+    let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
+
+    let (local_cluster, settings, node_jobs) = match &options.target {
+        ClusterTarget::Own { nodes } => {
+            let node_jobs = arguments.conditions.node_jobs(*nodes, host.cores, arguments.concurrent_requests());
+            let plan = LocalClusterSettings {
+                nodes: *nodes,
+                workers: node_jobs.first().map_or(1, |jobs| jobs.workers),
+                failures: random_failure_config(&options),
+                seed: options.seed,
+                run_id: run_id.clone(),
+                logs: directory.clone(),
+                echo,
+            };
+            let local_cluster = LocalCluster::start_with_jobs(&plan, &node_jobs)
+                .map_err(|error| SetupError::Unavailable(error.to_string()))?;
+            let settings = local_cluster.client_settings(options.seed);
+            (Some(SharedLocalCluster::from(local_cluster)), settings, node_jobs)
+        }
+        ClusterTarget::Attached { addresses } => (None, discover_nodes(addresses, &options).await?, Vec::new()),
+    };
+    if let Some(down) = arguments.conditions.down.filter(|down| usize::from(*down) >= settings.nodes.len()) {
+        let nodes = format_count(settings.nodes.len() as u64, "node");
+        let message = format!("--down {down} leaves no node running in a cluster of {nodes}; hint: lower --down");
+        return Err(SetupError::Usage(message).into());
+    }
+    let conditions = RunConditions::new(&arguments.conditions, &node_jobs);
+    let run = run_settings(&options, run_id, &settings, conditions.uniform_workers());
+    terminal::print(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions));
+
+    let max_in_flight = match arguments.rate {
+        Some(_) => generator_limits::open_loop_in_flight(
+            arguments.clients,
+            run.nodes,
+            open_files / u64::from(arguments.conditions.sockets_per_connection()),
+        ),
+        None => arguments.concurrent_requests(),
+    };
+    let upload_limit = (max_in_flight * CONNECTIONS_PER_REQUEST) as usize;
+    let connect = |nodes, timeout: Option<Duration>| {
+        let request_deadline = timeout.unwrap_or(settings.request_deadline);
+        let cluster = Cluster::new(ClientSettings { nodes, upload_limit, request_deadline, ..settings.clone() });
+        cluster
+            .map(|cluster| cluster.with_placement(arguments.conditions.placement.policy()))
+            .context("cannot set up the client")
+    };
+    let mut nodes = settings.nodes.clone();
+    let (cluster, timeout) = (connect(nodes.clone(), None)?, arguments.conditions.shape.timeout);
+    let links = emulate_links(&arguments.conditions, &mut nodes).context("cannot emulate the network links")?;
+    let behind_links =
+        if links.is_empty() && timeout.is_none() { None } else { Some((connect(nodes, timeout)?, links)) };
+    let live_stats = SharedRequestStats::default();
+    let observer = Arc::new(DemoClusterObserver::new(settings.clone()).context("cannot set up the client")?);
+    let page = match arguments.no_page {
+        true => None,
+        false => dashboard::open(settings, &live_stats, local_cluster.as_ref(), &observer, &progress),
+    };
+    let mut prepared = PreparedLoadTest {
+        options,
+        run,
+        conditions,
+        max_in_flight,
+        host,
+        directory,
+        pictures: images,
+        notes,
+        progress,
+        cluster,
+        behind_links,
+        observer,
+        share: None,
+        answers: live_stats,
+        page,
+        own: local_cluster,
+    };
+    wait_until_ready(&mut prepared).await?;
+    if prepared.own.is_none() {
+        prepared.conditions.nodes = prepared.observer.node_conditions();
+    }
+    if prepared.options.arguments.op == OperationMix::Share {
+        prepared.share = Some(Arc::new(register_users(&prepared).await?));
+    }
+    Ok(prepared)
+}
+
+/// Starts the links that the flags ask for, and replaces each local node's address with that of its link.
+fn emulate_links(conditions: &ConditionArguments, nodes: &mut [NodeAddress]) -> Result<Vec<EmulatedLink>> {
+    let mut links = Vec::new();
+    for (node, shape) in nodes.iter_mut().zip((0..).map_while(|index| conditions.link(index))) {
+        let link = EmulatedLink::start(node.url.trim_start_matches("http://").parse()?, shape)?;
+        node.url = format!("http://{}", link.address);
+        links.push(link);
+    }
+    Ok(links)
+}
+
+/// Returns the settings for the failures that the demo's nodes simulate by themselves, with `--failures random`.
+fn random_failure_config(options: &DemoRunOptions) -> FailureConfig {
+    let config = FailureConfig { random: options.failures == FailureInjectionMode::Random, ..FailureConfig::default() };
+    match options.arguments.conditions.fail_for.map(|duration| duration.as_secs_f64()) {
+        Some(seconds) => FailureConfig { min_s: seconds, max_s: seconds, ..config },
+        None => config,
+    }
+}
+
+/// Loads images from the user's directory, or generates them. Also returns a note if non-image files were skipped.
+async fn load_or_generate_images(options: &DemoRunOptions) -> Result<(Vec<InputImage>, Vec<String>)> {
+    let (image_dir, seed) = (options.arguments.images.clone(), options.seed);
+    let mix = options.arguments.op;
+    // Generating the eight images takes about a second of CPU time, so use a blocking thread.
+    let task = spawn_blocking(move || match image_dir {
+        Some(path) => {
+            let loaded = input_images::load(&path, matches!(mix, OperationMix::Label | OperationMix::Mix))?;
+            let is_usable = mix != OperationMix::Label || loaded.pictures.iter().any(|image| image.takes_label);
+            if is_usable { Ok((loaded.pictures, loaded.skipped)) } else { Err(InputImageError::NoneToLabel { path }) }
+        }
+        None => input_images::generate(seed).map(|generated| (generated, Vec::new())),
+    });
+    let (images, skipped) =
+        task.await.context("cannot prepare the images")?.map_err(|error| SetupError::Usage(error.to_string()))?;
+    if skipped.is_empty() {
+        return Ok((images, Vec::new()));
+    }
+    let names = skipped.iter().take(10).cloned().collect::<Vec<_>>().join(", ");
+    let note = format!("skipped {} files in --images that are not images: {names}", skipped.len());
+    Ok((images, vec![note]))
+}
+
+/// Returns the settings for all members of the attached cluster, including those that are down, so that the user needs
+/// to specify only one.
+pub(crate) async fn discover_nodes(addresses: &[String], options: &DemoRunOptions) -> Result<ClientSettings> {
+    let distinct = addresses.iter().enumerate().filter(|(index, address)| !addresses[..*index].contains(address));
+    let nodes = distinct.map(|(_, address)| address.parse()).collect::<Result<_, _>>()?;
+    let credentials = options.credentials.clone();
+    let mut settings = ClientSettings { credentials, ..ClientSettings::new(nodes, options.seed) };
+    let cluster = Cluster::new(ClientSettings { query_timeout: DISCOVERY_TIMEOUT, ..settings.clone() });
+    let cluster = cluster.context("cannot set up the client")?;
+    let reports = cluster.status().await;
+    if reports.iter().all(|report| report.result.is_err())
+        && let Some(rejection) = cluster.non_retryable_error()
+    {
+        let text = match rejection.problem_code() {
+            Some(ProblemCode::Unauthorized) => NO_TOKEN.to_owned(),
+            _ => rejection.to_string(),
+        };
+        return Err(SetupError::Unavailable(text).into());
+    }
+    for report in reports {
+        match settings.nodes.iter_mut().find(|node| node.url == report.address) {
+            Some(known) => known.node = known.node.or(report.node),
+            None => settings.nodes.push(NodeAddress { node: report.node, ..report.address.parse()? }),
+        }
+    }
+    Ok(settings)
+}
+
+fn run_settings(
+    options: &DemoRunOptions,
+    id: String,
+    settings: &ClientSettings,
+    workers_per_node: Option<usize>,
+) -> LoadTestSettings {
+    let arguments = &options.arguments;
+    LoadTestSettings {
+        id,
+        started_unix_ms: 0,
+        seed: options.seed,
+        model: if arguments.rate.is_some() { "open" } else { "closed" },
+        rate: arguments.rate,
+        clients: arguments.clients,
+        requests_each: if arguments.conditions.duration.is_some() { 0 } else { arguments.requests },
+        operation: value_name(&arguments.op),
+        failures: value_name(&options.failures),
+        verify: arguments.verify.to_string(),
+        nodes: settings.nodes.len(),
+        workers_per_node,
+        attached: match options.target {
+            ClusterTarget::Own { .. } => Vec::new(),
+            ClusterTarget::Attached { .. } => settings.nodes.iter().map(|node| node.url.clone()).collect(),
+        },
+        partial: false,
+    }
+}
+
+pub(crate) fn value_name(value: &impl clap::ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// Waits until every node is Active and a coordinator is confirmed. For an attached cluster, one Active node is enough,
+/// unless `--down` sets the number of failed nodes.
+async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
+    let PreparedLoadTest { options, run, directory, progress, observer, own, .. } = prepared;
+    if own.is_none() && options.arguments.conditions.down.is_some() {
+        return wait_for_all(observer, run.nodes, progress).await;
+    }
+    let start_unix_ms = observer.now_ms();
+    progress
+        .println(&format!("waiting for {} to start and elect a coordinator", format_count(run.nodes as u64, "node")));
+    let expected = if own.is_some() { run.nodes } else { 1 };
+    let settled = observer.wait_until_settled(expected, |events| {
+        // Skip events from before this run. The load has no start time yet; passing `u64::MAX` makes `format_event`
+        // print "before the load".
+        let recent = events.iter().filter(|event| event.at_unix_ms >= start_unix_ms);
+        recent.filter_map(|event| format_event(event, u64::MAX)).for_each(|text| progress.println(&text));
+        own.as_ref().map_or(Ok(()), |own| own.lock().check())
+    });
+    let Err(error) = settled.await else { return Ok(()) };
+    let hint = match (&error, &own) {
+        (LocalClusterError::NotReady(_), Some(_)) => format!("; hint: check the node logs in {}", directory.display()),
+        (LocalClusterError::NotReady(_), None) => {
+            "; hint: start them with `cloud-node up`, or omit --attach".to_owned()
+        }
+        _ => String::new(),
+    };
+    Err(SetupError::Unavailable(format!("{error}{hint}")).into())
+}
+
+/// Waits until all nodes of an attached cluster are Active. A run that was interrupted may have left some failed.
+pub(super) async fn wait_for_all(
+    observer: &DemoClusterObserver,
+    nodes: usize,
+    progress: &ProgressDisplay,
+) -> Result<()> {
+    let (deadline, mut notice_at) =
+        (now() + SimulateFailureRequest::MAX_DURATION + DISCOVERY_TIMEOUT, Some(now() + Duration::from_secs(2)));
+    loop {
+        observer.poll().await;
+        let snapshot = observer.snapshot();
+        if snapshot.is_settled(nodes) {
+            return Ok(());
+        }
+        let active = snapshot.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
+        let status = format!("--down needs all nodes and a coordinator, but {active} of {nodes} nodes are Active");
+        if now() >= deadline {
+            return Err(SetupError::Unavailable(format!("{status}; hint: check them with `client status`")).into());
+        }
+        if notice_at.take_if(|at| now() >= *at).is_some() {
+            progress.println(&format!("{status}; waiting up to 10 minutes for them to recover"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Registers a user for each client, for `--op share`.
+async fn register_users(prepared: &PreparedLoadTest) -> Result<ShareWorkload> {
+    let PreparedLoadTest { options, run, pictures, cluster, progress, .. } = prepared;
+    let plan = ShareWorkloadPlan { seed: options.seed, clients: run.clients, requests_each: run.requests_each };
+    let share = ShareWorkload::setup(plan, cluster.clone(), pictures.clone(), &run.id).await?;
+    progress.println(&format!(
+        "{} registered; {} of them will encrypt {}",
+        format_count(run.clients.into(), "user"),
+        plan.owners(),
+        format_count(plan.images().into(), "image")
+    ));
+    Ok(share)
+}

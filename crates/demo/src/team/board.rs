@@ -1,0 +1,249 @@
+//! Publishes this machine's post and reads those of its team. Every node gets a copy, so any one of them is enough.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use futures::FutureExt;
+use image_cloud_base::protocol::join::RELEASE;
+use image_cloud_base::protocol::mailbox::{MailboxMessage, MailboxRequest};
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::task::spawn;
+use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_client::Cluster;
+use image_cloud_client::api::{NodeRequestError, mailbox};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::post::{Chunk, MachineId, Post, Role, machine_name};
+use crate::run::options::{ClusterTarget, DemoRunOptions};
+use crate::run::setup::{NO_TOKEN, SetupError, discover_nodes};
+
+/// How often a waiting machine looks at the board, and how often the board is refreshed during a transfer.
+const TICK: Duration = Duration::from_millis(10);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// A machine whose post is younger than this is running.
+pub const LIVE_AGE: Duration = Duration::from_secs(3);
+/// A machine whose post is older than this is lost.
+const LOST_AGE: Duration = Duration::from_secs(15);
+/// Posts are forgotten at this age, and a machine gives up if no node responds for as long.
+const MAX_AGE: Duration = Duration::from_secs(60);
+
+pub async fn tick() {
+    tokio::time::sleep(TICK).await;
+}
+
+/// The latest post of another machine.
+#[derive(Clone, Debug)]
+pub struct Heard {
+    pub post: Post,
+    /// When it was received, and its age then. It can be older than this process's clock.
+    received: (MonotonicTime, Duration),
+    /// The earliest estimate of its start time. Delays on the way only make an estimate later.
+    pub start: Option<MonotonicTime>,
+}
+
+impl Heard {
+    pub fn age(&self) -> Duration {
+        self.age_at(now())
+    }
+
+    fn age_at(&self, now: MonotonicTime) -> Duration {
+        now.since(self.received.0) + self.received.1
+    }
+}
+
+#[derive(Default)]
+pub struct BoardState {
+    /// This machine's role.
+    pub role: Role,
+    pub start: Option<MonotonicTime>,
+    pub is_transferring: bool,
+    pub others: BTreeMap<MachineId, Heard>,
+    /// The latest chunk from each assistant.
+    pub chunks: BTreeMap<MachineId, Chunk>,
+    serial: u64,
+    /// Until this time, no machine counts as lost.
+    patient_until: MonotonicTime,
+    /// The node that responded last, and when.
+    contact: (usize, MonotonicTime),
+}
+
+impl BoardState {
+    fn receive(&mut self, now: MonotonicTime, own_id: MachineId, message: &MailboxMessage) {
+        if let Ok(chunk) = serde_json::from_str::<Chunk>(&message.text) {
+            self.chunks.insert(chunk.from, chunk);
+        }
+        let post = serde_json::from_str::<Post<Value>>(&message.text).ok().filter(|post| post.id != own_id);
+        let Some(Post { id, name, release, serial, is_lead, start_in_ms, role }) = post else { return };
+        let (name, role) = (machine_name(&name), serde_json::from_value(role).unwrap_or_default());
+        let post = Post { id, name, release, serial, is_lead, start_in_ms, role };
+        let age = Duration::from_millis(message.age_ms).min(MAX_AGE);
+        let heard =
+            self.others.entry(id).or_insert_with(|| Heard { post: post.clone(), received: (now, age), start: None });
+        let start = start_in_ms.map(|ms| now + Duration::from_millis(ms).min(MAX_AGE) - age);
+        heard.start = heard.start.into_iter().chain(start).min();
+        if serial > heard.post.serial {
+            (heard.post, heard.received) = (post, (now, age));
+        }
+    }
+}
+
+/// Refreshes itself until the process exits.
+pub struct Board {
+    pub id: MachineId,
+    pub name: String,
+    pub state: Mutex<BoardState>,
+    team: String,
+    cluster: Cluster,
+    urls: Vec<String>,
+}
+
+impl Board {
+    /// Connects to the attached cluster, and reads the posts on at least one node.
+    pub async fn connect(options: &DemoRunOptions, team: Option<&String>) -> Result<Arc<Board>> {
+        let ClusterTarget::Attached { addresses } = &options.target else {
+            return Err(SetupError::Usage("several machines need a running cluster; hint: add --attach".into()).into());
+        };
+        let settings = discover_nodes(addresses, options).await?;
+        let board = Arc::new(Board {
+            id: rand::random(),
+            name: machine_name(&sysinfo::System::host_name().unwrap_or_default()),
+            state: Mutex::default(),
+            team: team.cloned().unwrap_or_default(),
+            urls: settings.nodes.iter().map(|node| node.url.clone()).collect(),
+            cluster: Cluster::new(settings)?,
+        });
+        board.flush().await?;
+        for node in 0..board.urls.len() {
+            let board = board.clone();
+            spawn(async move {
+                loop {
+                    let is_fast = board.refresh(node).await.is_ok() && board.state.lock().is_transferring;
+                    tokio::time::sleep(if is_fast { TICK } else { REFRESH_INTERVAL }).await;
+                }
+            });
+        }
+        Ok(board)
+    }
+
+    /// Waits until a node has this machine's current post.
+    pub async fn flush(&self) -> Result<(), SetupError> {
+        let attempts = (0..self.urls.len()).map(|node| self.refresh(node).boxed());
+        futures::future::select_ok(attempts).await.map(drop).map_err(|error| {
+            SetupError::Unavailable(match &error {
+                NodeRequestError::Refused(problem) if problem.code == ProblemCode::Unauthorized => NO_TOKEN.to_owned(),
+                NodeRequestError::Refused(problem) if problem.code == ProblemCode::NotFound => {
+                    format!("the nodes are too old to connect several machines; hint: upgrade one to {RELEASE}")
+                }
+                _ => format!("cannot reach the cluster: {error}; hint: check it with `client status`"),
+            })
+        })
+    }
+
+    /// Fails if no node has responded for a long time.
+    pub fn check_contact(&self) -> Result<(), SetupError> {
+        let message = "no node has responded for a minute; hint: check the cluster with `client status`";
+        let has_contact = now().since(self.state.lock().contact.1) < MAX_AGE;
+        if has_contact { Ok(()) } else { Err(SetupError::Unavailable(message.to_owned())) }
+    }
+
+    /// Returns the post of a machine, unless that machine is lost.
+    pub fn find(&self, id: MachineId) -> Option<Heard> {
+        let state = self.state.lock();
+        state.others.get(&id).filter(|heard| heard.age() < LOST_AGE || now() < state.patient_until).cloned()
+    }
+
+    /// Counts silences from now on, because the load may have caused earlier ones.
+    pub fn renew_patience(&self) {
+        self.state.lock().patient_until = now() + LOST_AGE;
+    }
+
+    /// Returns the posts of the running machines, except for leads whose runs have ended.
+    pub fn live(&self) -> Vec<Heard> {
+        let has_ended = |heard: &Heard| matches!(&heard.post.role, Role::Lead(lead) if lead.outcome.is_some());
+        self.state.lock().others.values().filter(|heard| heard.age() < LIVE_AGE && !has_ended(heard)).cloned().collect()
+    }
+
+    /// Leaves a chunk for `lead` on one node.
+    pub async fn send(&self, lead: MachineId, chunk: &Chunk) -> Result<(), NodeRequestError> {
+        let put = [(format!("demo-records/{lead}/{}", self.id), json!(chunk).to_string())].into();
+        let node = self.state.lock().contact.0;
+        self.exchange(node, MailboxRequest { put, ..MailboxRequest::default() }).await.map(drop)
+    }
+
+    async fn refresh(&self, node: usize) -> Result<(), NodeRequestError> {
+        let (prefix, post) = (format!("demo/{}/", self.team), json!(self.next_post()).to_string());
+        let put = [(format!("{prefix}{}", self.id), post)].into();
+        let request = MailboxRequest { put, read: Some(prefix), take: Some(format!("demo-records/{}/", self.id)) };
+        let messages = self.exchange(node, request).await?;
+        let (now, mut state) = (now(), self.state.lock());
+        messages.iter().for_each(|message| state.receive(now, self.id, message));
+        state.others.retain(|_, heard| heard.age_at(now) <= MAX_AGE);
+        state.contact = (node, now);
+        Ok(())
+    }
+
+    fn next_post(&self) -> Post {
+        let mut state = self.state.lock();
+        state.serial += 1;
+        Post {
+            id: self.id,
+            name: self.name.clone(),
+            release: RELEASE.to_owned(),
+            serial: state.serial,
+            is_lead: matches!(state.role, Role::Lead(_)),
+            start_in_ms: state.start.map(|start| start.since(now()).as_millis() as u64),
+            role: state.role.clone(),
+        }
+    }
+
+    async fn exchange(&self, node: usize, request: MailboxRequest) -> Result<Vec<MailboxMessage>, NodeRequestError> {
+        let exchange = mailbox::exchange(&self.cluster, &self.urls[node], &request);
+        tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.unwrap_or(Err(NodeRequestError::Timeout(REQUEST_TIMEOUT)))
+    }
+}
+
+/// Fails if another machine runs a different release.
+pub fn check_release(post: &Post) -> Result<(), SetupError> {
+    let Post { name, release, .. } = post;
+    let message = format!(
+        "machine {name} runs release {}, but this one runs {RELEASE}; hint: install the same release on all machines",
+        release.escape_debug()
+    );
+    if release == RELEASE { Ok(()) } else { Err(SetupError::Usage(message)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(serial: u64, start_in_ms: u64, age_ms: u64, release: &str, role: Value) -> MailboxMessage {
+        let (name, release, start_in_ms) = ("../a".to_owned(), release.to_owned(), Some(start_in_ms));
+        let post = Post { id: 7, name, release, serial, is_lead: true, start_in_ms, role };
+        MailboxMessage { key: String::new(), text: json!(post).to_string(), age_ms }
+    }
+
+    #[test]
+    fn newest_post_and_earliest_start_are_kept() {
+        let (mut state, at) = (BoardState::default(), |ms| MonotonicTime(0) + Duration::from_millis(ms));
+        // The lead starts at 12 s. Its three posts spend 300, 4 and 50 ms on the network.
+        for (now_ms, serial, start_in_ms, age_ms) in
+            [(10_400, 1, 2000, 100), (10_554, 3, 1600, 150), (10_900, 2, 1800, 650)]
+        {
+            state.receive(at(now_ms), 1, &message(serial, start_in_ms, age_ms, RELEASE, json!("Waiting")));
+        }
+        let heard = &state.others[&7];
+        assert_eq!((heard.post.serial, heard.age_at(at(11_404)).as_millis(), heard.start), (3, 1000, Some(at(12_004))));
+        assert_eq!(heard.post.name, "unnamed");
+    }
+
+    #[test]
+    fn other_release_is_recognized_by_a_post_that_cannot_be_read() {
+        let mut state = BoardState::default();
+        state.receive(now(), 1, &message(1, u64::MAX, u64::MAX, "9.0.0", json!({"Future": 1})));
+        assert!(check_release(&state.others[&7].post).unwrap_err().to_string().contains("runs release 9.0.0, but"));
+    }
+}

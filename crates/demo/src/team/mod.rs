@@ -1,0 +1,31 @@
+//! One run from several machines: `--machines` leads it, and `--assist` sends a share of the load.
+//!
+//! The machines never connect to each other. Each keeps a [`post`] about its state on a [`board`] in the nodes'
+//! mailboxes, and acts on the posts of the others:
+//!
+//! 1. The lead posts a [`plan`]. Assistants offer themselves, and the lead lists those that it accepts.
+//! 2. When all are ready, the lead posts the time until the start, so the clocks need not agree.
+//! 3. Each machine records an ordinary run. The lead fetches the records ([`transfer`]) and merges them.
+
+mod assist;
+mod board;
+mod lead;
+mod plan;
+mod post;
+mod transfer;
+
+use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
+use crate::format::printable;
+
+pub use assist::assist;
+pub use lead::lead;
+
+/// Prints a status line while there is no progress bar.
+fn say(line: &str) {
+    ProgressDisplay::new(0, ProgressBarVisibility::Hidden).println(&printable(line));
+}
+
+/// Shortens the error of another machine, whose hints apply only there.
+fn without_hint(error: &str) -> String {
+    printable(error.split("; hint: ").next().unwrap_or_default())
+}

@@ -1,0 +1,49 @@
+//! Keeps the record of a node from `cloud-node create` or `join` up to date.
+
+use image_cloud_base::config::secrets::SecretDirectory;
+use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::task::spawn_blocking;
+use image_cloud_core::membership::Membership;
+use tokio::sync::watch;
+
+use super::options::NodeOptions;
+
+/// Saves each membership, until Raft stops.
+pub async fn save_memberships(options: NodeOptions, member: MemberId, mut memberships: watch::Receiver<Membership>) {
+    loop {
+        let (options, membership) = (options.clone(), memberships.borrow_and_update().clone());
+        if let Ok(Err(error)) = spawn_blocking(move || save(&options, member, &membership)).await {
+            log::warn!("node {}: cannot save the members' addresses: {error}", member.node);
+        }
+        if memberships.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn save(options: &NodeOptions, member: MemberId, membership: &Membership) -> Result<(), String> {
+    let Some(saved) = JoinedNode::load(&options.config).map_err(|error| error.to_string())? else { return Ok(()) };
+    let node_at = |id: NodeId, addresses: &MemberAddresses| ConfiguredNode {
+        id,
+        http: addresses.http.clone(),
+        peer: Some(addresses.peer.clone()),
+    };
+    let mut updated = saved.clone();
+    // While the node catches up, it passes through memberships from before it joined.
+    if membership.places.contains_key(&member) {
+        let recorded = |id| Some(node_at(id, membership.addresses_of(id)?));
+        updated.nodes = membership.nodes().into_iter().filter_map(recorded).collect();
+    }
+    updated.nodes.retain(|node| node.id != member.node);
+    updated.nodes.insert(0, node_at(member.node, &options.place));
+    if membership.voters.contains(&member) && !membership.is_changing() {
+        updated.stage = JoinStage::Done;
+    }
+    if updated == saved {
+        return Ok(());
+    }
+    let directory = SecretDirectory::open(&options.config.secrets_directory());
+    directory.and_then(|directory| updated.save(&directory)).map_err(|error| error.to_string())
+}

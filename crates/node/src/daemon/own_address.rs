@@ -1,0 +1,106 @@
+//! Follows this computer to a new IP address. The node restarts in place there, so the rest of it sees one fixed address.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use image_cloud_base::config::{HttpTlsMode, JoinedNode};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::net;
+use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::signals::ShutdownSignalListener;
+use image_cloud_base::task::spawn_blocking;
+
+use super::options::NodeOptions;
+use super::shutdown::{ParentProcess, wait_for_exit_request};
+use crate::admin::NodeError;
+use crate::transport::lan_addresses::address_toward;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How a node deals with changing addresses.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RoamingOptions {
+    /// Whether the node moves to another address while its computer lacks the configured one.
+    pub follows_computer: bool,
+    /// The new addresses of other members' computers, for when all addresses have changed.
+    pub via: Vec<IpAddr>,
+}
+
+/// Chooses the address of a node that follows its computer.
+#[derive(Clone, Debug)]
+pub(super) struct AddressChooser {
+    configured: IpAddr,
+    /// The hosts of the other nodes, as known at startup.
+    peers: Vec<IpAddr>,
+}
+
+impl AddressChooser {
+    /// Returns `None` if the node stays where it is configured. Only a node with one IPv4 network address moves, and only
+    /// if TLS protects it on whichever network it finds.
+    pub fn new(options: &NodeOptions, roaming: &RoamingOptions, joined: Option<&JoinedNode>) -> Option<AddressChooser> {
+        let node = options.config.node(options.id).ok()?;
+        let configured = network_host(&node.http).filter(IpAddr::is_ipv4)?;
+        let can_move =
+            network_host(&node.peer_address()) == Some(configured) && options.config.http.tls != HttpTlsMode::Never;
+        let nodes = joined.map_or(&options.config.nodes, |joined| &joined.nodes);
+        let peers = roaming.via.iter().copied().chain(nodes.iter().filter_map(|node| network_host(&node.http)));
+        (roaming.follows_computer && can_move).then(|| AddressChooser { configured, peers: peers.collect() })
+    }
+
+    /// Returns the best address at the moment, or `None` if the computer is offline. The `current` one is kept as long as
+    /// it leads to one of `members`, even if a VPN or a second network has come up.
+    pub fn choose(&self, current: Option<IpAddr>, members: &[IpAddr]) -> Option<IpAddr> {
+        let is_other_computer = |host: &IpAddr| host.is_ipv4() && !net::is_local(*host);
+        let peers = if members.is_empty() { &self.peers } else { members };
+        let mut sources = peers.iter().filter(|host| is_other_computer(host)).map(|host| net::route_source(*host));
+        if current.is_some() && current != Some(self.configured) && sources.any(|source| source == current) {
+            return current;
+        }
+        if net::is_local(self.configured) {
+            return Some(self.configured);
+        }
+        address_toward(&members.iter().chain(&self.peers).copied().filter(is_other_computer).collect::<Vec<_>>())
+    }
+
+    /// Resolves with the best address once it differs from `current`. `members` returns the members' hosts, if known.
+    pub async fn wait_for_change(&self, current: Option<IpAddr>, members: impl Fn() -> Vec<IpAddr>) -> IpAddr {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let (chooser, members) = (self.clone(), members());
+            if let Ok(Some(best)) = spawn_blocking(move || chooser.choose(current, &members)).await
+                && Some(best) != current
+            {
+                return best;
+            }
+        }
+    }
+
+    /// Waits until the computer is online. Returns `None` if the process must exit instead.
+    pub async fn wait_for_network(
+        self,
+        node: NodeId,
+        parent: Option<ParentProcess>,
+    ) -> Result<Option<IpAddr>, NodeError> {
+        let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
+        log::warn!("node {node}: waiting for this computer to connect to a network");
+        Ok(tokio::select! {
+            host = self.wait_for_change(None, Vec::new) => Some(host),
+            _ = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => None,
+        })
+    }
+}
+
+/// Returns the IP address of `address`, unless it is a host name, a loopback address or a wildcard.
+pub(super) fn network_host(address: &HostAndPort) -> Option<IpAddr> {
+    Some(address.to_socket_addr()?.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified())
+}
+
+/// Makes the node listen on, and advertise, `host`.
+pub(super) fn move_to(options: &mut NodeOptions, host: IpAddr) {
+    let on_host = |address: &HostAndPort| HostAndPort::from(SocketAddr::new(host, address.port()));
+    for node in options.config.nodes.iter_mut().filter(|node| node.id == options.id) {
+        (node.http, node.peer) = (on_host(&node.http), node.peer.as_ref().map(on_host));
+        options.place = node.addresses();
+    }
+}

@@ -1,0 +1,132 @@
+//! Join code endpoints.
+
+use std::time::Duration;
+
+use actix_web::{HttpRequest, HttpResponse, web};
+use image_cloud_base::config::secrets::has_ca_key;
+use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES, NODE_FILES};
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::join::{
+    JoinCode, JoinCodeRequest, JoinCodeResponse, JoinRequest, JoinResponse, MAX_CODE_TTL_MS, route,
+};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::task::spawn_blocking;
+use image_cloud_base::time::{MonotonicTime, now};
+use parking_lot::Mutex;
+
+use super::authorization::{AdminAction, HttpAccessPolicy, peer_ip};
+use super::body_limits::SmallJsonBody;
+use super::error::ApiError;
+use super::lan_addresses;
+use super::openapi_errors::{InvitationErrors, JoinErrors};
+use crate::services::Node;
+
+/// Minimum interval between checks of codes that this node does not know.
+const GUESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The time of the last check of an unknown code. The valid code is exempt, so guesses cannot block it.
+#[derive(Default)]
+pub struct GuessLimiter(Mutex<Option<MonotonicTime>>);
+
+impl GuessLimiter {
+    fn admit(&self) -> Result<(), ProblemDetails> {
+        let mut last = self.0.lock();
+        if last.is_some_and(|last| now().since(last) < GUESS_INTERVAL) {
+            let problem = ProblemDetails::new(ProblemCode::Overloaded, "too many invalid join codes; hint: try again");
+            return Err(problem.retry_after(GUESS_INTERVAL.as_millis() as u64));
+        }
+        *last = Some(now());
+        Ok(())
+    }
+}
+
+/// Create a join code
+///
+/// The code admits any number of computers until it expires, and gives them full control of the cluster. It replaces
+/// the previous code.
+#[utoipa::path(post, path = route::JOIN_CODE, operation_id = "join_code_create", tag = "cluster",
+    request_body = JoinCodeRequest, security(("admin_token" = [])),
+    responses((status = 200, description = "The new code", body = JoinCodeResponse), InvitationErrors))]
+pub async fn create_code(
+    node: web::Data<Node>,
+    access: web::Data<HttpAccessPolicy>,
+    request: SmallJsonBody<JoinCodeRequest>,
+) -> Result<HttpResponse, ApiError> {
+    if !(1..=MAX_CODE_TTL_MS).contains(&request.0.for_ms) {
+        return Err(ApiError::new(ProblemCode::BadRequest, "the lifetime of a join code must be between 1ms and 7d"));
+    }
+    node.ledger.read_barrier().await?;
+    let mut nodes = lan_addresses::external_addresses(&node, &access);
+    if nodes.is_empty() {
+        nodes.extend(node.ledger.addresses().into_iter().filter(|address| node.ledger.rules.is_tls(address)));
+    }
+    if nodes.is_empty() {
+        let detail = "the nodes have no TLS address for other computers to join; hint: run `cloud-node create` in a \
+                      new directory";
+        return Err(ApiError::new(ProblemCode::Conflict, detail));
+    }
+    // A code lists only the first few nodes, and this one is known to be running.
+    nodes.sort_by_key(|address| *address != node.shared.place.http);
+    let (secret, until) = node.create_join_code(request.0.for_ms).await?;
+    let code = JoinCode { secret, until, authority: access.authority, nodes }.to_string();
+    let mut response = HttpResponse::Ok();
+    response.extensions_mut().insert(AdminAction("join code created".to_owned()));
+    Ok(response.json(JoinCodeResponse { code }))
+}
+
+/// Revoke the join code
+///
+/// Computers that have already joined keep their access.
+#[utoipa::path(delete, path = route::JOIN_CODE, operation_id = "join_code_revoke", tag = "cluster",
+    security(("admin_token" = [])), responses((status = 204, description = "No join code is valid"), InvitationErrors))]
+pub async fn revoke_code(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
+    node.revoke_join_code().await?;
+    let mut response = HttpResponse::NoContent();
+    response.extensions_mut().insert(AdminAction("join code revoked".to_owned()));
+    Ok(response.finish())
+}
+
+/// Redeem a join code
+///
+/// Returns the secrets for an administrator's client, or for a node. A node also gets an ID, and becomes a member
+/// through `POST /api/v1/cluster/members`. Verify the CA against the code before sending this request.
+#[utoipa::path(post, path = route::JOIN, operation_id = "join", tag = "cluster", request_body = JoinRequest, security(()),
+    responses((status = 200, description = "The secrets and the members", body = JoinResponse), JoinErrors))]
+pub async fn join(
+    node: web::Data<Node>,
+    access: web::Data<HttpAccessPolicy>,
+    guesses: web::Data<GuessLimiter>,
+    request: HttpRequest,
+    body: SmallJsonBody<JoinRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let JoinRequest { secret, until, node: joining } = body.0;
+    if !node.is_join_secret(&secret) {
+        guesses.admit()?;
+    }
+    node.ledger.read_barrier().await?;
+    if !node.is_join_secret(&secret) {
+        let cause = if until <= node.rights.date() { "has expired" } else { "was revoked or replaced by a newer one" };
+        let detail = format!("the join code {cause}; hint: run `cloud-node code` on a server for a new one");
+        return Err(ApiError::new(ProblemCode::Denied, detail));
+    }
+    let (directory, is_node) = (access.token.directory(), joining.is_some());
+    let read_secrets = move || match is_node && !has_ca_key(&directory) {
+        true => Err(ApiError::new(
+            ProblemCode::Conflict,
+            "this cluster uses bundles, so its nodes cannot admit others; hint: create a bundle with `cloud-node init \
+             --out secrets --add N=HOST:PORT` on the computer that has the CA key",
+        )),
+        false => shared_files::read(&directory, if is_node { NODE_FILES } else { CLIENT_FILES })
+            .map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string())),
+    };
+    let secrets = spawn_blocking(read_secrets).await;
+    let secrets = secrets.map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))??;
+    let id = match &joining {
+        Some(joining) => Some(node.admit_joining_node(joining).await?),
+        None => None,
+    };
+    let members = node.membership.list().await?.members;
+    let what = id.map_or_else(|| "join code used".to_owned(), |id| format!("secrets for node {id} fetched"));
+    node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: peer_ip(&request) });
+    Ok(HttpResponse::Ok().json(JoinResponse { node: id, secrets, members }))
+}

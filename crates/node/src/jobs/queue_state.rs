@@ -1,0 +1,256 @@
+//! The state behind the job queue's mutex. It keeps the cores consistent, and signals the scheduler's decisions to the
+//! requests that wait for them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use image_cloud_base::id::{NodeLoad, RequestId};
+use image_cloud_base::protocol::load::{AddedLoad, JobWork, LoadParts, LoadReport, WorkReport};
+use image_cloud_base::protocol::placement::NodeReport;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::time::MonotonicTime;
+use image_cloud_core::external_load::ExternalLoad;
+use image_cloud_core::job_admission::{
+    AdmissionController, CompletedJob, JobAdmissionDecision, JobAdmissionSettings, JobCounters, JobPhase,
+};
+use image_cloud_core::job_scheduler::{JobScheduler, JobTerms, SchedulerEffect, Ticket};
+use image_cloud_core::service_time::ServiceTimeEstimator;
+use image_cloud_image::ImageTask;
+use tokio::sync::oneshot;
+
+const TOO_LATE: &str = "the job would not finish before its deadline";
+
+/// Resolves when a worker is free for the job, or when the job is rejected after all.
+pub(super) type Turn = oneshot::Receiver<Result<(), ProblemDetails>>;
+
+/// A node's load at one instant.
+#[derive(Clone, Copy, Debug)]
+pub struct LoadSample {
+    /// The smoothed load, for elections.
+    pub load: NodeLoad,
+    /// The instantaneous load, for job placement.
+    pub pressure: NodeLoad,
+    pub counters: JobCounters,
+    pub report: LoadReport,
+    pub added: Option<AddedLoad>,
+}
+
+/// A job's output and the request that produced it, so that a different request that reuses the ID can be detected.
+#[derive(Clone)]
+pub(super) struct CachedJobResponse {
+    pub output: CompletedJob,
+    pub task: ImageTask,
+    pub bytes: u64,
+    pub checksum: u32,
+}
+
+pub(super) enum AdmissionOutcome {
+    Admitted(Ticket, Turn),
+    InProgress,
+    Repeated(Box<CachedJobResponse>),
+    Rejected(ProblemDetails),
+}
+
+struct OpenJob {
+    id: RequestId,
+    bytes: u64,
+    work: JobWork,
+    started_at: Option<MonotonicTime>,
+    turn: Option<oneshot::Sender<Result<(), ProblemDetails>>>,
+}
+
+pub(super) struct JobQueueState {
+    pub admission: AdmissionController<CachedJobResponse>,
+    pub external_load: ExternalLoad,
+    scheduler: JobScheduler,
+    service_time: ServiceTimeEstimator,
+    jobs: BTreeMap<Ticket, OpenJob>,
+    workers: u32,
+    simulated_load: NodeLoad,
+}
+
+impl JobQueueState {
+    pub fn new(settings: JobAdmissionSettings, now: MonotonicTime) -> Self {
+        JobQueueState {
+            workers: settings.workers.max(1),
+            simulated_load: NodeLoad::from(settings.simulated_load),
+            scheduler: JobScheduler::new(settings.workers),
+            admission: AdmissionController::new(settings, now),
+            external_load: ExternalLoad::default(),
+            service_time: ServiceTimeEstimator::default(),
+            jobs: BTreeMap::new(),
+        }
+    }
+
+    /// Decides on a job whose image has not been read yet. An admitted job must end with [`JobQueueState::end`].
+    pub fn admit(
+        &mut self,
+        now: MonotonicTime,
+        id: RequestId,
+        (bytes, work): (u64, JobWork),
+        terms: JobTerms,
+    ) -> AdmissionOutcome {
+        let is_too_late = self.scheduler.is_too_late(now, terms, work, |work| self.service_time.min_time(work));
+        loop {
+            let busy = match self.admission.try_admit(now, id, bytes) {
+                JobAdmissionDecision::Admitted => break,
+                JobAdmissionDecision::InProgress => return AdmissionOutcome::InProgress,
+                JobAdmissionDecision::Repeated(response) => return AdmissionOutcome::Repeated(Box::new(response)),
+                JobAdmissionDecision::Busy(busy) => busy,
+            };
+            let error = busy_error(&format!("limit on {} reached", busy.bound), busy.retry_after);
+            match self.job_to_evict(terms.client, bytes).filter(|_| !is_too_late) {
+                Some(ticket) => self.reject(now, ticket, error),
+                None => return AdmissionOutcome::Rejected(error),
+            }
+        }
+        if is_too_late {
+            self.admission.finish(now, id, bytes, JobPhase::Queued, None);
+            return AdmissionOutcome::Rejected(busy_error(TOO_LATE, self.admission.record_rejection()));
+        }
+        let (ticket, (sender, turn)) = (self.scheduler.add(now, terms, work), oneshot::channel());
+        self.jobs.insert(ticket, OpenJob { id, bytes, work, started_at: None, turn: Some(sender) });
+        AdmissionOutcome::Admitted(ticket, turn)
+    }
+
+    /// Records that a job's upload is complete.
+    pub fn enqueue(&mut self, now: MonotonicTime, ticket: Ticket) {
+        self.scheduler.enqueue(now, ticket);
+        self.dispatch(now);
+    }
+
+    /// Records that a worker started a job.
+    pub fn start(&mut self, now: MonotonicTime, ticket: Ticket) {
+        if let Some(job) = self.jobs.get_mut(&ticket) {
+            job.started_at = Some(now);
+            self.admission.start(now);
+            self.service_time.start(now, ticket, job.work);
+        }
+    }
+
+    /// Ends a job, unless it has been rejected. Its `response`, if any, is cached.
+    pub fn end(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<CachedJobResponse>) {
+        self.release(now, ticket, response);
+        self.dispatch(now);
+    }
+
+    pub fn sample_load(&mut self, now: MonotonicTime) -> LoadSample {
+        let (other_parts, work) = (self.non_job_load(now), self.backlog(now, None));
+        // The admission controller's load consists of the jobs and the simulated load.
+        let simulated = LoadParts { simulated: self.simulated_load, ..LoadParts::default() };
+        let parts = LoadParts { jobs: simulated.with_total(self.admission.load(now)).jobs, ..other_parts };
+        let jobs = NodeLoad::from(f64::from(work.jobs) / f64::from(self.workers));
+        LoadSample {
+            load: parts.total(),
+            pressure: LoadParts { jobs, ..parts }.total(),
+            counters: self.admission.counters(),
+            report: LoadReport { parts, work, ..LoadReport::default() },
+            added: self.external_load.added(now),
+        }
+    }
+
+    pub fn report_to(&self, now: MonotonicTime, process: u64, is_active: bool) -> NodeReport {
+        NodeReport {
+            is_active,
+            workers: self.workers,
+            others: self.backlog(now, Some(process)),
+            jobs_ahead: self.scheduler.jobs_ahead_of(process),
+            extra_load: self.non_job_load(now).total(),
+            jobs_ended: self.admission.counters().accepted - u64::from(self.scheduler.backlog(now, None).jobs),
+        }
+    }
+
+    fn backlog(&self, now: MonotonicTime, excluded_process: Option<u64>) -> WorkReport {
+        WorkReport { service_time: self.service_time.report(now), ..self.scheduler.backlog(now, excluded_process) }
+    }
+
+    fn non_job_load(&self, now: MonotonicTime) -> LoadParts {
+        LoadParts {
+            jobs: NodeLoad::default(),
+            cpu_starvation: self.external_load.cpu_starvation(),
+            simulated: self.simulated_load,
+            added: self.external_load.added(now).map(|added| added.load).unwrap_or_default(),
+        }
+    }
+
+    fn dispatch(&mut self, now: MonotonicTime) {
+        for effect in self.scheduler.dispatch(now, |work| self.service_time.min_time(work)) {
+            match effect {
+                SchedulerEffect::Start(ticket) => {
+                    // If the request is gone, its permit is about to end the job.
+                    let _ = self.jobs.get_mut(&ticket).and_then(|job| job.turn.take()).map(|turn| turn.send(Ok(())));
+                }
+                SchedulerEffect::Reject(ticket) => {
+                    let error = busy_error(TOO_LATE, self.admission.record_rejection());
+                    self.reject(now, ticket, error);
+                }
+            }
+        }
+    }
+
+    /// Returns the next job to evict, if evictions can make enough room. Running jobs and responses also hold memory.
+    fn job_to_evict(&self, client: u64, bytes: u64) -> Option<Ticket> {
+        let tickets = self.scheduler.evictable_jobs(client);
+        let evictable_bytes: u64 = tickets.iter().filter_map(|ticket| self.jobs.get(ticket)).map(|job| job.bytes).sum();
+        tickets.first().copied().filter(|_| evictable_bytes >= self.admission.missing_bytes(bytes))
+    }
+
+    /// Rejects a job that has been admitted.
+    fn reject(&mut self, now: MonotonicTime, ticket: Ticket, error: ProblemDetails) {
+        let _ = self.release(now, ticket, None).and_then(|job| job.turn).map(|turn| turn.send(Err(error)));
+    }
+
+    fn release(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<CachedJobResponse>) -> Option<OpenJob> {
+        self.scheduler.remove(ticket);
+        let job = self.jobs.remove(&ticket)?;
+        // A failed job would make a broken node seem the fastest, and a paused job would make a healthy node seem slow.
+        let was_paused = job.started_at.is_some_and(|start| self.external_load.was_paused_since(now, start));
+        self.service_time.finish(now, ticket, response.is_some() && !was_paused);
+        let phase = job.started_at.map_or(JobPhase::Queued, |start| JobPhase::Running { took: now.since(start) });
+        let response = response.map(|response| {
+            let size = response.output.image.len() as u64;
+            (response, size)
+        });
+        self.admission.finish(now, job.id, job.bytes, phase, response);
+        Some(job)
+    }
+}
+
+fn busy_error(reason: &str, retry_after: Duration) -> ProblemDetails {
+    let retry_after_ms = retry_after.as_millis() as u64;
+    let detail = format!("the node is busy: {reason}; hint: retry in {retry_after_ms} ms or use another node");
+    ProblemDetails::new(ProblemCode::Busy, detail).retry_after(retry_after_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: MonotonicTime = MonotonicTime(0);
+
+    #[test]
+    fn jobs_are_evicted_only_if_that_makes_enough_room() {
+        let settings = JobAdmissionSettings {
+            workers: 1,
+            waiting_per_worker: 32,
+            transfer_bytes: 1000,
+            repeat_bytes: 0,
+            simulated_load: 0.0,
+            smoothing: Duration::from_millis(500),
+        };
+        let mut state = JobQueueState::new(settings, NOW);
+        state.admission.begin_sending(500);
+        let mut admit = |id, client, bytes| {
+            let terms = JobTerms { client, ..JobTerms::default() };
+            match state.admit(NOW, RequestId([id; 16]), (bytes, JobWork(bytes)), terms) {
+                AdmissionOutcome::Admitted(_, turn) => Some(turn),
+                _ => None,
+            }
+        };
+        let mut bulk: Vec<Turn> = (0..5).map(|id| admit(id, 7, 100).unwrap()).collect();
+        assert!(admit(5, 7, 100).is_none() && admit(6, 8, 600).is_none() && admit(7, 8, 150).is_some());
+        let is_evicted = bulk.iter_mut().map(|turn| turn.try_recv().is_ok_and(|turn| turn.is_err()));
+        assert_eq!(Vec::from_iter(is_evicted), [false, false, false, true, true]);
+        assert_eq!((state.admission.counters().queued, state.admission.counters().refused), (4, 4));
+    }
+}

@@ -1,0 +1,63 @@
+//! Records the new address of a member that has moved with its data. Any node may be the first to find it there.
+
+use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::membership::MemberAddresses;
+use serde::{Deserialize, Serialize};
+
+use super::members::{FORWARD_TIMEOUT, MembershipService};
+
+/// A member's claim to a new address. Forwarded to the leader as JSON, like a membership change.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct MemberMove {
+    moved: MemberId,
+    to: MemberAddresses,
+}
+
+impl MembershipService {
+    /// Has the leader verify and record the move. Returns whether the membership now has these addresses.
+    ///
+    /// # Errors
+    /// Fails if the membership cannot be changed at the moment.
+    pub(crate) async fn report_move(&self, moved: MemberId, to: MemberAddresses) -> Result<bool, String> {
+        let (raft, report) = (&self.ledger.raft, MemberMove { moved, to });
+        let leader = raft.views().borrow().leader.ok_or("there is no coordinator")?;
+        if leader == self.ledger.shared.node() {
+            return self.record_move(report).await;
+        }
+        if raft.cluster_version() < ClusterVersion::ADDRESS_REPORTS {
+            return Ok(false);
+        }
+        let request = serde_json::to_vec(&report).map_err(|error| error.to_string())?;
+        let response = self.links.forward_membership_change(leader, request, FORWARD_TIMEOUT).await;
+        serde_json::from_slice(&response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?
+    }
+
+    /// Unlike `members replace`, this accepts an address that is still recorded for another member, as after a swap.
+    pub(super) async fn record_move(&self, MemberMove { moved, to }: MemberMove) -> Result<bool, String> {
+        let group = self.ledger.raft.group();
+        let Some(recorded) = group.membership().places.remove(&moved) else { return Ok(false) };
+        if recorded.has_same_addresses(&to) {
+            return Ok(true);
+        }
+        // A member that responds at both addresses has two of them, or a copy of its data directory is running.
+        let reachability = tokio::join!(self.links.is_at(moved, &recorded.peer), self.links.is_at(moved, &to.peer));
+        if reachability != (false, true) {
+            return Ok(false);
+        }
+        self.ledger.leader_read_barrier().await.map_err(|problem| problem.detail)?;
+        let _guard = self.try_lock().map_err(|problem| problem.detail)?;
+        let membership = group.membership();
+        match membership.places.get(&moved) {
+            Some(current) if current.has_same_addresses(&to) => return Ok(true),
+            Some(current) if *current == recorded && !membership.is_changing() => {}
+            _ => return Err("the membership is changing".to_owned()),
+        }
+        let addresses = MemberAddresses { since_unix_ms: recorded.since_unix_ms, ..to };
+        let summary = format!("node {} ({moved}) moved to {}", moved.node, addresses.http);
+        group.add_learner(&membership, moved, addresses).await.map_err(|error| error.to_string())?;
+        self.log_change(&summary);
+        Ok(true)
+    }
+}

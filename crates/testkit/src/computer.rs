@@ -1,0 +1,138 @@
+//! A computer with its own home directory, for tests of `cloud-node create` and `join`.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use image_cloud_base::protocol::join::CODE_PREFIX;
+
+use crate::binary_paths::binary;
+use crate::empty_home::{CommandOutcome, run_in_home, set_home};
+use crate::namespaces::{command_on, ip};
+use crate::signals::{Signal, send_signal};
+use crate::wait::eventually;
+
+pub struct Computer {
+    home: tempfile::TempDir,
+    /// Its network namespace, or `None` for this machine's loopback interface.
+    machine: Option<u16>,
+    node: Option<Child>,
+}
+
+impl Computer {
+    /// Creates a computer whose nodes use TLS on loopback, with `extra_config` as the rest of their configuration.
+    pub fn on_loopback(extra_config: &str) -> Computer {
+        let computer = Computer { home: tempfile::tempdir().unwrap(), machine: None, node: None };
+        fs::write(computer.path("cluster.toml"), format!("[http]\ntls = \"always\"\n{extra_config}")).unwrap();
+        computer
+    }
+
+    /// Creates computers with these addresses, on one switch. Must run inside [`crate::namespaces::run_test`].
+    pub fn on_lan<const N: usize>(addresses: [&str; N]) -> [Computer; N] {
+        assert!(Command::new("mount").args(["-t", "tmpfs", "none", "/run"]).status().unwrap().success());
+        ip("link add switch up type bridge");
+        std::array::from_fn(|index| {
+            let machine = index as u16;
+            ip(&format!("netns add machine{machine}"));
+            ip(&format!("link add port{machine} up master switch type veth peer name eth0 netns machine{machine}"));
+            ip(&format!("-n machine{machine} link set lo up"));
+            ip(&format!("-n machine{machine} link set eth0 up"));
+            let computer = Computer { home: tempfile::tempdir().unwrap(), machine: Some(machine), node: None };
+            computer.set_address(addresses[index]);
+            computer
+        })
+    }
+
+    /// Replaces the computer's address, as a new DHCP lease does.
+    pub fn set_address(&self, address: &str) {
+        let machine = self.machine.unwrap();
+        ip(&format!("-n machine{machine} -4 address flush dev eth0"));
+        // Announce the address, as a DHCP client does.
+        let announce = "echo 1 > /proc/sys/net/ipv4/conf/eth0/arp_notify";
+        assert!(command_on(machine, "sh").args(["-c", announce]).status().unwrap().success());
+        ip(&format!("-n machine{machine} link set eth0 down"));
+        ip(&format!("-n machine{machine} address add {address}/24 dev eth0"));
+        ip(&format!("-n machine{machine} link set eth0 up"));
+    }
+
+    pub fn path(&self, name: impl AsRef<Path>) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    /// Splits a command line into the command for its binary, and the arguments.
+    fn command<'a>(&self, line: &'a str) -> (Command, &'a str) {
+        let (name, arguments) = line.split_once(' ').unwrap_or((line, ""));
+        (
+            self.machine.map_or_else(|| Command::new(binary(name)), |machine| command_on(machine, binary(name))),
+            arguments,
+        )
+    }
+
+    /// Runs a command line such as `client 1 5`, with `input` on stdin.
+    pub fn run(&self, line: &str, input: &str) -> CommandOutcome {
+        let (command, arguments) = self.command(line);
+        run_in_home(command, self.home.path(), arguments, input)
+    }
+
+    /// Repeats a command until it succeeds, and returns its output.
+    #[track_caller]
+    pub fn retry(&self, line: &str) -> String {
+        eventually(line, || Some(self.run(line, "")).filter(|outcome| outcome.code == Some(0))).stdout
+    }
+
+    /// Starts a background process with a command line such as `cloud-node join`, after killing the previous one.
+    pub fn start(&mut self, line: &str, input: &str) {
+        self.kill();
+        let (mut command, arguments) = self.command(line);
+        set_home(&mut command, self.home.path());
+        let [stdout, stderr] = ["stdout", "log"].map(|name| File::create(self.path(name)).unwrap());
+        let command = command.args(arguments.split_whitespace()).stdin(Stdio::piped()).stdout(stdout).stderr(stderr);
+        self.node.insert(command.spawn().unwrap()).stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    }
+
+    pub fn kill(&mut self) {
+        if let Some(mut node) = self.node.take() {
+            let _ = node.kill();
+            let _ = node.wait();
+        }
+    }
+
+    /// Presses Ctrl-C.
+    pub fn interrupt(&self) {
+        send_signal(self.node.as_ref().unwrap().id(), Signal::INT);
+    }
+
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.path("log")).unwrap_or_default()
+    }
+
+    #[track_caller]
+    pub fn wait_for_log(&self, text: &str) {
+        eventually(text, || self.log().contains(text).then_some(()));
+    }
+
+    /// Waits for the join code of `cloud-node create`.
+    pub fn wait_for_code(&self) -> String {
+        eventually("the code is printed", || {
+            let stdout = fs::read_to_string(self.path("stdout")).ok()?;
+            stdout
+                .split_inclusive('\n')
+                .find(|line| line.starts_with(CODE_PREFIX) && line.ends_with('\n'))
+                .map(str::to_owned)
+        })
+    }
+
+    pub fn wait_for_exit(&mut self) -> Option<i32> {
+        eventually("the node exits", || self.node.as_mut().unwrap().try_wait().unwrap()).code()
+    }
+}
+
+impl Drop for Computer {
+    fn drop(&mut self) {
+        self.kill();
+        if std::thread::panicking() {
+            eprintln!("--- computer {:?}\n{}", self.machine, self.log());
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! `cloud-node create`, `join` and `code`: a cluster on several computers.
+
+use std::io::{IsTerminal, Write, stdout};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use image_cloud_base::cli::format_error;
+use image_cloud_base::config::JoinedNode;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
+use image_cloud_base::protocol::join::PastedCode;
+use image_cloud_base::units::format::{format_duration, pluralize};
+use image_cloud_base::units::parse::parse_duration;
+use image_cloud_client::joining::read_code::read_code;
+use image_cloud_client::joining::{self, JoinError, NodeLocation};
+use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_node::daemon::print_error_line;
+use image_cloud_node::transport::lan_addresses::{address_toward, addresses};
+
+use crate::up::ClusterPathArguments;
+
+const DEFAULT_CODE_TTL: Duration = Duration::from_hours(1);
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct NewNodeArguments {
+    /// This computer's IP address on the cluster's network [default: detected]
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// Port for clients; other nodes use this port + 1000 [default: 8001, or the next free port]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=63_535))]
+    port: Option<u16>,
+    #[command(flatten)]
+    pub paths: ClusterPathArguments,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  cloud-node join                prompt for the join code, and run the next node
+  cloud-node join --replace 1    take the place of node 1, which is lost
+
+An interrupted join can be repeated. Later, start the node with `cloud-node N`.")]
+pub struct JoinArguments {
+    /// File (readable only by you) containing the join code, or - for stdin [default: prompt, or read piped input]
+    #[arg(value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Take the place of this node, whose computer or data is permanently lost
+    #[arg(long, value_name = "NODE")]
+    replace: Option<NodeId>,
+    #[command(flatten)]
+    pub node: NewNodeArguments,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct CodeArguments {
+    /// How long the code is valid, at most 7d [default: 1h]
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
+    ttl: Option<Duration>,
+    /// Revoke the current code without creating a new one
+    #[arg(long, conflicts_with = "ttl")]
+    revoke: bool,
+    #[command(flatten)]
+    paths: ClusterPathArguments,
+}
+
+impl NewNodeArguments {
+    fn location(&self, peers: &[IpAddr]) -> Result<NodeLocation, JoinError> {
+        let offline = "this computer has no network address; hint: connect it to a network, or pass --address";
+        let host = self
+            .address
+            .or_else(|| address_toward(peers).or(addresses().first().copied()))
+            .ok_or_else(|| JoinError::Network(offline.to_owned()))?;
+        Ok(NodeLocation { host, port: self.port })
+    }
+}
+
+fn block_on<T>(task: impl Future<Output = Result<T, JoinError>>) -> Result<T, JoinError> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(NodeRunnerError::from)?.block_on(task)
+}
+
+/// Prepares the first node, and returns its ID.
+pub fn create(arguments: &NewNodeArguments) -> Result<NodeId, JoinError> {
+    let config = arguments.paths.select_cluster()?.config;
+    Ok(joining::prepare_first_node(&config, arguments.location(&[])?)?.id())
+}
+
+/// Prepares a further node. Returns its ID, and the hosts at which a resumed node finds a cluster that has moved.
+pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinError> {
+    let config = arguments.node.paths.select_cluster()?.config;
+    block_on(async {
+        let PastedCode::Join(code) = read_code(arguments.file.as_deref(), |prompt| eprint!("{prompt}")).await? else {
+            let text = "this is a user's invitation code; hint: run `cloud-node code` on a server for a join code";
+            return Err(JoinError::Usage(text.to_owned()));
+        };
+        let hosts: Vec<IpAddr> = code.nodes.iter().filter_map(|node| Some(node.to_socket_addr()?.ip())).collect();
+        let is_resumed = JoinedNode::exists(&config);
+        let node = joining::prepare_node(&config, &code, arguments.node.location(&hosts)?, arguments.replace).await?;
+        Ok((node.id(), if is_resumed { hosts } else { Vec::new() }))
+    })
+}
+
+pub fn code(arguments: &CodeArguments) -> Result<(), JoinError> {
+    let selected = arguments.paths.select_cluster()?;
+    if arguments.revoke {
+        block_on(joining::revoke_code(&selected))?;
+        eprintln!("the join code is revoked; computers that have already joined keep their access");
+        return Ok(());
+    }
+    block_on(print_new_code(&selected, arguments.ttl.unwrap_or(DEFAULT_CODE_TTL)))
+}
+
+async fn print_new_code(selected: &SelectedCluster, ttl: Duration) -> Result<(), JoinError> {
+    let code = joining::create_code(selected, ttl).await?;
+    let _ = writeln!(
+        std::io::stderr(),
+        "\nRun `cloud-node join` on each other server, and `client join` on each computer that sends load.\nPaste this \
+         code there. It is valid for {}, and replaces any earlier code.\nWhoever has it has full control of the \
+         cluster; invite photo recipients with `client invite NAME`.\n",
+        format_duration(ttl)
+    );
+    writeln!(stdout(), "{code}").map_err(|error| NodeRunnerError::from(error).into())
+}
+
+/// Completes the setup of a node while it runs, and then prints the next steps, with a join code if `prints_code`.
+pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prints_code: bool) {
+    let (id, node) = (joined.id(), joined.current().clone());
+    let finish = async move {
+        let warn = |reason: &str| log::warn!("node {id}: not a member yet, still trying: {reason}");
+        let members = joining::finish_joining(&selected, warn).await?;
+        let next = match members {
+            2 => "\nTwo nodes tolerate no failure, so run `cloud-node join` on a third computer.",
+            3.. => "\nRun `client status` here, or `client join` on another computer.",
+            _ => "",
+        };
+        print_error_line(&format!(
+            "\nNode {id} is a voter, and the cluster has {}.\nAllow incoming TCP ports {} and {} in this computer's \
+             firewall.\nTo start this node again, run `cloud-node {id}` in this directory.{next}",
+            pluralize(members as u64, "node", "nodes"),
+            node.http.port(),
+            node.peer_address().port()
+        ));
+        if members == 1 {
+            // Output that is collected together with the log must not contain the code.
+            let can_print = prints_code && (stdout().is_terminal() || !is_stdout(Path::new(STDERR_PATH)));
+            let hint = "run `cloud-node code` in this directory for a join code";
+            match can_print {
+                false => print_error_line(&format!("To add computers, {hint}.")),
+                true => print_new_code(&selected, DEFAULT_CODE_TTL).await.unwrap_or_else(|error| {
+                    print_error_line(&format_error(format!("{error}; hint: {hint}")));
+                }),
+            }
+        }
+        Ok(())
+    };
+    std::thread::spawn(move || {
+        if let Err(error) = block_on(finish) {
+            eprintln!("{}", format_error(&error));
+            // The node is not a member, so it has nothing to finish.
+            std::process::exit(if error.is_usage_error() { 2 } else { 1 });
+        }
+    });
+}

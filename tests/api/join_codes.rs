@@ -1,0 +1,93 @@
+//! Who can use a join code, and how `cloud-node create` and `join` fail.
+
+use image_cloud_base::config::secrets::read_certificates;
+use image_cloud_base::protocol::invitation::encode_secret;
+use image_cloud_base::protocol::join::{JoinCode, PastedCode, route};
+use image_cloud_base::protocol::membership::PEER_PORT_OFFSET;
+use image_cloud_client::node_runner::find_free_addresses_with_offset;
+use serde_json::{Value, json};
+use testkit::RELAXED_TIMINGS;
+use testkit::computer::Computer;
+use testkit::wait::eventually;
+use tokio_rustls::rustls;
+
+/// Returns the flags for a node on free loopback ports.
+fn location() -> String {
+    format!("--address 127.0.0.1 --port {}", find_free_addresses_with_offset(PEER_PORT_OFFSET).unwrap().http.port())
+}
+
+fn create() -> (Computer, String) {
+    let mut first = Computer::on_loopback(RELAXED_TIMINGS);
+    first.start(&format!("cloud-node create {}", location()), "");
+    let code = first.wait_for_code();
+    (first, code)
+}
+
+fn parse(code: &str) -> JoinCode {
+    let Ok(PastedCode::Join(code)) = code.parse() else { panic!("{code}") };
+    code
+}
+
+#[test]
+fn failed_join_names_the_cause_and_changes_nothing() {
+    let ((first, replaced), (foreign, foreign_code)) = (create(), create());
+    let computer = Computer::on_loopback("");
+    let join = |flags: &str, code: &str| computer.run(&format!("cloud-node join {} {flags}", location()), code);
+    let expired = first.retry("cloud-node code --for 1ms");
+    eventually("the code expires", || join("--replace 9", &expired).stderr.contains("has expired").then_some(()));
+    let code = first.retry("cloud-node code");
+    join("", &replaced).expect_failure(1, "revoked or replaced");
+    join("", &code[..code.len() - 9]).expect_failure(2, "incomplete or corrupt");
+    join(code.trim(), "").expect_failure(2, "visible to other users");
+    let misdirected = JoinCode { nodes: parse(&foreign_code).nodes, ..parse(&code) };
+    join("", &misdirected.to_string()).expect_failure(1, "different cluster");
+    join("--replace 1", &code).expect_failure(1, "node 1 is still running");
+    join("--replace 9", &code).expect_failure(1, "no node 9");
+    foreign.run(&format!("cloud-node join {}", location()), &code).expect_failure(2, "belongs to another cluster");
+    first.retry("cloud-node code --revoke");
+    join("", &code).expect_failure(1, "revoked or replaced");
+    computer.run("client join", &code).expect_failure(5, "revoked or replaced");
+    assert!(!computer.path("data").exists());
+}
+
+#[test]
+fn concurrent_joins_get_different_ids() {
+    let (first, code) = create();
+    let mut others = [(); 2].map(|()| Computer::on_loopback(RELAXED_TIMINGS));
+    others.iter_mut().for_each(|computer| computer.start(&format!("cloud-node join {}", location()), &code));
+    others.iter().for_each(|computer| computer.wait_for_log("is a voter"));
+    let members: Value = serde_json::from_str(&first.retry("client members -o json")).unwrap();
+    let ids: Vec<&Value> = members["members"].as_array().unwrap().iter().map(|member| &member["node"]).collect();
+    assert_eq!(ids, [1, 2, 3]);
+    others[0].run(&format!("cloud-node create {}", location()), "").expect_failure(2, "already holds node");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_code_yields_secrets() {
+    let (first, code) = create();
+    let JoinCode { secret, until, nodes, .. } = parse(&code);
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(read_certificates(&first.path("data/cluster/ca.pem")).unwrap());
+    let tls = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let http = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls).build().unwrap();
+    let post = async |path: &str, body: Value| {
+        let response = http.post(format!("https://{}{path}", nodes[0])).body(body.to_string()).send().await.unwrap();
+        (response.status().as_u16(), serde_json::from_slice::<Value>(&response.bytes().await.unwrap()).unwrap())
+    };
+    assert_eq!(post(route::JOIN_CODE, json!({"for_ms": 1000})).await.0, 401);
+
+    let guess = || post(route::JOIN, json!({"secret": "guess", "until": until}));
+    let guesses = futures::future::join_all((0..20).map(|_| guess())).await;
+    assert!(guesses.iter().all(|(status, _)| [403, 503].contains(status)), "{guesses:?}");
+    assert!(guesses.iter().any(|(status, _)| *status == 503), "guesses should be rate-limited");
+
+    let secret = encode_secret(&secret);
+    let (_, for_client) = post(route::JOIN, json!({"secret": secret, "until": until})).await;
+    assert_eq!(for_client["secrets"].as_object().unwrap().keys().collect::<Vec<_>>(), ["admin.token", "ca.pem"]);
+    let closed = find_free_addresses_with_offset(PEER_PORT_OFFSET).unwrap();
+    for (release, cause) in [("0.0.1", "same release"), (env!("CARGO_PKG_VERSION"), "firewall")] {
+        let node = json!({"release": release, "address": closed.http, "peer_address": closed.peer});
+        let (status, problem) = post(route::JOIN, json!({"secret": secret, "until": until, "node": node})).await;
+        assert!(status == 409 && problem["detail"].as_str().unwrap().contains(cause), "{problem}");
+    }
+}

@@ -1,0 +1,66 @@
+//! Fairness, deadlines and moves with real nodes.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use image_cloud_base::protocol::job::{SealedImageEncoding, route};
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec};
+use testkit::wait::WAIT_TIMEOUT;
+use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
+
+fn job() -> Job {
+    let work = JobSpec::Seal(SealedImageEncoding::Compact);
+    Job { id: new_request_id(), image: test_png(1).into(), name: "a.png".to_owned(), work }
+}
+
+fn connect(urls: &[String]) -> Cluster {
+    let mut settings = ClientSettings::new(urls.iter().map(|url| url.parse().unwrap()).collect(), 0);
+    // On a busy machine, the client would otherwise stop waiting for the coordinator and choose the loaded node.
+    (settings.announce_timeout, settings.announce_hang) = (WAIT_TIMEOUT, WAIT_TIMEOUT);
+    settings.request_deadline = Duration::from_secs(300);
+    Cluster::new(settings).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_queue_is_fair_rejects_late_jobs_and_drains_to_an_idle_node() {
+    let mut cluster = TestCluster::configure(2, RELAXED_TIMINGS);
+    (1..=2).for_each(|id| cluster.spawn_with_args(id, &["--workers", "1", "--simulated-delay", "1000"]));
+    cluster.wait_until_stable().await;
+    let single = connect(&[cluster.url(1)]);
+    single.run(job()).await.unwrap();
+    cluster.run_client_ok("load 2 --add 1000 --for 10m").await;
+    wait_for("node 1 sees the load", async || {
+        cluster.status(1).await?.peers.into_iter().find(|peer| peer.load >= 1000.0.into())
+    })
+    .await;
+    let bulk = connect(&cluster.urls());
+    let mut jobs = FuturesUnordered::new();
+    wait_for("the jobs queue", async || {
+        let bulk = bulk.clone();
+        jobs.push(tokio::spawn(async move { bulk.run(job()).await.unwrap() }));
+        cluster.status(1).await.filter(|status| status.queued >= 24)
+    })
+    .await;
+
+    let (_, times) = single.run_timed(job()).await.unwrap();
+    assert!(times.unwrap().work.as_millis() >= 1000, "{times:?}");
+    assert!(cluster.wait_for_status(1).await.queued >= 5, "the single job waited for the whole queue");
+
+    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    for (timeout, status) in [("100", 503), ("soon", 400)] {
+        let request = http.post(format!("{}{}", cluster.url(1), route::SEAL)).header(route::TIMEOUT_MS, timeout);
+        assert_eq!(request.body(test_png(1)).send().await.unwrap().status(), status);
+    }
+
+    cluster.run_client_ok("heal").await;
+    while let Some(output) = jobs.next().await {
+        let attempts = output.unwrap().attempts;
+        let nodes: Vec<_> = attempts.iter().map(|attempt| attempt.node.unwrap().0).collect();
+        if nodes == [1, 2] && attempts[0].failure.as_deref() != Some("busy") {
+            return;
+        }
+    }
+    panic!("no job moved to the idle node");
+}
