@@ -32,189 +32,120 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl ConfiguredNode {
-    #[deprecated(note = "renamed to `localhost`")]
-    pub fn here(id: u16) -> ConfiguredNode {
-        Self::localhost(id)
-    }
-
-    #[deprecated(note = "renamed to `addresses`")]
-    pub fn place(&self) -> MemberAddresses {
-        self.addresses()
+    forward! {
+        fn here(id: u16) -> ConfiguredNode => localhost;
+        fn place(self: &Self) -> MemberAddresses => addresses;
     }
 }
 
 impl ClusterConfig {
-    #[deprecated(note = "renamed to `size_warning`")]
-    pub fn warning_of_size(&self) -> Option<String> {
-        self.size_warning()
-    }
-
-    #[deprecated(note = "renamed to `blob_directory`")]
-    pub fn kept_directory(&self) -> PathBuf {
-        self.blob_directory()
-    }
-
-    #[deprecated(note = "renamed to `has_explicit_nodes`")]
-    pub fn names_nodes(&self) -> bool {
-        self.has_explicit_nodes()
+    forward! {
+        fn warning_of_size(self: &Self) -> Option<String> => size_warning;
+        fn kept_directory(self: &Self) -> PathBuf => blob_directory;
+        fn names_nodes(self: &Self) -> bool => has_explicit_nodes;
     }
 }
 
 impl SettingOrigins {
-    #[deprecated(note = "renamed to `record`")]
-    pub fn note(&mut self, key: &str, origin: impl ToString) {
-        self.record(key, origin);
-    }
-
-    #[deprecated(note = "renamed to `get`")]
-    pub fn of(&self, key: &str) -> &str {
-        self.get(key)
+    forward! {
+        fn note(self: &mut Self, key: &str, origin: impl ToString) => record;
+        fn of(self: &Self, key: &str) -> &str => get;
     }
 }
 
 impl AdminToken {
-    #[deprecated(note = "renamed to `generate`")]
-    pub fn fresh() -> Result<AdminToken, SecretsError> {
-        Self::generate()
-    }
-
-    #[deprecated(note = "renamed to `to_read_only`")]
-    pub fn for_looking(&self) -> AdminToken {
-        self.to_read_only()
-    }
-
-    #[deprecated(note = "renamed to `matches`")]
-    pub fn is(&self, candidate: &str) -> bool {
-        self.matches(candidate)
+    forward! {
+        fn fresh() -> Result<AdminToken, SecretsError> => generate;
+        fn for_looking(self: &Self) -> AdminToken => to_read_only;
+        fn is(self: &Self, candidate: &str) -> bool => matches;
     }
 }
 
 impl CertificateValidity {
-    #[deprecated(note = "renamed to `for_node`")]
-    pub fn of_node(now_s: u64) -> CertificateValidity {
-        Self::for_node(now_s)
-    }
-
-    #[deprecated(note = "renamed to `for_ca`")]
-    pub fn of_authority(now_s: u64) -> CertificateValidity {
-        Self::for_ca(now_s)
+    forward! {
+        fn of_node(now_s: u64) -> CertificateValidity => for_node;
+        fn of_authority(now_s: u64) -> CertificateValidity => for_ca;
     }
 }
 
 impl CertificateAuthority {
-    #[deprecated(note = "renamed to `generate`")]
-    pub fn fresh(validity: CertificateValidity) -> Result<CertificateAuthority, SecretsError> {
-        Self::generate(validity)
+    forward! {
+        fn fresh(validity: CertificateValidity) -> Result<CertificateAuthority, SecretsError> => generate;
     }
 }
 
 impl NodeTlsCredentials {
-    #[deprecated(note = "renamed to `expires_at_s`")]
-    pub fn ends_at_s(&self) -> u64 {
-        self.expires_at_s()
+    forward! {
+        fn ends_at_s(self: &Self) -> u64 => expires_at_s;
     }
 }
 
 impl SecretDirectory {
-    #[deprecated(note = "renamed to `existing_path`")]
-    pub fn existing(&self, name: &str) -> Result<PathBuf, SecretsError> {
-        self.existing_path(name)
+    forward! {
+        fn existing(self: &Self, name: &str) -> Result<PathBuf, SecretsError> => existing_path;
     }
 }
 
 impl UserIdentityFile {
-    #[deprecated(note = "renamed to `is_encrypted`")]
-    pub fn is_locked(&self) -> bool {
-        self.is_encrypted()
+    forward! {
+        fn is_locked(self: &Self) -> bool => is_encrypted;
     }
 }
 
 impl KeyId {
-    #[deprecated(note = "renamed to `from_key`")]
-    pub fn of(cluster_key: &[u8; 32]) -> KeyId {
-        Self::from_key(cluster_key)
+    forward! {
+        fn of(cluster_key: &[u8; 32]) -> KeyId => from_key;
     }
 }
 
 impl BlobKey {
+    forward! {
+        fn of(owner: &UserPrivateKeys, file: &FileHash) -> BlobKey => derive;
+        fn lock(self: &Self, data: Vec<u8>) -> Vec<u8> => seal;
+        fn beside(self: &Self) -> BlobKey => metadata_key;
+        fn lock_one_of_several(self: &Self, content: &[u8]) -> Vec<u8> => seal_with_nonce;
+        fn open_one_of_several(self: &Self, ciphertext: &[u8]) -> Option<Vec<u8>> => open_with_nonce;
+    }
+
     #[deprecated(note = "renamed to `TAG_BYTES`")]
     pub const MORE_BYTES: u64 = Self::TAG_BYTES;
-
-    #[deprecated(note = "renamed to `derive`")]
-    pub fn of(owner: &UserPrivateKeys, file: &FileHash) -> BlobKey {
-        Self::derive(owner, file)
-    }
-
-    #[deprecated(note = "renamed to `seal`")]
-    pub fn lock(&self, data: Vec<u8>) -> Vec<u8> {
-        self.seal(data)
-    }
-
-    #[deprecated(note = "renamed to `metadata_key`")]
-    pub fn beside(&self) -> BlobKey {
-        self.metadata_key()
-    }
-
-    #[deprecated(note = "renamed to `seal_with_nonce`")]
-    pub fn lock_one_of_several(&self, content: &[u8]) -> Vec<u8> {
-        self.seal_with_nonce(content)
-    }
-
-    #[deprecated(note = "renamed to `open_with_nonce`")]
-    pub fn open_one_of_several(&self, ciphertext: &[u8]) -> Option<Vec<u8>> {
-        self.open_with_nonce(ciphertext)
-    }
 }
 
 impl PublicKey {
-    #[deprecated(note = "renamed to `is_valid_recipient`")]
-    pub fn takes_seals(&self) -> bool {
-        self.is_valid_recipient()
-    }
-
-    #[deprecated(note = "renamed to `verify`")]
-    pub fn has_signed(&self, message: &[u8], signature: &Signature) -> bool {
-        self.verify(message, signature)
-    }
-
-    #[deprecated(note = "renamed to `to_spki`")]
-    pub fn in_tls(&self) -> SubjectPublicKeyInfoDer<'static> {
-        self.to_spki()
+    forward! {
+        fn takes_seals(self: &Self) -> bool => is_valid_recipient;
+        fn has_signed(self: &Self, message: &[u8], signature: &Signature) -> bool => verify;
+        fn in_tls(self: &Self) -> SubjectPublicKeyInfoDer<'static> => to_spki;
     }
 }
 
 impl ShareLinkSecret {
-    #[deprecated(note = "renamed to `encode`")]
-    pub fn text(&self) -> String {
-        self.encode()
+    forward! {
+        fn text(self: &Self) -> String => encode;
     }
 }
 
 impl UserPrivateKeys {
-    #[deprecated(note = "renamed to `to_certified_key`")]
-    pub fn in_tls(&self) -> Arc<CertifiedKey> {
-        self.to_certified_key()
+    forward! {
+        fn in_tls(self: &Self) -> Arc<CertifiedKey> => to_certified_key;
     }
 }
 
 impl HostAndPort {
-    #[deprecated(note = "renamed to `to_socket_addr`")]
-    pub fn fixed(&self) -> Option<SocketAddr> {
-        self.to_socket_addr()
+    forward! {
+        fn fixed(self: &Self) -> Option<SocketAddr> => to_socket_addr;
     }
 }
 
 impl RecordCounts {
-    #[deprecated(note = "renamed to `summary`")]
-    pub fn in_words(&self) -> String {
-        self.summary()
+    forward! {
+        fn in_words(self: &Self) -> String => summary;
     }
 }
 
 impl BackupVerifier {
-    #[deprecated(note = "renamed to `update`")]
-    pub fn take(&mut self, chunk: &[u8]) {
-        self.update(chunk);
+    forward! {
+        fn take(self: &mut Self, chunk: &[u8]) => update;
     }
 }
 
@@ -227,30 +158,26 @@ impl ClusterVersion {
 }
 
 impl ElectionCause {
-    #[deprecated(note = "renamed to `is_leadership_transfer`")]
-    pub const fn is_hand_over(self) -> bool {
-        self.is_leadership_transfer()
+    forward! {
+        const fn is_hand_over(self: Self) -> bool => is_leadership_transfer;
     }
 }
 
 impl PeerTrafficClass {
-    #[deprecated(note = "renamed to `is_preconnected`")]
-    pub const fn is_kept_open(self) -> bool {
-        self.is_preconnected()
+    forward! {
+        const fn is_kept_open(self: Self) -> bool => is_preconnected;
     }
 }
 
 impl UserPresence {
-    #[deprecated(note = "renamed to `is_offline`")]
-    pub fn is_nowhere(&self) -> bool {
-        self.is_offline()
+    forward! {
+        fn is_nowhere(self: &Self) -> bool => is_offline;
     }
 }
 
 impl CertificateFingerprint {
-    #[deprecated(note = "renamed to `from_certificate`")]
-    pub fn of(certificate: &CertificateDer<'_>) -> CertificateFingerprint {
-        Self::from_certificate(certificate)
+    forward! {
+        fn of(certificate: &CertificateDer<'_>) -> CertificateFingerprint => from_certificate;
     }
 }
 
@@ -260,40 +187,28 @@ impl JobAnnouncementBatch {
 }
 
 impl LedgerWriteCommand {
-    #[deprecated(note = "renamed to `is_allowed_when_full`")]
-    pub fn is_welcome_when_full(&self) -> bool {
-        self.is_allowed_when_full()
+    forward! {
+        fn is_welcome_when_full(self: &Self) -> bool => is_allowed_when_full;
     }
 }
 
 impl KvOperationResult {
-    #[deprecated(note = "renamed to `is_mutation`")]
-    pub const fn changes(self) -> bool {
-        self.is_mutation()
+    forward! {
+        const fn changes(self: Self) -> bool => is_mutation;
     }
 }
 
 impl MemberAddresses {
-    #[deprecated(note = "renamed to `from_http`")]
-    pub fn beside(http: &HostAndPort) -> Option<Self> {
-        Self::from_http(http)
-    }
-
-    #[deprecated(note = "renamed to `has_same_addresses`")]
-    pub fn is_at(&self, other: &MemberAddresses) -> bool {
-        self.has_same_addresses(other)
+    forward! {
+        fn beside(http: &HostAndPort) -> Option<Self> => from_http;
+        fn is_at(self: &Self, other: &MemberAddresses) -> bool => has_same_addresses;
     }
 }
 
 impl MembershipChangeRequest {
-    #[deprecated(note = "renamed to `catch_up_timeout`")]
-    pub fn wait(&self) -> Duration {
-        self.catch_up_timeout()
-    }
-
-    #[deprecated(note = "renamed to `is_applied_in`")]
-    pub fn is_done_in(&self, members: &MemberList) -> bool {
-        self.is_applied_in(members)
+    forward! {
+        fn wait(self: &Self) -> Duration => catch_up_timeout;
+        fn is_done_in(self: &Self, members: &MemberList) -> bool => is_applied_in;
     }
 }
 
@@ -303,52 +218,35 @@ impl NetworkLinkFault {
 }
 
 impl ProblemCode {
-    #[deprecated(note = "renamed to `is_retryable`")]
-    pub const fn is_worth_a_retry(self) -> bool {
-        self.is_retryable()
+    forward! {
+        const fn is_worth_a_retry(self: Self) -> bool => is_retryable;
     }
 }
 
 impl ImageRightsCommand {
-    #[deprecated(note = "renamed to `rights_count`")]
-    pub fn rights(&self) -> usize {
-        self.rights_count()
+    forward! {
+        fn rights(self: &Self) -> usize => rights_count;
     }
 }
 
 impl ImageRightsAction {
-    #[deprecated(note = "renamed to `is_owner_only`")]
-    pub const fn is_the_owners(&self) -> bool {
-        self.is_owner_only()
-    }
-
-    #[deprecated(note = "renamed to `is_reevaluated_on_retry`")]
-    pub const fn is_decided_anew(&self) -> bool {
-        self.is_reevaluated_on_retry()
-    }
-
-    #[deprecated(note = "renamed to `is_allowed_when_dedup_full`")]
-    pub const fn passes_a_full_memory(&self) -> bool {
-        self.is_allowed_when_dedup_full()
-    }
-
-    #[deprecated(note = "renamed to `only_reduces_rights`")]
-    pub const fn only_takes_away(&self) -> bool {
-        self.only_reduces_rights()
+    forward! {
+        const fn is_the_owners(self: &Self) -> bool => is_owner_only;
+        const fn is_decided_anew(self: &Self) -> bool => is_reevaluated_on_retry;
+        const fn passes_a_full_memory(self: &Self) -> bool => is_allowed_when_dedup_full;
+        const fn only_takes_away(self: &Self) -> bool => only_reduces_rights;
     }
 }
 
 impl ViewBalance {
-    #[deprecated(note = "renamed to `with_views`")]
-    pub fn of(views: u64) -> ViewBalance {
-        Self::with_views(views)
+    forward! {
+        fn of(views: u64) -> ViewBalance => with_views;
     }
 }
 
 impl ImageAuditEntry {
-    #[deprecated(note = "renamed to `compute_hash`")]
-    pub fn link_behind(&self, previous: Link) -> Link {
-        self.compute_hash(previous)
+    forward! {
+        fn link_behind(self: &Self, previous: Link) -> Link => compute_hash;
     }
 }
 
@@ -358,15 +256,13 @@ impl SimulateFailureRequest {
 }
 
 impl StaleData {
-    #[deprecated(note = "renamed to `recovery_message`")]
-    pub fn advice(&self, node: NodeId, address: &str) -> String {
-        self.recovery_message(node, address)
+    forward! {
+        fn advice(self: &Self, node: NodeId, address: &str) -> String => recovery_message;
     }
 }
 
 impl BodyHash {
-    #[deprecated(note = "renamed to `from_body`")]
-    pub fn of(body: &[u8]) -> BodyHash {
-        Self::from_body(body)
+    forward! {
+        fn of(body: &[u8]) -> BodyHash => from_body;
     }
 }

@@ -18,6 +18,21 @@ macro_rules! verbose {
     };
 }
 
+/// Declares methods that keep their released names and call the renamed ones, as in
+/// `async fn old(self: &Self, id: u64) -> bool => new.await;`. They are deprecated, unless the list starts with
+/// `hidden:`.
+#[macro_export]
+macro_rules! forward {
+    (hidden: $($($head:ident)+ ($($name:ident: $type:ty),*) $(-> $output:ty)? => $new:ident $(.$await:tt)?;)*) => {$(
+        #[doc(hidden)]
+        pub $($head)+($($name: $type),*) $(-> $output)? { Self::$new($($name),*)$(.$await)? }
+    )*};
+    ($($($head:ident)+ ($($name:ident: $type:ty),*) $(-> $output:ty)? => $new:ident $(.$await:tt)?;)*) => {$(
+        #[deprecated = concat!("renamed to `", stringify!($new), "`")]
+        pub $($head)+($($name: $type),*) $(-> $output)? { Self::$new($($name),*)$(.$await)? }
+    )*};
+}
+
 pub mod cli;
 pub mod completion_time;
 pub mod config;

@@ -17,48 +17,32 @@ use crate::record::metrics::LoadTestMetrics;
 use crate::record::settings::ToolVersion;
 use crate::run::options::DemoRunOptions;
 use anyhow::Result;
+use image_cloud_base::forward;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_client::api::Cluster;
 use std::time::Duration;
 
 impl LocalCluster {
-    #[deprecated(note = "renamed to `stop_nodes`")]
-    pub fn end_nodes(&mut self) {
-        self.stop_nodes();
+    forward! {
+        fn end_nodes(self: &mut Self) => stop_nodes;
     }
 }
 
 impl PolledClusterState {
-    #[deprecated(note = "renamed to `compact_line`")]
-    pub fn marks(&self) -> String {
-        self.compact_line()
+    forward! {
+        fn marks(self: &Self) -> String => compact_line;
     }
 }
 
 impl DemoClusterObserver {
-    #[deprecated(note = "renamed to `poll`")]
-    pub async fn look(&self) -> Vec<NodeEvent> {
-        self.poll().await
-    }
-
-    #[deprecated(note = "renamed to `record_kill`")]
-    pub fn note_killed(&self, node: NodeId, reason: &str) {
-        self.record_kill(node, reason);
-    }
-
-    #[deprecated(note = "renamed to `wait_until_settled`")]
-    pub async fn until_settled(
-        &self,
-        expected: usize,
-        on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
-    ) -> Result<PolledClusterState, LocalClusterError> {
-        self.wait_until_settled(expected, on_poll).await
-    }
-
-    #[deprecated(note = "renamed to `start_measuring`")]
-    pub fn begin_load(&self) {
-        self.start_measuring();
+    forward! {
+        async fn look(self: &Self) -> Vec<NodeEvent> => poll.await;
+        fn note_killed(self: &Self, node: NodeId, reason: &str) => record_kill;
+        async fn until_settled(
+            self: &Self, expected: usize, on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>
+        ) -> Result<PolledClusterState, LocalClusterError> => wait_until_settled.await;
+        fn begin_load(self: &Self) => start_measuring;
     }
 }
 
@@ -68,93 +52,70 @@ impl DemoRunOptions {
 }
 
 impl ResponseTimestamps {
-    #[deprecated(note = "renamed to `from_records`")]
-    pub fn of(records: &[LoadRequestRecord]) -> ResponseTimestamps {
-        Self::from_records(records)
+    forward! {
+        fn of(records: &[LoadRequestRecord]) -> ResponseTimestamps => from_records;
     }
 }
 
 impl ProgressDisplay {
-    #[deprecated(note = "renamed to `println`")]
-    pub fn say(&self, text: &str) {
-        self.println(text);
+    forward! {
+        fn say(self: &Self, text: &str) => println;
     }
 }
 
 impl RequestRateMeter {
-    #[deprecated(note = "renamed to `record`")]
-    pub fn look(&mut self, elapsed: Duration, done: u64) -> f64 {
-        self.record(elapsed, done)
+    forward! {
+        fn look(self: &mut Self, elapsed: Duration, done: u64) -> f64 => record;
     }
 }
 
 impl LoadRequestRecord {
-    #[deprecated(note = "renamed to `successful_node`")]
-    pub fn answered_by(&self) -> Option<NodeId> {
-        self.successful_node()
+    forward! {
+        fn answered_by(self: &Self) -> Option<NodeId> => successful_node;
     }
 }
 
 impl ToolVersion {
-    #[deprecated(note = "renamed to `current`")]
-    pub const fn this() -> ToolVersion {
-        Self::current()
+    forward! {
+        const fn this() -> ToolVersion => current;
     }
 }
 
 impl ThresholdResult {
-    #[deprecated(note = "renamed to `evaluate_all`")]
-    pub fn all(thresholds: &[MetricThreshold], metrics: &LoadTestMetrics) -> Vec<ThresholdResult> {
-        Self::evaluate_all(thresholds, metrics)
+    forward! {
+        fn all(thresholds: &[MetricThreshold], metrics: &LoadTestMetrics) -> Vec<ThresholdResult> => evaluate_all;
     }
 }
 
 impl LoadTestReport {
-    #[deprecated(note = "renamed to `new`")]
-    pub fn of(statistics: &RequestStatistics, inputs: ReportInputs) -> LoadTestReport {
-        Self::new(statistics, inputs)
-    }
-
-    #[deprecated(note = "renamed to `meets_thresholds`")]
-    pub fn keeps_thresholds(&self) -> bool {
-        self.meets_thresholds()
+    forward! {
+        fn of(statistics: &RequestStatistics, inputs: ReportInputs) -> LoadTestReport => new;
+        fn keeps_thresholds(self: &Self) -> bool => meets_thresholds;
     }
 }
 
 impl ShareWorkload {
-    #[deprecated(note = "renamed to `setup`")]
-    pub async fn begin(
-        plan: ShareWorkloadPlan,
-        cluster: Cluster,
-        originals: Vec<InputImage>,
-        run_id: &str,
-    ) -> Result<ShareWorkload> {
-        Self::setup(plan, cluster, originals, run_id).await
+    forward! {
+        async fn begin(plan: ShareWorkloadPlan, cluster: Cluster, originals: Vec<InputImage>, run_id: &str)
+            -> Result<ShareWorkload> => setup.await;
     }
 }
 
 impl ViewReconciliationTotals {
-    #[deprecated(note = "renamed to `from_accounts`")]
-    pub fn of(accounts: &[ImageViewAccounting]) -> ViewReconciliationTotals {
-        Self::from_accounts(accounts)
-    }
-
-    #[deprecated(note = "renamed to `is_valid`")]
-    pub const fn hold(&self) -> bool {
-        self.is_valid()
+    forward! {
+        fn of(accounts: &[ImageViewAccounting]) -> ViewReconciliationTotals => from_accounts;
+        const fn hold(self: &Self) -> bool => is_valid;
     }
 }
 
 impl RequestStatistics {
-    #[deprecated(note = "renamed to `from_records`")]
-    pub fn of(records: &[LoadRequestRecord]) -> RequestStatistics {
-        Self::from_records(records)
+    forward! {
+        fn of(records: &[LoadRequestRecord]) -> RequestStatistics => from_records;
     }
 }
 
 impl MetricThreshold {
-    #[deprecated(note = "renamed to `is_met`")]
-    pub fn is_kept(&self, metrics: &LoadTestMetrics) -> bool {
-        self.is_met(metrics)
+    forward! {
+        fn is_kept(self: &Self, metrics: &LoadTestMetrics) -> bool => is_met;
     }
 }

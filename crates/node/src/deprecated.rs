@@ -26,6 +26,7 @@ use crate::transport::{OwnMembershipStatus, PeerPool, RpcError};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::forward;
 use image_cloud_base::id::{LogPosition, MemberId, NodeId, RequestId, Term, UserId};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse, FileHash};
@@ -64,119 +65,57 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 impl NodeCore {
-    #[deprecated(note = "renamed to `on_raft_change`")]
-    pub fn see_raft(&mut self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> {
-        self.on_raft_change(now, view)
-    }
-
-    #[deprecated(note = "renamed to `on_heartbeat`")]
-    pub fn hear(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<NodeCoreEffect> {
-        self.on_heartbeat(now, heartbeat)
-    }
-
-    #[deprecated(note = "renamed to `on_disconnect`")]
-    pub fn lose_connection(&mut self, now: MonotonicTime, member: MemberId) -> Vec<NodeCoreEffect> {
-        self.on_disconnect(now, member)
-    }
-
-    #[deprecated(note = "renamed to `on_membership_change`")]
-    pub fn follow(&mut self, now: MonotonicTime, membership: Membership) -> Vec<NodeCoreEffect> {
-        self.on_membership_change(now, membership)
+    forward! {
+        fn see_raft(self: &mut Self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> => on_raft_change;
+        fn hear(self: &mut Self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<NodeCoreEffect> => on_heartbeat;
+        fn lose_connection(self: &mut Self, now: MonotonicTime, member: MemberId)
+            -> Vec<NodeCoreEffect> => on_disconnect;
+        fn follow(self: &mut Self, now: MonotonicTime, membership: Membership)
+            -> Vec<NodeCoreEffect> => on_membership_change;
     }
 }
 
 impl KnownPeers {
-    #[deprecated(note = "renamed to `set_membership`")]
-    pub fn follow(&mut self, membership: Membership) {
-        self.set_membership(membership);
-    }
-
-    #[deprecated(note = "renamed to `record_heartbeat`")]
-    pub fn hear(&mut self, heartbeat: Heartbeat, received_at: MonotonicTime) {
-        self.record_heartbeat(heartbeat, received_at);
-    }
-
-    #[deprecated(note = "renamed to `has_reachable_peer`")]
-    pub fn is_anybody_there(&self, now: MonotonicTime) -> bool {
-        self.has_reachable_peer(now)
-    }
-
-    #[deprecated(note = "renamed to `heartbeat_ages`")]
-    pub fn silences(&self, now: MonotonicTime) -> BTreeMap<MemberId, Duration> {
-        self.heartbeat_ages(now)
+    forward! {
+        fn follow(self: &mut Self, membership: Membership) => set_membership;
+        fn hear(self: &mut Self, heartbeat: Heartbeat, received_at: MonotonicTime) => record_heartbeat;
+        fn is_anybody_there(self: &Self, now: MonotonicTime) -> bool => has_reachable_peer;
+        fn silences(self: &Self, now: MonotonicTime) -> BTreeMap<MemberId, Duration> => heartbeat_ages;
     }
 }
 
 impl DataDir {
-    #[deprecated(note = "renamed to `mark_stale`")]
-    pub fn mark_old_copy(&self, stale_data: StaleData) -> Result<(), DataDirError> {
-        self.mark_stale(stale_data)
-    }
-
-    #[deprecated(note = "renamed to `stale_data`")]
-    pub fn old_copy(&self) -> Result<Option<StaleData>, DataDirError> {
-        self.stale_data()
-    }
-
-    #[deprecated(note = "renamed to `cluster_version`")]
-    pub fn level(&self) -> ClusterVersion {
-        self.cluster_version()
-    }
-
-    #[deprecated(note = "renamed to `set_cluster_version`")]
-    pub fn note_level(&self, version: ClusterVersion) -> Result<(), DataDirError> {
-        self.set_cluster_version(version)
+    forward! {
+        fn mark_old_copy(self: &Self, stale_data: StaleData) -> Result<(), DataDirError> => mark_stale;
+        fn old_copy(self: &Self) -> Result<Option<StaleData>, DataDirError> => stale_data;
+        fn level(self: &Self) -> ClusterVersion => cluster_version;
+        fn note_level(self: &Self, version: ClusterVersion) -> Result<(), DataDirError> => set_cluster_version;
     }
 }
 
 impl NodeError {
-    #[deprecated(note = "renamed to `is_corruption`")]
-    pub fn is_damage(&self) -> bool {
-        self.is_corruption()
+    forward! {
+        fn is_damage(self: &Self) -> bool => is_corruption;
     }
 }
 
 impl DisasterRecoveryPlan {
-    #[deprecated(note = "renamed to `from_backup`")]
-    pub fn of_backup(
-        file: &Path,
-        id: NodeId,
-        config: &ClusterConfig,
-        secrets: &Path,
-    ) -> Result<DisasterRecoveryPlan, NodeError> {
-        Self::from_backup(file, id, config, secrets)
-    }
-
-    #[deprecated(note = "renamed to `from_disk`")]
-    pub async fn of_disk(id: NodeId, config: &ClusterConfig) -> Result<DisasterRecoveryPlan, NodeError> {
-        Self::from_disk(id, config).await
-    }
-
-    #[deprecated(note = "renamed to `check_local_peers`")]
-    pub async fn check_neighbours(&self, config: &ClusterConfig) -> Result<(), NodeError> {
-        self.check_local_peers(config).await
-    }
-
-    #[deprecated(note = "renamed to `former_members`")]
-    pub fn former(&self) -> &BTreeMap<MemberId, MemberAddresses> {
-        self.former_members()
-    }
-
-    #[deprecated(note = "renamed to `describe`")]
-    pub fn in_words(&self) -> Result<String, NodeError> {
-        self.describe()
-    }
-
-    #[deprecated(note = "renamed to `execute`")]
-    pub async fn begin(self) -> Result<Option<PathBuf>, NodeError> {
-        self.execute().await
+    forward! {
+        fn of_backup(file: &Path, id: NodeId, config: &ClusterConfig, secrets: &Path)
+            -> Result<DisasterRecoveryPlan, NodeError> => from_backup;
+        async fn of_disk(id: NodeId, config: &ClusterConfig)
+            -> Result<DisasterRecoveryPlan, NodeError> => from_disk.await;
+        async fn check_neighbours(self: &Self, config: &ClusterConfig)
+            -> Result<(), NodeError> => check_local_peers.await;
+        fn former(self: &Self) -> &BTreeMap<MemberId, MemberAddresses> => former_members;
+        fn in_words(self: &Self) -> Result<String, NodeError> => describe;
+        async fn begin(self: Self) -> Result<Option<PathBuf>, NodeError> => execute.await;
     }
 }
 
 impl DisasterRecoveryError {
-    #[deprecated(note = "renamed to `is_corruption`")]
-    pub const fn is_damage(&self) -> bool {
-        self.is_corruption()
+    forward! {
+        const fn is_damage(self: &Self) -> bool => is_corruption;
     }
 }
 
@@ -201,203 +140,97 @@ fn to_admission_result(admission: Admission) -> JobAdmissionResult {
 }
 
 impl JobQueue {
+    forward! {
+        fn sending(self: &Self, bytes: u64) -> ResponseMemoryGuard => track_response;
+    }
+
     /// Admits a job that has no deadline.
     pub async fn reserve(&self, request: JobAdmissionRequest) -> Result<JobAdmissionResult, ProblemDetails> {
         self.admit(request, JobTerms::default()).await.map(to_admission_result)
     }
-
-    #[deprecated(note = "renamed to `track_response`")]
-    pub fn sending(&self, bytes: u64) -> ResponseMemoryGuard {
-        self.track_response(bytes)
-    }
 }
 
 impl<R: AsyncRuntime> RaftGroup<R> {
-    #[deprecated(note = "renamed to `initialize`")]
-    pub async fn initialise(&self, members: BTreeMap<MemberId, MemberAddresses>) -> Result<(), ElectionCampaignError> {
-        self.initialize(members).await
-    }
-
-    #[deprecated(note = "renamed to `transfer_leadership`")]
-    pub async fn hand_over(&self, to: MemberId) -> Result<(), LeadershipTransferError> {
-        self.transfer_leadership(to).await
-    }
-
-    #[deprecated(note = "renamed to `force_transfer_leadership`")]
-    pub async fn hand_over_without_entries(&self, to: MemberId) -> Result<(), LeadershipTransferError> {
-        self.force_transfer_leadership(to).await
-    }
-
-    #[deprecated(note = "renamed to `reachable_members`")]
-    pub async fn answering(&self, members: &BTreeSet<MemberId>) -> BTreeSet<MemberId> {
-        self.reachable_members(members).await
-    }
-
-    #[deprecated(note = "renamed to `ensure_leader`")]
-    pub fn must_lead(&self) -> Result<(), ProposeError> {
-        self.ensure_leader()
-    }
-
-    #[deprecated(note = "renamed to `add_learner`")]
-    pub async fn take_in(
-        &self,
-        membership: &Membership,
-        member: MemberId,
-        addresses: MemberAddresses,
-    ) -> Result<(), MembershipError> {
-        self.add_learner(membership, member, addresses).await
+    forward! {
+        async fn initialise(self: &Self, members: BTreeMap<MemberId, MemberAddresses>)
+            -> Result<(), ElectionCampaignError> => initialize.await;
+        async fn hand_over(self: &Self, to: MemberId)
+            -> Result<(), LeadershipTransferError> => transfer_leadership.await;
+        async fn hand_over_without_entries(self: &Self, to: MemberId)
+            -> Result<(), LeadershipTransferError> => force_transfer_leadership.await;
+        async fn answering(self: &Self, members: &BTreeSet<MemberId>) -> BTreeSet<MemberId> => reachable_members.await;
+        fn must_lead(self: &Self) -> Result<(), ProposeError> => ensure_leader;
+        async fn take_in(self: &Self, membership: &Membership, member: MemberId, addresses: MemberAddresses)
+            -> Result<(), MembershipError> => add_learner.await;
     }
 }
 
 impl LogStore {
-    #[deprecated(note = "renamed to `sync_timer`")]
-    pub fn syncs(&self) -> Arc<StallTimer> {
-        self.sync_timer()
+    forward! {
+        fn syncs(self: &Self) -> Arc<StallTimer> => sync_timer;
     }
 }
 
 impl RaftNode {
-    #[deprecated(note = "renamed to `last_log_position`")]
-    pub async fn log_end(&self) -> Option<(Term, LogPosition)> {
-        self.last_log_position().await
-    }
-
-    #[deprecated(note = "renamed to `replication_progress`")]
-    pub fn confirmed(&self) -> AckedLogPositions {
-        self.replication_progress()
-    }
-
-    #[deprecated(note = "renamed to `is_leader`")]
-    pub fn leads(&self) -> bool {
-        self.is_leader()
-    }
-
-    #[deprecated(note = "renamed to `is_write_queue_full`")]
-    pub fn is_full_of_writes(&self) -> bool {
-        self.is_write_queue_full()
-    }
-
-    #[deprecated(note = "renamed to `wait_for_pending_writes`")]
-    pub async fn writes_answered(&self) {
-        self.wait_for_pending_writes().await;
-    }
-
-    #[deprecated(note = "renamed to `write_or_forward`")]
-    pub async fn write_anywhere(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
-        self.write_or_forward(write).await
-    }
-
-    #[deprecated(note = "renamed to `cluster_time`")]
-    pub fn date(&self) -> UnixMillis {
-        self.cluster_time()
-    }
-
-    #[deprecated(note = "renamed to `record_clock_sample`")]
-    pub fn hear_clock(&self, member: MemberId, peer_time: UnixMillis, received_at: MonotonicTime) {
-        self.record_clock_sample(member, peer_time, received_at);
-    }
-
-    #[deprecated(note = "renamed to `skewed_clocks`")]
-    pub fn wrong_clocks(&self) -> Vec<ClockSkew> {
-        self.skewed_clocks()
-    }
-
-    #[deprecated(note = "renamed to `sync_stats`")]
-    pub fn syncs(&self) -> (u64, Duration) {
-        self.sync_stats()
-    }
-
-    #[deprecated(note = "renamed to `read_barrier`")]
-    pub async fn read_barrier_anywhere(&self) -> Result<(), ProposeError> {
-        self.read_barrier().await
-    }
-
-    #[deprecated(note = "renamed to `cluster_version`")]
-    pub fn level(&self) -> ClusterVersion {
-        self.cluster_version()
-    }
-
-    #[deprecated(note = "renamed to `election_cause`")]
-    pub fn cause_of(&self, coordinator: ElectedCoordinator) -> Option<ElectionCause> {
-        self.election_cause(coordinator)
-    }
-
-    #[deprecated(note = "renamed to `quorum_wait_time`")]
-    pub fn unconfirmed(&self) -> Duration {
-        self.quorum_wait_time()
-    }
-
-    #[deprecated(note = "renamed to `disk_wait_time`")]
-    pub fn disk_waits(&self) -> Duration {
-        self.disk_wait_time()
+    forward! {
+        async fn log_end(self: &Self) -> Option<(Term, LogPosition)> => last_log_position.await;
+        fn confirmed(self: &Self) -> AckedLogPositions => replication_progress;
+        fn leads(self: &Self) -> bool => is_leader;
+        fn is_full_of_writes(self: &Self) -> bool => is_write_queue_full;
+        async fn writes_answered(self: &Self) => wait_for_pending_writes.await;
+        async fn write_anywhere(self: &Self, write: LedgerWriteCommand)
+            -> Result<AppliedWrite, ProposeError> => write_or_forward.await;
+        fn date(self: &Self) -> UnixMillis => cluster_time;
+        fn hear_clock(
+            self: &Self, member: MemberId, peer_time: UnixMillis, received_at: MonotonicTime
+        ) => record_clock_sample;
+        fn wrong_clocks(self: &Self) -> Vec<ClockSkew> => skewed_clocks;
+        fn syncs(self: &Self) -> (u64, Duration) => sync_stats;
+        async fn read_barrier_anywhere(self: &Self) -> Result<(), ProposeError> => read_barrier.await;
+        fn level(self: &Self) -> ClusterVersion => cluster_version;
+        fn cause_of(self: &Self, coordinator: ElectedCoordinator) -> Option<ElectionCause> => election_cause;
+        fn unconfirmed(self: &Self) -> Duration => quorum_wait_time;
+        fn disk_waits(self: &Self) -> Duration => disk_wait_time;
     }
 }
 
 impl ExportedState {
-    #[deprecated(note = "renamed to `load_offline`")]
-    pub async fn of_stopped(node: MemberId, directory: &Path) -> Result<ExportedState, RaftError> {
-        Self::load_offline(node, directory).await
-    }
-
-    #[deprecated(note = "renamed to `restore_as_sole_member`")]
-    pub async fn leave_to(
-        self,
-        member: MemberId,
-        addresses: MemberAddresses,
-        directory: &Path,
-    ) -> Result<(), RaftError> {
-        self.restore_as_sole_member(member, addresses, directory).await
+    forward! {
+        async fn of_stopped(node: MemberId, directory: &Path) -> Result<ExportedState, RaftError> => load_offline.await;
+        async fn leave_to(self: Self, member: MemberId, addresses: MemberAddresses, directory: &Path)
+            -> Result<(), RaftError> => restore_as_sole_member.await;
     }
 }
 
 impl StallTimer {
-    #[deprecated(note = "renamed to `start`")]
-    pub fn begin(&self, now: MonotonicTime) {
-        self.start(now);
-    }
-
-    #[deprecated(note = "renamed to `stop`")]
-    pub fn end(&self) {
-        self.stop();
-    }
-
-    #[deprecated(note = "renamed to `stop_and_record`")]
-    pub fn count(&self, now: MonotonicTime) {
-        self.stop_and_record(now);
-    }
-
-    #[deprecated(note = "renamed to `totals`")]
-    pub fn counted(&self) -> (u64, Duration) {
-        self.totals()
-    }
-
-    #[deprecated(note = "renamed to `elapsed`")]
-    pub fn waits(&self, now: MonotonicTime) -> Duration {
-        self.elapsed(now)
+    forward! {
+        fn begin(self: &Self, now: MonotonicTime) => start;
+        fn end(self: &Self) => stop;
+        fn count(self: &Self, now: MonotonicTime) => stop_and_record;
+        fn counted(self: &Self) -> (u64, Duration) => totals;
+        fn waits(self: &Self, now: MonotonicTime) -> Duration => elapsed;
     }
 }
 
 impl ReplicatedState {
-    #[deprecated(note = "renamed to `reset_to_sole_member`")]
-    pub fn leave_to(&mut self, old_members: &BTreeSet<MemberId>, member: MemberId, unix_ms: u64) {
-        self.reset_to_sole_member(old_members, member, unix_ms);
-    }
-
-    #[deprecated(note = "renamed to `cluster_version`")]
-    pub fn level(&self) -> ClusterVersion {
-        self.cluster_version()
+    forward! {
+        fn leave_to(
+            self: &mut Self, old_members: &BTreeSet<MemberId>, member: MemberId, unix_ms: u64
+        ) => reset_to_sole_member;
+        fn level(self: &Self) -> ClusterVersion => cluster_version;
     }
 }
 
 impl BlobService {
-    #[deprecated(note = "renamed to `is_enabled`")]
-    pub fn is_on(&self) -> bool {
-        self.is_enabled()
-    }
-
-    #[deprecated(note = "renamed to `start_upload`")]
-    pub async fn begin(&self, file: BlobRef) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
-        self.start_upload(file).await
+    forward! {
+        fn is_on(self: &Self) -> bool => is_enabled;
+        async fn begin(self: &Self, file: BlobRef)
+            -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> => start_upload.await;
+        async fn spread(self: &Self, file: BlobRef) -> Result<(), ProblemDetails> => replicate.await;
+        async fn check(self: &Self, file: BlobRef) -> Result<(), ProblemDetails> => check_exists.await;
+        async fn answer(self: &Self, caller: MemberId, request: BlobRequest) -> BlobResponse => handle_request.await;
+        async fn follow_ledger(self: &Self) => run_resync_loop.await;
+        async fn follow_keys(self: &Self) => run_key_sync_loop.await;
     }
 
     #[deprecated(note = "nodes stream blobs, which need not be local files")]
@@ -413,107 +246,39 @@ impl BlobService {
     ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
         self.download_to_file(self.open_linked(link, file).await?).await
     }
-
-    #[deprecated(note = "renamed to `replicate`")]
-    pub async fn spread(&self, file: BlobRef) -> Result<(), ProblemDetails> {
-        self.replicate(file).await
-    }
-
-    #[deprecated(note = "renamed to `check_exists`")]
-    pub async fn check(&self, file: BlobRef) -> Result<(), ProblemDetails> {
-        self.check_exists(file).await
-    }
-
-    #[deprecated(note = "renamed to `handle_request`")]
-    pub async fn answer(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
-        self.handle_request(caller, request).await
-    }
-
-    #[deprecated(note = "renamed to `run_resync_loop`")]
-    pub async fn follow_ledger(&self) {
-        self.run_resync_loop().await;
-    }
-
-    #[deprecated(note = "renamed to `run_key_sync_loop`")]
-    pub async fn follow_keys(&self) {
-        self.run_key_sync_loop().await;
-    }
 }
 
 impl BlobStore {
-    #[deprecated(note = "renamed to `read_chunk`")]
-    pub fn piece(&self, file: BlobRef, offset: u64) -> Option<Vec<u8>> {
-        self.read_chunk(file, offset)
-    }
-
-    #[deprecated(note = "renamed to `start_write`")]
-    pub async fn begin(&self, file: BlobRef) -> Result<BlobWriter, BlobStoreError> {
-        self.start_write(file).await
+    forward! {
+        fn piece(self: &Self, file: BlobRef, offset: u64) -> Option<Vec<u8>> => read_chunk;
+        async fn begin(self: &Self, file: BlobRef) -> Result<BlobWriter, BlobStoreError> => start_write.await;
     }
 }
 
 impl BlobWriter {
-    #[deprecated(note = "renamed to `write_chunk`")]
-    pub async fn add(&mut self, chunk: &[u8]) -> Result<(), BlobStoreError> {
-        self.write_chunk(chunk).await
+    forward! {
+        async fn add(self: &mut Self, chunk: &[u8]) -> Result<(), BlobStoreError> => write_chunk.await;
     }
 }
 
 impl RightsService {
-    #[deprecated(note = "renamed to `submit_inbox_request`")]
-    pub async fn write_letter(
-        &self,
-        signer: AuthenticatedUser,
-        inbox_request: InboxRequest,
-    ) -> Result<InboxResponse, ProblemDetails> {
-        self.submit_inbox_request(signer, inbox_request).await
-    }
-
-    #[deprecated(note = "renamed to `list_inbox`")]
-    pub async fn letters(
-        &self,
-        signer: AuthenticatedUser,
-        after: u64,
-        limit: usize,
-    ) -> Result<InboxPage, ProblemDetails> {
-        self.list_inbox(signer, after, limit).await
-    }
-
-    #[deprecated(note = "renamed to `apply_action`")]
-    pub async fn act(
-        &self,
-        signed_header: SignedImageHeader,
-        action: ImageRightsAction,
-    ) -> Result<ImageRightsActionResponse, ProblemDetails> {
-        self.apply_action(signed_header, action).await
-    }
-
-    #[deprecated(note = "renamed to `rights_info`")]
-    pub async fn look(&self, signed_header: SignedImageHeader, after: u64) -> Result<RightsInfo, ProblemDetails> {
-        self.rights_info(signed_header, after).await
-    }
-
-    #[deprecated(note = "renamed to `create_header`")]
-    pub fn wrap(
-        &self,
-        signer: AuthenticatedUser,
-        header_request: SealedImageHeaderRequest,
-    ) -> Result<SealedImageHeaderResponse, ProblemDetails> {
-        self.create_header(signer, header_request)
-    }
-
-    #[deprecated(note = "renamed to `create_link`")]
-    pub async fn make_link(
-        &self,
-        signer: AuthenticatedUser,
-        link_request: CreateShareLinkRequest,
-    ) -> Result<InboxResponse, ProblemDetails> {
-        self.create_link(signer, link_request).await
-    }
-
-    #[deprecated(note = "renamed to `link_status`")]
-    pub async fn look_at_link(&self, id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
-        self.link_status(id).await
+    forward! {
+        async fn write_letter(self: &Self, signer: AuthenticatedUser, inbox_request: InboxRequest)
+            -> Result<InboxResponse, ProblemDetails> => submit_inbox_request.await;
+        async fn letters(self: &Self, signer: AuthenticatedUser, after: u64, limit: usize)
+            -> Result<InboxPage, ProblemDetails> => list_inbox.await;
+        async fn act(self: &Self, signed_header: SignedImageHeader, action: ImageRightsAction)
+            -> Result<ImageRightsActionResponse, ProblemDetails> => apply_action.await;
+        async fn look(self: &Self, signed_header: SignedImageHeader, after: u64)
+            -> Result<RightsInfo, ProblemDetails> => rights_info.await;
+        fn wrap(self: &Self, signer: AuthenticatedUser, header_request: SealedImageHeaderRequest)
+            -> Result<SealedImageHeaderResponse, ProblemDetails> => create_header;
+        async fn make_link(self: &Self, signer: AuthenticatedUser, link_request: CreateShareLinkRequest)
+            -> Result<InboxResponse, ProblemDetails> => create_link.await;
+        async fn look_at_link(self: &Self, id: UserId)
+            -> Result<ShareLinkVisitorInfo, ProblemDetails> => link_status.await;
+        async fn view_by_link(self: &Self, id: UserId, view_request: ShareLinkViewRequest)
+            -> Result<ShareLinkViewResponse, ProblemDetails> => record_link_view.await;
     }
 
     #[deprecated(note = "nodes stream blobs, which need not be local files")]
@@ -533,59 +298,36 @@ impl RightsService {
     ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
         self.kept.download_to_file(self.download_link_blob(id, hash).await?).await
     }
-
-    #[deprecated(note = "renamed to `record_link_view`")]
-    pub async fn view_by_link(
-        &self,
-        id: UserId,
-        view_request: ShareLinkViewRequest,
-    ) -> Result<ShareLinkViewResponse, ProblemDetails> {
-        self.record_link_view(id, view_request).await
-    }
 }
 
 impl LedgerService {
-    #[deprecated(note = "renamed to `overload_error`")]
-    pub fn refuses_writes(&self) -> Option<ProblemDetails> {
-        self.overload_error()
-    }
-
-    #[deprecated(note = "renamed to `leader_read_barrier`")]
-    pub async fn read_barrier_of_leader(&self) -> Result<(), ProblemDetails> {
-        self.leader_read_barrier().await
-    }
-
-    #[deprecated(note = "renamed to `remote_leader_url`")]
-    pub fn leader_elsewhere(&self) -> Option<String> {
-        self.remote_leader_url()
-    }
-
-    #[deprecated(note = "renamed to `wait_for_revision_after`")]
-    pub async fn revision_after(&self, revision: u64) {
-        self.wait_for_revision_after(revision).await;
-    }
-
-    #[deprecated(note = "renamed to `redirect_to`")]
-    pub fn at(&self, leader: MemberId) -> ProblemDetails {
-        self.redirect_to(leader)
+    forward! {
+        fn refuses_writes(self: &Self) -> Option<ProblemDetails> => overload_error;
+        async fn read_barrier_of_leader(self: &Self) -> Result<(), ProblemDetails> => leader_read_barrier.await;
+        fn leader_elsewhere(self: &Self) -> Option<String> => remote_leader_url;
+        async fn revision_after(self: &Self, revision: u64) => wait_for_revision_after.await;
+        fn at(self: &Self, leader: MemberId) -> ProblemDetails => redirect_to;
     }
 }
 
 impl MembershipService {
-    #[deprecated(note = "renamed to `handle_forwarded_change`")]
-    pub async fn change_for_peer(self, request: &[u8]) -> Vec<u8> {
-        self.handle_forwarded_change(request).await
+    forward! {
+        async fn change_for_peer(self: Self, request: &[u8]) -> Vec<u8> => handle_forwarded_change.await;
     }
 }
 
 impl ShareLinkBaseUrl {
-    #[deprecated(note = "renamed to `to_create_response`")]
-    pub fn made(&self, number: u64) -> CreateShareLinkResponse {
-        self.to_create_response(number)
+    forward! {
+        fn made(self: &Self, number: u64) -> CreateShareLinkResponse => to_create_response;
     }
 }
 
 impl Node {
+    forward! {
+        fn is_named(self: &Self, host: &str) -> bool => has_host_name;
+        fn fresh_id(self: &Self) -> RequestId => new_request_id;
+    }
+
     /// Handles an announcement that has no hints.
     pub async fn announce(&self, jobs: JobAnnouncementBatch) -> Result<Vec<EncryptionResponse>, ProblemDetails> {
         self.place_jobs(jobs, PlacementHints::default()).await
@@ -595,176 +337,75 @@ impl Node {
     pub async fn reserve(&self, job: JobAdmissionRequest) -> Result<JobAdmissionResult, ProblemDetails> {
         self.admit(job, JobTerms::default()).await.map(to_admission_result)
     }
-
-    #[deprecated(note = "renamed to `has_host_name`")]
-    pub fn is_named(&self, host: &str) -> bool {
-        self.has_host_name(host)
-    }
-
-    #[deprecated(note = "renamed to `new_request_id`")]
-    pub fn fresh_id(&self) -> RequestId {
-        self.new_request_id()
-    }
 }
 
 impl SharedNodeState {
-    #[deprecated(note = "renamed to `record_heartbeat`")]
-    pub fn hear(&self, member: MemberId, received_at: MonotonicTime) {
-        self.record_heartbeat(member, received_at);
-    }
-
-    #[deprecated(note = "renamed to `reachable_members`")]
-    pub fn present(&self, window: Duration) -> BTreeSet<MemberId> {
-        self.reachable_members(window)
-    }
-
-    #[deprecated(note = "renamed to `record_auth_failure`")]
-    pub fn tell_of_refusal(&self, client_ip: String) {
-        self.record_auth_failure(client_ip);
+    forward! {
+        fn hear(self: &Self, member: MemberId, received_at: MonotonicTime) => record_heartbeat;
+        fn present(self: &Self, window: Duration) -> BTreeSet<MemberId> => reachable_members;
+        fn tell_of_refusal(self: &Self, client_ip: String) => record_auth_failure;
     }
 }
 
 impl FailureGate {
-    #[deprecated(note = "renamed to `close`")]
-    pub fn shut(&self) {
-        self.close();
-    }
-
-    #[deprecated(note = "renamed to `is_closed`")]
-    pub fn is_shut(&self) -> bool {
-        self.is_closed()
-    }
-
-    #[deprecated(note = "renamed to `wait_until_open`")]
-    pub async fn opened(&self) {
-        self.wait_until_open().await;
+    forward! {
+        fn shut(self: &Self) => close;
+        fn is_shut(self: &Self) -> bool => is_closed;
+        async fn opened(self: &Self) => wait_until_open.await;
     }
 }
 
 impl NetworkFaults {
-    #[deprecated(note = "renamed to `set_peers`")]
-    pub fn know(&self, peers: impl IntoIterator<Item = NodeId>) {
-        self.set_peers(peers);
-    }
-
-    #[deprecated(note = "renamed to `active_faults`")]
-    pub fn standing(&self) -> Vec<NetworkLinkFault> {
-        self.active_faults()
-    }
-
-    #[deprecated(note = "renamed to `is_inbound_cut`")]
-    pub fn cut_in(&self, peer: NodeId) -> bool {
-        self.is_inbound_cut(peer)
-    }
-
-    #[deprecated(note = "renamed to `is_outbound_cut`")]
-    pub fn cut_out(&self, peer: NodeId) -> bool {
-        self.is_outbound_cut(peer)
-    }
-
-    #[deprecated(note = "renamed to `wait_until_healed`")]
-    pub async fn healed(&self, gate: &FailureGate, peer: NodeId) {
-        self.wait_until_healed(gate, peer).await;
+    forward! {
+        fn know(self: &Self, peers: impl IntoIterator<Item = NodeId>) => set_peers;
+        fn standing(self: &Self) -> Vec<NetworkLinkFault> => active_faults;
+        fn cut_in(self: &Self, peer: NodeId) -> bool => is_inbound_cut;
+        fn cut_out(self: &Self, peer: NodeId) -> bool => is_outbound_cut;
+        async fn healed(self: &Self, gate: &FailureGate, peer: NodeId) => wait_until_healed.await;
     }
 }
 
 impl FaultInjector {
-    #[deprecated(note = "renamed to `submit`")]
-    pub fn take(&mut self, frame: Vec<u8>) -> Option<Vec<u8>> {
-        self.submit(frame)
-    }
-
-    #[deprecated(note = "renamed to `submit_once`")]
-    pub fn take_once(&mut self, frame: Vec<u8>) -> Option<Vec<u8>> {
-        self.submit_once(frame)
-    }
-
-    #[deprecated(note = "renamed to `next_delayed`")]
-    pub async fn due(&mut self) -> Vec<u8> {
-        self.next_delayed().await
+    forward! {
+        fn take(self: &mut Self, frame: Vec<u8>) -> Option<Vec<u8>> => submit;
+        fn take_once(self: &mut Self, frame: Vec<u8>) -> Option<Vec<u8>> => submit_once;
+        async fn due(self: &mut Self) -> Vec<u8> => next_delayed.await;
     }
 }
 
 impl PeerPool {
-    #[deprecated(note = "renamed to `update_membership`")]
-    pub fn follow(&self, membership: &Membership) {
-        self.update_membership(membership);
-    }
-
-    #[deprecated(note = "renamed to `identify`")]
-    pub async fn introduce(
-        &self,
-        to: NodeId,
-        address: HostAndPort,
-        version: ClusterVersion,
-        timeout: Duration,
-    ) -> Result<HandshakeNodeStatus, DialError> {
-        self.identify(to, address, version, timeout).await
-    }
-
-    #[deprecated(note = "renamed to `peer_identity`")]
-    pub fn met(&self, node: NodeId) -> Option<(MemberId, MemberAddresses)> {
-        self.peer_identity(node)
-    }
-
-    #[deprecated(note = "renamed to `last_dial_error`")]
-    pub fn problem(&self, node: NodeId) -> Option<String> {
-        self.last_dial_error(node)
-    }
-
-    #[deprecated(note = "renamed to `lost_members`")]
-    pub fn lost(&self) -> watch::Receiver<BTreeSet<MemberId>> {
-        self.lost_members()
-    }
-
-    #[deprecated(note = "renamed to `membership_status`")]
-    pub fn own_status(&self) -> watch::Receiver<OwnMembershipStatus> {
-        self.membership_status()
-    }
-
-    #[deprecated(note = "renamed to `mark_stale`")]
-    pub fn has_old_copy(&self, stale_data: StaleData) {
-        self.mark_stale(stale_data);
-    }
-
-    #[deprecated(note = "renamed to `set_muted`")]
-    pub fn set_silent(&self, is_muted: bool) {
-        self.set_muted(is_muted);
-    }
-
-    #[deprecated(note = "renamed to `forward_membership_change`")]
-    pub async fn change(&self, to: NodeId, request: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, RpcError> {
-        self.forward_membership_change(to, request, timeout).await
-    }
-
-    #[deprecated(note = "renamed to `blob_request`")]
-    pub async fn kept(&self, to: MemberId, request: BlobRequest, timeout: Duration) -> Result<BlobResponse, RpcError> {
-        self.blob_request(to, request, timeout).await
-    }
-
-    #[deprecated(note = "renamed to `verified_addresses`")]
-    pub fn found(&self, member: MemberId) -> Option<MemberAddresses> {
-        self.verified_addresses(member)
+    forward! {
+        fn follow(self: &Self, membership: &Membership) => update_membership;
+        async fn introduce(self: &Self, to: NodeId, address: HostAndPort, version: ClusterVersion, timeout: Duration)
+            -> Result<HandshakeNodeStatus, DialError> => identify.await;
+        fn met(self: &Self, node: NodeId) -> Option<(MemberId, MemberAddresses)> => peer_identity;
+        fn problem(self: &Self, node: NodeId) -> Option<String> => last_dial_error;
+        fn lost(self: &Self) -> watch::Receiver<BTreeSet<MemberId>> => lost_members;
+        fn own_status(self: &Self) -> watch::Receiver<OwnMembershipStatus> => membership_status;
+        fn has_old_copy(self: &Self, stale_data: StaleData) => mark_stale;
+        fn set_silent(self: &Self, is_muted: bool) => set_muted;
+        async fn change(self: &Self, to: NodeId, request: Vec<u8>, timeout: Duration)
+            -> Result<Vec<u8>, RpcError> => forward_membership_change.await;
+        async fn kept(self: &Self, to: MemberId, request: BlobRequest, timeout: Duration)
+            -> Result<BlobResponse, RpcError> => blob_request.await;
+        fn found(self: &Self, member: MemberId) -> Option<MemberAddresses> => verified_addresses;
     }
 }
 
 impl OwnMembershipStatus {
-    #[deprecated(note = "renamed to `stale_data`")]
-    pub fn old_copy(self) -> Option<StaleData> {
-        self.stale_data()
+    forward! {
+        fn old_copy(self: Self) -> Option<StaleData> => stale_data;
     }
 }
 
 impl FailedTlsConnection {
-    #[deprecated(note = "renamed to `close_gracefully`")]
-    pub async fn leave(self, timeout: Duration) {
-        self.close_gracefully(timeout).await;
+    forward! {
+        async fn leave(self: Self, timeout: Duration) => close_gracefully.await;
     }
 }
 
 impl PeerTlsFailure {
-    #[deprecated(note = "renamed to `from_io_error`")]
-    pub fn of(error: &io::Error) -> Option<PeerTlsFailure> {
-        Self::from_io_error(error)
+    forward! {
+        fn of(error: &io::Error) -> Option<PeerTlsFailure> => from_io_error;
     }
 }
