@@ -1,11 +1,13 @@
-//! Crash-safe directory operations. Even a synced file can be lost on power failure unless its directory is also
-//! synced.
+//! Crash-safe file operations. Even a synced file can be lost on power failure unless its directory is also synced.
 
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::{self, Path};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{self, Path, PathBuf};
 
-use crate::platform::fs::{create_private_directories, file_id, path_mode, restrict_directory, sync_directory};
+use crate::platform::fs::{
+    create_private_directories, create_private_file, file_id, path_mode, remove_file, rename, restrict_directory,
+    sync_directory, sync_file,
+};
 
 /// Durably creates a directory and any missing parents, accessible only to this user.
 pub fn create_directory(path: &Path) -> io::Result<()> {
@@ -54,4 +56,77 @@ pub fn create_private_directory(path: &Path) -> io::Result<bool> {
 pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     sync_directory(directory.unwrap_or(Path::new(".")))
+}
+
+/// The kind of temporary file that [`replace_file`] writes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Staging {
+    /// `NAME.new`, for a file with a single writer. The next write removes what a crash left.
+    Exclusive,
+    /// Like `Exclusive`, but accessible only to this user.
+    Private,
+    /// `STEM.NUMBER.part`, for a file that several processes may write at once.
+    Shared,
+}
+
+impl Staging {
+    /// Returns a temporary path for `target`.
+    pub fn path(self, target: &Path) -> PathBuf {
+        if self == Staging::Shared {
+            return target.with_extension(format!("{:016x}.part", rand::random::<u64>()));
+        }
+        let mut path = target.as_os_str().to_owned();
+        path.push(".new");
+        path.into()
+    }
+
+    fn create(self, path: &Path) -> io::Result<File> {
+        match remove_file(path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ if self == Staging::Private => create_private_file(path),
+            _ => File::create_new(path),
+        }
+    }
+}
+
+/// Creates or replaces a file atomically and durably. After a crash, it has the old or the complete new contents.
+pub fn replace_file(path: &Path, staging: Staging, contents: &[u8]) -> io::Result<()> {
+    replace_file_with(path, staging, |file| file.write_all(contents))?;
+    sync_parent_directory(path)
+}
+
+/// Like [`replace_file`], with the contents that `write` produces. The replacement is durable only after the caller has
+/// synced the directory.
+pub fn replace_file_with(
+    path: &Path,
+    staging: Staging,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
+    let temporary = staging.path(path);
+    let mut file = staging.create(&temporary)?;
+    let written = write(&mut file).and_then(|()| sync_file(&file));
+    // On Windows, readers cannot open the file before it is closed.
+    drop(file);
+    written.and_then(|()| rename(&temporary, path)).inspect_err(|_| _ = fs::remove_file(&temporary))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_replacement_keeps_the_old_file_and_leaves_nothing_behind() {
+        for staging in [Staging::Exclusive, Staging::Private, Staging::Shared] {
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path().join("a.txt");
+            if staging != Staging::Shared {
+                fs::write(staging.path(&path), "left by a crash").unwrap();
+            }
+            replace_file(&path, staging, b"old").unwrap();
+            let fail = |file: &mut File| file.write_all(b"new").and(Err(ErrorKind::StorageFull.into()));
+            assert_eq!(replace_file_with(&path, staging, fail).unwrap_err().kind(), ErrorKind::StorageFull);
+            assert_eq!(fs::read(&path).unwrap(), b"old");
+            assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+        }
+    }
 }

@@ -17,11 +17,11 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
+use image_cloud_base::fs::{Staging, create_private_directory, replace_file, sync_parent_directory};
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
 use image_cloud_base::platform::fs::{
     OPEN_FILES_PREVENT_DIRECTORY_RENAME, PRIVATE_DIRECTORY_MODE, exchange, is_file_manager_metadata, remove_dir_all,
-    rename, restrict_hint, sync_file,
+    rename, restrict_hint,
 };
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::log_tail::LogTail;
@@ -272,7 +272,7 @@ impl DataDir {
             "# This directory holds stale data: its log ends at `has`, but the node previously acknowledged `had`.\n\
              {text}"
         );
-        write_atomically(&self.path, STALE_MARKER_FILE, &text).map_err(io_error)
+        replace_file(&self.path.join(STALE_MARKER_FILE), Staging::Exclusive, text.as_bytes()).map_err(io_error)
     }
 
     /// Reads the marker written by [`mark_stale`](Self::mark_stale), if any.
@@ -427,18 +427,7 @@ fn write_identity(path: &Path, MemberId { node, incarnation }: MemberId, format:
          upgrade is finished.\nformat = {format}\nnode = {node}\nincarnation = \"{incarnation}\"\n"
     );
     let io_error = |error| DataDirError::Io { what: "write", path: path.join(IDENTITY_FILE), error };
-    write_atomically(path, IDENTITY_FILE, &text).map_err(io_error)
-}
-
-/// Replaces a file atomically, so that a crash leaves either the old or the new contents.
-fn write_atomically(directory: &Path, name: &str, text: &str) -> io::Result<()> {
-    let temporary = directory.join(format!("{name}.new"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    sync_file(&file)?;
-    let path = directory.join(name);
-    rename(&temporary, &path)?;
-    sync_parent_directory(&path)
+    replace_file(&path.join(IDENTITY_FILE), Staging::Exclusive, text.as_bytes()).map_err(io_error)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::protocol::membership::SHARE_LINK_PORT_OFFSET;
 
 use super::NodeRunnerError;
-use super::link_address::{LinkAddress, replace_file};
+use super::link_address::{LinkAddress, write_file};
 
 const TEMPLATE: &str = include_str!("Caddyfile.template");
 
@@ -49,13 +49,13 @@ pub fn update_caddyfile(config: &ClusterConfig, address: &LinkAddress) -> Result
         return Ok(CaddyfileUpdate::Unchanged);
     }
     if !path.is_symlink() && existing.as_deref().is_none_or(is_unedited) {
-        return replace_file(&path, &text).map(|()| CaddyfileUpdate::Written);
+        return write_file(&path, &text).map(|()| CaddyfileUpdate::Written);
     }
     let beside = path.with_extension("new");
     if fs::read_to_string(&beside).is_ok_and(|existing| existing.contains(&header)) {
         return Ok(CaddyfileUpdate::Unchanged);
     }
-    replace_file(&beside, &text).map(|()| CaddyfileUpdate::WrittenBeside(beside))
+    write_file(&beside, &text).map(|()| CaddyfileUpdate::WrittenBeside(beside))
 }
 
 fn header(body: &str) -> String {

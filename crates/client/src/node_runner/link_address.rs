@@ -1,13 +1,11 @@
 //! The public address of share links, which `cloud-node up --link-address` saves in the data directory.
 
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, fs};
 
 use image_cloud_base::config::{ClusterConfig, ConfigError};
-use image_cloud_base::fs::{create_directory, sync_parent_directory};
-use image_cloud_base::platform;
+use image_cloud_base::fs::{Staging, create_directory, replace_file};
 
 use super::NodeRunnerError;
 
@@ -95,7 +93,7 @@ impl LinkAddress {
         if Self::saved(config).is_ok_and(|saved| saved.as_ref() == Some(self)) {
             return Ok(false);
         }
-        replace_file(&address_path(config), &format!("{self}\n"))?;
+        write_file(&address_path(config), &format!("{self}\n"))?;
         Ok(config.links.address.is_none())
     }
 
@@ -139,17 +137,11 @@ fn address_path(config: &ClusterConfig) -> PathBuf {
 }
 
 /// Creates or replaces a file atomically and durably.
-pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), NodeRunnerError> {
-    let write = || -> io::Result<()> {
-        path.parent().map_or(Ok(()), create_directory)?;
-        let temporary = path.with_extension("tmp");
-        let mut file = fs::File::create(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        platform::fs::sync_file(&file)?;
-        platform::fs::rename(&temporary, path)?;
-        sync_parent_directory(path)
-    };
-    write().map_err(|source| NodeRunnerError::File { path: path.to_owned(), source })
+pub(super) fn write_file(path: &Path, text: &str) -> Result<(), NodeRunnerError> {
+    // The temporary name must differ from `Caddyfile.new`, which is for the user.
+    let write = |()| replace_file(path, Staging::Shared, text.as_bytes());
+    let result = path.parent().map_or(Ok(()), create_directory).and_then(write);
+    result.map_err(|source| NodeRunnerError::File { path: path.to_owned(), source })
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! Writes and reads the three files from which a report is computed: `run.json`, `requests.csv` and `events.jsonl`.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::anyhow;
+use image_cloud_base::fs::{Staging, replace_file_with};
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::units::format::pluralize;
 use serde::{Deserialize, Serialize};
@@ -224,13 +225,13 @@ pub(crate) fn write_events(directory: &Path, events: &[NodeEvent]) -> anyhow::Re
 /// Writes one file of a run under a temporary name, so that nobody reads a part of it.
 pub(crate) fn write_file(
     path: &Path,
-    write: impl FnOnce(&mut BufWriter<File>) -> io::Result<()>,
+    write: impl FnOnce(&mut BufWriter<&mut File>) -> io::Result<()>,
 ) -> anyhow::Result<()> {
-    let partial = path.with_extension("partial");
-    let result =
-        File::create(&partial).map(BufWriter::new).and_then(|mut out| write(&mut out).and_then(|()| out.flush()));
-    result.and_then(|()| fs::rename(&partial, path)).map_err(|error| {
-        let _ = fs::remove_file(&partial);
+    let result = replace_file_with(path, Staging::Exclusive, |file| {
+        let mut out = BufWriter::new(file);
+        write(&mut out).and_then(|()| out.flush())
+    });
+    result.map_err(|error| {
         anyhow!(
             "cannot write {}: {error}; hint: save the output above; it is the only record of this run",
             path.display()

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::BucketUrl;
+use image_cloud_base::fs::{Staging, replace_file_with};
 use image_cloud_base::id::ClusterId;
-use image_cloud_base::platform::fs::{rename, sync_directory, sync_file};
+use image_cloud_base::platform::fs::sync_directory;
 use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::units::format::pluralize;
@@ -204,11 +204,10 @@ fn bucket_error(url: &BucketUrl, error: &io::Error) -> NodeError {
 
 /// Writes the current blob under its name, replacing any existing copy, which may be corrupt.
 fn write_blob(reader: &mut BackupBlobReader, blob: BlobRef, directory: &Path) -> Result<(), BlobCopyError> {
-    let temporary = directory.join(format!("{}.{:016x}.part", blob.hash, rand::random::<u64>()));
-    let mut file = File::create_new(&temporary).map_err(BlobCopyError::Write)?;
-    let result = reader.copy_content(blob, &mut file).and_then(|()| {
-        let target = directory.join(blob.hash.to_string());
-        sync_file(&file).and_then(|()| rename(&temporary, &target)).map_err(BlobCopyError::Write)
+    let mut copy_error = None;
+    let result = replace_file_with(&directory.join(blob.hash.to_string()), Staging::Shared, |file| {
+        copy_error = reader.copy_content(blob, file).err();
+        copy_error.as_ref().map_or(Ok(()), |_| Err(io::ErrorKind::Other.into()))
     });
-    result.inspect_err(|_| _ = fs::remove_file(&temporary))
+    result.map_err(|error| copy_error.unwrap_or(BlobCopyError::Write(error)))
 }

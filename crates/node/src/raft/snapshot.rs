@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::platform::fs::{remove_file, rename, sync_directory, sync_file};
+use image_cloud_base::fs::{Staging, replace_file_with};
+use image_cloud_base::platform::fs::{remove_file, sync_directory};
 
 /// Magic bytes at the start of a snapshot file. The last byte is the format version. They are followed by the
 /// BLAKE3-256 hash of the rest of the file, the metadata length (big-endian `u32`), the metadata and the state.
@@ -44,7 +45,7 @@ impl FileSnapshotStore {
     pub fn open(directory: &Path) -> io::Result<Self> {
         let store = FileSnapshotStore { directory: directory.to_owned() };
         // Remove any partially written snapshot to reclaim its space.
-        match remove_file(&store.temp_path()) {
+        match remove_file(&Staging::Exclusive.path(&store.path())) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -57,11 +58,6 @@ impl FileSnapshotStore {
     fn path(&self) -> PathBuf {
         self.directory.join("snapshot")
     }
-
-    /// Returns the path at which a new snapshot is written before being renamed.
-    fn temp_path(&self) -> PathBuf {
-        self.directory.join("snapshot.new")
-    }
 }
 
 impl SnapshotStore for FileSnapshotStore {
@@ -72,14 +68,12 @@ impl SnapshotStore for FileSnapshotStore {
         for part in parts {
             hasher.update(part);
         }
-        let mut file = File::create(self.temp_path())?;
-        file.write_all(&MAGIC)?;
-        file.write_all(hasher.finalize().as_bytes())?;
-        for part in parts {
-            file.write_all(part)?;
-        }
-        sync_file(&file)?;
-        rename(&self.temp_path(), &self.path())?;
+        replace_file_with(&self.path(), Staging::Exclusive, |file| {
+            [&MAGIC[..], hasher.finalize().as_bytes()]
+                .into_iter()
+                .chain(parts)
+                .try_for_each(|part| file.write_all(part))
+        })?;
         sync_directory(&self.directory)
     }
 
@@ -127,11 +121,11 @@ mod tests {
         store.save(b"one", b"first").unwrap();
         store.save(b"two", b"second").unwrap();
         // Simulate a crash during the next save.
-        fs::write(store.temp_path(), b"half").unwrap();
+        fs::write(Staging::Exclusive.path(&store.path()), b"half").unwrap();
         let store = FileSnapshotStore::open(directory.path()).unwrap();
         let expected = StoredSnapshot { description: b"two".to_vec(), state: b"second".to_vec() };
         assert_eq!(store.load().unwrap(), Some(expected));
-        assert!(!store.temp_path().exists(), "temporary file should be removed");
+        assert!(!Staging::Exclusive.path(&store.path()).exists(), "temporary file should be removed");
 
         let mut bytes = fs::read(store.path()).unwrap();
         let assert_rejected = |bytes: &[u8], context: &str| {

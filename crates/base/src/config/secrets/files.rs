@@ -1,7 +1,7 @@
 //! Owner-only files for secrets. Writes are atomic: a crash leaves either the old or the new file.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
@@ -9,11 +9,11 @@ use data_encoding::HEXLOWER;
 
 use super::SecretsError;
 use crate::config::decode_text_file;
-use crate::fs::create_directory;
+use crate::fs::{Staging, create_directory, replace_file};
 use crate::platform::console::open_input;
 use crate::platform::fs::{
-    PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, create_private_file, file_id, file_mode, open_file_id,
-    open_private_file, path_mode, remove_file, rename, sync_directory, sync_file,
+    PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, file_id, file_mode, open_file_id, open_private_file, path_mode,
+    remove_file, rename, sync_directory,
 };
 
 /// Maximum number of bytes read from a secret file.
@@ -82,22 +82,7 @@ impl SecretDirectory {
     /// Replaces a file atomically and durably. After a crash, it has either the old or the complete new contents.
     pub fn write(&self, name: &str, text: &str) -> Result<(), SecretsError> {
         let path = self.path(name);
-        let temp_path = self.path(&format!("{name}.new"));
-        let write = || {
-            if let Err(error) = remove_file(&temp_path)
-                && error.kind() != ErrorKind::NotFound
-            {
-                return Err(error);
-            }
-            let mut file = create_private_file(&temp_path)?;
-            file.write_all(text.as_bytes())?;
-            sync_file(&file)?;
-            // On Windows, readers cannot open the file before it is closed.
-            drop(file);
-            rename(&temp_path, &path)?;
-            sync_directory(&self.0)
-        };
-        write().map_err(io_error(&path))
+        replace_file(&path, Staging::Private, text.as_bytes()).map_err(io_error(&path))
     }
 
     /// Renames a file durably, overwriting the destination if it exists.

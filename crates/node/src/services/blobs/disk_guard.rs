@@ -8,10 +8,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
+use image_cloud_base::fs::{Staging, create_private_directory, replace_file, sync_parent_directory};
 use image_cloud_base::platform::fs::{file_id, os_string_from_bytes};
 
-use super::layout::{OWNER_FILE, ignore_not_found, write_atomically};
+use super::layout::{OWNER_FILE, ignore_not_found};
 use super::store::{BlobStore, BlobStoreError};
 
 /// The files that tell whether the blob disk is mounted.
@@ -64,7 +64,7 @@ impl BlobDiskGuard {
             File::options().append(true).create(true).open(&owner_file)?;
             sync_parent_directory(&owner_file)?;
         }
-        write_atomically(&self.marker, root.as_os_str().as_encoded_bytes())
+        replace_file(&self.marker, Staging::Shared, root.as_os_str().as_encoded_bytes())
     }
 
     /// The last separate directory that was in use.

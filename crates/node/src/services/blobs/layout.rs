@@ -15,13 +15,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata, TryLockError};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
+use image_cloud_base::fs::{Staging, create_private_directory, replace_file, replace_file_with, sync_parent_directory};
 use image_cloud_base::id::ClusterId;
-use image_cloud_base::platform::fs::{FileId, file_id, read_exact_at, rename, sync_file, write_all_at};
+use image_cloud_base::platform::fs::{FileId, file_id, read_exact_at, rename, write_all_at};
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
@@ -71,7 +71,7 @@ impl BlobDirectory {
         if !blobs.is_empty() && !referenced().iter().any(|file| blobs.contains(&file.hash)) {
             return Ok(in_root(false));
         }
-        let claim = |_| write_atomically(&owner_file, format!("{cluster}\n").as_bytes());
+        let claim = |_| replace_file(&owner_file, Staging::Shared, format!("{cluster}\n").as_bytes());
         // A full or read-only disk must still serve its blobs. The next use tries again.
         if let Err(error) = create_private_directory(&root.directory).and_then(claim) {
             verbose!("cannot write {}: {error}", owner_file.display());
@@ -240,20 +240,8 @@ pub fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Replaces a file atomically and durably.
-pub fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
-    replace_with(path, |file| file.write_all(content))
-}
-
 fn link_or_copy(source: &Path, target: &Path) -> io::Result<()> {
     let copy = |file: &mut File| io::copy(&mut File::open(source)?, file).map(|_| ());
-    fs::hard_link(source, target).or_else(|_| replace_with(target, copy))
-}
-
-fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
-    let temporary = path.with_extension(format!("{:016x}.part", rand::random::<u64>()));
-    let mut file = File::create_new(&temporary)?;
-    let replaced = write(&mut file).and_then(|()| sync_file(&file)).and_then(|()| rename(&temporary, path));
-    replaced.inspect_err(|_| _ = fs::remove_file(&temporary))?;
-    sync_parent_directory(path)
+    fs::hard_link(source, target)
+        .or_else(|_| replace_file_with(target, Staging::Shared, copy).and_then(|()| sync_parent_directory(target)))
 }

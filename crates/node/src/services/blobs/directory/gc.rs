@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use image_cloud_base::fs::create_private_directory;
+use image_cloud_base::fs::{Staging, create_private_directory, replace_file};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::{remove_file, rename};
 use image_cloud_base::protocol::blobs::BlobRef;
@@ -19,7 +19,7 @@ use image_cloud_core::ledger::WithdrawnBlobTable;
 
 use crate::services::blobs::BlobStore;
 use crate::services::blobs::backend::GcActions;
-use crate::services::blobs::layout::{BlobDirectory, ignore_not_found, modified, write_atomically};
+use crate::services::blobs::layout::{BlobDirectory, ignore_not_found, modified};
 
 const QUARANTINE_DAYS: u64 = QUARANTINE_PERIOD.as_secs() / (24 * 3600);
 
@@ -74,7 +74,7 @@ impl BlobStore {
     pub(super) fn save_timers(&self, node: NodeId, timers: &BlobQuarantineTracker) {
         let path = self.timers_path(node);
         let json = serde_json::to_vec(timers).map_err(io::Error::from);
-        if let Err(error) = json.and_then(|json| write_atomically(&path, &json)) {
+        if let Err(error) = json.and_then(|json| replace_file(&path, Staging::Shared, &json)) {
             log::warn!("cannot save the quarantine timers to {}: {error}", path.display());
         }
     }
