@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use futures::future::join_all;
 use image_cloud_base::id::{NodeId, UserId};
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::share_links::{
@@ -21,7 +20,10 @@ use image_cloud_base::protocol::share_links::{
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_client::{ClientSettings, Cluster};
-use support::{arg_or, cpu_seconds, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile};
+use support::{
+    arg_or, cpu_seconds, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile,
+    run_closed_loop,
+};
 use testkit::signals::Signal;
 use testkit::users::{TestUser, read_header, unique_request_id};
 use testkit::{TestCluster, test_png, wait_for};
@@ -227,17 +229,15 @@ async fn measure_throughput(cluster: &TestCluster) -> f64 {
     let write = async |key: &str| http.put(key).body("value").send().await.unwrap().status().is_success();
     wait_for("the node accepts writes", async || write(&format!("{url}/api/v1/kv/0")).await.then_some(())).await;
     let start = now();
-    let run_client = async |client: usize| {
-        let (key, mut completed) = (format!("{url}/api/v1/kv/{client}"), 0);
-        while now().since(start) < Duration::from_secs(1) {
-            completed += u32::from(write(&key).await);
-            let response = http.get(&key).send().await.unwrap();
-            completed += u32::from(response.status().is_success());
-            response.bytes().await.unwrap();
-        }
+    let keys = (0..CLIENTS).map(|client| format!("{url}/api/v1/kv/{client}"));
+    let calls = run_closed_loop(keys, Duration::from_secs(1), async |key| {
+        let is_written = write(key).await;
+        let response = http.get(&*key).send().await.unwrap();
+        let completed = u32::from(is_written) + u32::from(response.status().is_success());
+        response.bytes().await.unwrap();
         completed
-    };
-    let completed: u32 = join_all((0..CLIENTS).map(run_client)).await.into_iter().sum();
+    });
+    let completed: u32 = calls.await.iter().map(|call| call.result).sum();
     let elapsed = now().since(start);
     cluster.signal(1, Signal::STOP);
     f64::from(completed) / elapsed.as_secs_f64()

@@ -7,6 +7,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a benchmark should abort on any error")]
 
+mod support;
+
 use std::hint::black_box;
 use std::io::Cursor;
 
@@ -18,13 +20,14 @@ use image_cloud_base::time::now;
 use image_cloud_image::lsb::extract_bits;
 use image_cloud_image::*;
 
+use support::{print_help_if_requested, quantile};
+
 const HELP: &str = "Benchmark the image code against a naive implementation, on one thread.\n\ncargo bench --bench image [-- \
      WORDS]\n  WORDS   run only rows whose names contain all of these words, e.g. `label`, `unseal`, `rights` \
      (default: all rows)";
 
 fn main() {
-    if std::env::args().any(|arg| arg == "--help" || arg == "-h") {
-        println!("{HELP}");
+    if print_help_if_requested(HELP) {
         return;
     }
     let images = BenchImages::generate();
@@ -50,15 +53,13 @@ struct TimingSamples(Vec<f64>);
 
 impl TimingSamples {
     fn median(&self) -> f64 {
-        let mut sorted = self.0.clone();
-        sorted.sort_by(f64::total_cmp);
-        sorted[sorted.len() / 2]
+        quantile(&self.0, 0.5)
     }
 }
 
 impl std::fmt::Display for TimingSamples {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (min, max) = self.0.iter().fold((f64::MAX, 0f64), |(min, max), &time| (min.min(time), max.max(time)));
+        let (min, max) = (quantile(&self.0, 0.0), quantile(&self.0, 1.0));
         formatter.pad(&format!("{:.3} [{min:.3}–{max:.3}]", self.median()))
     }
 }
@@ -76,7 +77,7 @@ fn compare(name: &str, target: f64, mut ours: impl FnMut() -> usize, mut baselin
     };
     // The first run of each is a warm-up. A second baseline run determines how many rounds fit in the time budget.
     let (sizes, baseline_ms) = ((ours(), baseline()), measure(&mut baseline).0);
-    let rounds = ((3000.0 / baseline_ms) as usize).clamp(7, 101);
+    let rounds = ((3000.0 / baseline_ms) as usize).clamp(7, 101) | 1;
     let (mut our_times, mut baseline_times) = (TimingSamples(Vec::new()), TimingSamples(Vec::new()));
     for _ in 0..rounds {
         our_times.0.push(measure(&mut ours).0);

@@ -33,7 +33,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::LocalSet;
 
-use support::{arg_or, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile};
+use support::{
+    arg_or, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile, run_closed_loop,
+};
 
 const HELP: &str = "Measure throughput under open-loop overload, with ten times the queue limit in flight.\n\ncargo bench --bench \
      overload [-- OPTIONS]\n  --what LIST     workloads: writes, jobs (default: both)\n  --seconds S     measurement \
@@ -263,25 +265,19 @@ async fn measure_capacity(
     duration: Duration,
     first_id: u64,
 ) -> (f64, usize, u64) {
-    let end = now() + duration;
-    let clients = (0..workload.clients as u64).map(async |client| {
-        let mut connection = KeepAliveConnection::open(address).await;
-        let (mut succeeded, mut rejected) = (0u64, 0);
-        while now() < end {
-            let request = workload.build_request(address, first_id + client * 100_000 + succeeded);
-            match connection.call(&request).await.unwrap() {
-                200 => succeeded += 1,
-                503 => rejected += 1,
-                other => panic!("unexpected status {other}"),
-            }
-            if connection.is_closed {
-                connection = KeepAliveConnection::open(address).await;
-            }
+    let connect = async |client| (KeepAliveConnection::open(address).await, first_id + client * 100_000);
+    let clients = futures::future::join_all((0..workload.clients as u64).map(connect)).await;
+    let calls = run_closed_loop(clients, duration, async |(connection, number)| {
+        let status = connection.call(&workload.build_request(address, *number)).await.unwrap();
+        assert!([200, 503].contains(&status), "unexpected status {status}");
+        *number += u64::from(status == 200);
+        if connection.is_closed {
+            *connection = KeepAliveConnection::open(address).await;
         }
-        (succeeded, rejected)
+        status == 200
     });
-    let (succeeded, rejected): (Vec<u64>, Vec<usize>) = futures::future::join_all(clients).await.into_iter().unzip();
-    (succeeded.iter().sum::<u64>() as f64 / duration.as_secs_f64(), rejected.iter().sum(), first_id + 100_000_000)
+    let (succeeded, rejected): (Vec<_>, Vec<_>) = calls.await.into_iter().partition(|call| call.result);
+    (succeeded.len() as f64 / duration.as_secs_f64(), rejected.len(), first_id + 100_000_000)
 }
 
 /// Runs ten times as many closed-loop clients as the queue limit, each honoring the server's retry delay. The

@@ -5,10 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
-use image_cloud_base::time::now;
 use image_cloud_client::jobs::{Job, JobSpec};
 use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_demo::load::input_images;
@@ -18,7 +16,7 @@ use rand::{RngExt, SeedableRng};
 use testkit::{TestCluster, test_png, wait_for};
 
 use crate::scenarios::{JobKind, Scenario, Testbed};
-use crate::support::quantile;
+use crate::support::{Call, quantile, run_closed_loop};
 
 const SEED: u64 = 42;
 /// Requests in this initial period are not measured.
@@ -42,13 +40,6 @@ pub struct Measurement {
     pub failed: usize,
     /// Jobs that the nodes ran, divided by the successful requests.
     pub jobs_per_response: f64,
-}
-
-/// One request. Times are relative to the start of the run.
-struct Sample {
-    sent: Duration,
-    finished: Duration,
-    is_success: bool,
 }
 
 /// The jobs of a scenario.
@@ -123,37 +114,30 @@ impl Workload {
         let (cluster, end) = (&testbed.cluster, WARM_UP + duration);
         let jobs_before = wait_until_idle(cluster).await;
         let follower = cluster.wait_until_stable().await.node.0 % 3 + 1;
-        let samples = tokio::select! {
-            samples = join_all((0..self.scenario.clients).map(|client| self.run_client(route, end, client))) => samples,
-            () = testbed.inject(self.scenario.fault, follower, end - duration / 2) => unreachable!("a fault lasts until it is dropped"),
-        };
-        testbed.heal(follower);
-        let jobs = wait_until_idle(cluster).await - jobs_before;
-        summarize(samples.into_iter().flatten().collect(), end, jobs)
-    }
-
-    async fn run_client(&self, route: &Route, end: Duration, client: usize) -> Vec<Sample> {
-        let mut rng = Xoshiro256PlusPlus::seed_from_u64(SEED + client as u64);
-        let (start, mut samples) = (now(), Vec::new());
-        while let sent = now().since(start)
-            && sent < end
-        {
+        let clients =
+            (0..self.scenario.clients).map(|client| (client, Xoshiro256PlusPlus::seed_from_u64(SEED + client as u64)));
+        let load = run_closed_loop(clients, end, async |(client, rng)| {
             let work = match self.scenario.jobs {
                 JobKind::Labels => JobSpec::Label(label()),
                 JobKind::Tiny | JobKind::Photo => JobSpec::Seal(SealedImageEncoding::Compact),
             };
-            let is_success = route.send(client, new_job(self.images.choose(&mut rng).unwrap().clone(), work)).await;
-            samples.push(Sample { sent, finished: now().since(start), is_success });
-        }
-        samples
+            route.send(*client, new_job(self.images.choose(rng).unwrap().clone(), work)).await
+        });
+        let samples = tokio::select! {
+            samples = load => samples,
+            () = testbed.inject(self.scenario.fault, follower, end - duration / 2) => unreachable!("a fault lasts until it is dropped"),
+        };
+        testbed.heal(follower);
+        let jobs = wait_until_idle(cluster).await - jobs_before;
+        summarize(samples, end, jobs)
     }
 }
 
-fn summarize(samples: Vec<Sample>, window_end: Duration, jobs: u64) -> Measurement {
-    let (successes, failures): (Vec<Sample>, Vec<Sample>) = samples.into_iter().partition(|sample| sample.is_success);
+fn summarize(samples: Vec<Call<bool>>, window_end: Duration, jobs: u64) -> Measurement {
+    let (successes, failures): (Vec<_>, Vec<_>) = samples.into_iter().partition(|sample| sample.result);
     assert!(!successes.is_empty(), "all {} requests failed", failures.len());
     let measured = successes.iter().filter(|sample| sample.sent >= WARM_UP);
-    let latencies: Vec<f64> = measured.map(|sample| (sample.finished - sample.sent).as_secs_f64() * 1000.0).collect();
+    let latencies: Vec<f64> = measured.map(|sample| sample.latency().as_secs_f64() * 1000.0).collect();
     let in_window = successes.iter().filter(|sample| (WARM_UP..window_end).contains(&sample.finished)).count();
     Measurement {
         throughput: in_window as f64 / (window_end - WARM_UP).as_secs_f64(),

@@ -16,7 +16,7 @@ use testkit::users::unique_request_id;
 use testkit::wait_for;
 
 use crate::load_generator::VALUE_BYTES;
-use crate::support::{arg_or, describe_machine, format_verdict, quantile};
+use crate::support::{arg_or, describe_machine, format_verdict, quantile, run_closed_loop};
 
 /// One-way link latency.
 const LINK_DELAY: Duration = Duration::from_millis(50);
@@ -138,17 +138,8 @@ async fn run_round(binary: &Path, duration: Duration) -> HighLatencyBenchResult 
 
 /// Runs `clients` closed-loop writers for the given duration and returns each write's latency in seconds.
 async fn measure_writes(db: &Cluster, clients: usize, duration: Duration) -> Vec<f64> {
-    let deadline = now() + duration;
-    let client = async |client: usize| {
-        let mut latencies = Vec::new();
-        while now() < deadline {
-            let start = now();
-            put(db, format!("small{client}"), VALUE_BYTES).await;
-            latencies.push(now().since(start).as_secs_f64());
-        }
-        latencies
-    };
-    join_all((0..clients).map(client)).await.concat()
+    let write = async |client: &mut usize| put(db, format!("small{client}"), VALUE_BYTES).await;
+    run_closed_loop(0..clients, duration, write).await.iter().map(|call| call.latency().as_secs_f64()).collect()
 }
 
 /// Computes the writes per second of `clients` closed-loop clients from their latencies in seconds.

@@ -39,7 +39,7 @@ use clusters::{BenchmarkedCluster, BenchmarkedSystem};
 use kv_client::CLIENTS_PER_CONNECTION;
 use load_generator::{KvBenchMeasurement, KvBenchOperation, KvLoadGenerator, VALUE_BYTES};
 use results_table::BenchResultTable;
-use support::{arg_or, describe_machine, print_help_if_requested};
+use support::{arg_or, describe_machine, has_arg, print_help_if_requested};
 
 const HELP: &str = "Benchmark the ledger against etcd and NATS JetStream: durable writes, counters, reads, views of one image, \
      throughput with a node down,\nCPU time and memory.\n\ncargo bench --bench ledger [-- OPTIONS]\ncargo bench \
@@ -90,17 +90,17 @@ fn main() {
         return;
     }
     testkit::require_linux("this benchmark");
-    if std::env::args().any(|arg| arg == "restart") {
+    if has_arg("restart") {
         return restart::run();
     }
-    if std::env::args().any(|arg| arg == "late") {
+    if has_arg("late") {
         return high_latency::run();
     }
-    if std::env::args().any(|arg| arg == "leaders") {
+    if has_arg("leaders") {
         return leader_change::run();
     }
     let binary: PathBuf = arg_or("--program", env!("CARGO_BIN_EXE_cloud-node").into());
-    if std::env::args().any(|arg| arg == "growth") {
+    if has_arg("growth") {
         return store_growth::run(&BenchmarkedSystem::Ours { name: "ours", binary });
     }
     let duration = Duration::from_secs_f64(arg_or("--seconds", 3.0));

@@ -1,6 +1,50 @@
-//! Helpers for benchmarks that run whole binaries: argument parsing, quantiles, and process and host statistics.
+//! Helpers for the benchmarks: arguments, closed-loop load, quantiles and process statistics.
+
+#![allow(dead_code, reason = "no benchmark uses every helper")]
 
 use std::str::FromStr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use image_cloud_base::time::now;
+
+/// One call of a closed-loop client. Times are relative to the start of the run.
+pub struct Call<T> {
+    pub sent: Duration,
+    pub finished: Duration,
+    pub result: T,
+}
+
+impl<T> Call<T> {
+    pub fn latency(&self) -> Duration {
+        self.finished - self.sent
+    }
+}
+
+/// Makes each client start its next call as soon as the last one has finished, until `duration` has passed.
+pub async fn run_closed_loop<C, T>(
+    clients: impl IntoIterator<Item = C>,
+    duration: Duration,
+    call: impl AsyncFn(&mut C) -> T,
+) -> Vec<Call<T>> {
+    let start = now();
+    let run_client = async |mut client: C| {
+        let mut calls = Vec::new();
+        while let sent = now().since(start)
+            && sent < duration
+        {
+            let result = call(&mut client).await;
+            calls.push(Call { sent, finished: now().since(start), result });
+        }
+        calls
+    };
+    join_all(clients.into_iter().map(run_client)).await.into_iter().flatten().collect()
+}
+
+/// Whether `word` is on the command line.
+pub fn has_arg(word: &str) -> bool {
+    std::env::args().any(|arg| arg == word)
+}
 
 /// Parses the value that follows the flag `name` on the command line, or returns `default`.
 pub fn arg_or<T: FromStr>(name: &str, default: T) -> T {
@@ -10,7 +54,7 @@ pub fn arg_or<T: FromStr>(name: &str, default: T) -> T {
 
 /// Prints `help` and returns `true` if `--help` or `-h` was passed.
 pub fn print_help_if_requested(help: &str) -> bool {
-    let is_requested = std::env::args().any(|arg| arg == "--help" || arg == "-h");
+    let is_requested = has_arg("--help") || has_arg("-h");
     if is_requested {
         println!("{help}");
     }
@@ -18,7 +62,6 @@ pub fn print_help_if_requested(help: &str) -> bool {
 }
 
 /// Returns the nearest-rank quantile of `samples`.
-#[allow(dead_code, reason = "not used by every benchmark")]
 pub fn quantile(samples: &[f64], fraction: f64) -> f64 {
     let mut sorted = samples.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -31,7 +74,6 @@ pub fn format_verdict(target: &str, is_met: impl FnOnce() -> bool) -> String {
 }
 
 /// Returns a process's resident memory, in MiB.
-#[allow(dead_code, reason = "not used by every benchmark")]
 pub fn memory_mib(pid: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
@@ -39,7 +81,6 @@ pub fn memory_mib(pid: u32) -> f64 {
 }
 
 /// Returns a process's total CPU time, in seconds.
-#[allow(dead_code, reason = "not used by every benchmark")]
 pub fn cpu_seconds(pid: u32) -> f64 {
     // Linux reports user and kernel time in hundredths of a second on every architecture.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
