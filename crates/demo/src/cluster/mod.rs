@@ -11,3 +11,4 @@ mod node_poller;
 pub mod node_stats;
 pub mod observer;
 pub mod replica_check;
+pub(crate) mod scripted_cluster;

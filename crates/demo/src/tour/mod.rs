@@ -5,18 +5,16 @@ mod p2p_steps;
 mod steps;
 mod transcript;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use image_cloud_base::cli::format_error;
-use image_cloud_base::config::FailureConfig;
 use image_cloud_base::time::unix_millis;
-use image_cloud_client::Cluster;
 use image_cloud_client::keystore::KeyStore;
 
-use crate::cluster::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
-use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
+use crate::cluster::local_cluster::LocalClusterError;
+use crate::cluster::scripted_cluster::ScriptedCluster;
 use crate::console::{interrupt, terminal};
 use crate::record::run_directory;
 use steps::DemoTourContext;
@@ -68,7 +66,9 @@ async fn run_tour(arguments: &TourArguments) -> Result<u8> {
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
     let mut narrator = TourNarrator::new(&directory);
     // Dropping the tour stops the cluster on every exit path.
-    let mut tour = prepare_tour(arguments, &run_id, &directory, &mut narrator)?;
+    let nodes = ScriptedCluster::start(NODES, arguments.seed, &run_id, &directory)?;
+    let keys = KeyStore::open(&nodes.local.directory().join(KEYS_DIRECTORY))?;
+    let mut tour = DemoTourContext { nodes, keys, narrator: &mut narrator };
     let result = match signals.run_until_interrupted(tour.run(arguments.seed)).await {
         Ok(result) => result.with_context(|| tour.narrator.describe_current_step()),
         Err(signal) => return Ok(signal.exit_code()),
@@ -82,36 +82,4 @@ async fn run_tour(arguments: &TourArguments) -> Result<u8> {
         gallery_result?;
     }
     Ok(0)
-}
-
-/// Starts the tour's cluster.
-fn prepare_tour<'a>(
-    arguments: &TourArguments,
-    run_id: &str,
-    directory: &Path,
-    narrator: &'a mut TourNarrator,
-) -> Result<DemoTourContext<'a>> {
-    let plan = LocalClusterSettings {
-        nodes: NODES,
-        workers: 1,
-        failures: FailureConfig { random: false, ..FailureConfig::default() },
-        seed: arguments.seed,
-        run_id: run_id.to_owned(),
-        logs: directory.to_owned(),
-        echo: NodeLogEcho::Off,
-    };
-    let local_cluster = LocalCluster::start(&plan)?;
-    let settings = local_cluster.client_settings(arguments.seed);
-    let cluster = Cluster::new(settings.clone()).context("cannot set up the client")?;
-    let observer = DemoClusterObserver::new(settings).context("cannot set up the client")?;
-    let keys = KeyStore::open(&local_cluster.directory().join(KEYS_DIRECTORY))?;
-    Ok(DemoTourContext::new(local_cluster, cluster, observer, keys, narrator))
-}
-
-/// Waits until every node is Active and one of them is the coordinator.
-async fn wait_until_stable(
-    local_cluster: &mut LocalCluster,
-    observer: &DemoClusterObserver,
-) -> Result<PolledClusterState> {
-    Ok(observer.wait_until_settled(usize::from(NODES), |_| local_cluster.check()).await?)
 }

@@ -21,7 +21,7 @@ impl DemoTourContext<'_> {
     pub(super) async fn transfer_file(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Alice offers Bob the file, and he downloads it from her machine");
         let (alice_directory, bob_directory) =
-            (self.local_cluster.directory().join("alice"), self.local_cluster.directory().join("bob"));
+            (self.nodes.local.directory().join("alice"), self.nodes.local.directory().join("bob"));
         for directory in [&alice_directory, &bob_directory] {
             fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
         }

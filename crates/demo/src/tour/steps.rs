@@ -22,14 +22,13 @@ use image_cloud_client::sharing::{
     self, RegistrationOptions, ShareOptions, SharingError, UserSession, ViewLeaseReceipt,
 };
 use image_cloud_client::web::gallery::GalleryAppState;
-use image_cloud_client::{Cluster, SealedImageFile, UserRequestSigner};
+use image_cloud_client::{SealedImageFile, UserRequestSigner};
 use image_cloud_image::{ImageError, ImageSizeLimits};
 
+use super::NODES;
 use super::transcript::TourNarrator;
-use super::{NODES, wait_until_stable};
-use crate::cluster::local_cluster::LocalCluster;
-use crate::cluster::observer::DemoClusterObserver;
 use crate::cluster::replica_check::wait_for_convergence;
+use crate::cluster::scripted_cluster::ScriptedCluster;
 use crate::console::terminal::{error_reason, print};
 use crate::format::format_count;
 use crate::load::input_images::{self, InputImage};
@@ -46,10 +45,8 @@ const TAMPERED_BYTE_OFFSET: usize = 140;
 
 /// The tour's cluster and the context shared by its steps.
 pub struct DemoTourContext<'a> {
-    pub(super) local_cluster: LocalCluster,
-    cluster: Cluster,
-    observer: DemoClusterObserver,
-    keys: KeyStore,
+    pub(super) nodes: ScriptedCluster,
+    pub(super) keys: KeyStore,
     pub(super) narrator: &'a mut TourNarrator,
 }
 
@@ -79,17 +76,7 @@ impl TourUsers {
     }
 }
 
-impl<'a> DemoTourContext<'a> {
-    pub fn new(
-        local_cluster: LocalCluster,
-        cluster: Cluster,
-        observer: DemoClusterObserver,
-        keys: KeyStore,
-        narrator: &'a mut TourNarrator,
-    ) -> DemoTourContext<'a> {
-        DemoTourContext { local_cluster, cluster, observer, keys, narrator }
-    }
-
+impl DemoTourContext<'_> {
     /// Runs all steps and returns Alice's session, for serving her gallery afterward.
     pub async fn run(&mut self, seed: u64) -> Result<Arc<UserSession>> {
         self.start_cluster().await?;
@@ -116,11 +103,11 @@ impl<'a> DemoTourContext<'a> {
     /// Restarts the nodes and serves Alice's gallery until the future is dropped.
     pub async fn serve_gallery(&mut self, alice: Arc<UserSession>) -> Result<()> {
         for node in 1..=NODES {
-            self.local_cluster.restart(NodeId(node))?;
+            self.nodes.local.restart(NodeId(node))?;
         }
-        wait_until_stable(&mut self.local_cluster, &self.observer).await?;
+        self.nodes.wait_until_ready().await?;
         let gallery =
-            GalleryAppState::new(alice, &self.local_cluster.directory().join("alice"), &ImageSizeLimits::default());
+            GalleryAppState::new(alice, &self.nodes.local.directory().join("alice"), &ImageSizeLimits::default());
         let page = gallery.open(GALLERY_PORT).context("cannot serve the gallery")?;
         print(&format!(
             "\nThe cluster is running again. Open Alice's gallery in a browser on this machine: {}\nPress Ctrl-C to \
@@ -132,12 +119,11 @@ impl<'a> DemoTourContext<'a> {
 
     async fn start_cluster(&mut self) -> Result<()> {
         self.narrator.start_step("Three nodes start and elect a coordinator");
-        let snapshot = wait_until_stable(&mut self.local_cluster, &self.observer).await?;
-        let leadership = snapshot.coordinator.context("no coordinator was elected")?;
+        let leadership = self.nodes.wait_until_ready().await?;
         self.narrator.add_paragraph(format!(
             "{} are running as local processes, and node {} is the coordinator in term {}. Permissions are stored in \
              a replicated log: a change is committed only after a majority has written it to disk.",
-            format_count(snapshot.nodes.len() as u64, "node"),
+            format_count(NODES.into(), "node"),
             leadership.node,
             leadership.term
         ));
@@ -146,7 +132,7 @@ impl<'a> DemoTourContext<'a> {
 
     async fn register_users(&mut self) -> Result<TourUsers> {
         self.narrator.start_step("Alice, Bob and Carol register");
-        let cluster_identity = self.cluster.identity().await?;
+        let cluster_identity = self.nodes.cluster.identity().await?;
         let mut sessions = Vec::new();
         for name in ["alice", "bob", "carol", "mallory"] {
             let session = self.register(&cluster_identity, name).await?;
@@ -160,7 +146,7 @@ impl<'a> DemoTourContext<'a> {
             "Each user generated a key pair. Private keys never leave the user's directory, and all later requests \
              are signed.",
         );
-        let user_count = self.cluster.users(Some(sessions[0].signer()), new_request_id()).await?.len();
+        let user_count = self.nodes.cluster.users(Some(sessions[0].signer()), new_request_id()).await?.len();
         ensure!(user_count == sessions.len(), "the cluster has {user_count} users, expected {}", sessions.len());
         let mut users = sessions.into_iter();
         let mut next = || users.next().context("expected four registered users");
@@ -171,8 +157,8 @@ impl<'a> DemoTourContext<'a> {
         let no_passphrase = |_: &str| unreachable!("keys created without a passphrase never prompt for one");
         let options = RegistrationOptions { name, invitation: None, passphrase: None };
         let (identity, _) =
-            sharing::register(&self.cluster, cluster_identity, &self.keys, options, &no_passphrase).await?;
-        Ok(UserSession { cluster: self.cluster.clone(), about: cluster_identity.clone(), identity })
+            sharing::register(&self.nodes.cluster, cluster_identity, &self.keys, options, &no_passphrase).await?;
+        Ok(UserSession { cluster: self.nodes.cluster.clone(), about: cluster_identity.clone(), identity })
     }
 
     async fn seal_photo(&mut self, users: &TourUsers, seed: u64) -> Result<TourPhoto> {
@@ -187,7 +173,7 @@ impl<'a> DemoTourContext<'a> {
         let recipients = vec![("bob".to_owned(), BOBS_VIEWS), ("carol".to_owned(), CAROLS_VIEWS)];
         let (input, options) =
             ((&*original.name, original.bytes.clone()), ShareOptions { to: recipients, ..ShareOptions::default() });
-        let response = sharing::seal_on_node(&self.cluster, &owner, input, &options, new_request_id()).await?;
+        let response = sharing::seal_on_node(&self.nodes.cluster, &owner, input, &options, new_request_id()).await?;
         let sealed = SealedImageFile::parse(response.image.clone(), ImageSizeLimits::default())?;
         let info = image_cloud_image::inspect(&response.image, &sealed.limits)?;
         ensure!(
@@ -329,14 +315,14 @@ impl<'a> DemoTourContext<'a> {
 
     async fn kill_coordinator(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<NodeId> {
         self.narrator.start_step("The coordinator is killed, and Bob can still open the photo");
-        let before = self.cluster.coordinator().await?;
+        let before = self.nodes.cluster.coordinator().await?;
         let start = now();
-        self.local_cluster.kill(before.node)?;
+        self.nodes.local.kill(before.node)?;
         let (granted, spent) = (BOBS_VIEWS + EXTRA_VIEWS, BOBS_VIEWS + 1);
         let right = ViewBalance { granted, left: granted - spent, spent, ..ViewBalance::default() };
         let plaintext = self.expect_view(&users.bob, photo, right).await?;
         let elapsed_ms = now().since(start).as_secs_f64() * 1000.0;
-        let after = self.cluster.coordinator().await?;
+        let after = self.nodes.cluster.coordinator().await?;
         ensure!(after > before, "node {} is still the coordinator in term {}", after.node, after.term);
         self.narrator.add_paragraph(format!(
             "Node {}, the coordinator in term {}, was killed (kill -9). Bob opened the image {elapsed_ms:.0} ms later: \
@@ -403,12 +389,12 @@ impl<'a> DemoTourContext<'a> {
     async fn restart_killed_node(&mut self, killed: NodeId) -> Result<()> {
         self.narrator.start_step("The killed node restarts");
         let start = now();
-        self.local_cluster.restart(killed)?;
-        let snapshot = wait_until_stable(&mut self.local_cluster, &self.observer).await?;
+        self.nodes.local.restart(killed)?;
+        let coordinator = self.nodes.wait_until_ready().await?;
         self.narrator.add_paragraph(format!(
             "Node {killed} caught up and was active again {:.0} ms after restarting. Node {} is the coordinator.",
             now().since(start).as_secs_f64() * 1000.0,
-            snapshot.coordinator.context("no coordinator was elected")?.node
+            coordinator.node
         ));
         Ok(())
     }
@@ -467,7 +453,7 @@ impl<'a> DemoTourContext<'a> {
 
     async fn compare_replicas(&mut self) -> Result<()> {
         self.narrator.start_step("The replicas are identical");
-        let StateHashResponse { commit, hash } = wait_for_convergence(&self.cluster).await?;
+        let StateHashResponse { commit, hash } = wait_for_convergence(&self.nodes.cluster).await?;
         self.narrator.add_paragraph(format!(
             "All {} have applied {commit} entries and report the same state hash: {}…",
             format_count(NODES.into(), "node"),
@@ -478,7 +464,7 @@ impl<'a> DemoTourContext<'a> {
 
     fn view_offline(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("All nodes are stopped, and Bob opens the photo with the leased view");
-        self.local_cluster.stop_nodes();
+        self.nodes.local.stop_nodes();
         let store = ViewLeaseStore::open(&users.bob.identity)?;
         let spend =
             || store.spend(photo.sealed.image, UnixMillis(unix_millis()), |view_key| open_original(photo, view_key));
