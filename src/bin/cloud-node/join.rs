@@ -18,7 +18,7 @@ use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_node::daemon::print_error_line;
 use image_cloud_node::transport::lan_addresses::{address_toward, addresses};
 
-use crate::up::ClusterPathArguments;
+use crate::local_cluster::ClusterPathArguments;
 
 const DEFAULT_CODE_TTL: Duration = Duration::from_hours(1);
 

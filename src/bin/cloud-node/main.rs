@@ -1,9 +1,11 @@
 //! The `cloud-node` binary: runs one or all nodes on this machine and administers their data.
 
+mod down;
 mod env_args;
 mod join;
 mod lan;
 mod link_address;
+mod local_cluster;
 mod log_dump;
 mod migrate_images;
 mod node_args;
@@ -31,7 +33,7 @@ use image_cloud_node::admin::reset::{reset, reset_all};
 use image_cloud_node::admin::{NodeError, init};
 use image_cloud_node::daemon::init_command_logging;
 
-use up::NodeSelector;
+use local_cluster::{ClusterPathArguments, NodeSelector};
 
 #[cfg(feature = "dist")]
 #[global_allocator]
@@ -89,9 +91,9 @@ enum NodeSubcommand {
     Up(up::StartNodesArguments),
     /// Stop all or some local nodes
     #[command(alias = "stop")]
-    Down(up::StopNodesArguments),
+    Down(down::StopNodesArguments),
     /// Restart nodes one at a time
-    Restart(up::RestartNodesArguments),
+    Restart(down::RestartNodesArguments),
     /// Check whether nodes accept requests and store all images; exit with code 4 if any does not
     #[command(alias = "status")]
     Ready(ready::ReadinessCheckArguments),
@@ -138,7 +140,7 @@ Stored images (data/kept) are never deleted, because a backup may need them.")]
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        paths: up::ClusterPathArguments,
+        paths: ClusterPathArguments,
     },
     /// Restore a single-node cluster from a backup created by `client backup`
     Restore(restore::RestoreBackupArguments),
@@ -268,7 +270,7 @@ fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
 /// Runs a node that `create` or `join` has prepared, as `cloud-node N` does.
 fn run_prepared(
     prepared: Result<(NodeId, Vec<IpAddr>), JoinError>,
-    paths: &up::ClusterPathArguments,
+    paths: &ClusterPathArguments,
     is_create: bool,
 ) -> ExitCode {
     let (node, via) = match prepared {
@@ -313,8 +315,8 @@ fn parse_and_run() -> ExitCode {
     }
     let result = match &arguments.command {
         Some(NodeSubcommand::Up(arguments)) => up::up(arguments),
-        Some(NodeSubcommand::Down(arguments)) => up::down(arguments),
-        Some(NodeSubcommand::Restart(arguments)) => up::restart(arguments),
+        Some(NodeSubcommand::Down(arguments)) => down::down(arguments),
+        Some(NodeSubcommand::Restart(arguments)) => down::restart(arguments),
         Some(NodeSubcommand::Ready(arguments)) => ready::ready(arguments),
         Some(NodeSubcommand::Create(arguments)) => {
             return run_prepared(join::create(arguments).map(|node| (node, Vec::new())), &arguments.paths, true);

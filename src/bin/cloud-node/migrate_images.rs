@@ -10,7 +10,7 @@ use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::migrate_images::migrate_images;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::up::ClusterPathArguments;
+use crate::local_cluster::ClusterPathArguments;
 
 /// Interval between progress lines if stderr is not a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use image_cloud_client::observe::{ClusterOverview, describe_blob_progress};
 use image_cloud_client::{ClientError, Cluster, NodeRequestError};
 use tokio::time::{sleep, timeout};
 
-use crate::up::{ClusterPathArguments, EXIT_NOT_READY, NodeSelector, cluster_with_runtime};
+use crate::local_cluster::{ClusterPathArguments, EXIT_NOT_READY, NodeSelector, cluster_with_runtime};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);

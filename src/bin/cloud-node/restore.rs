@@ -19,7 +19,7 @@ use image_cloud_node::admin::restore_error::DisasterRecoveryError;
 use image_cloud_node::admin::restore_images::{BackupImageReport, ImageRestoreOptions};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
-use crate::up::ClusterPathArguments;
+use crate::local_cluster::ClusterPathArguments;
 
 /// Timeout for probing former members. Mistaking a running member for a dead one would cause split brain.
 const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,14 +1,17 @@
 //! Inbox table tests: duplicates get no new number, each item is resolved once, and only the owner can grant views.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{NodeId, RequestId};
+use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
 use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
 use image_cloud_base::protocol::inbox::{
     FileHash, INBOX_ITEM_TTL_MS, InboxAction, InboxItemKind, InboxItemState, InboxLedgerCommand, MAX_OPEN_REQUESTS,
     NewInboxItem, PRESENCE_TTL_MS, UserPresence,
 };
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerCommandOutput};
+use image_cloud_base::protocol::ledger::{
+    CommandCaller, LedgerCommandOutput, LedgerError, LedgerRequest, LedgerWriteCommand,
+};
+use image_cloud_base::protocol::rights::UnwrappedAccessTerms;
 use image_cloud_base::protocol::share_links::{NewShareLink, ShareLinkAction, ShareLinkCommand, VIEW_TTL_MS};
 use image_cloud_base::protocol::user::{
     PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand, UserPublicKeys,

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{NodeId, RequestId, UserKeyId};
+use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId, UserKeyId};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerCommandOutput};
+use image_cloud_base::protocol::ledger::{
+    CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
+};
 use image_cloud_base::protocol::rights::{
     ImageRightsAction, ImageRightsCommand, ImageRightsOutcome, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms,
     ViewBalance, genesis_hash,

@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition};
+use image_cloud_base::protocol::ledger::{
+    KvOperation, KvOperationResult, KvPrecondition, LedgerCommandResult, LedgerError, LedgerWriteCommand,
+};
 use proptest::prelude::*;
 
+use super::capacity::KEY_OVERHEAD_BYTES;
 use super::kv::MAX_KEY_EXPIRIES_PER_ENTRY;
 use super::*;
 

@@ -11,10 +11,11 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as Api
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, ChangeMembers, Precondition, ServerState};
 use thiserror::Error;
+use tokio::sync::watch;
 
 use crate::raft::error::RaftError;
 use crate::raft::handle::RaftGroup;
-use crate::raft::types::{StoredMembership, TypeConfig, log_position};
+use crate::raft::types::{StoredMembership, Tokio, TypeConfig, log_position};
 
 /// Time to wait for a change to commit before its outcome is reported as unknown.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -176,6 +177,29 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
             | ClientWriteError::PreconditionFailed(_) => MembershipError::Changed,
             other => MembershipError::Unknown(other.to_string()),
+        }
+    }
+}
+
+/// Time after which a joint configuration is considered abandoned by the leader that started it. The current leader
+/// then completes the change.
+const JOINT_CONFIG_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Completes membership changes that a previous leader left unfinished. Runs until Raft stops.
+pub(super) async fn finish_stalled_membership_changes(
+    group: RaftGroup<Tokio>,
+    mut memberships: watch::Receiver<Membership>,
+) {
+    while memberships.wait_for(Membership::is_changing).await.is_ok() {
+        let initial = group.membership();
+        tokio::time::sleep(JOINT_CONFIG_TIMEOUT).await;
+        let membership = group.membership();
+        if membership.is_changing()
+            && membership == initial
+            && let Err(error) = group.finish_change(&membership).await
+        {
+            // Every node tries, but only the leader can succeed.
+            verbose!("node {}: cannot complete the pending membership change: {error}", group.me());
         }
     }
 }

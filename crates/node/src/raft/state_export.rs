@@ -14,9 +14,10 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 
 use super::log_store::SEGMENT_BYTES;
 use super::replicated_state::ReplicatedState;
+use super::startup::{open_stores, storage_error};
 use super::state_machine::AppliedState;
 use super::types::{LogId, SnapshotMeta, StoredMembership, Tokio, TypeConfig, Vote, log_position};
-use super::{RaftError, RaftNode, open_stores, storage_error};
+use super::{RaftError, RaftNode};
 
 /// The replicated state, with its log position and cluster membership.
 #[derive(Clone, Debug)]

@@ -12,7 +12,8 @@ use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::user::UnixMillis;
-use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
+pub use openraft::AsyncRuntime;
+use openraft::{EntryPayload, OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 
 /// A command in a log entry. Variants are encoded by index, so add new ones at the end, and propose them only once the

@@ -28,7 +28,7 @@
 //! 5. The leader replicates the log to the learner, which neither votes nor accepts jobs. The next step waits until the
 //!    learner is at most 128 entries behind.
 //! 6. 2.b replaces 2.a in a single joint consensus change, so consecutive quorums always overlap. If the leader fails
-//!    midway, its successor completes the change after one second (`raft/mod.rs`, `finish_stalled_membership_changes`).
+//!    midway, its successor completes the change after one second (`raft/membership_changes.rs`).
 //! 7. The client gets its response when the change is complete. The change continues if the client disconnects, and
 //!    repeating the command reports what is already done.
 //! 8. Each node that has applied the change closes its connections to 2.a and rejects further handshakes with

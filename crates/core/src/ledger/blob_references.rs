@@ -1,0 +1,73 @@
+//! Which blobs are in use across offers, share links and uploads, and the storage quota.
+
+use std::collections::BTreeSet;
+
+use image_cloud_base::id::UserId;
+use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::protocol::ledger::LedgerError;
+
+use super::Ledger;
+use super::uploads::UploadDecision;
+
+/// How far an upload may exceed the storage quota. Removing an image from a share link takes a new image list, which
+/// must be possible with a full quota.
+const MAX_QUOTA_OVERRUN_BYTES: u64 = 1 << 20;
+
+impl Ledger {
+    /// Returns the blobs that the nodes must store. Blobs of expelled owners are excluded.
+    pub fn referenced_blobs(&self) -> BTreeSet<BlobRef> {
+        let can_share = |owner| self.users.can_hold_rights(owner);
+        let blobs = self.inbox.offer_blobs().blobs().iter().chain(self.share_links.blobs().iter());
+        blobs.filter(|(owner, _)| can_share(*owner)).map(|(_, blob)| blob).collect()
+    }
+
+    /// Returns the blob of an offer that the user sent or received, or the image list blob of one of the user's share
+    /// links.
+    pub fn find_blob(&self, user: UserId, number: u64) -> Option<BlobRef> {
+        let record = self.inbox.get_for_user(user, number).filter(|record| self.users.can_hold_rights(record.from));
+        let offer_blob = record.and_then(|_| self.inbox.offer_blobs().offer(number)).map(|offer| offer.file);
+        offer_blob.or_else(|| Some(self.share_links.get(self.share_links.id_by_number(user, number)?)?.list))
+    }
+
+    /// Whether an offer or a share link of `owner` references the blob.
+    pub(super) fn references(&self, owner: UserId, blob: BlobRef) -> bool {
+        self.inbox.offer_blobs().blobs().contains(owner, blob) || self.share_links.blobs().contains(owner, blob)
+    }
+
+    /// Marks a blob for prompt deletion, unless its owner still shares it with someone else.
+    pub(super) fn record_withdrawal(&mut self, owner: UserId, blob: BlobRef) {
+        if !self.references(owner, blob) {
+            self.withdrawals.insert(blob.hash, self.entry_timestamp);
+            self.uploads.release(owner, blob);
+        }
+    }
+
+    /// Checks that the owner could share the blob in addition to their other shared blobs.
+    ///
+    /// # Errors
+    /// Returns [`LedgerError::TooMuchKept`] if the blob would exceed the quota.
+    pub fn check_upload_quota(&self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
+        let shared = self.share_links.blobs().owner_bytes(owner) + self.inbox.offer_blobs().blobs().owner_bytes(owner);
+        let limit = quota_bytes.saturating_add(MAX_QUOTA_OVERRUN_BYTES.min(quota_bytes / 16));
+        let fits = shared.saturating_add(blob.bytes) <= limit || self.references(owner, blob);
+        if fits { Ok(()) } else { Err(LedgerError::TooMuchKept { most_bytes: quota_bytes }) }
+    }
+
+    pub(super) fn reserve_upload(&mut self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
+        self.check_upload_quota(owner, blob, quota_bytes)?;
+        if self.references(owner, blob) {
+            return Ok(());
+        }
+        let mut uploads = std::mem::take(&mut self.uploads);
+        let UploadDecision { result, discarded } =
+            uploads.reserve(self.time, owner, blob, quota_bytes, |blob| self.references(owner, blob));
+        self.uploads = uploads;
+        discarded.into_iter().for_each(|blob| self.withdrawals.insert(blob.hash, self.entry_timestamp));
+        result
+    }
+
+    /// Whether the blob counts against the owner, as a reserved upload or a shared blob.
+    pub fn is_upload_counted(&self, owner: UserId, blob: BlobRef) -> bool {
+        self.uploads.is_reserved(owner, blob) || self.references(owner, blob)
+    }
+}

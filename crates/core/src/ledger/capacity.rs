@@ -1,0 +1,59 @@
+//! The ledger's size, and whether a write fits.
+
+use image_cloud_base::protocol::backup::RecordCounts;
+use image_cloud_base::protocol::ledger::{LedgerRequest, LedgerWriteCommand};
+
+use super::Ledger;
+
+/// Approximate per-key overhead in bytes: the revisions and the map nodes.
+pub(super) const KEY_OVERHEAD_BYTES: u64 = 128;
+
+impl Ledger {
+    /// Returns the number of users, images and keys.
+    pub fn record_counts(&self) -> RecordCounts {
+        let [users, images, keys] = [self.users.len(), self.images.len(), self.kv.len()].map(|number| number as u64);
+        RecordCounts { users, images, keys }
+    }
+
+    /// Total size of all keys and values, in bytes.
+    #[cfg(test)]
+    pub fn size_bytes(&self) -> u64 {
+        self.kv.size_bytes()
+    }
+
+    /// Approximate size of all tables, in bytes.
+    pub fn footprint_bytes(&self) -> u64 {
+        let sharing_bytes = self.users.footprint_bytes() + self.images.footprint_bytes() + self.inbox.footprint_bytes();
+        let sharing_bytes = sharing_bytes + self.share_links.footprint_bytes() + self.uploads.footprint_bytes();
+        self.kv.footprint_bytes(KEY_OVERHEAD_BYTES) + sharing_bytes
+    }
+
+    /// Whether the write can be applied under a size limit of `limit` bytes. A full ledger still accepts pure deletions
+    /// and duplicates of applied writes.
+    pub fn has_capacity_for(&self, write: &LedgerWriteCommand, limit: u64) -> bool {
+        let fits = self.footprint_bytes() + write.size_bytes() as u64 <= limit;
+        // Removing a right needs space only if the image has no record yet, because the command must then create one.
+        let is_shrinking = match &write.request {
+            LedgerRequest::Image(command) => {
+                command.action.only_reduces_rights() && self.images.contains(command.image)
+            }
+            _ => write.is_allowed_when_full(),
+        };
+        fits || is_shrinking || self.is_duplicate(write)
+    }
+
+    /// Number of results cached for deduplication.
+    pub fn dedup_len(&self) -> usize {
+        self.dedup.len() + self.command_results.len()
+    }
+
+    /// Approximate size of the cached key-value results, in bytes.
+    pub fn dedup_bytes(&self) -> u64 {
+        self.dedup.size_bytes()
+    }
+
+    /// Approximate size of the cached results of all other commands, in bytes.
+    pub fn unrecorded_dedup_bytes(&self) -> u64 {
+        self.command_results.size_bytes()
+    }
+}

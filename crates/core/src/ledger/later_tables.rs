@@ -1,0 +1,67 @@
+//! The parts of the ledger that later releases added. A snapshot stores each one separately, after the original ledger.
+
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+
+use super::{
+    ImageTombstoneTable, InboxTable, Ledger, ShareLinkTable, UploadTable, UserKeyResetTable, WithdrawnBlobTable,
+};
+
+impl Ledger {
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.version
+    }
+
+    pub fn with_cluster_version(self, version: ClusterVersion) -> Ledger {
+        Ledger { version, ..self }
+    }
+
+    pub fn inbox(&self) -> &InboxTable {
+        &self.inbox
+    }
+
+    pub fn with_inbox(self, inbox: InboxTable) -> Ledger {
+        Ledger { inbox, ..self }
+    }
+
+    pub fn links(&self) -> &ShareLinkTable {
+        &self.share_links
+    }
+
+    pub fn with_links(self, links: ShareLinkTable) -> Ledger {
+        Ledger { share_links: links, ..self }
+    }
+
+    pub fn resets(&self) -> &UserKeyResetTable {
+        &self.users.resets
+    }
+
+    pub fn with_resets(mut self, resets: UserKeyResetTable) -> Ledger {
+        self.users.resets = resets;
+        self
+    }
+
+    pub fn withdrawals(&self) -> &WithdrawnBlobTable {
+        &self.withdrawals
+    }
+
+    pub fn with_withdrawals(self, withdrawals: WithdrawnBlobTable) -> Ledger {
+        Ledger { withdrawals, ..self }
+    }
+
+    pub fn uploads(&self) -> &UploadTable {
+        &self.uploads
+    }
+
+    pub fn with_uploads(self, uploads: UploadTable) -> Ledger {
+        Ledger { uploads, ..self }
+    }
+
+    pub fn tombstones(&self) -> &ImageTombstoneTable {
+        &self.images.tombstones
+    }
+
+    pub fn with_tombstones(mut self, tombstones: ImageTombstoneTable) -> Ledger {
+        self.images.tombstones = tombstones;
+        self
+    }
+}

@@ -1,0 +1,113 @@
+//! Raft's settings, and their conversion to those of openraft.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use image_cloud_base::id::MemberId;
+use openraft::{Config, SnapshotPolicy};
+
+use super::error::RaftError;
+use super::log_store::SEGMENT_BYTES;
+use super::network::MAX_APPEND_ENTRIES;
+
+/// Raft configuration for one node.
+#[derive(Clone, Debug)]
+pub struct RaftConfig {
+    /// This node's ID and incarnation.
+    pub member: MemberId,
+    /// Directory for the log and the snapshot, created if missing and protected by the data directory lock. The sibling
+    /// file `<directory>.begun` records that this node has voted, so that a lost log is not mistaken for a first start.
+    pub directory: PathBuf,
+    /// Leader heartbeat interval (default: 400 ms). It is also the heartbeat timeout, so it must exceed the round-trip
+    /// time.
+    pub heartbeat: Duration,
+    /// Minimum time for a native Raft election to elect a leader (default: 1.6 s).
+    pub election_min: Duration,
+    /// Maximum time for a native Raft election to elect a leader (default: 2.4 s). The [lease](RaftConfig::lease) is
+    /// half of this.
+    pub election_max: Duration,
+    /// Whether Raft's own election timer is enabled from startup, as the `raft` strategy requires.
+    pub native_elections: bool,
+    /// Number of entries that triggers a snapshot (default: 7,000), provided the log is at least as large as the
+    /// ledger.
+    pub snapshot_after: u64,
+    /// Log size that triggers a snapshot (default: 64 MiB), provided the log is at least as large as the ledger.
+    pub snapshot_after_bytes: u64,
+    /// Time that triggers a snapshot if anything was committed since the last one (default: 1 h).
+    pub snapshot_after_time: Duration,
+    /// Number of entries retained after a snapshot (default: 1,000), so that a briefly unreachable node can catch up
+    /// from the log.
+    pub keep_after_snapshot: u64,
+    /// Size limit for those retained entries (default: 16 MiB). The last segment is always retained.
+    pub keep_bytes: u64,
+    /// Maximum ledger size, as measured by `Ledger::footprint_bytes` (default: 512 MiB). The whole ledger is held in
+    /// memory and written to every snapshot.
+    pub ledger_bytes: u64,
+    /// Size of the deduplication table above which new requests are rejected (default: 256 MiB). Results are retained
+    /// for a minute, so this supports 46,000 writes/s, more than the highest measured throughput. A full table and a
+    /// full ledger still fit in one snapshot.
+    pub answers_bytes: u64,
+    /// Size of each log segment (default: 8 MiB). Only whole segments are deleted.
+    pub segment_bytes: usize,
+    /// Capacity of the queue of writes waiting for the next entry (default: 256). Further writes are rejected
+    /// immediately.
+    pub waiting_writes: usize,
+}
+
+impl RaftConfig {
+    /// Creates a configuration with default values.
+    pub fn new(member: MemberId, directory: impl Into<PathBuf>) -> Self {
+        RaftConfig {
+            member,
+            directory: directory.into(),
+            heartbeat: Duration::from_millis(400),
+            election_min: Duration::from_millis(1_600),
+            election_max: Duration::from_millis(2_400),
+            native_elections: false,
+            snapshot_after: 7_000,
+            snapshot_after_bytes: 64 << 20,
+            snapshot_after_time: Duration::from_secs(3600),
+            keep_after_snapshot: 1_000,
+            keep_bytes: 16 << 20,
+            ledger_bytes: 512 << 20,
+            answers_bytes: 256 << 20,
+            segment_bytes: SEGMENT_BYTES,
+            waiting_writes: 256,
+        }
+    }
+
+    /// Returns the leader lease: how long after the last contact with a leader a voter rejects other candidates, unless
+    /// a quorum has declared that leader dead.
+    pub fn lease(&self) -> Duration {
+        self.election_max / 2
+    }
+}
+
+/// Converts the settings to an openraft configuration.
+///
+/// An openraft voter waits for the leader lease and then for a random timeout. Each gets half of our election timeout,
+/// so that a new leader is elected within the maximum timeout. A heartbeat times out after one heartbeat interval.
+pub(super) fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolicy) -> Result<Config, RaftError> {
+    let millis = |duration: Duration| duration.as_millis() as u64;
+    // Tests use very short timings, which the lower bounds keep consistent.
+    let min_timeout = (settings.election_min / 2).max(Duration::from_millis(3));
+    Config {
+        cluster_name: format!("node {}", settings.member.node),
+        heartbeat_interval: millis(settings.heartbeat.min(min_timeout / 2)),
+        election_timeout_min: millis(min_timeout),
+        election_timeout_max: millis(settings.lease()).max(millis(min_timeout) + 1),
+        enable_elect: settings.native_elections,
+        enable_pre_vote: Some(true),
+        // A restarted leader must campaign like any other node. It may have lost unsynced entries that it sent in the
+        // same term and that a quorum has since committed.
+        enable_leader_restore: Some(false),
+        max_payload_entries: MAX_APPEND_ENTRIES,
+        snapshot_policy,
+        max_in_snapshot_log_to_keep: settings.keep_after_snapshot,
+        // Minimize the per-entry timing buffer, which only a disabled openraft feature uses.
+        log_stage_capacity: Some(1),
+        ..Config::default()
+    }
+    .validate()
+    .map_err(|error| RaftError::Settings { node: settings.member, error: error.to_string() })
+}

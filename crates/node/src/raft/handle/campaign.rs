@@ -1,0 +1,118 @@
+//! Starts elections: bootstrap, the campaigns of a nominee, and Raft's own timer.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use image_cloud_base::id::{MemberId, Term};
+use image_cloud_base::protocol::election::CampaignKind;
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use openraft::errors::{InitializeError, RaftError as ApiError};
+use openraft::raft::{TransferLeaderError, TransferLeaderRequest};
+use openraft::{AsyncRuntime, Instant, ServerState};
+
+use super::{LOCAL_RAFT_TIMEOUT, RaftGroup, RaftTimeout, with_timeout};
+use crate::raft::error::ElectionCampaignError;
+
+impl<R: AsyncRuntime> RaftGroup<R> {
+    /// Bootstraps a cluster by writing the first log entry with these members and their addresses. Several nodes can
+    /// safely do so with the same members.
+    pub async fn initialize(&self, members: BTreeMap<MemberId, MemberAddresses>) -> Result<(), ElectionCampaignError> {
+        if members.is_empty() {
+            return Err(ElectionCampaignError::NoMembers);
+        }
+        self.set_candidacy_reason("cluster bootstrap");
+        match with_timeout::<R, _>(self.raft.initialize(members)).await? {
+            Ok(()) => Ok(()),
+            Err(ApiError::APIError(InitializeError::NotAllowed(error))) => {
+                Err(ElectionCampaignError::AlreadyInitialised { term: Term(error.vote.leader_id().term) })
+            }
+            Err(ApiError::APIError(InitializeError::NotInMembers(_))) => {
+                Err(ElectionCampaignError::NotAMember { me: self.me })
+            }
+            Err(ApiError::Fatal(fatal)) => Err(self.to_raft_error(&fatal).into()),
+        }
+    }
+
+    /// Starts a campaign for leadership. `Ok` means only that it has started; the result appears in the views.
+    ///
+    /// [`CampaignKind::AgreedDeath`] requires `vacancy`, the leadership that a quorum confirmed as failed. The node
+    /// then campaigns as if that leader had transferred leadership to it, so voters need not wait for the leader lease
+    /// to expire. They still vote at most once per term and compare logs.
+    pub async fn campaign(
+        &self,
+        campaign: CampaignKind,
+        vacancy: Option<ElectedCoordinator>,
+    ) -> Result<(), ElectionCampaignError> {
+        match campaign {
+            CampaignKind::Initialise => Err(ElectionCampaignError::NoMembers),
+            CampaignKind::PreVote => self.campaign_with_pre_vote().await,
+            CampaignKind::AgreedDeath => {
+                self.campaign_for_vacancy(vacancy.ok_or(ElectionCampaignError::NoVacancy)?).await
+            }
+        }
+    }
+
+    async fn campaign_for_vacancy(&self, vacancy: ElectedCoordinator) -> Result<(), ElectionCampaignError> {
+        let state = self.raft.with_raft_state(|state| *state.vote_ref());
+        let vote = with_timeout::<R, _>(state).await?.map_err(|fatal| self.to_raft_error(&fatal))?;
+        let latest = Term(vote.leader_id().term);
+        let other_leader = vote.is_committed() && vote.leader_id().voted_for.node != vacancy.node;
+        if latest != vacancy.term || other_leader {
+            return Err(ElectionCampaignError::Moved { vacancy, latest });
+        }
+        // openraft rechecks the vote when it handles the request, so a concurrent new term aborts this campaign. The
+        // request has no log position: the node can campaign only with the log that it has, which the voters compare.
+        // With a position, openraft would wait for an append from the old leader, which never arrives if that leader
+        // failed right after its first heartbeat.
+        let request = TransferLeaderRequest::new(vote, self.me, None);
+        self.set_candidacy_reason("quorum confirmed coordinator failure");
+        match with_timeout::<R, _>(self.raft.handle_transfer_leader(request)).await? {
+            Ok(Ok(())) => Ok(()),
+            // This node was the leader before a restart. openraft has stepped down, but the persisted vote still marks
+            // the node as leader, and in that state openraft rejects every transfer. A regular campaign works if all
+            // nodes restarted, because no voter is then bound by a lease.
+            Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
+                if expected.leader_id() == actual.leader_id() =>
+            {
+                self.campaign_with_pre_vote().await
+            }
+            Ok(Err(error)) => Err(ElectionCampaignError::Refused(error.to_string())),
+            Err(fatal) => Err(self.to_raft_error(&fatal).into()),
+        }
+    }
+
+    /// Campaigns with a pre-vote, so that a node that cannot win does not depose a healthy leader with a higher term.
+    ///
+    /// Does nothing while this node's vote requests are outstanding. Voters grant a pre-vote immediately but must fsync
+    /// a vote, so on a slow disk each repeated pre-vote would start a new term and discard the votes for the previous
+    /// one.
+    async fn campaign_with_pre_vote(&self) -> Result<(), ElectionCampaignError> {
+        // openraft gives a vote request three quarters of the shortest election timeout.
+        let vote_timeout = Duration::from_millis(self.raft.config().election_timeout_min) * 3 / 4;
+        let awaits_votes = self.raft.with_raft_state(move |state| {
+            state.server_state == ServerState::Candidate
+                && state.vote_last_modified().is_some_and(|voted_at| voted_at.elapsed() < vote_timeout)
+        });
+        if with_timeout::<R, _>(awaits_votes).await?.map_err(|fatal| self.to_raft_error(&fatal))? {
+            return Ok(());
+        }
+        self.set_candidacy_reason("no active leader, and a quorum granted the pre-vote");
+        with_timeout::<R, _>(self.raft.trigger().elect(true)).await?.map_err(|fatal| self.to_raft_error(&fatal).into())
+    }
+
+    /// Enables or disables Raft's native elections (randomized timeouts with pre-vote).
+    pub fn set_native_elections(&self, enabled: bool) {
+        if enabled {
+            // Discard the reason of a request that did not lead to a candidacy.
+            *self.candidacy_reason.lock() = None;
+        }
+        self.raft.runtime_config().elect(enabled);
+    }
+}
+
+impl From<RaftTimeout> for ElectionCampaignError {
+    fn from(RaftTimeout: RaftTimeout) -> Self {
+        ElectionCampaignError::Hung(LOCAL_RAFT_TIMEOUT)
+    }
+}

@@ -1,0 +1,100 @@
+//! Transfers leadership to another voter.
+
+use std::collections::BTreeSet;
+
+use image_cloud_base::id::{LogPosition, MemberId, Term};
+use image_cloud_base::protocol::membership::MAX_CATCH_UP_LAG;
+use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
+use openraft::{AsyncRuntime, ServerState};
+
+use super::{LOCAL_RAFT_TIMEOUT, PEER_RPC_TIMEOUT, RaftGroup, RaftTimeout, with_timeout};
+use crate::raft::error::LeadershipTransferError;
+use crate::raft::messages::{LeaderTransferRequest, RaftRpcRequest, RaftRpcResponse};
+use crate::raft::network;
+use crate::raft::types::log_position;
+
+impl<R: AsyncRuntime> RaftGroup<R> {
+    /// Transfers leadership to a voter that is reachable and caught up, apart from in-flight entries. The result
+    /// appears in the views.
+    ///
+    /// If the target fails during the transfer, this node remains the leader but rejects writes until another node
+    /// campaigns.
+    ///
+    /// # Errors
+    /// On error, no transfer was started.
+    pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), LeadershipTransferError> {
+        let state = self.raft.with_raft_state(|state| {
+            let voters = state.membership_state.effective().voter_ids().collect::<BTreeSet<_>>();
+            (state.server_state, Term(state.vote_ref().leader_id().term), state.log_ids.last().copied(), voters)
+        });
+        let (role, term, last_log, voters) = with_timeout::<R, _>(state)
+            .await
+            .map_err(|RaftTimeout| LeadershipTransferError::Hung(LOCAL_RAFT_TIMEOUT))?
+            .map_err(|fatal| self.to_raft_error(&fatal))?;
+        if role != ServerState::Leader {
+            return Err(LeadershipTransferError::NotLeader);
+        }
+        if to == self.me || !voters.contains(&to) {
+            return Err(LeadershipTransferError::NotAVoter { to });
+        }
+        // Probe the target first: if it is down, openraft would wait forever and reject all writes meanwhile.
+        let not_ready = |reason: String| LeadershipTransferError::NotReady { to, why: reason };
+        let (target_term, target_log) = self.query_position(to).await.map_err(not_ready)?;
+        let local_log = log_position(last_log);
+        // The target waits for the missing entries before it campaigns, for at most the minimum election timeout.
+        let is_caught_up = target_log.length + MAX_CATCH_UP_LAG >= local_log.length;
+        if target_term != term || !is_caught_up {
+            let target_position = format!("its log ends at {target_log} in term {target_term}");
+            return Err(not_ready(format!("{target_position}, but the leader's ends at {local_log} in term {term}")));
+        }
+        match with_timeout::<R, _>(self.raft.trigger().transfer_leader(to)).await {
+            Ok(result) => result.map_err(|fatal| self.to_raft_error(&fatal).into()),
+            // The transfer may or may not have started. The result appears in the views.
+            Err(RaftTimeout) => Ok(()),
+        }
+    }
+
+    /// Asks voter `to` to campaign immediately with its current log. Used when this leader cannot replicate entries.
+    /// The other voters need not wait for the leader lease to expire. Uncommitted entries are lost.
+    ///
+    /// # Errors
+    /// On error, no transfer was started.
+    pub async fn force_transfer_leadership(&self, to: MemberId) -> Result<(), LeadershipTransferError> {
+        let state = self.raft.with_raft_state(|state| (state.server_state, *state.vote_ref()));
+        let state = with_timeout::<R, _>(state)
+            .await
+            .map_err(|RaftTimeout| LeadershipTransferError::Hung(LOCAL_RAFT_TIMEOUT))?;
+        let (role, vote) = state.map_err(|fatal| self.to_raft_error(&fatal))?;
+        if role != ServerState::Leader {
+            return Err(LeadershipTransferError::NotLeader);
+        }
+        let not_ready = |reason: String| LeadershipTransferError::NotReady { to, why: reason };
+        let transfer = RaftRpcRequest::Transfer(LeaderTransferRequest { from: vote, to, last_log: None });
+        match network::call(self.transport.as_ref(), self.me, to, RaftConnectionKind::Vote, transfer, PEER_RPC_TIMEOUT)
+            .await
+        {
+            Ok(RaftRpcResponse::Transfer(Ok(()))) => Ok(()),
+            Ok(_) => Err(not_ready("it follows a different leader".to_owned())),
+            Err(error) => Err(not_ready(error.to_string())),
+        }
+    }
+
+    /// Returns the reachable subset of `members`, including this node. Probes each one, because a node that just failed
+    /// still has a recent heartbeat.
+    pub async fn reachable_members(&self, members: &BTreeSet<MemberId>) -> BTreeSet<MemberId> {
+        let probe = |member: MemberId| async move {
+            let is_reachable = member == self.me || self.query_position(member).await.is_ok();
+            is_reachable.then_some(member)
+        };
+        futures::future::join_all(members.iter().copied().map(probe)).await.into_iter().flatten().collect()
+    }
+
+    async fn query_position(&self, to: MemberId) -> Result<(Term, LogPosition), String> {
+        let (transport, request) = (self.transport.as_ref(), RaftRpcRequest::Position);
+        match network::call(transport, self.me, to, RaftConnectionKind::Vote, request, PEER_RPC_TIMEOUT).await {
+            Ok(RaftRpcResponse::Position { term, last_log }) => Ok((term, last_log)),
+            Ok(_) => Err("unexpected response type".to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! `cloud-node down` and `restart`: stop or restart the nodes that `cloud-node up` started.
+
+use image_cloud_base::id::NodeId;
+use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
+use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use tokio::runtime;
+
+use crate::local_cluster::{
+    ClusterPathArguments, EXIT_FAILED, NodeSelector, cluster_with_runtime, node_ids, print_error, send_to_runner,
+};
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  cloud-node down         stop all nodes started here by `cloud-node up`
+  cloud-node down 2       stop only node 2
+
+Nodes transfer leadership, finish their jobs and exit. Their data is kept.")]
+pub struct StopNodesArguments {
+    /// Node IDs, or `all`
+    #[arg(value_name = "NODES", value_delimiter = ',', default_value = "all")]
+    nodes: Vec<NodeSelector>,
+    #[command(flatten)]
+    paths: ClusterPathArguments,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  cloud-node restart 2
+  cloud-node restart all      rolling restart, e.g. for a new release
+
+Each node is stopped only after the previous one is ready again, so the cluster stays available.")]
+pub struct RestartNodesArguments {
+    /// Node IDs, or `all`
+    #[arg(value_name = "NODES", value_delimiter = ',', required = true)]
+    nodes: Vec<NodeSelector>,
+    /// Restart even if another node is down and the cluster temporarily cannot accept writes
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    paths: ClusterPathArguments,
+}
+
+pub fn down(arguments: &StopNodesArguments) -> Result<u8, NodeRunnerError> {
+    let nodes = node_ids(&arguments.nodes);
+    run_control_request(&arguments.paths, &RunnerControlRequest::Stop(nodes))
+}
+
+pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError> {
+    let nodes = node_ids(&arguments.nodes);
+    if !arguments.yes
+        && let Some(message) = quorum_error(&arguments.paths.select_cluster()?, nodes.as_deref())?
+    {
+        print_error(message);
+        return Ok(EXIT_FAILED);
+    }
+    run_control_request(&arguments.paths, &RunnerControlRequest::Restart(nodes))
+}
+
+/// Returns an error message if restarting one of `nodes` would break quorum because another node is down.
+fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, NodeRunnerError> {
+    let all_nodes: Vec<NodeId> = selected.config.nodes.iter().map(|node| node.id).collect();
+    let (cluster, runtime) = cluster_with_runtime(selected)?;
+    runtime.block_on(async {
+        for node in nodes.unwrap_or(&all_nodes) {
+            // If the cluster is unreachable, a restart cannot make things worse.
+            let Ok(remaining_voters) = cluster.remaining_voters(*node).await else { continue };
+            if remaining_voters.is_degraded()
+                && !remaining_voters.has_quorum()
+                && cluster.ready_for_store(*node).await.is_ok()
+            {
+                return Ok(Some(format!(
+                    "another node is down, so restarting node {node} would break quorum; hint: start the other node \
+                     with `cloud-node up` first, or pass --yes to restart anyway"
+                )));
+            }
+        }
+        Ok(None)
+    })
+}
+
+fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequest) -> Result<u8, NodeRunnerError> {
+    let directory = paths.select_cluster()?.directory();
+    runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        match send_to_runner(&directory, request).await? {
+            Some(succeeded) => {
+                if *request == RunnerControlRequest::Stop(None) {
+                    control_socket::wait_for_exit(&directory).await;
+                }
+                Ok(if succeeded { 0 } else { EXIT_FAILED })
+            }
+            None if matches!(request, RunnerControlRequest::Stop(_)) => {
+                eprintln!(
+                    "No nodes started by `cloud-node up` are running.\nhint: to stop a node that runs in its own \
+                     terminal, press Ctrl-C there"
+                );
+                Ok(0)
+            }
+            None => {
+                print_error("no nodes started by `cloud-node up` are running; hint: run `cloud-node up` to start them");
+                Ok(EXIT_FAILED)
+            }
+        }
+    })
+}

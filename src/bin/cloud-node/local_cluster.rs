@@ -1,0 +1,97 @@
+//! Selects the cluster and the nodes on this machine, and connects to them and to their runner.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use image_cloud_base::cli::format_error;
+use image_cloud_base::id::NodeId;
+use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
+use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
+use image_cloud_node::admin::NodeError;
+use tokio::runtime;
+
+/// Exit code when the request fails, fully or in part.
+pub const EXIT_FAILED: u8 = 1;
+
+/// Exit code when the arguments are invalid for this machine or its configuration.
+pub const EXIT_USAGE: u8 = 2;
+
+/// Exit code when a node is not ready.
+pub const EXIT_NOT_READY: u8 = 4;
+
+/// Paths that select the cluster.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ClusterPathArguments {
+    /// Configuration file [default: config/cluster.toml, then ./cluster.toml]
+    #[arg(long, env = "CLOUD_CONFIG", value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Data directory for logs and secrets [default: data]
+    #[arg(long, env = "CLOUD_DATA", value_name = "DIR")]
+    pub data: Option<PathBuf>,
+}
+
+impl ClusterPathArguments {
+    pub fn select_cluster(&self) -> Result<SelectedCluster, NodeRunnerError> {
+        SelectedCluster::load(self.config.as_deref(), self.data.as_deref())
+    }
+
+    /// Like [`ClusterPathArguments::select_cluster`], for commands that administer a node's files.
+    pub fn select_cluster_for_admin(&self) -> Result<SelectedCluster, NodeError> {
+        self.select_cluster().map_err(|error| match error {
+            NodeRunnerError::Config(error) => NodeError::Config(error),
+            error => NodeError::System(error.to_string()),
+        })
+    }
+}
+
+/// One node or all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeSelector {
+    All,
+    Node(NodeId),
+}
+
+impl FromStr for NodeSelector {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "all" => Ok(NodeSelector::All),
+            _ => text.parse().map(NodeSelector::Node).map_err(|error: String| format!("{error}, or \"all\"")),
+        }
+    }
+}
+
+/// Returns the selected node IDs, or `None` if `all` is among the selectors.
+pub fn node_ids(nodes: &[NodeSelector]) -> Option<Vec<NodeId>> {
+    nodes.iter().map(|selector| if let NodeSelector::Node(node) = selector { Some(*node) } else { None }).collect()
+}
+
+/// Sends a request to the runner for `directory` and prints its output. Returns whether the request succeeded, or
+/// `None` if there is no runner.
+pub async fn send_to_runner(directory: &Path, request: &RunnerControlRequest) -> Result<Option<bool>, NodeRunnerError> {
+    let result = control_socket::send_request(directory, request, |line| eprintln!("{line}")).await;
+    result.map_err(|source| NodeRunnerError::File { path: directory.to_owned(), source })
+}
+
+/// Creates a runtime and a client for the local nodes.
+pub fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runtime::Runtime), NodeRunnerError> {
+    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    let guard = runtime.enter();
+    let cluster = cluster_for(selected)?;
+    drop(guard);
+    Ok((cluster, runtime))
+}
+
+/// Creates a client for the local nodes on the current runtime.
+pub fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, NodeRunnerError> {
+    let credentials = ClientCredentials::load(&selected.config, None, None)?;
+    let settings = ClientSettings::new(NodeAddress::from_config(&selected.config), rand::random());
+    Ok(Cluster::new(ClientSettings { credentials, ..settings })?)
+}
+
+pub fn print_error(message: impl Display) {
+    eprintln!("{}", format_error(message));
+}

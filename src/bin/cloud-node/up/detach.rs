@@ -1,0 +1,115 @@
+//! `cloud-node up --detach`: starts the runner as a daemon, and waits for its nodes.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use image_cloud_base::cli::format_warning;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::process::Daemon;
+use image_cloud_base::time::now;
+use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
+use image_cloud_client::node_runner::{CombinedNodeLog, NodeRunnerError, SelectedCluster};
+
+use super::runner::{build_runner_when_clock_is_set, log_error, log_path, open_log};
+use super::{StartNodesArguments, print_next_commands};
+use crate::lan;
+use crate::local_cluster::{EXIT_FAILED, EXIT_NOT_READY, cluster_for, print_error, send_to_runner};
+
+/// Time allowed for a new background runner to respond on its control socket.
+const RUNNER_START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Spawns a background runner and asks it to start the nodes.
+pub(super) async fn detach(
+    arguments: &StartNodesArguments,
+    selected: &SelectedCluster,
+    nodes: Vec<NodeId>,
+    home: Option<&[IpAddr]>,
+) -> Result<u8, NodeRunnerError> {
+    image_cloud_base::fs::create_directory(&selected.directory()).map_err(|source| log_error(selected, source))?;
+    let log = open_log(selected)?;
+    let log_start = log.metadata().map_err(|source| log_error(selected, source))?.len();
+    // In the foreground, the nodes' own log lines show this warning.
+    if let Some(warning) = selected.config.origins.warning() {
+        eprintln!("{}", format_warning(warning));
+    }
+    let mut words: Vec<OsString> = vec!["up".into(), "--in-background".into()];
+    words.extend(arguments.no_auto_restart.then(|| "--no-auto-restart".into()));
+    words.extend(arguments.home.to_flag().map(OsString::from));
+    words.extend(arguments.failures.then(|| "--failures".into()));
+    words.extend(selected.file.iter().flat_map(|file| ["--config".into(), file.into()]));
+    words.extend(arguments.paths.data.iter().flat_map(|data| ["--data".into(), data.into()]));
+    // Wait for the clock here so that the message appears on the terminal, not only in the log.
+    drop(build_runner_when_clock_is_set(arguments, selected, &CombinedNodeLog::new(io::stderr())?).await?);
+    let mut runner = Daemon::spawn(&std::env::current_exe()?, &words, log)?;
+    let deadline = now() + RUNNER_START_TIMEOUT;
+    let request = RunnerControlRequest::Start(nodes.clone());
+    let succeeded = loop {
+        if let Some(succeeded) = send_to_runner(&selected.directory(), &request).await? {
+            break succeeded;
+        }
+        if now() >= deadline || runner.has_exited()? {
+            print_error(describe_runner_failure(&log_path(selected), log_start));
+            return Ok(EXIT_FAILED);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    };
+    print_address_changes(selected, &nodes).await?;
+    eprintln!("log: {}", log_path(selected).display());
+    lan::startup_notice(selected, home).iter().for_each(|notice| eprintln!("{notice}"));
+    print_next_commands(selected);
+    Ok(if succeeded { 0 } else { EXIT_NOT_READY })
+}
+
+/// Describes why a background runner did not start, using the error and hints that it wrote to its log. The first
+/// `start` bytes of the log are from earlier runs.
+fn describe_runner_failure(log: &Path, start: u64) -> String {
+    let bytes = std::fs::read(log).unwrap_or_default();
+    let output = usize::try_from(start).ok().and_then(|start| bytes.get(start..)).unwrap_or_default();
+    let output = format!("\n{}", String::from_utf8_lossy(output));
+    match output.rsplit_once("\nerror: ") {
+        Some((_, error)) => format!("the runner failed to start: {}", error.trim_end()),
+        None => format!("the runner failed to start; hint: check {}", log.display()),
+    }
+}
+
+/// Reports each started node whose configured address differs from the one recorded by the cluster.
+async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -> Result<(), NodeRunnerError> {
+    let mut moved = BTreeMap::new();
+    for status in cluster_for(selected)?.status().await.into_iter().filter_map(|report| report.result.ok()) {
+        for peer in status.peers.into_iter().filter(|peer| started.contains(&peer.node)) {
+            let configured = selected.config.node(peer.node)?.http.to_string();
+            moved.extend(
+                peer.address.filter(|address| *address != configured).map(|address| (peer.node, (address, configured))),
+            );
+        }
+    }
+    for (node, (address, configured)) in moved {
+        eprintln!("node {node} moved from {address} to {configured}; the cluster will update its address");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::cli::format_error;
+
+    use super::*;
+
+    #[test]
+    fn runner_failure_includes_the_error_and_hint_of_this_run_only() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("nodes.log");
+        let (earlier, current) = ("error: old\n", "error: disk is full\nhint: delete some files\n");
+        std::fs::write(&log, format!("{earlier}{current}")).unwrap();
+        let message = |start: usize| format_error(describe_runner_failure(&log, start as u64));
+        assert_eq!(message(earlier.len()), "error: the runner failed to start: disk is full\nhint: delete some files");
+        assert_eq!(
+            message(earlier.len() + current.len()),
+            format!("error: the runner failed to start\nhint: check {}", log.display())
+        );
+    }
+}

@@ -1,0 +1,126 @@
+//! `cloud-node up`: starts the nodes on this machine.
+
+mod detach;
+mod runner;
+
+use clap::value_parser;
+use image_cloud_base::cli::format_warning;
+use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
+use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_node::daemon::lan_addresses;
+use tokio::runtime;
+
+use self::detach::detach;
+use self::runner::{run_in_background, run_in_foreground};
+use crate::lan::{self, ServeLanArgument, format_addresses};
+use crate::link_address::{self, LinkAddressArgument};
+use crate::local_cluster::{
+    ClusterPathArguments, EXIT_FAILED, EXIT_NOT_READY, EXIT_USAGE, NodeSelector, node_ids, print_error, send_to_runner,
+};
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  cloud-node up                     start the nodes in config/cluster.toml
+  cloud-node up -n 5                start a new five-node cluster
+  cloud-node up --detach            run in the background until cloud-node down
+  cloud-node up --home              also serve the home network
+  cloud-node up --home --link-address https://photos.example.org
+                                    also set up public share links
+  cloud-node up --nodes 2,3         start only nodes 2 and 3
+  cloud-node up --failures          let the nodes fail and recover at random
+
+Node output is merged into one log, prefixed by node; with --detach it goes to data/run/nodes.log. A node that \
+exits is restarted unless it was stopped on request, has an invalid configuration or was removed from the cluster. \
+A node that crashes five times before becoming ready is not restarted again. Ctrl-C stops all nodes.")]
+pub struct StartNodesArguments {
+    /// Number of nodes to run on this machine, starting at 127.0.0.1:8001
+    #[arg(short = 'n', long = "count", value_name = "N", value_parser = value_parser!(u16).range(1..=31))]
+    count: Option<u16>,
+    /// Start only these nodes, e.g. 1,3
+    #[arg(long, value_name = "NODES", value_delimiter = ',', default_value = "all")]
+    nodes: Vec<NodeSelector>,
+    /// Do not restart nodes that crash
+    #[arg(long)]
+    no_auto_restart: bool,
+    /// Simulate random failures (by default a 20% chance per node every 30 s, lasting 10 to 20 s)
+    #[arg(long)]
+    failures: bool,
+    /// Run the nodes in the background and return when they are ready
+    #[arg(short, long)]
+    detach: bool,
+    #[arg(long, hide = true)]
+    in_background: bool,
+    #[command(flatten)]
+    home: ServeLanArgument,
+    #[command(flatten)]
+    links: LinkAddressArgument,
+    #[command(flatten)]
+    paths: ClusterPathArguments,
+}
+
+pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
+    let StartNodesArguments { count, nodes, paths: place, .. } = arguments;
+    let selected = match count {
+        Some(count) => SelectedCluster::with_nodes(place.config.as_deref(), place.data.as_deref(), *count)?,
+        None => place.select_cluster()?,
+    };
+    let nodes = node_ids(nodes).unwrap_or_else(|| selected.config.nodes.iter().map(|node| node.id).collect());
+    for node in &nodes {
+        selected.config.node(*node)?;
+    }
+    let home =
+        match arguments.home.home.as_ref().map(|addresses| lan_addresses(&selected.config, addresses)).transpose() {
+            Ok(home) => home,
+            Err(error) => {
+                print_error(&error);
+                return Ok(if error.is_usage() { EXIT_USAGE } else { EXIT_FAILED });
+            }
+        };
+    runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        if arguments.in_background {
+            return run_in_background(arguments, selected).await;
+        }
+        // Running nodes read a new link address only when they start.
+        if arguments.links.apply(&selected.config)?
+            && send_to_runner(&selected.directory(), &RunnerControlRequest::Restart(None)).await? == Some(false)
+        {
+            print_error("not all nodes use the new link address yet; hint: run `cloud-node restart all`");
+            return Ok(EXIT_NOT_READY);
+        }
+        // If a runner already exists, delegate to it.
+        if let Some(succeeded) =
+            send_to_runner(&selected.directory(), &RunnerControlRequest::Start(nodes.clone())).await?
+        {
+            if let Some(home) = &home {
+                if !lan::is_served(&selected, home) {
+                    print_error(format!(
+                        "the running nodes are not listening on {}; hint: stop them with `cloud-node down`, then \
+                         start them with --home",
+                        format_addresses(home)
+                    ));
+                    return Ok(EXIT_FAILED);
+                }
+                lan::startup_notice(&selected, Some(home)).iter().for_each(|notice| eprintln!("{notice}"));
+            }
+            if arguments.failures {
+                let warning = "ignoring --failures: the nodes keep the options of the `cloud-node up` that is already \
+                               running; hint: stop them with `cloud-node down`, then start them with --failures";
+                eprintln!("{}", format_warning(warning));
+            }
+            print_next_commands(&selected);
+            return Ok(if succeeded { 0 } else { EXIT_NOT_READY });
+        }
+        let home = home.as_deref();
+        match arguments.detach {
+            true => detach(arguments, &selected, nodes, home).await,
+            false => run_in_foreground(arguments, selected, nodes, home).await,
+        }
+    })
+}
+
+/// Prints the follow-up commands for nodes running in the background.
+fn print_next_commands(selected: &SelectedCluster) {
+    link_address::startup_notice(&selected.config).iter().for_each(|notice| eprintln!("{notice}"));
+    eprintln!("next: client status      stop: cloud-node down");
+}
