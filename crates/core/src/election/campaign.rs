@@ -12,6 +12,29 @@ use image_cloud_base::time::MonotonicTime;
 use super::candidate_ranking::{LeaderProbeTally, is_electable};
 use super::{Election, ElectionEffect, ElectionPhase, ElectionRule};
 
+/// This node's part as a nominee.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum CandidateRole {
+    NotNominated,
+    Running(Candidacy),
+    /// The candidacy has timed out, but its votes may still be in flight.
+    Expired(Candidacy),
+}
+
+impl CandidateRole {
+    pub fn running(&self) -> Option<&Candidacy> {
+        if let CandidateRole::Running(candidacy) = self { Some(candidacy) } else { None }
+    }
+
+    /// Returns the candidacy, even if it has expired.
+    pub fn latest(&self) -> Option<&Candidacy> {
+        match self {
+            CandidateRole::NotNominated => None,
+            CandidateRole::Running(candidacy) | CandidateRole::Expired(candidacy) => Some(candidacy),
+        }
+    }
+}
+
 /// A nomination that this node has accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Candidacy {
@@ -143,7 +166,7 @@ impl Election {
         effects: &mut Vec<ElectionEffect>,
     ) {
         // A campaign that is never retried ignores further nominations, so they must not change its record either.
-        if self.candidacy.as_ref().is_some_and(|candidacy| candidacy.vacancy == vacancy && candidacy.awaits_votes()) {
+        if self.candidate.running().is_some_and(|candidacy| candidacy.vacancy == vacancy && candidacy.awaits_votes()) {
             return;
         }
         let queried_at = self.local_response(round, vacancy).map_or(now, |response| response.queried_at);
@@ -152,21 +175,22 @@ impl Election {
         let lease = if campaign == CampaignKind::PreVote { self.settings.lease } else { Duration::ZERO };
         let deadline = now + lease + self.settings.nominee_timeout;
         // Preserve the stage, so that a second nomination does not trigger a second campaign.
-        let stage = self.candidacy.as_ref().map_or(CandidacyStage::Ready, |candidacy| candidacy.stage);
-        self.candidacy = Some(Candidacy { round, vacancy, cause, ranked, campaign, detected_at, deadline, stage });
+        let stage = self.candidate.running().map_or(CandidacyStage::Ready, |candidacy| candidacy.stage);
+        let candidacy = Candidacy { round, vacancy, cause, ranked, campaign, detected_at, deadline, stage };
+        self.candidate = CandidateRole::Running(candidacy);
         self.advance_candidacy(now, effects);
     }
 
     pub(super) fn extend_candidacy(&mut self, delay: Duration) {
-        if let Some(candidacy) = &mut self.candidacy {
+        if let CandidateRole::Running(candidacy) = &mut self.candidate {
             candidacy.deadline = candidacy.deadline + delay;
         }
     }
 
     pub(super) fn advance_candidacy(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let Some(candidacy) = &self.candidacy else { return };
+        let CandidateRole::Running(candidacy) = &self.candidate else { return };
         if now >= candidacy.deadline {
-            self.expired_candidacy = self.candidacy.take();
+            self.candidate = CandidateRole::Expired(candidacy.clone());
             return;
         }
         let is_due = match candidacy.stage {
@@ -185,7 +209,7 @@ impl Election {
         let has_coordinator = self.coordinator().is_some() && candidacy.cause != ElectionCause::HandOver;
         if candidacy.stage != CandidacyStage::Ready && has_coordinator {
             // The coordinator is reachable again and Raft has not replaced it, so there is no vacancy.
-            self.candidacy = None;
+            self.candidate = CandidateRole::NotNominated;
             return;
         }
         self.start_campaign(now, effects);
@@ -193,7 +217,7 @@ impl Election {
 
     fn start_campaign(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let backoff = self.next_backoff();
-        let Some(mut candidacy) = self.candidacy.take() else { return };
+        let Some(mut candidacy) = self.candidate.running().cloned() else { return };
         if candidacy.campaign == CampaignKind::AgreedDeath {
             candidacy.campaign = self.campaign_after_agreed_death(candidacy.vacancy);
         }
@@ -213,12 +237,12 @@ impl Election {
         let history = self.campaign_history.filter(|history| history.vacancy == candidacy.vacancy);
         let first_term = history.map_or(term, |history| history.first_term);
         self.campaign_history = Some(CampaignHistory { vacancy: candidacy.vacancy, first_term, last_attempt_at: now });
-        self.candidacy = Some(candidacy);
+        self.candidate = CandidateRole::Running(candidacy);
     }
 
     /// Returns the candidacy that won `term`, if any. It may have expired before the last vote arrived.
     pub(super) fn winning_candidacy(&self, term: Term) -> Option<&Candidacy> {
-        let candidacy = self.candidacy.as_ref().or(self.expired_candidacy.as_ref())?;
+        let candidacy = self.candidate.latest()?;
         let history = self.campaign_history.filter(|history| history.vacancy == candidacy.vacancy)?;
         (term > history.first_term).then_some(candidacy)
     }
@@ -241,7 +265,7 @@ impl Election {
         effects: &mut Vec<ElectionEffect>,
     ) {
         let until = now + self.next_backoff();
-        let Some(candidacy) = &mut self.candidacy else { return };
+        let CandidateRole::Running(candidacy) = &mut self.candidate else { return };
         if matches!(candidacy.stage, CandidacyStage::Requested { term: requested_term, .. } if requested_term == term) {
             candidacy.stage = CandidacyStage::Rejected { term, until };
             effects.push(ElectionEffect::CampaignRefused { term, why: reason });

@@ -11,7 +11,7 @@ use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_base::units::format::format_list;
 
-use super::campaign::Candidacy;
+use super::campaign::{Candidacy, CandidateRole};
 use super::leadership_transfer::LeaderTransferNotice;
 use super::{Election, ElectionEffect, ElectionRule, RaftElectionToggle, RaftView, candidate_ranking};
 
@@ -20,13 +20,14 @@ const TRANSFER_NOTICE_TTL: Duration = Duration::from_secs(1);
 
 impl Election {
     /// Applies a Raft state update. Stale updates from an earlier term are ignored.
-    pub(super) fn handle_raft_update(&mut self, now: MonotonicTime, view: RaftView) {
+    pub(super) fn handle_raft_update(&mut self, now: MonotonicTime, view: RaftView, effects: &mut Vec<ElectionEffect>) {
         if view.term < self.raft.term && self.enforces(ElectionRule::CompareTerms) {
             return;
         }
         let is_new_term_or_cluster =
             view.term > self.raft.term || (self.raft.voters.is_empty() && !view.voters.is_empty());
         self.raft = view;
+        self.update_leadership(effects);
         if !self.is_uninitialized() {
             let voters = &self.raft.voters;
             self.peer_reports.retain(|_, report| voters.contains(&report.member));
@@ -51,8 +52,8 @@ impl Election {
         self.latest_leadership = Some(leadership);
         // A late report of the same leadership that the round considers vacant must not cancel the round.
         self.round.take_if(|round| leadership.is_later_than(round.vacancy));
-        for candidacy in [&mut self.candidacy, &mut self.expired_candidacy] {
-            candidacy.take_if(|candidacy| leadership.is_later_than(candidacy.vacancy));
+        if self.candidate.latest().is_some_and(|candidacy| leadership.is_later_than(candidacy.vacancy)) {
+            self.candidate = CandidateRole::NotNominated;
         }
         self.reset_backoff();
     }
@@ -63,10 +64,6 @@ impl Election {
         if from.node == leadership.node && !is_stale {
             self.observe_leadership(leadership);
         }
-    }
-
-    pub(super) fn is_leader_in(&self, term: Term) -> bool {
-        self.raft.leader == Some(self.local_id()) && self.raft.term == term
     }
 
     /// Announces this node as coordinator, once per term, if it is the Raft leader in the latest known term.
@@ -80,11 +77,10 @@ impl Election {
         let leadership = ElectedCoordinator { term, node: self.local_id() };
         let result = self.build_result(now, leadership);
         self.announced_term = term;
-        self.transfer_policy.reset();
-        self.transfer_policy.extend_cooldown(now + self.settings.hand_over_cool_down);
+        self.cooldown.extend(now + self.settings.hand_over_cool_down);
         self.observe_leadership(leadership);
         self.round = None;
-        self.candidacy = None;
+        self.candidate = CandidateRole::NotNominated;
         for to in self.peers() {
             let result = result.clone();
             effects.push(ElectionEffect::Send { to, message: ElectionMessage::Coordinator { leadership, result } });
@@ -107,11 +103,11 @@ impl Election {
     fn confirmed_term(&self) -> Option<Term> {
         // With this rule disabled, a nominee assumes victory as soon as it starts a campaign.
         if !self.enforces(ElectionRule::AnnounceConfirmed)
-            && let Some(campaign_term) = self.candidacy.as_ref().and_then(Candidacy::campaign_term)
+            && let Some(campaign_term) = self.candidate.running().and_then(Candidacy::campaign_term)
         {
             return Some(Term(campaign_term.0 + 1));
         }
-        (self.raft.leader == Some(self.local_id())).then_some(self.raft.term)
+        self.leadership.as_ref().map(|leadership| leadership.term)
     }
 
     fn build_result(&self, now: MonotonicTime, coordinator: ElectedCoordinator) -> ElectionResult {

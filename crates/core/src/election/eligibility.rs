@@ -7,6 +7,7 @@
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::time::MonotonicTime;
 
+use super::campaign::CandidateRole;
 use super::{BootstrapMode, Election, ElectionEffect, REPORT_INTERVAL};
 
 /// Whether this node may participate in elections.
@@ -66,7 +67,7 @@ impl Election {
     fn exclude(&mut self, eligibility: ElectionEligibility, reason: String, effects: &mut Vec<ElectionEffect>) {
         self.eligibility = eligibility;
         self.round = None;
-        self.candidacy = None;
+        self.candidate = CandidateRole::NotNominated;
         effects.push(ElectionEffect::Alarm(reason));
     }
 

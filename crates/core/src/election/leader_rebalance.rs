@@ -12,7 +12,6 @@
 //! committed entries and the stalled node's vote is not needed. If all disks stall or are equally slow, e.g. on a
 //! single machine, leadership does not move.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, Term};
@@ -22,6 +21,7 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
 use super::candidate_ranking::preference_rank;
+use super::leadership::TransferTargets;
 use super::{Election, ElectionEffect, ElectionRule, ElectionStrategy, PeerElectionStatus};
 
 /// Maximum gap between two load comparisons. A longer gap, e.g. a process pause, resets the hold timer of every node.
@@ -44,56 +44,30 @@ const MAX_COOLDOWN_DOUBLINGS: u32 = 4;
 /// A transfer for load is a repeat if it follows the node's previous one within this many of its cooldowns.
 const REPEAT_WINDOW_COOLDOWNS: u32 = 4;
 
-/// Coordinator-side state for deciding when to transfer leadership.
+/// The period in which this node does not transfer leadership to a better node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct LeaderRebalanceState {
-    /// For each better node, the time since which it has been continuously better.
-    better_since: BTreeMap<NodeId, MonotonicTime>,
-    /// When the loads were last compared.
-    last_compared: MonotonicTime,
-    /// End of the cooldown, which suppresses transfers to a better node.
-    cooldown_until: MonotonicTime,
+pub(super) struct TransferCooldown {
+    until: MonotonicTime,
     /// Number of times that the cooldown has doubled.
-    cooldown_doublings: u32,
+    doublings: u32,
     /// Until this time, another transfer for load doubles the cooldown.
     repeat_until: MonotonicTime,
-    /// Targets that were not ready to take over. A coordinator that must step down tries them last.
-    rejected_targets: BTreeSet<NodeId>,
-    /// Earliest time at which a coordinator that must step down may try the next target.
-    retry_at: MonotonicTime,
 }
 
-impl LeaderRebalanceState {
+impl TransferCooldown {
     /// Extends the cooldown. Never shortens it.
-    pub fn extend_cooldown(&mut self, until: MonotonicTime) {
-        self.cooldown_until = self.cooldown_until.max(until);
+    pub fn extend(&mut self, until: MonotonicTime) {
+        self.until = self.until.max(until);
     }
 
     /// Records a transfer for load, and backs off if it is a repeat. Load that leadership itself causes, e.g. CPU
     /// starvation under a tight quota, follows the role and would otherwise move it after every cooldown.
     fn record_load_transfer(&mut self, now: MonotonicTime, base_cooldown: Duration) {
         let is_repeat = now < self.repeat_until;
-        self.cooldown_doublings = if is_repeat { MAX_COOLDOWN_DOUBLINGS.min(self.cooldown_doublings + 1) } else { 0 };
-        let cooldown = base_cooldown.saturating_mul(1 << self.cooldown_doublings);
-        self.extend_cooldown(now + cooldown);
+        self.doublings = if is_repeat { MAX_COOLDOWN_DOUBLINGS.min(self.doublings + 1) } else { 0 };
+        let cooldown = base_cooldown.saturating_mul(1 << self.doublings);
+        self.extend(now + cooldown);
         self.repeat_until = now + cooldown.saturating_mul(REPEAT_WINDOW_COOLDOWNS);
-    }
-
-    /// Records that `node` was not ready to take over.
-    pub fn record_rejection(&mut self, retry_at: MonotonicTime, node: NodeId) {
-        self.rejected_targets.insert(node);
-        self.retry_at = retry_at;
-    }
-
-    /// Resets everything except the cooldown. Called when this node gains or loses leadership.
-    pub fn reset(&mut self) {
-        let LeaderRebalanceState { cooldown_until, cooldown_doublings, repeat_until, .. } = *self;
-        *self = LeaderRebalanceState {
-            cooldown_until,
-            cooldown_doublings,
-            repeat_until,
-            ..LeaderRebalanceState::default()
-        };
     }
 }
 
@@ -101,9 +75,8 @@ impl Election {
     /// Returns the next transfer to a better node, assuming that the loads stay as they are.
     pub fn planned_transfer(&self, now: MonotonicTime) -> Option<PlannedTransfer> {
         self.coordinator().filter(|latest| latest.node == self.local_id())?;
-        let LeaderRebalanceState { better_since, cooldown_until, .. } = &self.transfer_policy;
-        let targets = better_since.iter().filter_map(|(node, since)| {
-            let remaining = (*since + self.settings.hand_over_hold).max(*cooldown_until).since(now);
+        let targets = self.leadership.as_ref()?.targets.better_since.iter().filter_map(|(node, since)| {
+            let remaining = (*since + self.settings.hand_over_hold).max(self.cooldown.until).since(now);
             Some((remaining, preference_rank(&self.settings.prefer, *node), self.peer_reports.get(node)?.load, *node))
         });
         targets.min().map(|(remaining, .., to)| PlannedTransfer { to, remaining_ms: remaining.as_millis() as u64 })
@@ -112,13 +85,14 @@ impl Election {
     pub(super) fn maybe_transfer_leadership(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(term) = self.coordinator().filter(|latest| latest.node == self.local_id()).map(|latest| latest.term)
         else {
-            return self.transfer_policy.reset();
+            return self.leadership.iter_mut().for_each(|leadership| leadership.targets = TransferTargets::default());
         };
         if self.peer_reports.is_empty() {
             return;
         }
         self.update_better_nodes(now);
-        if self.transfer.is_some() || self.round.is_some() || self.candidacy.is_some() || self.is_transfer_stuck() {
+        let is_busy = self.transfer.is_some() || self.round.is_some() || self.candidate.running().is_some();
+        if is_busy || self.is_transfer_stuck() {
             return;
         }
         match self.step_down_cause(now) {
@@ -129,18 +103,18 @@ impl Election {
 
     /// Starts or clears each peer's hold timer, depending on whether it would be a better coordinator.
     fn update_better_nodes(&mut self, now: MonotonicTime) {
-        if now.since(self.transfer_policy.last_compared) > MAX_COMPARISON_INTERVAL {
-            self.transfer_policy.better_since.clear();
-        }
-        self.transfer_policy.last_compared = now;
-        for (node, report) in &self.peer_reports {
-            // Tolerate in-flight entries here. Full catch-up is checked just before the transfer.
-            let is_ready = self.is_healthy_voter(report) && self.has_nearly_caught_up(report.member);
-            if is_ready && self.preference_cause(report).is_some() {
-                self.transfer_policy.better_since.entry(*node).or_insert(now);
-            } else {
-                self.transfer_policy.better_since.remove(node);
-            }
+        // Tolerate in-flight entries here. Full catch-up is checked just before the transfer.
+        let is_ready =
+            |report: &PeerElectionStatus| self.is_healthy_voter(report) && self.has_nearly_caught_up(report.member);
+        let better =
+            self.peer_reports.values().filter(|report| is_ready(report) && self.preference_cause(report).is_some());
+        let better: Vec<NodeId> = better.map(|report| report.member.node).collect();
+        let Some(leadership) = &mut self.leadership else { return };
+        let TransferTargets { better_since, last_compared, .. } = &mut leadership.targets;
+        let was_paused = now.since(std::mem::replace(last_compared, now)) > MAX_COMPARISON_INTERVAL;
+        better_since.retain(|node, _| !was_paused && better.contains(node));
+        for node in better {
+            better_since.entry(node).or_insert(now);
         }
     }
 
@@ -192,12 +166,13 @@ impl Election {
 
     /// Transfers leadership to the best node that has been better for the hold time, unless the cooldown is active.
     fn transfer_to_better_node(&mut self, now: MonotonicTime, term: Term, effects: &mut Vec<ElectionEffect>) {
-        if now < self.transfer_policy.cooldown_until && self.enforces(ElectionRule::CoolDown) {
+        let Some(leadership) = &self.leadership else { return };
+        if now < self.cooldown.until && self.enforces(ElectionRule::CoolDown) {
             return;
         }
         let hold_time = if self.enforces(ElectionRule::Hold) { self.settings.hand_over_hold } else { Duration::ZERO };
         let prefer = &self.settings.prefer;
-        let eligible = self.transfer_policy.better_since.iter().filter(|(_, since)| now.since(**since) >= hold_time);
+        let eligible = leadership.targets.better_since.iter().filter(|(_, since)| now.since(**since) >= hold_time);
         let best = eligible
             .filter_map(|(node, _)| self.peer_reports.get(node))
             .min_by_key(|report| (preference_rank(prefer, report.member.node), report.load, report.member.node));
@@ -207,7 +182,7 @@ impl Election {
         {
             self.start_transfer(now, best.member, term, cause, effects);
             if cause == ElectionCause::LessLoaded {
-                self.transfer_policy.record_load_transfer(now, self.settings.hand_over_cool_down);
+                self.cooldown.record_load_transfer(now, self.settings.hand_over_cool_down);
             }
         }
     }
@@ -230,7 +205,8 @@ impl Election {
     /// Whether an entry has waited too long for a quorum acknowledgment. This can happen with all nodes reachable, if a
     /// network link drops large packets but delivers heartbeats.
     pub(super) fn is_replication_stalled(&self) -> bool {
-        self.unacked_time >= REPLICATION_STALL_FACTOR * self.settings.disk_stall + self.slow_disk_delay()
+        let timeout = REPLICATION_STALL_FACTOR * self.settings.disk_stall + self.slow_disk_delay();
+        self.leadership.as_ref().is_some_and(|leadership| leadership.unacked_time >= timeout)
     }
 
     /// Steps down by transferring leadership to the best ready node, if there is one.
@@ -241,12 +217,11 @@ impl Election {
         cause: ElectionCause,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        if now < self.transfer_policy.retry_at {
-            return;
-        }
+        let targets = self.leadership.as_ref().map(|leadership| &leadership.targets);
+        let Some(targets) = targets.filter(|targets| now >= targets.retry_at) else { return };
         let sort_key = |report: &&PeerElectionStatus| {
             let node = report.member.node;
-            let was_rejected = self.transfer_policy.rejected_targets.contains(&node);
+            let was_rejected = targets.rejected.contains(&node);
             (
                 was_rejected,
                 report.state != NodeState::Active,

@@ -97,8 +97,8 @@ impl Election {
                     self.finish_transfer(now, (successor.node == to.node).then_some(elapsed), effects);
                 }
                 None if now.since(since) >= self.settings.hand_over && !self.is_paused() => {
-                    if is_leader {
-                        self.stuck_transfer_term = Some(term);
+                    if let Some(leadership) = self.leadership_in(term) {
+                        leadership.is_transfer_stuck = true;
                         let message =
                             format!("leadership transfer to node {} timed out; starting a new election", to.node);
                         self.raise_alarm(now, message, effects);
@@ -120,13 +120,18 @@ impl Election {
     ) {
         // A rejection that arrives after the timeout finds this node marked as stuck. Clear the mark, because Raft
         // never started the transfer.
-        self.stuck_transfer_term.take_if(|stuck_term| *stuck_term == term);
+        if let Some(leadership) = self.leadership_in(term) {
+            leadership.is_transfer_stuck = false;
+        }
         let is_in_flight = |transfer: &&LeadershipTransfer| {
             transfer.term == term && matches!(transfer.stage, LeaderTransferStage::Requested { .. })
         };
         let Some(to) = self.transfer.as_ref().filter(is_in_flight).map(|transfer| transfer.to) else { return };
         effects.push(ElectionEffect::HandOverRefused { to: to.node, term, why: reason });
-        self.transfer_policy.record_rejection(now + self.settings.back_off, to.node);
+        let retry_at = now + self.settings.back_off;
+        if let Some(leadership) = self.leadership_in(term) {
+            leadership.targets.record_rejection(retry_at, to.node);
+        }
         self.finish_transfer(now, None, effects);
     }
 
@@ -159,7 +164,7 @@ impl Election {
         effects: &mut Vec<ElectionEffect>,
     ) {
         let Some(LeadershipTransfer { to, term, cause, result, .. }) = self.transfer.take() else { return };
-        self.transfer_policy.extend_cooldown(now + self.settings.hand_over_cool_down);
+        self.cooldown.extend(now + self.settings.hand_over_cool_down);
         match (result, completed_in) {
             (Some(mut result), completed_in) => {
                 result.handed_over_to = completed_in.map(|_| to.node);
@@ -188,8 +193,8 @@ impl Election {
 
     /// Whether this node is leader but Raft rejects writes because it is still waiting for a failed transfer.
     pub(super) fn is_transfer_stuck(&self) -> bool {
-        self.stuck_transfer_term.is_some_and(|term| {
-            self.is_leader_in(term) && self.latest_leadership.is_none_or(|latest| latest.term <= term)
+        self.leadership.as_ref().is_some_and(|leadership| {
+            leadership.is_transfer_stuck && self.latest_leadership.is_none_or(|latest| latest.term <= leadership.term)
         })
     }
 }

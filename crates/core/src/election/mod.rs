@@ -39,7 +39,7 @@
 //!
 //! # Rules
 //!
-//! Comments and tests refer to these rules by number.
+//! Comments and tests refer to these rules by number. The scripts in `tests/elections/` show each of them.
 //!
 //! - **E0, bootstrap.** Empty nodes query each other until every configured node has reported an empty log. The
 //!   top-ranked node then initializes the cluster with exactly those members. With `--bootstrap`, a majority is
@@ -63,8 +63,8 @@
 //!   grant votes immediately, as in a leadership transfer. Otherwise it uses pre-vote, which voters grant only after
 //!   the lease expires. Every Raft call times out after 100 ms. If the nominee is suspected or has not won within a
 //!   second, the next-ranked node is nominated. With pre-vote, that second starts after the lease. A nominee retries
-//!   its pre-vote after each backoff, except while its vote requests are outstanding (`raft/handle.rs`), so by default a
-//!   split vote is retried after 600 ms.
+//!   its pre-vote after each backoff, except while its vote requests are outstanding (`raft/handle/campaign.rs`), so by
+//!   default a split vote is retried after 600 ms.
 //! - **E4, leadership transfer.** Leadership moves to a node that has been consistently better, and moves immediately
 //!   if the coordinator must step down. See the conditions below.
 //! - **E5, eligibility.** A Failed node does not participate. A Recovering node votes and appends, receives no jobs,
@@ -111,6 +111,7 @@ mod eligibility;
 mod inputs_and_effects;
 mod jitter;
 mod leader_rebalance;
+mod leadership;
 mod leadership_transfer;
 mod round;
 mod round_response;
@@ -132,11 +133,12 @@ use image_cloud_base::time::MonotonicTime;
 pub use inputs_and_effects::{ElectionEffect, ElectionInput, RaftElectionToggle, RaftView};
 pub use settings::{BootstrapMode, ElectionRule, ElectionSettings, ElectionStrategy};
 
-use campaign::{CampaignHistory, Candidacy};
+use campaign::{CampaignHistory, CandidateRole};
 use dead_man_switch::DeadManSwitch;
 use eligibility::ElectionEligibility;
 use jitter::JitterRng;
-use leader_rebalance::LeaderRebalanceState;
+use leader_rebalance::TransferCooldown;
+use leadership::Leadership;
 use leadership_transfer::{LeaderTransferNotice, LeadershipTransfer};
 use round::{ElectionRound, ElectionRoundBackoff, ElectionRoundStage};
 use round_response::ElectionRoundResponse;
@@ -161,30 +163,21 @@ pub struct Election {
     round: Option<ElectionRound>,
     /// This node's response to the latest round of each initiator, including itself.
     responses: BTreeMap<NodeId, ElectionRoundResponse>,
-    candidacy: Option<Candidacy>,
-    /// A candidacy that timed out, but whose votes may still be in flight.
-    expired_candidacy: Option<Candidacy>,
+    candidate: CandidateRole,
     /// This node's campaigns for the most recent vacancy. Further campaigns for that vacancy must wait for the backoff.
     campaign_history: Option<CampaignHistory>,
     /// The last term in which this node announced itself.
     announced_term: Term,
+    leadership: Option<Leadership>,
     transfer: Option<LeadershipTransfer>,
-    transfer_policy: LeaderRebalanceState,
+    cooldown: TransferCooldown,
     /// The latest notice of a leadership transfer to this node.
     transfer_notice: Option<LeaderTransferNotice>,
     disk: SyncHistory,
     /// The time of the last step, if slow disks paused the election timeouts in it (E9).
     paused_at: Option<MonotonicTime>,
-    /// Time that an entry sent by this leader has waited for a quorum acknowledgment.
-    unacked_time: Duration,
     /// Until this time, the node steps down whenever it is leader, because it is being removed from the membership.
     step_down_until: MonotonicTime,
-    /// The term in which a transfer failed, leaving this node as a leader that rejects writes.
-    stuck_transfer_term: Option<Term>,
-    /// When this leader lost contact with a quorum.
-    quorum_lost_at: Option<MonotonicTime>,
-    /// Whether this leader has been without a quorum for too long and is muted (E8).
-    is_partitioned: bool,
     /// The latest round-trip time to a peer.
     round_trip: Duration,
     dead_man_switch: DeadManSwitch,
@@ -251,20 +244,16 @@ impl Election {
             scheduler: ElectionRoundBackoff::from_seed(seed, &settings),
             round: None,
             responses: BTreeMap::new(),
-            candidacy: None,
-            expired_candidacy: None,
+            candidate: CandidateRole::NotNominated,
             campaign_history: None,
             announced_term: Term(0),
+            leadership: None,
             transfer: None,
-            transfer_policy: LeaderRebalanceState::default(),
+            cooldown: TransferCooldown::default(),
             transfer_notice: None,
             disk: SyncHistory::default(),
             paused_at: None,
-            unacked_time: Duration::ZERO,
             step_down_until: MonotonicTime::default(),
-            stuck_transfer_term: None,
-            quorum_lost_at: None,
-            is_partitioned: false,
             round_trip: Duration::ZERO,
             dead_man_switch: DeadManSwitch::default(),
             last_alarm_at: None,
@@ -296,7 +285,7 @@ impl Election {
     fn handle(&mut self, now: MonotonicTime, input: ElectionInput, effects: &mut Vec<ElectionEffect>) {
         match input {
             ElectionInput::Tick => {}
-            ElectionInput::Raft(view) => self.handle_raft_update(now, view),
+            ElectionInput::Raft(view) => self.handle_raft_update(now, view, effects),
             ElectionInput::Own { load, state } => self.handle_local_update(now, load, state, effects),
             ElectionInput::Suspected { node, cause } => {
                 self.suspected.entry(node).or_insert(PeerSuspicion { cause, since: now });
@@ -317,7 +306,11 @@ impl Election {
                 self.handle_message(now, from, message, effects);
             }
             ElectionInput::Disk { waits } => self.disk.record(now, waits),
-            ElectionInput::Entries { unconfirmed } => self.unacked_time = unconfirmed,
+            ElectionInput::Entries { unconfirmed } => {
+                if let Some(leadership) = &mut self.leadership {
+                    leadership.unacked_time = unconfirmed;
+                }
+            }
             ElectionInput::RoundTrip(round_trip) => self.round_trip = round_trip,
             ElectionInput::NotAMember => self.exclude_non_member(effects),
             ElectionInput::OldCopy { why: reason } => self.exclude_stale_data(reason, effects),
@@ -350,8 +343,7 @@ impl Election {
         self.state = state;
         if state == NodeState::Failed {
             self.round = None;
-            self.candidacy = None;
-            self.expired_candidacy = None;
+            self.candidate = CandidateRole::NotNominated;
             self.finish_transfer(now, None, effects);
             self.responses.clear();
         }
@@ -457,7 +449,7 @@ impl Election {
         self.latest_leadership.filter(|latest| {
             let in_latest_term = latest.term >= self.raft.term;
             let is_serving = if latest.node == self.local_id() {
-                self.is_leader_in(latest.term) && !self.is_partitioned
+                self.is_leader_in(latest.term) && !self.is_muted()
             } else {
                 !self.suspected.contains_key(&latest.node)
             };
@@ -467,7 +459,7 @@ impl Election {
 
     /// Returns this node's current election phase.
     pub fn phase(&self) -> ElectionPhase {
-        match (&self.candidacy, &self.transfer, &self.round) {
+        match (self.candidate.running(), &self.transfer, &self.round) {
             (Some(candidacy), _, _) => candidacy.phase(),
             (None, Some(_), _) => ElectionPhase::HandingOver,
             (None, None, Some(ElectionRound { stage: ElectionRoundStage::Querying, .. })) => ElectionPhase::Calling,
@@ -480,7 +472,7 @@ impl Election {
 
     /// Returns the round in which this node accepted a nomination, if any. Used only by the model checker.
     pub fn nominated_in(&self) -> Option<ElectionRoundId> {
-        self.candidacy.as_ref().map(|candidacy| candidacy.round)
+        self.candidate.running().map(|candidacy| candidacy.round)
     }
 
     /// Returns the nomination in this node's own round, if it has one. Used only by the model checker.

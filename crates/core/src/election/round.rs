@@ -71,9 +71,9 @@ impl ElectionRoundBackoff {
 impl Election {
     /// Starts a round if the cluster needs a coordinator and this node has no election in progress.
     pub(super) fn start_round_if_vacant(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let is_busy = self.round.is_some() || self.candidacy.is_some() || self.transfer.is_some();
+        let is_busy = self.round.is_some() || self.candidate.running().is_some() || self.transfer.is_some();
         let is_stopping = self.state == NodeState::Stopping;
-        if is_busy || is_stopping || self.is_partitioned || now < self.scheduler.not_before {
+        if is_busy || is_stopping || self.is_muted() || now < self.scheduler.not_before {
             return;
         }
         if self.is_uninitialized() {

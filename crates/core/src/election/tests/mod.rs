@@ -1,4 +1,5 @@
-//! Election unit tests that assert on exact effects. Most test names start with the rule under test (E0 to E9).
+//! Edge cases and exact timeouts of a single node. The scripts in `tests/elections/` cover each rule's main case. Most
+//! test names start with the rule under test (E0 to E9).
 
 mod bootstrap;
 mod campaign;
