@@ -234,12 +234,10 @@ fn simulation_is_deterministic() {
 /// Self-test: the invariant checks detect a disk that loses data after reporting it as synced.
 #[test]
 fn false_fsync_is_detected() {
-    let violation = (0..40).find_map(|seed| {
-        let run_with_lying_disk =
-            || simulate(seed, FsyncMode::Lossy, InjectedClientBug::None).map_err(|violation| violation.to_string());
-        std::panic::catch_unwind(run_with_lying_disk).map_or(Some("a panic".to_owned()), Result::err)
-    });
-    println!("{}", violation.expect("some seed should detect the data loss"));
+    // A run in which openraft's own assertions notice the loss first says nothing about our checks.
+    let run = |seed| std::panic::catch_unwind(|| simulate(seed, FsyncMode::Lossy, InjectedClientBug::None).err());
+    let violation = (0..40).find_map(|seed| run(seed).ok()?).expect("some seed should detect the data loss");
+    assert!(!matches!(violation.invariant, RaftInvariant::Progress | RaftInvariant::BoundedWaits), "{violation}");
 }
 
 /// Self-test: the history checks detect reads that skip the quorum and retries that use a new request ID.

@@ -20,7 +20,8 @@ use image_cloud_core::membership::Membership;
 use image_cloud_core::node_lifecycle;
 use tokio::sync::watch;
 
-use crate::actor::node_core::{NodeCore, NodeCoreInput, NodeTickMeasurements};
+use crate::actor::host::ActorHost;
+use crate::actor::node_core::{NodeCore, NodeCoreEffect, NodeCoreInput, NodeTickMeasurements};
 use crate::cluster_upgrade::initialize_cluster_version;
 use crate::jobs::{JobQueue, LoadSample, WorkerContext};
 use crate::panic_injection::panic_if_requested;
@@ -29,10 +30,12 @@ use crate::state::{NodeLeadershipView, SharedNodeState};
 use crate::supervisor::Supervisor;
 use crate::transport::{FailureGate, OwnMembershipStatus, PeerPool};
 
-mod effects;
+pub mod executor;
+mod host;
 pub mod node_core;
 pub mod process_stats;
 mod queries;
+mod report;
 
 pub use queries::{GetLastContact, GetStatus, GetSyncState, PlaceJobs};
 
@@ -116,25 +119,27 @@ impl NodeActor {
         }
     }
 
-    fn propose(&self, command: RaftCommand) {
-        let (raft, node_id) = (self.components.raft.clone(), self.node_id());
-        spawn(async move {
-            let description = command.to_string();
-            if let Err(error) = raft.group().propose(command).await {
-                log::warn!("node {node_id}: failed to commit {description}: {error}");
-            }
-        });
+    /// Publishes the current view, then executes and reports the effects in order.
+    fn perform(&mut self, effects: Vec<NodeCoreEffect>, context: &Context<Self>) {
+        // A suspicion may have cleared the coordinator, but its event must name the previous one.
+        let previous_coordinator = self.components.shared.view().coordinator;
+        self.publish_view();
+        for effect in effects {
+            executor::execute(&ActorHost { node: &self.components, context }, &effect);
+            self.report(effect, previous_coordinator);
+        }
+        self.record_election(context);
     }
 
     /// Proposes the next record of the election history, if one is due.
-    fn record_election(&mut self) {
+    fn record_election(&mut self, context: &Context<Self>) {
         let NodeActorComponents { cores, raft, links, .. } = &mut self.components;
         let last_recorded = || raft.group().machine().last_recorded_election();
         let Some(result) = cores.election_to_record(time::now(), last_recorded) else { return };
         if last_recorded().is_none() {
             spawn(initialize_cluster_version(raft.clone(), links.clone()));
         }
-        self.propose(RaftCommand::RecordElection(result));
+        executor::propose(&ActorHost { node: &self.components, context }, RaftCommand::RecordElection(result));
     }
 
     fn publish_view(&self) {

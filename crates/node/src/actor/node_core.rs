@@ -1,8 +1,7 @@
 //! Pure composition of a node's state machines.
 //!
 //! Each state machine makes one kind of decision. This module delivers their inputs in order and routes the effects of
-//! each to the others. `actor/mod.rs` executes the resulting effects on real nodes, and `crates/sim/src/` on simulated
-//! ones.
+//! each to the others. `executor.rs` executes the resulting effects, on real and on simulated nodes.
 
 mod election_history;
 mod peers;
@@ -14,6 +13,7 @@ use image_cloud_base::id::{MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::load::{CandidateLoadParts, LoadParts, LoadReport};
+use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{self, Election, RaftView};
@@ -113,6 +113,17 @@ impl NodeCore {
     pub fn has_applied_own_term(&self) -> bool {
         let RaftView { term, leader, last_log, applied, .. } = &self.raft;
         *leader == Some(self.peers.me()) && last_log.term == *term && *applied >= last_log.length
+    }
+
+    /// Returns the response to a recovering peer's `StateSync` request.
+    pub fn sync_state(&self) -> StateSyncResponse {
+        StateSyncResponse {
+            node: self.peers.me(),
+            active: self.recovery.state_for_elections() == NodeState::Active,
+            coordinator: self.election.coordinator(),
+            placements: self.placement.entries(),
+            commit: self.raft.commit,
+        }
     }
 
     /// Returns the election that this node must now propose for the history (E7). Call it after every input.

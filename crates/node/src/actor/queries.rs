@@ -11,7 +11,7 @@ use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
-use image_cloud_base::protocol::status::{NodeState, NodeStatus};
+use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_base::time::{self, MonotonicTime};
 
 use super::NodeActor;
@@ -45,20 +45,13 @@ impl Handler<GetSyncState> for NodeActor {
     type Result = MessageResult<GetSyncState>;
 
     fn handle(&mut self, GetSyncState(request): GetSyncState, _context: &mut Self::Context) -> Self::Result {
-        let active = self.components.cores.recovery.state_for_elections() == NodeState::Active;
         verbose!(
             "node {}: StateSync request from node {} (applied: {})",
             self.node_id(),
             request.node,
             request.applied
         );
-        MessageResult(StateSyncResponse {
-            node: self.node_id(),
-            active,
-            coordinator: self.components.cores.election.coordinator(),
-            placements: self.components.cores.placement.entries(),
-            commit: self.components.cores.raft.commit,
-        })
+        MessageResult(self.components.cores.sync_state())
     }
 }
 

@@ -70,7 +70,7 @@ use self::watchdog::probe_host;
 /// Heartbeat interval while the node is muted (see [`PeerPool::set_muted`]). Heartbeats must not stop entirely, or two
 /// nodes that muted themselves after losing contact would never reconnect. One second is enough for the other nodes to
 /// elect a leader.
-const MUTED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+pub const MUTED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Write timeout for a one-way message.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);

@@ -1,26 +1,31 @@
-//! Complete nodes in virtual time: the production cores and Raft on a simulated network, clock and disk. This module
-//! provides only the glue between them, mirroring `actor/`.
+//! Complete nodes in virtual time: the production cores, their executor and Raft on a simulated network, clock and
+//! disk. This module feeds the cores, as the node actor does.
+
+mod host;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeLoad;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ElectionResult, Heartbeat};
-use image_cloud_base::protocol::state_sync::StateSyncResponse;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_core::failure_detector::{self, PortProbeOutcome};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, Heartbeat};
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::time::MonotonicTime;
+use image_cloud_core::failure_detector;
 use image_cloud_core::{election, failure_injection, node_lifecycle};
+use image_cloud_node::actor::executor;
 use image_cloud_node::actor::node_core::{
     NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings, NodeTickMeasurements,
 };
 use image_cloud_node::raft::RaftCommand;
+use image_cloud_node::transport::MUTED_HEARTBEAT_INTERVAL;
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
 
-pub use super::clock::now;
-use super::raft_cluster::{NODES, SimMessageBody, SimWorld, member, members};
+use self::host::SimHost;
+pub use crate::clock::now;
+use crate::raft_cluster::{NODES, SimMessageBody, SimWorld, member, members};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(5);
 const TICKS_PER_HEARTBEAT: u64 = 4;
@@ -50,6 +55,8 @@ struct SimNode {
     load_jitter: f64,
     /// A paused process neither ticks nor receives messages.
     is_paused: bool,
+    /// While the node is muted, the time of its last heartbeat.
+    muted_since: Option<MonotonicTime>,
     /// The leadership that the node last announced for itself.
     announced: Option<ElectedCoordinator>,
 }
@@ -100,6 +107,9 @@ impl SimCluster {
             node.epoch += 1;
             node.epoch
         };
+        // A real node knows its log and its load before it handles the first message.
+        self.sync_raft_view(index, epoch);
+        self.report_load(index);
         SimRuntime::spawn(self.clone().run_tick_loop(index, epoch));
         let (cluster, mut server) = (self.clone(), group.raft().server_metrics());
         SimRuntime::spawn(async move {
@@ -115,10 +125,11 @@ impl SimCluster {
         let connected_peers = {
             let mut nodes = self.nodes.lock().unwrap();
             nodes[index].core = None;
-            nodes[index].announced = None;
+            (nodes[index].announced, nodes[index].muted_since) = (None, None);
             (0..NODES).filter(|other| *other != index && !self.world.is_cut(index, *other)).collect::<Vec<_>>()
         };
         self.world.crash(index);
+        self.world.set_failed(index, false);
         for other in connected_peers {
             let (cluster, micros) = (self.clone(), self.world.random(|rng| rng.random_range(200..1_500)));
             SimRuntime::spawn(async move {
@@ -136,15 +147,25 @@ impl SimCluster {
         }
     }
 
+    /// Delivers an input to a node, as a command to its actor does.
+    pub fn send_input(&self, index: usize, input: impl Into<NodeCoreInput>) {
+        self.drive(index, |core| core.step(now(), input));
+    }
+
     /// Sets a node's base load and jitter.
     pub fn set_load(&self, index: usize, load: f64, load_jitter: f64) {
         {
             let mut nodes = self.nodes.lock().unwrap();
             (nodes[index].load, nodes[index].load_jitter) = (load, load_jitter);
         }
+        self.report_load(index);
+    }
+
+    fn report_load(&self, index: usize) {
+        let load = NodeLoad::from(self.load(index));
         self.drive(index, |core| {
             let state = core.recovery.state_for_elections();
-            core.step(now(), election::ElectionInput::Own { load: NodeLoad::from(load), state })
+            core.step(now(), election::ElectionInput::Own { load, state })
         });
     }
 
@@ -205,31 +226,31 @@ impl SimCluster {
             let Some(core) = node.core.as_mut().filter(|_| !node.is_paused) else { return };
             (input(core), node.epoch)
         };
+        let Some((group, _)) = self.world.running_group(index) else { return };
+        let host = SimHost { cluster: self, index, epoch, group };
         for effect in effects {
-            self.execute_effect(index, epoch, effect.clone());
+            if !self.skips_vote(&effect) {
+                executor::execute(&host, &effect);
+            }
             if let Some(observer) = &self.observer {
                 observer(self, index, &effect);
             }
         }
-        if self.records_elections {
-            self.record_election(index);
-        }
-    }
-
-    /// Proposes the next record of the election history, if one is due.
-    fn record_election(&self, index: usize) {
-        let last_recorded = || self.world.running_group(index)?.0.machine().last_recorded_election();
+        let last_recorded = || host.group.machine().last_recorded_election();
         let due = |core: &mut NodeCore| core.election_to_record(now(), last_recorded);
-        let Some(result) = self.nodes.lock().unwrap()[index].core.as_mut().and_then(due) else { return };
-        let Some((group, _)) = self.world.running_group(index) else { return };
-        SimRuntime::spawn(async move { group.propose(RaftCommand::RecordElection(result)).await.is_ok() });
+        let result = self.nodes.lock().unwrap()[index].core.as_mut().filter(|_| self.records_elections).and_then(due);
+        if let Some(result) = result {
+            executor::propose(&host, RaftCommand::RecordElection(result));
+        }
     }
 
-    /// Delivers a background task's result to the core, unless the node has restarted since the task began.
-    fn deliver_input(&self, index: usize, epoch: u64, input: impl Into<NodeCoreInput>) {
-        if self.is_alive(index, epoch) {
-            self.drive(index, |core| core.step(now(), input));
-        }
+    /// With voting disabled, a nomination alone wins the election.
+    fn skips_vote(&self, effect: &NodeCoreEffect) -> bool {
+        let NodeCoreEffect::Election(election::ElectionEffect::Campaign { campaign, .. }) = effect else {
+            return false;
+        };
+        *campaign != CampaignKind::Initialise
+            && self.disabled_rules.contains(&election::ElectionRule::AnnounceConfirmed)
     }
 
     /// Ticks and sends heartbeats until the process exits.
@@ -272,6 +293,12 @@ impl SimCluster {
     }
 
     fn broadcast_heartbeat(&self, index: usize, sequence: u64, load: NodeLoad) {
+        if let Some(since) = &mut self.nodes.lock().unwrap()[index].muted_since {
+            if now().since(*since) < MUTED_HEARTBEAT_INTERVAL {
+                return;
+            }
+            *since = now();
+        }
         let disk_waits_ms = self.world.disk(index).pending_sync_time().as_millis() as u32;
         let heartbeat = self.inspect(index, |core| Heartbeat {
             member: member(index),
@@ -306,127 +333,5 @@ impl SimCluster {
         if self.inspect(index, |core| core.raft != view) == Some(true) {
             self.drive(index, |core| core.on_raft_change(now(), view));
         }
-    }
-
-    fn execute_effect(&self, index: usize, epoch: u64, effect: NodeCoreEffect) {
-        match effect {
-            NodeCoreEffect::Election(effect) => self.execute_election_effect(index, epoch, effect),
-            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Probe { node, after, limit }) => {
-                let (cluster, to) = (self.clone(), usize::from(node.0) - 1);
-                SimRuntime::spawn(async move {
-                    SimRuntime::sleep(after).await;
-                    let outcome = cluster.probe(index, to, limit).await;
-                    cluster.deliver_input(
-                        index,
-                        epoch,
-                        failure_detector::FailureDetectorInput::Probed { node, outcome },
-                    );
-                });
-            }
-            NodeCoreEffect::Recovery(node_lifecycle::NodeRecoveryEffect::AskStateSync { peer, .. }) => {
-                let (cluster, to) = (self.clone(), usize::from(peer.0) - 1);
-                SimRuntime::spawn(async move {
-                    if !cluster.world.transmit(index, to, SimMessageBody::StateSync).await {
-                        return;
-                    }
-                    let response = cluster.inspect(to, |core| StateSyncResponse {
-                        node: peer,
-                        active: core.recovery.state_for_elections() == NodeState::Active,
-                        coordinator: core.election.coordinator(),
-                        placements: core.placement.entries(),
-                        commit: core.raft.commit,
-                    });
-                    if let Some(response) = response
-                        && cluster.world.transmit(to, index, SimMessageBody::StateSync).await
-                    {
-                        cluster.deliver_input(index, epoch, node_lifecycle::NodeRecoveryInput::Synced(response));
-                    }
-                });
-            }
-            NodeCoreEffect::Recovery(node_lifecycle::NodeRecoveryEffect::ProveLeadership) => {
-                let Some((group, _)) = self.world.running_group(index) else { return };
-                SimRuntime::spawn(async move { group.propose(RaftCommand::ProveLeadership).await.is_ok() });
-            }
-            NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) | NodeCoreEffect::Failure(_) => {}
-        }
-    }
-
-    fn execute_election_effect(&self, index: usize, epoch: u64, effect: election::ElectionEffect) {
-        use election::ElectionEffect;
-        let cluster = self.clone();
-        let Some((group, _)) = self.world.running_group(index) else { return };
-        match effect {
-            ElectionEffect::Send { to, message } => {
-                if let ElectionMessage::Coordinator { leadership, .. } = &message {
-                    self.nodes.lock().unwrap()[index].announced = Some(*leadership);
-                    self.winners.lock().unwrap().insert(*leadership);
-                }
-                let to = usize::from(to.0) - 1;
-                SimRuntime::spawn(async move {
-                    if cluster.world.transmit(index, to, SimMessageBody::Election(Box::new(message.clone()))).await {
-                        cluster.drive(to, |core| core.receive(now(), member(index), message));
-                    }
-                });
-            }
-            // With voting disabled, a nomination alone wins the election.
-            ElectionEffect::Campaign { campaign, .. }
-                if campaign != CampaignKind::Initialise
-                    && self.disabled_rules.contains(&election::ElectionRule::AnnounceConfirmed) => {}
-            ElectionEffect::Campaign { campaign, term, vacancy, .. } => {
-                SimRuntime::spawn(async move {
-                    let result = match campaign {
-                        CampaignKind::Initialise => group.initialize(members()).await,
-                        _ => group.campaign(campaign, vacancy).await,
-                    };
-                    if let Err(error) = result {
-                        cluster.deliver_input(
-                            index,
-                            epoch,
-                            election::ElectionInput::CampaignRefused { term, why: error.to_string() },
-                        );
-                    }
-                });
-            }
-            ElectionEffect::HandOver { to, term, with_entries, .. } => {
-                SimRuntime::spawn(async move {
-                    let result = match with_entries {
-                        true => group.transfer_leadership(to).await,
-                        false => group.force_transfer_leadership(to).await,
-                    };
-                    if let Err(error) = result {
-                        cluster.deliver_input(
-                            index,
-                            epoch,
-                            election::ElectionInput::HandOverRefused { term, why: error.to_string() },
-                        );
-                    }
-                });
-            }
-            ElectionEffect::FallSilent => group.set_silent(true),
-            ElectionEffect::SpeakAgain => group.set_silent(false),
-            ElectionEffect::NativeElections(native) => {
-                group.set_native_elections(native == election::RaftElectionToggle::On);
-            }
-            ElectionEffect::AskFinding { .. }
-            | ElectionEffect::CoordinatorConfirmed(_)
-            | ElectionEffect::CoordinatorLost
-            | ElectionEffect::HandedOver { .. }
-            | ElectionEffect::Decided(_)
-            | ElectionEffect::CampaignRefused { .. }
-            | ElectionEffect::HandOverRefused { .. }
-            | ElectionEffect::Alarm(_)
-            | ElectionEffect::Waiting { .. } => {}
-        }
-    }
-
-    /// Simulates a connection attempt to a node's port.
-    async fn probe(&self, from: usize, to: usize, timeout: Duration) -> PortProbeOutcome {
-        let is_paused = self.nodes.lock().unwrap()[to].is_paused;
-        if (self.world.is_cut(from, to) || self.world.is_cut(to, from)) && !is_paused {
-            SimRuntime::sleep(timeout).await;
-            return PortProbeOutcome::NoAnswer;
-        }
-        SimRuntime::sleep(Duration::from_micros(400)).await;
-        if self.inspect(to, |_| ()).is_some() { PortProbeOutcome::Connected } else { PortProbeOutcome::Refused }
     }
 }

@@ -1,0 +1,138 @@
+//! Executes the effects of a `NodeCore`. The actor and the simulator both call [`execute`], and differ only in their
+//! [`NodeHost`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage};
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_core::election::{ElectionEffect, ElectionInput, RaftElectionToggle};
+use image_cloud_core::failure_detector::{FailureDetectorEffect, FailureDetectorInput, PortProbeOutcome};
+use image_cloud_core::failure_injection::FailureInjectorEffect;
+use image_cloud_core::node_lifecycle::{NodeRecoveryEffect, NodeRecoveryInput};
+
+use super::node_core::{NodeCoreEffect, NodeCoreInput};
+use crate::raft::RaftCommand;
+use crate::raft::handle::RaftGroup;
+use crate::raft::types::AsyncRuntime;
+
+/// The runtime, Raft instance and network of one node.
+pub trait NodeHost {
+    type Runtime: AsyncRuntime;
+
+    fn raft(&self) -> &RaftGroup<Self::Runtime>;
+
+    /// Runs `task` in the background, and delivers its result to the node's core.
+    fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreInput>>);
+
+    /// Sends a message, which may be lost.
+    fn send(&self, to: NodeId, message: ElectionMessage);
+
+    /// Returns a future that tries to connect to the node's port when it is awaited.
+    fn probe(&self, node: NodeId, timeout: Duration) -> BoxFuture<'static, PortProbeOutcome>;
+
+    /// Requests a peer's state. The result is `None` after a timeout or an error.
+    fn sync_state(
+        &self,
+        peer: NodeId,
+        request: StateSync,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Option<StateSyncResponse>>;
+
+    /// Returns the addresses that a member has advertised. All nodes therefore bootstrap with identical addresses.
+    fn addresses(&self, member: MemberId) -> Option<MemberAddresses>;
+
+    /// Throttles heartbeats (E8), or resumes them.
+    fn set_muted(&self, is_muted: bool);
+
+    /// Blocks all peer traffic for a simulated failure, or resumes it.
+    fn set_failed(&self, is_failed: bool);
+}
+
+/// Starts what `effect` asks for. Effects that only report something are left to the caller.
+pub fn execute(host: &impl NodeHost, effect: &NodeCoreEffect) {
+    match *effect {
+        NodeCoreEffect::Election(ref effect) => execute_election(host, effect),
+        NodeCoreEffect::Liveness(FailureDetectorEffect::Probe { node, after, limit }) => {
+            probe(host, node, after, limit);
+        }
+        NodeCoreEffect::Recovery(NodeRecoveryEffect::AskStateSync { peer, applied, limit }) => {
+            let response = host.sync_state(peer, StateSync { node: host.raft().me().node, applied }, limit);
+            host.spawn(response.map(|response| Some(NodeRecoveryInput::Synced(response?).into())).boxed());
+        }
+        NodeCoreEffect::Recovery(NodeRecoveryEffect::ProveLeadership) => propose(host, RaftCommand::ProveLeadership),
+        NodeCoreEffect::Recovery(NodeRecoveryEffect::StateChanged { to: NodeState::Failed, .. }) => {
+            host.set_failed(true);
+        }
+        NodeCoreEffect::Failure(FailureInjectorEffect::Recover) => host.set_failed(false),
+        NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) | NodeCoreEffect::Failure(_) => {}
+    }
+}
+
+/// Commits a command in the background.
+pub fn propose(host: &impl NodeHost, command: RaftCommand) {
+    let raft = host.raft().clone();
+    host.spawn(Box::pin(async move {
+        let description = command.to_string();
+        if let Err(error) = raft.propose(command).await {
+            log::warn!("node {}: failed to commit {description}: {error}", raft.me().node);
+        }
+        None
+    }));
+}
+
+fn probe<H: NodeHost>(host: &H, node: NodeId, delay: Duration, timeout: Duration) {
+    let outcome = host.probe(node, timeout);
+    host.spawn(Box::pin(async move {
+        H::Runtime::sleep(delay).await;
+        Some(FailureDetectorInput::Probed { node, outcome: outcome.await }.into())
+    }));
+}
+
+fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
+    match *effect {
+        ElectionEffect::Send { to, ref message } => host.send(to, message.clone()),
+        ElectionEffect::Campaign { campaign, term, vacancy, ref members } => {
+            let addresses = members.iter().map(|member| Ok((*member, host.addresses(*member).ok_or(*member)?)));
+            let (raft, addresses) = (host.raft().clone(), addresses.collect::<Result<BTreeMap<_, _>, MemberId>>());
+            host.spawn(Box::pin(async move {
+                let why = match (campaign, addresses) {
+                    (_, Err(member)) => format!("node {member} has not advertised its addresses"),
+                    (CampaignKind::Initialise, Ok(addresses)) => raft.initialize(addresses).await.err()?.to_string(),
+                    _ => raft.campaign(campaign, vacancy).await.err()?.to_string(),
+                };
+                Some(ElectionInput::CampaignRefused { term, why }.into())
+            }));
+        }
+        ElectionEffect::HandOver { to, term, with_entries, .. } => {
+            let raft = host.raft().clone();
+            host.spawn(Box::pin(async move {
+                let result = match with_entries {
+                    true => raft.transfer_leadership(to).await,
+                    false => raft.force_transfer_leadership(to).await,
+                };
+                Some(ElectionInput::HandOverRefused { term, why: result.err()?.to_string() }.into())
+            }));
+        }
+        ElectionEffect::FallSilent | ElectionEffect::SpeakAgain => {
+            let is_muted = *effect == ElectionEffect::FallSilent;
+            host.raft().set_silent(is_muted);
+            host.set_muted(is_muted);
+        }
+        ElectionEffect::NativeElections(toggle) => host.raft().set_native_elections(toggle == RaftElectionToggle::On),
+        ElectionEffect::AskFinding { .. }
+        | ElectionEffect::CoordinatorConfirmed(_)
+        | ElectionEffect::CoordinatorLost
+        | ElectionEffect::HandedOver { .. }
+        | ElectionEffect::Decided(_)
+        | ElectionEffect::CampaignRefused { .. }
+        | ElectionEffect::HandOverRefused { .. }
+        | ElectionEffect::Alarm(_)
+        | ElectionEffect::Waiting { .. } => {}
+    }
+}

@@ -1,0 +1,83 @@
+//! Connects the executor to a real node's runtime and network.
+
+use std::time::Duration;
+
+use actix::{AsyncContext, Context};
+use futures::future::BoxFuture;
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::election::ElectionMessage;
+use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
+use image_cloud_base::task::spawn;
+use image_cloud_core::failure_detector::PortProbeOutcome;
+
+use super::executor::NodeHost;
+use super::node_core::NodeCoreInput;
+use super::{NodeActor, NodeActorComponents};
+use crate::raft::handle::RaftGroup;
+use crate::raft::types::Tokio;
+
+pub(super) struct ActorHost<'a> {
+    pub node: &'a NodeActorComponents,
+    pub context: &'a Context<NodeActor>,
+}
+
+impl NodeHost for ActorHost<'_> {
+    type Runtime = Tokio;
+
+    fn raft(&self) -> &RaftGroup<Tokio> {
+        self.node.raft.group()
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreInput>>) {
+        let actor = self.context.address();
+        spawn(async move {
+            if let Some(input) = task.await {
+                // A closed mailbox means that the node is already stopping.
+                let _ = actor.send(input).await;
+            }
+        });
+    }
+
+    fn send(&self, to: NodeId, message: ElectionMessage) {
+        let node = self.node.shared.node();
+        verbose!("node {node}: sending to node {to}: {message:?}");
+        if let Err(error) = self.node.links.election(to, message) {
+            verbose!("node {node}: dropped a message to node {to}: {error}");
+        }
+    }
+
+    fn probe(&self, node: NodeId, timeout: Duration) -> BoxFuture<'static, PortProbeOutcome> {
+        let peers = self.node.links.clone();
+        Box::pin(async move { peers.probe(node, timeout).await })
+    }
+
+    fn sync_state(
+        &self,
+        peer: NodeId,
+        request: StateSync,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Option<StateSyncResponse>> {
+        let peers = self.node.links.clone();
+        Box::pin(async move {
+            let response = peers.state_sync(peer, request, timeout).await;
+            response.inspect_err(|error| verbose!("StateSync request to node {peer} failed: {error}")).ok()
+        })
+    }
+
+    fn addresses(&self, member: MemberId) -> Option<MemberAddresses> {
+        if member == self.node.shared.member {
+            return Some(self.node.shared.place.clone());
+        }
+        let (known, addresses) = self.node.links.peer_identity(member.node)?;
+        (known == member).then_some(addresses)
+    }
+
+    fn set_muted(&self, is_muted: bool) {
+        self.node.links.set_muted(is_muted);
+    }
+
+    fn set_failed(&self, is_failed: bool) {
+        if is_failed { self.node.gate.close() } else { self.node.gate.open() }
+    }
+}

@@ -1,0 +1,99 @@
+//! Logs the effects of the state machines, and records them as events.
+
+use image_cloud_base::protocol::election::CampaignKind;
+use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_core::election::{ElectionEffect, RaftElectionToggle};
+use image_cloud_core::failure_detector::FailureDetectorEffect;
+use image_cloud_core::node_lifecycle::NodeRecoveryEffect;
+use log::Level;
+
+use super::NodeActor;
+use super::node_core::NodeCoreEffect;
+use crate::output::print_line;
+
+impl NodeActor {
+    /// Reports one effect. `coordinator` is the one that was known before the input that caused it.
+    pub(super) fn report(&self, effect: NodeCoreEffect, coordinator: Option<ElectedCoordinator>) {
+        let (shared, node_id) = (&self.components.shared, self.node_id());
+        match effect {
+            NodeCoreEffect::Election(effect) => self.report_election(effect),
+            NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => match coordinator {
+                Some(coordinator) if coordinator.node == node => {
+                    shared.record(Level::Warn, NodeEventKind::Suspected { coordinator, why: cause.to_string() });
+                }
+                _ => log::warn!("node {node_id}: node {node} is suspected to have failed: {cause}"),
+            },
+            NodeCoreEffect::Liveness(FailureDetectorEffect::Trusted { node }) => {
+                log::info!("node {node_id}: node {node} is reachable");
+            }
+            NodeCoreEffect::Recovery(NodeRecoveryEffect::StateChanged { from, to, why }) => {
+                shared.record(Level::Info, NodeEventKind::StateChanged { from, to, why });
+            }
+            NodeCoreEffect::Recovery(NodeRecoveryEffect::Recovered { from, entries, took }) => {
+                let took_ms = took.as_millis() as u64;
+                shared.record(Level::Info, NodeEventKind::Recovered { from, entries, took_ms });
+            }
+            NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) | NodeCoreEffect::Failure(_) => {}
+        }
+    }
+
+    fn report_election(&self, effect: ElectionEffect) {
+        let shared = &self.components.shared;
+        match effect {
+            // The candidacy itself is logged once Raft has started it, which a rejected pre-vote prevents.
+            ElectionEffect::Campaign { campaign: CampaignKind::PreVote, term, .. } => {
+                log::info!("node {}: requesting pre-votes for term {}", self.node_id(), term.0 + 1);
+            }
+            ElectionEffect::HandOver { to, cause, .. } => {
+                log::info!("node {}: transferring leadership to node {}: {cause}", self.node_id(), to.node);
+            }
+            ElectionEffect::HandedOver { from, to, cause, took } => {
+                let took_micros = took.as_micros() as u64;
+                let event = NodeEventKind::HandedOver { coordinator: from, to, cause, took_micros };
+                shared.record(Level::Info, event);
+            }
+            ElectionEffect::FallSilent => log::warn!(
+                "node {}: lost contact with a quorum and cannot commit; pausing heartbeats so that peers can elect a \
+                 new leader",
+                self.node_id()
+            ),
+            ElectionEffect::SpeakAgain => log::warn!("node {}: resuming heartbeats", self.node_id()),
+            ElectionEffect::NativeElections(toggle) => {
+                let state = if toggle == RaftElectionToggle::On { "on" } else { "off" };
+                log::info!("node {}: fallback to standard Raft elections is {state}", self.node_id());
+            }
+            ElectionEffect::CoordinatorConfirmed(coordinator) => {
+                shared.record(Level::Info, NodeEventKind::CoordinatorKnown { coordinator });
+            }
+            ElectionEffect::Send { .. }
+            | ElectionEffect::Campaign { .. }
+            | ElectionEffect::AskFinding { .. }
+            | ElectionEffect::CoordinatorLost => {}
+            ElectionEffect::Decided(result) => {
+                print_line(&result.to_string());
+                shared.record(Level::Info, NodeEventKind::Elected(result.clone()));
+                shared.record_load_parts(result.coordinator, self.components.cores.candidate_load_parts(&result));
+            }
+            ElectionEffect::CampaignRefused { term, why: reason } => {
+                let event = NodeEventKind::CampaignRefused { campaign_term: term, why: reason };
+                shared.record(Level::Warn, event);
+            }
+            ElectionEffect::HandOverRefused { to, term, why: reason } => {
+                let coordinator = ElectedCoordinator { term, node: self.node_id() };
+                let event = NodeEventKind::HandOverRefused { coordinator, to, why: reason };
+                shared.record(Level::Warn, event);
+            }
+            ElectionEffect::Alarm(text) => shared.record(Level::Error, NodeEventKind::Alarm { text }),
+            ElectionEffect::Waiting { missing } => {
+                let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
+                log::info!(
+                    "node {}: waiting for {} to join before bootstrapping the cluster; start each one the same way \
+                     as this node",
+                    self.node_id(),
+                    names.join(" and ")
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Observes the simulated nodes and checks Raft's invariants.
+
+use std::time::Duration;
+
+use image_cloud_base::id::MemberId;
+use image_cloud_node::raft::state_machine::AppliedState;
+use image_cloud_node::raft::types::log_position;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{AsyncRuntime, ServerState};
+use openraft_rt_sim::SimRuntime;
+
+use super::{NODES, SLOTS, SimRaftGroup, SimWorld, test_command};
+use crate::invariants::{InvariantViolation, RaftInvariant, RaftNodeObservation};
+
+/// The runtime's timers can fire up to one tick late.
+const TIMER_SLACK: Duration = Duration::from_millis(5);
+
+impl SimWorld {
+    /// Checks election safety whenever the node becomes the leader.
+    pub(super) async fn monitor_leadership(self, index: usize, epoch: u64, group: SimRaftGroup) {
+        let mut metrics = group.raft().server_metrics();
+        loop {
+            let status = metrics.borrow_watched().clone();
+            if self.epoch(index) != epoch {
+                return;
+            }
+            if status.state == ServerState::Leader && status.vote.is_committed() {
+                let term = status.vote.leader_id().term;
+                let result = self.invariants.lock().unwrap().check_election_safety(term, status.id);
+                if let Err(violation) = result {
+                    self.record_violation(violation);
+                }
+            }
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn record_violation(&self, violation: InvariantViolation) {
+        self.state().violation.get_or_insert(violation);
+    }
+
+    /// Awaits an election step. On timeout, records a violation and returns `None`.
+    pub async fn await_bounded<T: Send>(&self, timeout: Duration, future: impl Future<Output = T> + Send) -> Option<T> {
+        let timeout = timeout + TIMER_SLACK;
+        let result = SimRuntime::timeout(timeout, future).await.ok();
+        if result.is_none() {
+            self.record_violation(InvariantViolation::new(
+                RaftInvariant::BoundedWaits,
+                format!("an election step took longer than {timeout:?}"),
+            ));
+        }
+        result
+    }
+
+    /// Checks the invariants that must hold at all times.
+    pub fn check(&self) -> Result<(), InvariantViolation> {
+        if let Some(violation) = self.state().violation.clone() {
+            return Err(violation);
+        }
+        let nodes: Vec<_> = (0..SLOTS).map(|index| (self.member(index), self.observe(index))).collect();
+        self.invariants.lock().unwrap().check(&nodes)
+    }
+
+    fn observe(&self, index: usize) -> RaftNodeObservation {
+        let running_group = self.running_group(index);
+        let epoch = self.epoch(index);
+        let disk = self.disk(index);
+        let mut disk = disk.lock();
+        let just_purged = std::mem::take(&mut disk.purged);
+        let (log, purged) = (disk.visible.entries.clone(), disk.visible.purged);
+        let vote_term = disk.visible.vote.map_or(0, |vote| vote.leader_id().term);
+        let mut observed =
+            RaftNodeObservation { epoch, log, purged, newly_purged: just_purged, ..RaftNodeObservation::default() };
+        if let Some((group, _)) = running_group {
+            // Reported status lags behind the disk: a leader that has voted in a later term is no longer the leader.
+            let status = group.raft().server_metrics().borrow_watched().clone();
+            let is_leader = status.state == ServerState::Leader && status.vote.is_committed();
+            observed.leader_term = Some(status.vote.leader_id().term).filter(|term| is_leader && *term == vote_term);
+            let committed = group.raft().data_metrics().borrow_watched().local_committed;
+            observed.committed = committed.map(|id| (id, vote_term));
+            observed.applied = Some(group.machine().applied().clone());
+        }
+        observed
+    }
+
+    /// Checks the final state, once all nodes have applied the same entries: every acknowledged command is present and
+    /// all replicas are equal.
+    pub fn check_final_state(&self) -> Result<(), InvariantViolation> {
+        let invariants = self.invariants.lock().unwrap();
+        for (number, acked_position) in self.acknowledged.lock().unwrap().iter() {
+            let committed = invariants.committed(acked_position.length - 1);
+            let is_intact = committed.is_some_and(|entry| {
+                entry.payload == openraft::EntryPayload::Normal(test_command(*number))
+                    && log_position(Some(entry.log_id)) == *acked_position
+            });
+            if !is_intact {
+                let details =
+                    format!("command {number} was acknowledged at {acked_position}, but the log has {committed:?}");
+                return Err(InvariantViolation::new(RaftInvariant::Durability, details));
+            }
+        }
+        let no_progress = |message: &str| InvariantViolation::new(RaftInvariant::Progress, message.to_owned());
+        let (leader, _) = self.leader().ok_or_else(|| no_progress("no leader"))?;
+        let membership = self.running_group(leader).map(|(group, _)| group.membership()).unwrap_or_default();
+        if membership.is_changing() || membership.voters.len() < NODES {
+            return Err(no_progress("a membership change is incomplete"));
+        }
+        // Skip voters whose disks were lost and not replaced, which Raft cannot repair.
+        let voters = membership.voters.iter().filter(|voter| !self.state().lost_members.contains(voter)).copied();
+        let states: Vec<_> = voters.map(|voter| self.state_of(voter)).collect();
+        if states.windows(2).any(|pair| pair[0] != pair[1]) {
+            return Err(no_progress(&format!("states differ: {states:?}")));
+        }
+        if states.iter().any(Option::is_none)
+            || states[0].as_ref().is_none_or(|applied| applied.state.cluster_id().is_none())
+        {
+            return Err(no_progress("a voter is missing, or the cluster has no ID"));
+        }
+        Ok(())
+    }
+
+    fn state_of(&self, member: MemberId) -> Option<AppliedState> {
+        let (group, _) = self.running_group(member.node.0 as usize - 1)?;
+        (group.me() == member).then(|| group.machine().applied().clone())
+    }
+
+    /// Formats every node's Raft metrics, for violation reports.
+    pub fn describe(&self) -> String {
+        let nodes = (0..SLOTS).map(|index| match self.running_group(index) {
+            Some((group, _)) => group.raft().metrics().borrow_watched().to_string(),
+            None => format!("node {} is down", index + 1),
+        });
+        nodes.collect::<Vec<_>>().join("\n")
+    }
+}
