@@ -7,6 +7,7 @@ mod build_profiles;
 mod crash_points;
 mod election_history;
 mod election_model;
+mod election_scripts;
 mod election_simulation;
 mod fuzz_corpus;
 mod imports;

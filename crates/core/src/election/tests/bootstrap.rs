@@ -28,29 +28,6 @@ fn bootstrapping_node(settings: ElectionSettings) -> Election {
     election
 }
 
-/// E0: the top-ranked node initializes the cluster with the responding members, but only once all nodes have responded.
-#[test]
-fn e0_top_ranked_node_initializes_after_all_responses() {
-    let mut election = bootstrapping_node(settings(1));
-    assert_eq!(election.step(ms(1), load_response(1, empty_standing(3, 0), vec![])), []);
-    assert_eq!(election.step(ms(2), load_response(1, empty_standing(2, 0), vec![])), [init_campaign(members())]);
-}
-
-/// E0: a lower-ranked node waits for the top-ranked node to initialize.
-#[test]
-fn e0_lower_ranked_node_does_not_initialize() {
-    let mut election = bootstrapping_node(settings(1));
-    election.step(ms(0), local_load(90));
-    let mut election = {
-        election.step(ms(60), ElectionInput::Tick);
-        assert_eq!(election.step(ms(100), ElectionInput::Tick), [bootstrap_query(2, 2), bootstrap_query(3, 2)]);
-        election
-    };
-    assert_eq!(election.step(ms(101), load_response(2, empty_standing(3, 0), vec![])), []);
-    assert_eq!(election.step(ms(102), load_response(2, empty_standing(2, 50), vec![])), []);
-    assert_eq!(election.phase(), ElectionPhase::Idle);
-}
-
 /// E0: the nodes that bootstrap is waiting for are reported once, and again on every change.
 #[test]
 fn e0_missing_nodes_are_reported_when_they_change() {

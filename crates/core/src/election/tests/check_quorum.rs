@@ -75,14 +75,3 @@ fn e8_followers_and_coordinators_with_quorum_stay_unmuted() {
         assert!(!follower.step(ms(now), ElectionInput::Tick).contains(&ElectionEffect::FallSilent));
     }
 }
-
-/// E8: a muted coordinator unmutes once another node has been elected.
-#[test]
-fn e8_new_leader_unmutes_old_coordinator() {
-    let mut election = coordinator();
-    election.step(ms(100), suspected(2));
-    election.step(ms(100), suspected(3));
-    assert!(election.step(ms(250), ElectionInput::Tick).contains(&ElectionEffect::FallSilent));
-    let effects = election.step(ms(300), ElectionInput::Raft(view(2, Some(2))));
-    assert!(effects.contains(&ElectionEffect::SpeakAgain), "{effects:?}");
-}

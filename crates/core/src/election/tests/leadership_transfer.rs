@@ -27,19 +27,6 @@ fn reported_successor(effects: &[ElectionEffect]) -> Option<Option<NodeId>> {
     })
 }
 
-/// E1: the less loaded node takes over once it has caught up, and the result records the transfer.
-#[test]
-fn e1_transfers_to_least_loaded_node_once_caught_up() {
-    let mut election = winner();
-    assert_eq!(election.step(ms(17), ElectionInput::Raft(leader_view(log(1, 10)))), [], "node 3 has not caught up yet");
-    let transfer =
-        ElectionEffect::HandOver { to: member(3), term: Term(2), cause: ElectionCause::HandOver, with_entries: true };
-    assert_eq!(election.step(ms(18), ElectionInput::Raft(leader_view(log(2, 11)))), [transfer]);
-    let effects = election.step(ms(20), ElectionInput::Raft(view(3, Some(3))));
-    assert_eq!(reported_successor(&effects), Some(Some(node(3))));
-    assert!(effects.contains(&ElectionEffect::CoordinatorConfirmed(leadership(3, 3))));
-}
-
 /// E1, E7: the new coordinator records the transfer from the old one.
 #[test]
 fn e7_successor_records_transfer() {

@@ -2,39 +2,6 @@
 
 use super::*;
 
-/// E1: the node with the lowest frozen load is nominated, even if a load has changed since.
-#[test]
-fn e1_lowest_frozen_load_is_nominated() {
-    let mut election = initiator_in_round(2, 50);
-    assert_eq!(election.step(ms(12), local_load(0)), [], "the load is frozen for this round");
-    let standings = vec![standing(3, 20, GONE), standing(2, 50, GONE)];
-    assert_eq!(
-        election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, GONE), Some(leadership(1, 1))))),
-        [send(3, nomination(round(2, 1), standings, CampaignKind::AgreedDeath))]
-    );
-}
-
-/// E1: the lowest ID breaks a load tie. Here that is the initiator, which then campaigns.
-#[test]
-fn e1_lowest_id_breaks_load_tie() {
-    let mut election = initiator_in_round(2, 20);
-    assert_eq!(
-        election.step(ms(13), received(3, response(round(2, 1), standing(3, 20, GONE), None))),
-        [campaign(CampaignKind::AgreedDeath, 1)]
-    );
-}
-
-/// E1: a node that is one entry behind is not nominated, regardless of load, because Raft would never elect it.
-#[test]
-fn e1_lagging_node_is_never_nominated() {
-    let mut election = initiator_in_round(2, 50);
-    let lagging = CandidateStatus { last_log: log(1, 9), ..standing(3, 0, GONE) };
-    assert_eq!(
-        election.step(ms(13), received(3, response(round(2, 1), lagging, None))),
-        [campaign(CampaignKind::AgreedDeath, 1)]
-    );
-}
-
 /// E5: a Recovering node is nominated only if no electable Active node responded.
 #[test]
 fn e5_active_node_outranks_recovering_node() {
@@ -92,40 +59,6 @@ fn e3_superseded_leadership_is_not_probed() {
     );
 }
 
-#[test]
-fn e3_live_coordinator_reports_itself_alive() {
-    let mut election = Election::new(settings(1), 0);
-    election.step(ms(0), ElectionInput::Raft(view(1, Some(1))));
-    election.step(ms(0), local_load(10));
-    let id = round(2, 9);
-    let load_query = query(id, Some(leadership(1, 1)), ElectionCause::Silence);
-    assert_eq!(
-        election.step(ms(10), received(2, load_query)),
-        [send(2, response(id, standing(1, 10, ALIVE), Some(leadership(1, 1))))]
-    );
-}
-
-/// E3: a restarted coordinator reports itself as gone, so no node has to wait for its lease to expire.
-#[test]
-fn e3_restarted_coordinator_reports_itself_gone() {
-    let mut restarted = Election::new(settings(1), 0);
-    restarted.step(ms(0), ElectionInput::Raft(view(1, None)));
-    restarted.step(ms(0), local_load(10));
-    let id = round(2, 9);
-    let load_query = query(id, Some(leadership(1, 1)), ElectionCause::NoCoordinator);
-    assert_eq!(restarted.step(ms(10), received(2, load_query)), [send(2, response(id, standing(1, 10, GONE), None))]);
-
-    let mut peer = follower(3, 70);
-    let id = round(1, 1);
-    let load_query = query(id, Some(leadership(1, 1)), ElectionCause::NoCoordinator);
-    let load_response = response(id, standing(3, 70, GONE), Some(leadership(1, 1)));
-    assert_eq!(
-        peer.step(ms(10), received(1, load_query)),
-        [send(1, load_response)],
-        "node 3 trusts the report without probing"
-    );
-}
-
 /// E3: a single node cannot depose a coordinator that the others can reach. It makes six quick retries, because the
 /// others may detect a crash milliseconds later, and then backs off.
 #[test]
@@ -155,16 +88,6 @@ fn e3_single_node_cannot_depose_coordinator() {
         "the round is canceled once the coordinator is reachable"
     );
     assert_eq!(election.phase(), ElectionPhase::Idle);
-}
-
-/// E3: if a quorum has no working coordinator but does not report it as gone, the nominee uses pre-vote.
-#[test]
-fn e3_nominee_uses_pre_vote_without_agreed_death() {
-    let mut election = initiator_in_round(2, 0);
-    assert_eq!(
-        election.step(ms(13), received(3, response(round(2, 1), standing(3, 50, ProbeVerdict::RaftSilent), None))),
-        [campaign(CampaignKind::PreVote, 1)]
-    );
 }
 
 /// E3: a nominee whose own verdict is not `Gone` is nominated for a pre-vote, regardless of the quorum's verdicts.
@@ -277,23 +200,6 @@ fn e3_pre_vote_extends_deadline_by_lease() {
     election.step(ms(14), received(3, ElectionMessage::Ok { round: round(2, 1) }));
     assert_eq!(election.step(ms(462), ElectionInput::Tick), []);
     assert_eq!(election.step(ms(463), ElectionInput::Tick), [campaign(CampaignKind::PreVote, 1)]);
-}
-
-/// E1: after a full cluster restart, no coordinator is known, so a round starts with that cause and the nominee uses
-/// pre-vote.
-#[test]
-fn e1_full_cluster_restart_starts_round() {
-    let mut election = Election::new(settings(2), 0);
-    assert_eq!(election.step(ms(0), ElectionInput::Raft(view(4, None))), []);
-    assert_eq!(election.step(ms(39), local_load(0)), []);
-    let query_to = |to| send(to, query(round(2, 1), None, ElectionCause::NoCoordinator));
-    assert_eq!(election.step(ms(40), ElectionInput::Tick), [query_to(1), query_to(3)]);
-    let load_response = response(round(2, 1), standing(3, 5, ProbeVerdict::Unknown), None);
-    assert_eq!(election.step(ms(41), received(3, load_response)), []);
-    assert_eq!(
-        election.step(ms(100), ElectionInput::Tick),
-        [ElectionEffect::Campaign { campaign: CampaignKind::PreVote, term: Term(4), vacancy: None, members: vec![] }]
-    );
 }
 
 /// E1: a query is ignored unless it comes from the round's initiator.
@@ -432,4 +338,21 @@ fn e1_frozen_load_expires_after_round_timeout() {
     assert_eq!(load_at(60, 2, vacancy), frozen);
     assert_eq!(load_at(65, 3, None), current, "a different vacancy");
     assert_eq!(load_at(70, 4, vacancy), current, "60 ms after the first query");
+}
+
+/// E1: after a full cluster restart, no coordinator is known, so a round starts with that cause and the nominee uses
+/// pre-vote.
+#[test]
+fn e1_full_cluster_restart_starts_round() {
+    let mut election = Election::new(settings(2), 0);
+    assert_eq!(election.step(ms(0), ElectionInput::Raft(view(4, None))), []);
+    assert_eq!(election.step(ms(39), local_load(0)), []);
+    let query_to = |to| send(to, query(round(2, 1), None, ElectionCause::NoCoordinator));
+    assert_eq!(election.step(ms(40), ElectionInput::Tick), [query_to(1), query_to(3)]);
+    let load_response = response(round(2, 1), standing(3, 5, ProbeVerdict::Unknown), None);
+    assert_eq!(election.step(ms(41), received(3, load_response)), []);
+    assert_eq!(
+        election.step(ms(100), ElectionInput::Tick),
+        [ElectionEffect::Campaign { campaign: CampaignKind::PreVote, term: Term(4), vacancy: None, members: vec![] }]
+    );
 }

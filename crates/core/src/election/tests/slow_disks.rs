@@ -27,13 +27,6 @@ fn first_campaign_at(election: &mut Election, input: impl Fn(u64) -> ElectionInp
     (20..10_000).step_by(10).find(|now| election.step(ms(*now), input(*now)).iter().any(is_campaign))
 }
 
-#[test]
-fn e9_nominee_timeout_pauses_during_slow_sync() {
-    assert_eq!(first_campaign_at(&mut initiator_with_nominee(), |_| peer_sync(3, 0)), Some(170));
-    let one_slow_sync = |now| peer_sync(3, if now <= 1_500 { now } else { 0 });
-    assert_eq!(first_campaign_at(&mut initiator_with_nominee(), one_slow_sync), Some(1_970));
-}
-
 /// Invariant 5.
 #[test]
 fn e9_stalled_disk_pauses_for_at_most_five_seconds() {

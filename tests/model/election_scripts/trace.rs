@@ -1,0 +1,229 @@
+//! Turns the nodes' messages and effects into lines of text, and drops or delays the messages that a script names.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use image_cloud_base::id::LogPosition;
+use image_cloud_base::protocol::codec;
+use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ElectionMessage, ElectionResult};
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::time::MonotonicTime;
+use image_cloud_core::election::ElectionEffect;
+use image_cloud_core::failure_detector::FailureDetectorEffect;
+use image_cloud_core::node_lifecycle::NodeRecoveryEffect;
+use image_cloud_node::actor::node_core::NodeCoreEffect;
+use image_cloud_node::raft::messages::{
+    RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteRequest, RequestVoteResponse,
+};
+use image_cloud_node::raft::types::log_position;
+use sim::node_cluster::now;
+use sim::raft_cluster::{NetworkModel, SimMessage, SimMessageBody};
+
+#[derive(Default)]
+pub struct Trace(Mutex<TraceState>);
+
+#[derive(Default)]
+struct TraceState {
+    started_at: MonotonicTime,
+    /// Each distinct line with its first time and its count.
+    lines: Vec<(Duration, String, usize)>,
+    hides_messages: bool,
+    running: BTreeSet<usize>,
+    /// The extra delay by message kind, sender and receiver. `None` drops the message.
+    faults: BTreeMap<(String, usize, usize), Option<Duration>>,
+}
+
+impl TraceState {
+    fn add_line(&mut self, text: String) {
+        match self.lines.iter_mut().find(|(_, other, _)| *other == text) {
+            Some((.., count)) => *count += 1,
+            None => self.lines.push((now().since(self.started_at), text, 1)),
+        }
+    }
+}
+
+impl Trace {
+    fn state(&self) -> MutexGuard<'_, TraceState> {
+        self.0.lock().unwrap()
+    }
+
+    pub fn restart_clock(&self) {
+        self.take_lines();
+        self.state().started_at = now();
+    }
+
+    pub fn show_messages(&self, is_shown: bool) {
+        self.state().hides_messages = !is_shown;
+    }
+
+    pub fn set_running(&self, index: usize, is_running: bool) {
+        let running = &mut self.state().running;
+        running.remove(&index);
+        running.extend(is_running.then_some(index));
+    }
+
+    pub fn add_fault(&self, kind: &str, from: usize, to: usize, delay: Option<Duration>) {
+        self.state().faults.insert((kind.to_owned(), from, to), delay);
+    }
+
+    pub fn clear_faults(&self) {
+        self.state().faults.clear();
+    }
+
+    pub fn record(&self, index: usize, effect: &NodeCoreEffect) {
+        if let Some(text) = describe_effect(effect) {
+            self.state().add_line(format!("n{} {text}", index + 1));
+        }
+    }
+
+    pub fn take_lines(&self) -> Vec<String> {
+        let format_line = |(time, text, count): (Duration, String, usize)| {
+            let repeats = if count > 1 { format!(" ({count} times)") } else { String::new() };
+            format!("{:>5}ms {text}{repeats}", time.as_millis())
+        };
+        self.state().lines.drain(..).map(format_line).collect()
+    }
+}
+
+impl NetworkModel for Trace {
+    fn on_send(&self, SimMessage { from, to, body, is_cut, .. }: &SimMessage) -> Option<Duration> {
+        // Each link has its own latency, so that no two events are simultaneous.
+        let latency = Duration::from_micros(800 + 90 * (from + 2 * to) as u64);
+        let Some((kind, details)) = describe_message(body) else { return Some(latency) };
+        let mut state = self.state();
+        let fault = state.faults.get(&(kind.to_owned(), *from, *to)).copied();
+        let delay = fault.unwrap_or(Some(Duration::ZERO)).filter(|_| !is_cut);
+        if let Some(details) = details.filter(|_| !state.hides_messages && state.running.contains(to)) {
+            let fate = if delay.is_none() {
+                " [lost]"
+            } else if fault.is_some() {
+                " [delayed]"
+            } else {
+                ""
+            };
+            state.add_line(format!("n{} -> n{} {kind}{details}{fate}", from + 1, to + 1));
+        }
+        Some(latency + delay?)
+    }
+
+    fn on_arrival(&self, _: &SimMessage, _: bool) {}
+}
+
+pub fn describe_leadership(ElectedCoordinator { node, term }: ElectedCoordinator) -> String {
+    format!("n{node} in term {term}")
+}
+
+pub fn describe_log(LogPosition { term, length }: LogPosition) -> String {
+    format!("log {length}@{term}")
+}
+
+fn describe_ranking(standings: &[CandidateStatus]) -> String {
+    let entries: Vec<_> = standings.iter().map(|entry| format!("n{}={}", entry.member.node, entry.load)).collect();
+    format!("ranking {}", entries.join(" "))
+}
+
+pub fn describe_election(result: &ElectionResult) -> String {
+    let votes: Vec<_> = result.votes.iter().map(|node| format!(" n{node}")).collect();
+    let votes = if votes.is_empty() { " none".to_owned() } else { votes.concat() };
+    let successor = result.handed_over_to.map(|node| format!(", then transferred to n{node}")).unwrap_or_default();
+    let (winner, ranking) = (describe_leadership(result.coordinator), describe_ranking(&result.standings));
+    format!("{winner}: {}; {ranking}, votes{votes}{successor}", result.cause)
+}
+
+/// Returns a message's kind, and its details unless it is too frequent to show.
+fn describe_message(body: &SimMessageBody) -> Option<(&'static str, Option<String>)> {
+    let request = |bytes: &[u8]| codec::decode::<RaftRequestEnvelope>(bytes).ok().map(|envelope| envelope.request);
+    let ballot = |RequestVoteRequest { vote, last_log, .. }: RequestVoteRequest| {
+        Some(format!(": term {}, {}", vote.leader_id().term, describe_log(log_position(last_log))))
+    };
+    Some(match body {
+        SimMessageBody::Heartbeat(_) => ("Heartbeat", None),
+        SimMessageBody::StateSync => ("StateSync", None),
+        SimMessageBody::Election(message) => {
+            let (kind, details) = describe_election_message(message);
+            (kind, Some(details))
+        }
+        SimMessageBody::Request(bytes) => match request(bytes)? {
+            RaftRpcRequest::Append(append) if append.entries.is_empty() => ("RaftHeartbeat", None),
+            RaftRpcRequest::Append(_) => ("AppendEntries", None),
+            RaftRpcRequest::Vote(vote) => ("RequestVote", ballot(vote)),
+            RaftRpcRequest::PreVote(vote) => ("RequestPreVote", ballot(vote)),
+            RaftRpcRequest::Transfer(transfer) => ("TransferLeader", Some(format!(": to n{}", transfer.to.node))),
+            _ => return None,
+        },
+        SimMessageBody::Response(bytes, response) => match (request(bytes)?, codec::decode(response).ok()?) {
+            (RaftRpcRequest::Vote(request), RaftRpcResponse::Vote(vote)) => {
+                ("Vote", Some(describe_vote(&request, &vote)))
+            }
+            (RaftRpcRequest::PreVote(request), RaftRpcResponse::Vote(vote)) => {
+                ("PreVote", Some(describe_vote(&request, &vote)))
+            }
+            _ => return None,
+        },
+    })
+}
+
+fn describe_vote(request: &RequestVoteRequest, response: &RequestVoteResponse) -> String {
+    let (term, given) = (request.vote.leader_id().term, response.vote.leader_id());
+    let decision = if response.is_granted {
+        "granted".to_owned()
+    } else if given.term >= term && given != request.vote.leader_id() {
+        format!("rejected, already voted for n{} in term {}", given.voted_for.node, given.term)
+    } else if response.last_log > request.last_log {
+        format!("rejected, own {} is newer", describe_log(log_position(response.last_log)))
+    } else {
+        "rejected, the leader's lease has not expired".to_owned()
+    };
+    format!(": term {term} {decision}")
+}
+
+fn describe_election_message(message: &ElectionMessage) -> (&'static str, String) {
+    match message {
+        ElectionMessage::LoadQuery { vacancy, .. } => {
+            let question = vacancy.map(|vacancy| format!(": is {} gone?", describe_leadership(vacancy)));
+            ("LoadQuery", question.unwrap_or_default())
+        }
+        ElectionMessage::LoadResponse { standing: CandidateStatus { load, last_log, state, finding, .. }, .. } => {
+            ("LoadResponse", format!(": load {load}, {}, {state:?}, verdict {finding:?}", describe_log(*last_log)))
+        }
+        ElectionMessage::Election { standings, .. } => ("Election", format!(": {}", describe_ranking(standings))),
+        ElectionMessage::Ok { .. } => ("Ok", String::new()),
+        ElectionMessage::Coordinator { leadership, .. } => ("Coordinator", format!(": term {}", leadership.term)),
+        ElectionMessage::HandingOver { .. } => ("HandingOver", String::new()),
+    }
+}
+
+fn describe_effect(effect: &NodeCoreEffect) -> Option<String> {
+    use NodeCoreEffect::{Election, Liveness, Recovery};
+    Some(match effect {
+        Liveness(FailureDetectorEffect::Suspected { node, cause }) => format!("suspects n{node}: {cause}"),
+        Liveness(FailureDetectorEffect::Trusted { node }) => format!("trusts n{node} again"),
+        Election(ElectionEffect::Campaign { campaign, .. }) => match campaign {
+            CampaignKind::Initialise => "initializes the cluster",
+            CampaignKind::AgreedDeath => "campaigns without waiting for the lease",
+            CampaignKind::PreVote => "campaigns with a pre-vote",
+        }
+        .to_owned(),
+        Election(ElectionEffect::CampaignRefused { why, .. }) => format!("cannot campaign: {why}"),
+        Election(ElectionEffect::Decided(result)) => format!("reports {}", describe_election(result)),
+        Election(ElectionEffect::CoordinatorConfirmed(leader)) => format!("accepts {}", describe_leadership(*leader)),
+        Election(ElectionEffect::HandOver { to, cause, .. }) => {
+            format!("transfers leadership to n{}: {cause}", to.node)
+        }
+        Election(ElectionEffect::HandOverRefused { why, .. }) => format!("cannot transfer leadership: {why}"),
+        Election(ElectionEffect::NativeElections(toggle)) => format!("turns Raft's own elections {toggle:?}"),
+        Election(ElectionEffect::FallSilent) => "mutes itself".to_owned(),
+        Election(ElectionEffect::SpeakAgain) => "unmutes itself".to_owned(),
+        Election(ElectionEffect::Alarm(text)) => format!("raises an alarm: {text}"),
+        Election(ElectionEffect::Waiting { missing }) => {
+            format!("waits for{}", missing.iter().map(|node| format!(" n{node}")).collect::<Vec<_>>().concat())
+        }
+        Recovery(NodeRecoveryEffect::StateChanged { to, why, .. }) => format!("is {to:?}: {why}"),
+        Recovery(NodeRecoveryEffect::AskStateSync { peer, applied, .. }) => {
+            format!("sends StateSync to n{peer}: {applied} entries applied")
+        }
+        Recovery(NodeRecoveryEffect::Adopt(response)) => format!("must catch up to entry {}", response.commit),
+        _ => return None,
+    })
+}
