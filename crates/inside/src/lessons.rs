@@ -142,8 +142,9 @@ fn election_lesson() -> Lesson {
 fn voting_lesson() -> Lesson {
     let load_spike = SimulationAction::Load { node: 2, load: 1.5, at: KILL_TIME_MICROS + 1_500 };
     let actions = [SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS }, load_spike];
-    let without_votes =
-        simulate_lesson(SimulationScript { votes: false, same_loads: false, ..default_script(26, &actions) });
+    // With this seed, both followers notice the crash at almost the same time, node 2 just before its load rises.
+    let script = |ms| SimulationScript { seed: 3, same_loads: false, ..default_script(ms, &actions) };
+    let without_votes = simulate_lesson(SimulationScript { votes: false, ..script(26) });
     let last_step = without_votes.steps.len() - 1;
     let questions = vec![QuizQuestion {
         at: find_action(&without_votes, load_spike),
@@ -158,7 +159,7 @@ fn voting_lesson() -> Lesson {
         name: "Same run with voting",
         description: "Two nodes are nominated again. Both become candidates and vote for themselves, so neither gets a \
              majority: a split vote. In the next term, one candidate gets both votes.",
-        run: simulate_lesson(SimulationScript { same_loads: false, ..default_script(1500, &actions) }),
+        run: simulate_lesson(script(1500)),
     }];
     Lesson {
         id: "votes",
