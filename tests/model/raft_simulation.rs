@@ -234,10 +234,9 @@ fn simulation_is_deterministic() {
 /// Self-test: the invariant checks detect a disk that loses data after reporting it as synced.
 #[test]
 fn false_fsync_is_detected() {
-    // A run in which openraft's own assertions notice the loss first says nothing about our checks.
-    let run = |seed| std::panic::catch_unwind(|| simulate(seed, FsyncMode::Lossy, InjectedClientBug::None).err());
-    let violation = (0..40).find_map(|seed| run(seed).ok()?).expect("some seed should detect the data loss");
-    assert!(!matches!(violation.invariant, RaftInvariant::Progress | RaftInvariant::BoundedWaits), "{violation}");
+    // If openraft's own assertions notice the loss first, a node stops and the run only fails to make progress.
+    let mut violations = (1..40).filter_map(|seed| simulate(seed, FsyncMode::Lossy, InjectedClientBug::None).err());
+    assert!(violations.any(|violation| violation.invariant == RaftInvariant::LeaderCompleteness));
 }
 
 /// Self-test: the history checks detect reads that skip the quorum and retries that use a new request ID.
