@@ -411,6 +411,7 @@ async fn holder_of_sealed_image_can_request_views() {
         request_output.contains("request 1 is awaiting") && !request_output.contains("alice"),
         "the owner must not be revealed to a requester: {request_output}"
     );
+    assert!(request_output.contains("`client inbox --user carol`"), "{request_output}");
     // Carol's error does not reveal that another user has viewed the image.
     fixture.run_ok("view --input @sealed.png --user dave -o @dave.png").await;
     assert_eq!(carol_view_error().await, initial_error);

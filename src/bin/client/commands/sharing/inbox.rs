@@ -12,7 +12,7 @@ use crate::commands::sharing::inbox_selection::{InboxItemsArgument, describe_ite
 use crate::commands::sharing::lost_images::warn_about_lost_images;
 use crate::support::batch::{run_and_print, run_batch};
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::image_job::file_name;
 use crate::support::input_files::InputImagesArgument;
 use crate::support::output::{OutputFormat, json_line, print_line};
@@ -118,7 +118,7 @@ pub async fn request(
             "request {number} is awaiting the owner's approval{replaced_note}; hint: check its status with `client \
              inbox`"
         );
-        Ok((response, message))
+        Ok((response, with_user_flag(&message, target.user.as_deref())))
     };
     run_and_print(&inputs, "requested views of", common.output, request).await
 }
