@@ -8,7 +8,7 @@ use image_cloud_base::cli::format_warning;
 use image_cloud_base::config::secrets::NODE_VALIDITY_YEARS;
 use image_cloud_base::config::secrets::bundles::{self, BundleAction, GeneratedSecretBundles};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
-use image_cloud_base::units::format::format_list;
+use image_cloud_base::units::format::{format_list, pluralize};
 
 use super::error::NodeError;
 
@@ -48,12 +48,12 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
         let _ = writeln!(text, "{message}");
     };
     let operator = bundles.operator.display();
+    let nodes = pluralize(bundles.nodes.len() as u64, "node", "nodes");
     match action {
-        BundleAction::Create => line(format!("Created secrets for a new cluster of {} nodes.", bundles.nodes.len())),
-        BundleAction::Renew | BundleAction::Add => line(format!(
-            "Issued new certificates for {} nodes. The cluster key, CA and admin token are unchanged.",
-            bundles.nodes.len()
-        )),
+        BundleAction::Create => line(format!("Created secrets for a new cluster of {nodes}.")),
+        BundleAction::Renew | BundleAction::Add => {
+            line(format!("Issued new certificates for {nodes}. The cluster key, CA and admin token are unchanged."))
+        }
     }
     line(format!(
         "The certificates are valid for {NODE_VALIDITY_YEARS} years. Renew them with: cloud-node init --renew --out \
