@@ -52,7 +52,7 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
     match action {
         BundleAction::Create => line(format!("Created secrets for a new cluster of {nodes}.")),
         BundleAction::Renew | BundleAction::Add => {
-            line(format!("Issued new certificates for {nodes}. The cluster key, CA and admin token are unchanged."))
+            line(format!("Issued new certificates for {nodes}. The cluster key, CA and admin token are unchanged."));
         }
     }
     line(format!(
