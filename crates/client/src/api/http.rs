@@ -52,6 +52,11 @@ pub(crate) async fn send(request: RequestBuilder) -> Result<Response, NodeReques
     let body = read_body(response, MAX_PROBLEM_BYTES).await?;
     match ProblemDetails::read(&body, status.as_u16()) {
         Ok(problem) => Err(NodeRequestError::Refused(Box::new(problem))),
+        // The pool can hold a connection that has never been used. A node closes it after 5 s with this status, which
+        // may cross our first request.
+        Err(_) if status == StatusCode::REQUEST_TIMEOUT => {
+            Err(NodeRequestError::Broken("the server closed it before the request arrived".to_owned()))
+        }
         Err(_) => Err(NodeRequestError::Status(status.as_u16())),
     }
 }
@@ -92,4 +97,33 @@ pub(crate) async fn read_body_with_progress(
         on_chunk();
     }
     Ok(body.freeze())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Returns the error for a response with this status and no body.
+    async fn error_for(status: u16) -> NodeRequestError {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        let server = async {
+            let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
+            while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+            let response = format!("HTTP/1.1 {status} Error\r\ncontent-length: 0\r\n\r\n");
+            lines.get_mut().write_all(response.as_bytes()).await.unwrap();
+        };
+        let client = build_http_client(&ClientSettings::new(Vec::new(), 1)).unwrap();
+        tokio::join!(send(client.get(url)), server).0.unwrap_err()
+    }
+
+    #[tokio::test]
+    async fn request_is_retried_if_the_node_closes_an_unused_connection() {
+        let error = error_for(408).await;
+        assert!(matches!(error, NodeRequestError::Broken(_)) && error.is_retryable(), "{error}");
+        assert!(!error_for(404).await.is_retryable());
+    }
 }
