@@ -169,7 +169,7 @@ async fn node_is_avoided_only_after_it_fails_a_job_that_another_completes() {
     for (code, is_avoided) in [(ProblemCode::TooLarge, true), (ProblemCode::Internal, true), (ProblemCode::Busy, false)]
     {
         let nodes: [FakeNode; 2] = start_nodes();
-        nodes[1].configure(|script| script.load = 9.0);
+        nodes[1].configure(|script| script.load = 1000.0);
         reject_once(&nodes[0], code);
         let cluster = connect(&nodes);
         let output = cluster.run(job(1)).await.unwrap();

@@ -134,7 +134,8 @@ async fn label_request_includes_usernames_and_quota() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_picks_least_loaded_node_without_coordinator() {
     let nodes: [FakeNode; 3] = start_nodes();
-    nodes[0].configure(|script| script.load = 1.0);
+    // The client also counts round trips, so the difference in load must outweigh any scheduling delay.
+    nodes[0].configure(|script| script.load = 1000.0);
     nodes[1].configure(|script| script.load = 0.5);
     nodes[2].configure(|script| script.state = NodeState::Recovering);
     let output = connect(&nodes).run(job(1)).await.unwrap();
