@@ -21,8 +21,8 @@ use crate::raft::messages::{
 use crate::raft::types::{Snapshot, TypeConfig, Vote, log_position};
 
 impl<R: AsyncRuntime> RaftGroup<R> {
-    /// Handles an RPC that `caller` sent with [`RaftTransport::call`]. The response is empty only if it cannot be
-    /// encoded.
+    /// Handles an RPC that `caller` sent with [`RaftTransport::call`](crate::raft::RaftTransport::call). The response
+    /// is empty only if it cannot be encoded.
     ///
     /// `handle_write` executes writes that were forwarded to the leader.
     pub async fn receive(
