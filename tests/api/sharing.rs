@@ -235,6 +235,8 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
             fixture.cluster.signal(id, signal);
         }
     };
+    // A kill can leave an empty file, before the entry is written or while it is removed.
+    let has_pending_entry = || fs::metadata(journal_path(&fixture, "bob")).is_ok_and(|file| file.len() > 0);
     for index in 0..VIEWS {
         let view = format!("view --input @sealed.png --user bob -o @{index}.png");
         // The first client is guaranteed to be killed mid-request, because its view cannot commit. The others are
@@ -246,7 +248,7 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
         let mut client = client.stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
         // The whole operation takes a few milliseconds, so poll faster than `wait_for`.
         let deadline = now() + WAIT_TIMEOUT;
-        while !journal_path(&fixture, "bob").exists() && client.try_wait().unwrap().is_none() {
+        while !has_pending_entry() && client.try_wait().unwrap().is_none() {
             assert!(now() < deadline, "view {index}: the client neither sent its request nor exited");
             tokio::task::yield_now().await;
         }
@@ -256,8 +258,7 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
             signal_followers(Signal::CONT);
             fixture.cluster.wait_until_stable().await;
         }
-        let (has_entry, has_image) =
-            (journal_path(&fixture, "bob").exists(), fixture.path(&format!("{index}.png")).exists());
+        let (has_entry, has_image) = (has_pending_entry(), fixture.path(&format!("{index}.png")).exists());
         killed_in_flight += u64::from(has_entry && !has_image);
         // The journal entry is deleted last. If the client is killed after writing the image but before that deletion,
         // the next run reuses the same view. There is no next run after the last iteration.
