@@ -89,7 +89,7 @@ async fn cluster_is_restored_from_backup() {
     assert!(stdout.contains("spent views and revoked permissions are restored"), "{stdout}");
     assert!(stdout.contains(&format!("client members add 2 {}", cluster.http_address(2))), "{stdout}");
     // Restoring a second node would create a second cluster.
-    let expected = "node 1 on this machine has data that is at least as recent as the backup";
+    let expected = "this machine has data for node 1 that is at least as recent as the backup";
     assert_fails(&cluster, "restore saved.icb 2", 1, expected);
     cluster.spawn(1);
     cluster.wait_until_stable().await;

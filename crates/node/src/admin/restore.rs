@@ -345,9 +345,10 @@ impl DisasterRecoveryPlan {
     }
 }
 
+/// Returns e.g. `node 1` or `nodes 1 and 2`.
 fn format_node_ids(peers: &[(MemberId, ExportedState)]) -> String {
-    let nodes: Vec<NodeId> = peers.iter().map(|(member, _)| member.node).collect();
-    format::format_list(nodes)
+    let noun = if peers.len() == 1 { "node" } else { "nodes" };
+    format!("{noun} {}", format::format_list(peers.iter().map(|(member, _)| member.node)))
 }
 
 /// Checks that the secrets contain every required key. Keys retired since the backup are accepted, because the secrets

@@ -25,7 +25,7 @@ pub enum DisasterRecoveryError {
     )]
     ForeignSecrets { path: PathBuf, key: KeyId },
     #[error(
-        "node {nodes} on this machine has data that is at least as recent as the backup; hint: run `cloud-node up` \
+        "this machine has data for {nodes} that is at least as recent as the backup; hint: run `cloud-node up` \
          if a majority of the nodes still have their data, or otherwise `cloud-node rescue NODE` (to use the backup \
          anyway, first delete that data with `cloud-node reset NODE`)"
     )]
@@ -36,7 +36,7 @@ pub enum DisasterRecoveryError {
     )]
     WentOn { heir: NodeId, id: NodeId },
     #[error(
-        "this machine also has data for node {nodes}, which forms a majority with node {id}; hint: run `cloud-node \
+        "this machine also has data for {nodes}, which forms a majority with node {id}; hint: run `cloud-node \
          up` to start them without data loss or, if they can no longer reach each other, move the other directories \
          aside first"
     )]
