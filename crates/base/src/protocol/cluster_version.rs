@@ -10,8 +10,8 @@
 //! 2. An addition is not sent, logged or stored until the cluster version enables it. This also applies to rules that
 //!    all nodes must agree on, such as the effect of a ledger command or a ledger limit.
 //!
-//! A release without such additions needs no new version. Versions 7 to 9 are frozen (`tests/levels/`). Version 10 may
-//! change until 0.4.0 is released. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.
+//! A release without such additions needs no new version. Versions 7 to 10 are frozen (`tests/levels/`). Version 11 may
+//! change until 0.5.0 is released. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.
 
 use std::fmt;
 
@@ -25,11 +25,12 @@ use utoipa::ToSchema;
 pub struct ClusterVersion(pub u16);
 
 /// The first release of each cluster version, oldest first.
-const RELEASES: [(ClusterVersion, &str); 4] = [
+const RELEASES: [(ClusterVersion, &str); 5] = [
     (ClusterVersion(7), "0.1.0"),
     (ClusterVersion(8), "0.2.0"),
     (ClusterVersion(9), "0.3.0"),
     (ClusterVersion(10), "0.4.0"),
+    (ClusterVersion(11), "0.5.0"),
 ];
 
 impl ClusterVersion {
@@ -42,7 +43,7 @@ impl ClusterVersion {
     /// The first version with blob storage.
     pub const BLOB_STORAGE: ClusterVersion = ClusterVersion(8);
     /// The newest version that this binary supports.
-    pub const NEWEST: ClusterVersion = ClusterVersion(10);
+    pub const NEWEST: ClusterVersion = ClusterVersion(11);
     /// The first version in which all nodes accept invitations bound to a user name.
     pub const NAMED_INVITATIONS: ClusterVersion = ClusterVersion(8);
     /// The first version that stores an invitation and its receipt atomically.
@@ -71,6 +72,8 @@ impl ClusterVersion {
     pub const OWN_IMAGE_EXPIRY: ClusterVersion = ClusterVersion(10);
     /// The first version in which a follower reports a member's new address to the leader.
     pub const ADDRESS_REPORTS: ClusterVersion = ClusterVersion(10);
+    /// The first version whose heartbeats acknowledge those of the peers.
+    pub const HEARTBEAT_ACKS: ClusterVersion = ClusterVersion(11);
 }
 
 impl Default for ClusterVersion {
