@@ -101,29 +101,22 @@ async fn data_directories_are_owner_only() {
 /// a warning and starts anyway.
 #[cfg(unix)]
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to run a node as another user"]
 async fn world_readable_directory_warns_at_startup() {
     use std::os::unix::fs::PermissionsExt;
     use std::os::unix::process::CommandExt;
 
     const NOBODY_UID: u32 = 65534;
     let mut cluster = TestCluster::configure(1, "");
-    let binary = cluster.binary.clone();
-    let unprivileged_command = |arguments: &[&str]| {
-        let mut command = Command::new(&binary);
-        command.args(arguments).uid(NOBODY_UID);
-        command
-    };
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root || !unprivileged_command(&["--version"]).output().is_ok_and(|output| output.status.success()) {
-        println!("skipped: cannot run the binary as another user");
-        return;
-    }
+    // The other user may have no access to the build directory.
+    let binary = cluster.directory().join("cloud-node");
+    fs::hard_link(&cluster.binary, &binary).or_else(|_| fs::copy(&cluster.binary, &binary).map(drop)).unwrap();
     let (config, node_dir) = (cluster.directory().join("cluster.toml"), cluster.directory().join("data/node-1"));
     fs::create_dir_all(&node_dir).unwrap();
     for directory in node_dir.ancestors().take(3) {
         fs::set_permissions(directory, fs::Permissions::from_mode(0o777)).unwrap();
     }
-    cluster.spawn_with_command(1, &mut unprivileged_command(&["1", "--config", path_str(&config)]));
+    cluster.spawn_with_command(1, Command::new(binary).args(["1", "--config", path_str(&config)]).uid(NOBODY_UID));
     cluster.wait_until_stable().await;
     wait_for_log(&cluster, 1, &format!("chmod 700 {}", node_dir.display())).await;
 }

@@ -316,7 +316,17 @@ fn wrong_cluster_key_and_wrong_data_key_are_rejected() {
     assert_eq!(error, ImageError::WrongKey { file: test_key().id(), own: other.id() });
     assert!(unseal_with_data_key(&file, &seal_keys(1).data_key, &ImageSizeLimits::default()).unwrap() == original);
     assert!(unseal_with_data_key(&file, &seal_keys(2).data_key, &ImageSizeLimits::default()).is_err());
-    assert!(!format!("{:?} {:?}", test_key(), seal_keys(1)).contains("07, 07"));
+}
+
+#[test]
+fn debug_output_omits_keys() {
+    let keys = seal_keys(1);
+    let text = format!("{keys:?} {keys:02x?}");
+    for key in [[7; 32], keys.data_key.0] {
+        for leak in [format!("{key:?}"), format!("{key:02x?}"), format!("{:02x}", key[0]).repeat(32)] {
+            assert!(!text.contains(&leak), "{text}");
+        }
+    }
 }
 
 /// Regression test from fuzzing: the stored form is uncompressed, so labeling could produce a file too large to read
