@@ -51,6 +51,26 @@ fn failed_join_names_the_cause_and_changes_nothing() {
 }
 
 #[test]
+fn code_ends_with_the_admin_token() {
+    let (first, mut code) = create();
+    let computer = Computer::on_loopback("");
+    for _ in 0..2 {
+        first.retry("cloud-node key new-token");
+        computer.run("client join", &code).expect_failure(5, "different admin token");
+        code = first.retry("cloud-node code");
+        assert_eq!(computer.run("client join", &code).code, Some(0));
+    }
+
+    let mut second = Computer::on_loopback(RELAXED_TIMINGS);
+    second.start(&format!("cloud-node join {}", location()), &code);
+    second.wait_for_log("is a voter");
+    // The first node is left without a quorum.
+    second.kill();
+    first.retry("cloud-node key new-token");
+    Computer::on_loopback("").run("client join", &code).expect_failure(5, "different admin token");
+}
+
+#[test]
 fn concurrent_joins_get_different_ids() {
     let (first, code) = create();
     let mut others = [(); 2].map(|()| Computer::on_loopback(RELAXED_TIMINGS));

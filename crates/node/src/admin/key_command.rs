@@ -83,15 +83,16 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
 /// # Errors
 /// Fails if there are no secrets, or on file errors.
 pub fn rotate_admin_token(location: &ClusterKeyLocation) -> Result<String, NodeError> {
-    let mut text =
-        String::from("Created a new admin token. The old token and all read-only tokens are no longer valid.\n");
+    let mut text = String::from(
+        "Created a new admin token. The old token, all read-only tokens and the join code are no longer valid.\n",
+    );
     match location {
         ClusterKeyLocation::Directory(path) => {
             AdminToken::renew(path)?;
             let _ = writeln!(text, "Nodes that use the secrets in {} will pick it up within a second.", path.display());
             if JoinedNode::exists(&ClusterConfig { secrets: Some(path.clone()), ..ClusterConfig::default() }) {
-                text += "The other servers accept the old token until you copy admin.token to them. Then run `cloud-node \
-                         code`, and repeat `client join` on each client computer.\n";
+                text += "The other servers accept the old token and join code until you copy admin.token to them. Then \
+                         run `cloud-node code`, and repeat `client join` on each client computer.\n";
             }
         }
         ClusterKeyLocation::Bundles(out) => {

@@ -38,9 +38,18 @@ impl AdminTokenFile {
 
     /// Returns the current token. If the file is unreadable, the previous token remains valid.
     pub fn token(&self) -> AdminToken {
+        self.token_within(RELOAD_INTERVAL)
+    }
+
+    /// Like [`AdminTokenFile::token`], but always reads the file.
+    pub(super) fn reload(&self) -> AdminToken {
+        self.token_within(Duration::ZERO)
+    }
+
+    fn token_within(&self, max_age: Duration) -> AdminToken {
         let mut cached = self.cached.lock();
         let now = now();
-        if now.since(cached.checked_at) >= RELOAD_INTERVAL {
+        if now.since(cached.checked_at) >= max_age {
             cached.checked_at = now;
             let read_error = match AdminToken::read(&self.path) {
                 Ok(token) => {

@@ -42,8 +42,8 @@ impl GuessLimiter {
 
 /// Create a join code
 ///
-/// The code admits any number of computers until it expires, and gives them full control of the cluster. It replaces
-/// the previous code.
+/// The code admits any number of computers until it expires or the admin token is replaced, and gives them full control
+/// of the cluster. It replaces the previous code.
 #[utoipa::path(post, path = route::JOIN_CODE, operation_id = "join_code_create", tag = "cluster",
     request_body = JoinCodeRequest, security(("admin_token" = [])),
     responses((status = 200, description = "The new code", body = JoinCodeResponse), InvitationErrors))]
@@ -67,7 +67,7 @@ pub async fn create_code(
     }
     // A code lists only the first few nodes, and this one is known to be running.
     nodes.sort_by_key(|address| *address != node.shared.place.http);
-    let (secret, until) = node.create_join_code(request.0.for_ms).await?;
+    let (secret, until) = node.create_join_code(&access.token.reload(), request.0.for_ms).await?;
     let code = JoinCode { secret, until, authority: access.authority, nodes }.to_string();
     let mut response = HttpResponse::Ok();
     response.extensions_mut().insert(AdminAction("join code created".to_owned()));
@@ -103,6 +103,20 @@ pub async fn join(
     if !node.is_join_secret(&secret) {
         guesses.admit()?;
     }
+    // The file is read, because it is the file that the caller would receive.
+    let check_token = || match node.is_code_of_other_token(&secret, &access.token.reload()) {
+        true => Err(ApiError::new(
+            ProblemCode::Denied,
+            format!(
+                "the join code was issued under a different admin token than that of node {}; hint: copy the current \
+                 admin.token to every server, then run `cloud-node code` on one of them for a new code",
+                node.shared.node()
+            ),
+        )),
+        false => Ok(()),
+    };
+    // This check needs no quorum.
+    check_token()?;
     node.ledger.read_barrier().await?;
     if !node.is_join_secret(&secret) {
         let cause = if until <= node.rights.date() { "has expired" } else { "was revoked or replaced by a newer one" };
@@ -121,6 +135,8 @@ pub async fn join(
     };
     let secrets = spawn_blocking(read_secrets).await;
     let secrets = secrets.map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))??;
+    // The token may have been replaced meanwhile, or this replica may only now have learned of the code.
+    check_token()?;
     let id = match &joining {
         Some(joining) => Some(node.admit_joining_node(joining).await?),
         None => None,

@@ -7,12 +7,14 @@
 //! |---|---|
 //! | a constant | Only the code with this expiry time is valid. Overwriting the entry replaces or revokes the code. |
 //! | a code's secret | The code exists. |
+//! | a code's secret and a constant | The code is bound to an admin token. Codes from releases before 0.5.0 are not. |
+//! | a code's secret and an admin token | The code was issued under this token. |
 //! | a node ID | The ID is reserved for a joining node. |
 //! | a node ID and an address | That node has the reservation, and gets the same ID if it asks again. |
 
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::random_bytes;
+use image_cloud_base::config::secrets::{AdminToken, random_bytes};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -47,14 +49,23 @@ fn code_entry(secret: &str) -> InvitationId {
     entry(&format!("code {secret}"))
 }
 
+fn bound_entry(secret: &str) -> InvitationId {
+    entry(&format!("bound {secret}"))
+}
+
+fn token_entry(secret: &str, token: &AdminToken) -> InvitationId {
+    entry(&format!("token {} for {secret}", token.secret()))
+}
+
 fn conflict(detail: String) -> ProblemDetails {
     ProblemDetails::new(ProblemCode::Conflict, detail)
 }
 
 impl Node {
-    /// Creates a join code, which replaces the previous one. Returns its secret and expiry time.
+    /// Creates a join code, which replaces the previous one and ends with `token`. Returns its secret and expiry time.
     pub(crate) async fn create_join_code(
         &self,
+        token: &AdminToken,
         for_ms: u64,
     ) -> Result<([u8; SECRET_BYTES], UnixMillis), ProblemDetails> {
         if self.ledger.raft.cluster_version() < ClusterVersion::INVITATION_RECEIPTS {
@@ -63,7 +74,9 @@ impl Node {
         }
         let secret = random_bytes().map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
         let until = UnixMillis(self.rights.date().0.saturating_add(for_ms));
-        for invitation in [code_entry(&encode_secret(&secret)), entry(CURRENT_CODE)] {
+        let text = encode_secret(&secret);
+        // In this order, a lagging replica that knows the code also knows its token.
+        for invitation in [token_entry(&text, token), bound_entry(&text), code_entry(&text), entry(CURRENT_CODE)] {
             self.submit(UserAccountCommand::Invite { invitation, until }).await?;
         }
         Ok((secret, until))
@@ -77,6 +90,14 @@ impl Node {
     pub(crate) fn is_join_secret(&self, secret: &str) -> bool {
         let until = self.expiry(code_entry(secret));
         until.is_some_and(|until| until > self.rights.date()) && until == self.expiry(entry(CURRENT_CODE))
+    }
+
+    /// Whether the local state knows this code, and shows that it was not issued under `token`.
+    pub(crate) fn is_code_of_other_token(&self, secret: &str, token: &AdminToken) -> bool {
+        let exists = |entry| self.expiry(entry).is_some();
+        exists(code_entry(secret))
+            && !exists(token_entry(secret, token))
+            && (exists(bound_entry(secret)) || token.is_replacement())
     }
 
     /// Checks that a node can join, and returns its ID.

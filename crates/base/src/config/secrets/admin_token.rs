@@ -10,6 +10,10 @@ use super::files::{self, SecretDirectory};
 pub const ADMIN_TOKEN_FILE: &str = "admin.token";
 const TOKEN_HEX_LEN: usize = 64;
 
+/// The first digits of every token that replaces another. The token is copied between computers, so it must carry this
+/// mark itself.
+const REPLACEMENT_PREFIX: &str = "00000001";
+
 /// An admin token. Redacted in `Debug` output.
 #[derive(Clone)]
 pub struct AdminToken(String);
@@ -36,7 +40,14 @@ impl AdminToken {
     pub fn renew(directory: &Path) -> Result<(), SecretsError> {
         let directory = SecretDirectory::open(directory)?;
         directory.existing_path(ADMIN_TOKEN_FILE)?;
-        directory.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())
+        let mut token = AdminToken::generate()?;
+        token.0.replace_range(..REPLACEMENT_PREFIX.len(), REPLACEMENT_PREFIX);
+        directory.write(ADMIN_TOKEN_FILE, &token.to_file_contents())
+    }
+
+    /// Whether this token replaced another, in release 0.5.0 or later.
+    pub fn is_replacement(&self) -> bool {
+        self.0.starts_with(REPLACEMENT_PREFIX)
     }
 
     /// Reads a token from a file with mode 0600.

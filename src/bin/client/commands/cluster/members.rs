@@ -119,7 +119,7 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
     };
     notify(&response.done);
     response.members.warnings.iter().for_each(warn);
-    old_certificate_warnings(&before, &response.members).for_each(warn);
+    leftover_secret_warnings(&before, &response.members).for_each(warn);
     if let MembersSubcommand::Add(member) | MembersSubcommand::Replace { member, .. } = command {
         let url = cluster.url_of(&member.address);
         if matches!(command, MembersSubcommand::Replace { force: false, .. }) {
@@ -129,8 +129,8 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
     print_members(&response.members, arguments.output)
 }
 
-/// Warns about each machine that has left the cluster, because certificates cannot be revoked.
-fn old_certificate_warnings(before: &MemberList, after: &MemberList) -> impl Iterator<Item = String> {
+/// Warns about each machine that has left the cluster, because it keeps its secrets.
+fn leftover_secret_warnings(before: &MemberList, after: &MemberList) -> impl Iterator<Item = String> {
     let host = |member: &MemberStatus| member.address.rsplit_once(':').map(|(host, _)| host.to_owned());
     let has_left = move |old: &&MemberStatus| {
         let is_remote = old.address.parse::<HostAndPort>().is_ok_and(|address| !address.is_loopback());
@@ -138,8 +138,9 @@ fn old_certificate_warnings(before: &MemberList, after: &MemberList) -> impl Ite
     };
     before.members.iter().filter(has_left).map(|MemberStatus { node, address, .. }| {
         format!(
-            "the certificate of the former node {node} at {address} remains valid, so that machine can still \
-             impersonate a node; hint: delete its secrets (data/cluster, or its bundle), or erase its disk"
+            "the computer of the former node {node} at {address} still has the admin token, and can still impersonate a \
+             node; hint: run `cloud-node key new-token` on a remaining server. That does not revoke the certificate, CA \
+             key or cluster key on the removed computer, so also delete its secrets (data/cluster, or its bundle)"
         )
     })
 }
@@ -239,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_certificate_is_mentioned_only_if_its_machine_leaves() {
+    fn leftover_secrets_are_mentioned_only_if_their_machine_leaves() {
         let list = |incarnation, address: &str| MemberList {
             node: NodeId(1),
             leads: true,
@@ -260,7 +261,7 @@ mod tests {
         };
         let before = list(1, "10.0.0.2:8001");
         let changes = [list(2, "10.0.0.4:8001"), list(2, "10.0.0.2:8002"), list(1, "10.0.0.4:8001")];
-        assert_eq!(changes.map(|after| old_certificate_warnings(&before, &after).count()), [1, 0, 0]);
+        assert_eq!(changes.map(|after| leftover_secret_warnings(&before, &after).count()), [1, 0, 0]);
     }
 
     #[test]
