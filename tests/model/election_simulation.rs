@@ -1,5 +1,5 @@
 //! End-to-end elections in virtual time, using the production cores and Raft. Leaders are killed, partitioned or paused
-//! while votes are dropped and loads fluctuate. See `sim::stage` for which parts are simulated.
+//! while votes are dropped and loads fluctuate. See `sim::node_cluster` for which parts are simulated.
 //!
 //! `ELECTIONS=10000 cargo test --profile optimized --test model election_simulation` runs more elections, and
 //! `ELECTION_SEED=17` replays one.

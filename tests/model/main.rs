@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod build_profiles;
+mod cluster_simulation;
 #[cfg(target_os = "linux")] // Records system calls with LD_PRELOAD.
 mod crash_points;
 mod election_history;

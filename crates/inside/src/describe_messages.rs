@@ -81,7 +81,7 @@ pub fn describe_message(
     freezes_loads: bool,
 ) -> Option<MessageDescription> {
     match content {
-        SimMessageBody::Heartbeat(_) | SimMessageBody::StateSync => None,
+        SimMessageBody::Heartbeat(_) | SimMessageBody::StateSync | SimMessageBody::Forwarded => None,
         SimMessageBody::Election(message) => describe_election_message(message, to, freezes_loads),
         SimMessageBody::Request(request) => {
             describe_raft_request(&codec::decode::<RaftRequestEnvelope>(request).ok()?.request)

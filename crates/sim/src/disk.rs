@@ -18,6 +18,9 @@ use rand::{RngExt, SeedableRng};
 
 use crate::clock::now;
 
+/// How often a sync checks whether its disk is still stalled.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// The persistent state of a Raft log.
 #[derive(Clone, Default)]
 pub struct PersistedRaftLog {
@@ -75,7 +78,7 @@ pub struct SimDisk {
     pub visible: PersistedRaftLog,
     synced: PersistedRaftLog,
     pending: VecDeque<RaftLogWrite>,
-    write_count: u64,
+    pub write_count: u64,
     /// Incremented on each crash. Writes through handles from earlier epochs are ignored.
     epoch: u64,
     /// While set, no sync completes.
@@ -92,6 +95,11 @@ pub struct SimDisk {
 }
 
 impl SimDisk {
+    /// Whether a write is waiting for its sync. Purges and commit positions start none.
+    fn is_syncing(&self) -> bool {
+        self.pending.iter().any(|write| !matches!(write, RaftLogWrite::Purge(_) | RaftLogWrite::Committed(_)))
+    }
+
     /// Schedules a slow sync and returns the time until it completes, or `None` if the disk is not slow. As in the real
     /// log, all writes that arrive during one sync share the next.
     fn schedule_slow_sync(&mut self) -> Option<Duration> {
@@ -148,7 +156,8 @@ impl SharedSimDisk {
 
     /// Stalls the disk, or resumes it so that pending syncs complete.
     pub fn set_stalled(&self, is_stalled: bool) {
-        self.lock().stalled_since = is_stalled.then(now);
+        let since = &mut self.lock().stalled_since;
+        *since = since.or(Some(now())).filter(|_| is_stalled);
     }
 
     /// Makes every later sync take a random time within `latency`. `None` restores the normal speed.
@@ -156,11 +165,17 @@ impl SharedSimDisk {
         self.lock().slow_latency = latency;
     }
 
+    /// Whether the disk is slow or stalled.
+    pub fn is_faulty(&self) -> bool {
+        let disk = self.lock();
+        disk.stalled_since.is_some() || disk.slow_latency.is_some()
+    }
+
     /// Returns how long the current sync has been running. Zero unless the disk is slow or stalled.
     pub fn pending_sync_time(&self) -> Duration {
         let (disk, now) = (self.lock(), now());
         let slow_since = disk.slow_syncs.iter().find(|sync| sync.contains(&now)).map(|sync| sync.start);
-        let stalled_since = disk.stalled_since.filter(|_| !disk.pending.is_empty());
+        let stalled_since = disk.stalled_since.filter(|_| disk.is_syncing());
         stalled_since.or(slow_since).map_or(Duration::ZERO, |since| now.since(since))
     }
 
@@ -204,6 +219,9 @@ impl SimRaftLog {
                 disk.visible.entries.range(..=up_to.index()).map(|(_, entry)| entry.clone()).collect();
             disk.purged.extend(purged);
         }
+        if disk.stalled_since.is_some() && !disk.is_syncing() {
+            disk.stalled_since = Some(now());
+        }
         disk.visible.apply(write.clone());
         disk.pending.push_back(write);
         disk.write_count += 1;
@@ -226,7 +244,7 @@ impl SimRaftLog {
         let slow_latency = self.disk.lock().schedule_slow_sync();
         SimRuntime::sleep(slow_latency.unwrap_or(latency)).await;
         while self.disk.lock().stalled_since.is_some() {
-            SimRuntime::sleep(latency).await;
+            SimRuntime::sleep(STALL_POLL_INTERVAL).await;
         }
         let mut disk = self.disk.lock();
         if disk.epoch != self.epoch {

@@ -26,8 +26,14 @@ pub enum RaftInvariant {
     Durability,
     /// Every response is consistent with a single sequential store.
     Linearizability,
-    /// The cluster makes progress once the network is healed.
+    /// A connected majority completes writes and reads, and the replicas become equal once everything heals.
     Progress,
+    /// With constant faults and loads, the term settles, and leadership moves only to a node that can lead.
+    Stability,
+    /// A running member accepts jobs, with or without a quorum.
+    JobAvailability,
+    /// Once everything heals, no member is suspected.
+    Accuracy,
     /// An election waits at most [`LOCAL_RAFT_TIMEOUT`](image_cloud_node::raft::handle::LOCAL_RAFT_TIMEOUT) for each
     /// Raft operation, and at most [`PEER_RPC_TIMEOUT`](image_cloud_node::raft::handle::PEER_RPC_TIMEOUT) for each response
     /// from another member.
@@ -192,6 +198,11 @@ impl InvariantChecker {
             }
         }
         Ok(())
+    }
+
+    /// Returns the entries that are known to be committed, in order.
+    pub fn committed_entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.committed.values().map(|(entry, _)| entry)
     }
 
     /// Returns the committed entry at an index.

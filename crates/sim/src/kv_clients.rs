@@ -5,26 +5,37 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_node::raft::RaftCommand;
+use image_cloud_base::time::MonotonicTime;
 use image_cloud_node::raft::types::{RaftCommandOutcome, log_position};
+use image_cloud_node::raft::{ProposeError, RaftCommand};
 use openraft::AsyncRuntime;
-use openraft_rt_sim::{SimInstant, SimRuntime};
+use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use super::raft_cluster::{SLOTS, SimWorld};
+use crate::clock::now;
 use crate::history::{KvRequest, KvResponse, KvResponsePayload, NEVER, RecordedKvCall, VersionedValue};
+use crate::node_cluster::SimCluster;
+use crate::raft_cluster::{SimMessageBody, SimWorld, index_of};
 
-pub const CLIENT_COUNT: usize = 4;
+const CLIENT_COUNT: usize = 4;
 const CALLS_PER_CLIENT: usize = 14;
 
 /// How long a client retries a call before giving up with an unknown outcome.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Timeout for one attempt against one node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Timeout for an attempt of [`SimClients::write_and_read`], which may have to wait for slow disks and links.
+const PATIENT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval at which that client tries the next node, without abandoning its earlier attempts.
+const HEDGE_INTERVAL: Duration = Duration::from_millis(100);
 
 const KEYS: [&str; 2] = ["a", "b"];
 const COUNTER: &str = "counter";
@@ -41,125 +52,174 @@ pub enum InjectedClientBug {
 }
 
 /// Handle to the clients and their recorded calls. Clones share the same history.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct SimClients {
+    cluster: SimCluster,
+    bug: InjectedClientBug,
     calls: Arc<Mutex<Vec<RecordedKvCall>>>,
-    finished: Arc<Mutex<usize>>,
+    running: Arc<Mutex<usize>>,
 }
 
 impl SimClients {
-    pub fn start(world: &SimWorld, bug: InjectedClientBug) -> SimClients {
-        let clients = SimClients::default();
+    pub fn new(cluster: SimCluster, bug: InjectedClientBug) -> SimClients {
+        SimClients { cluster, bug, calls: Arc::default(), running: Arc::default() }
+    }
+
+    /// Starts the clients that make random calls.
+    pub fn start(&self) {
+        *self.running.lock().unwrap() = CLIENT_COUNT;
         for client in 0..CLIENT_COUNT {
-            SimRuntime::spawn(clients.clone().run_client(world.clone(), client, bug));
+            SimRuntime::spawn(self.clone().run_client(client));
         }
-        clients
     }
 
     pub fn is_finished(&self) -> bool {
-        *self.finished.lock().unwrap() == CLIENT_COUNT
+        *self.running.lock().unwrap() == 0
     }
 
     pub fn history(&self) -> Vec<RecordedKvCall> {
         self.calls.lock().unwrap().clone()
     }
 
-    async fn run_client(self, world: SimWorld, client: usize, bug: InjectedClientBug) {
+    async fn run_client(self, client: usize) {
+        let world = &self.cluster.world;
         for round in 0..CALLS_PER_CLIENT {
             SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(0..250_000)))).await;
             let number = (client * CALLS_PER_CLIENT + round) as u64 + 1;
-            let request = world.random(|rng| random_request(rng, number));
-            self.call_with_retries(&world, client, number, request, bug).await;
+            let (start, request) = (now(), world.random(|rng| random_request(rng, number)));
+            let response = self.call_with_retries(number, &request).await;
+            self.record(client, start, request, response);
         }
-        *self.finished.lock().unwrap() += 1;
+        *self.running.lock().unwrap() -= 1;
     }
 
-    /// Retries a call until it gets a response or times out, then records it. Returns `true` if it got a response.
-    pub async fn call_with_retries(
-        &self,
-        world: &SimWorld,
-        client: usize,
-        number: u64,
-        request: KvRequest,
-        bug: InjectedClientBug,
-    ) -> bool {
-        let start = virtual_micros();
-        let mut attempts = 0;
-        let response = loop {
-            attempts += 1;
-            let id = if bug == InjectedClientBug::FreshIdOnRetry { number << 32 | attempts } else { number };
-            if let Ok(Some(response)) = SimRuntime::timeout(ATTEMPT_TIMEOUT, attempt(world, id, &request, bug)).await {
-                break Some(response);
-            }
-            if virtual_micros() - start > CALL_TIMEOUT.as_micros() as u64 {
-                break None;
+    /// Retries a call, usually against a node in the leader state, until it gets a response or times out.
+    async fn call_with_retries(&self, number: u64, request: &KvRequest) -> Option<KvResponse> {
+        let (world, start) = (&self.cluster.world, now());
+        for attempts in (1..).take_while(|_| now().since(start) <= CALL_TIMEOUT) {
+            let id = if self.bug == InjectedClientBug::FreshIdOnRetry { number << 32 | attempts } else { number };
+            let (slot, is_misdirected) = world.random(|rng| (rng.random_range(world.slots()), rng.random_bool(0.25)));
+            let index = world.leader().map(|(leader, _)| leader).filter(|_| !is_misdirected).unwrap_or(slot);
+            if let Ok(Some(response)) = SimRuntime::timeout(ATTEMPT_TIMEOUT, self.attempt(index, id, request)).await {
+                return Some(response);
             }
             SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(5_000..30_000)))).await;
-        };
-        let end = if response.is_some() { virtual_micros() } else { NEVER };
-        let has_response = response.is_some();
-        self.calls.lock().unwrap().push(RecordedKvCall { client, start, end, request, response });
-        has_response
+        }
+        None
     }
-}
 
-/// Makes one attempt against one node, usually a node in the leader state.
-async fn attempt(world: &SimWorld, id: u64, request: &KvRequest, bug: InjectedClientBug) -> Option<KvResponse> {
-    let (random_slot, is_misdirected, is_duplicated) =
-        world.random(|rng| (rng.random_range(0..SLOTS), rng.random_bool(0.25), rng.random_bool(0.1)));
-    let index = world.leader().map(|(leader, _)| leader).filter(|_| !is_misdirected).unwrap_or(random_slot);
-    let (group, epoch) = world.running_group(index)?;
-    network_delay(world).await;
-    let response = match request {
-        KvRequest::Write(operations) => {
-            let id = RequestId(u128::from(id).to_be_bytes());
-            let write = LedgerWriteCommand::kv(id, operations.clone());
-            // A client that retries early can send a duplicate, so one entry may contain the same request twice.
-            let writes = vec![write; if is_duplicated { 2 } else { 1 }].into();
-            let timestamp = LedgerTime(virtual_micros() / 1000);
-            let applied = group
-                .propose(RaftCommand::Ledger { stamp: timestamp, date: UnixMillis(timestamp.0), writes })
-                .await
-                .ok()?;
-            let RaftCommandOutcome::Answered(responses) = applied.outcome else { return None };
-            let response = responses.into_iter().last()?;
-            let payload =
-                KvResponsePayload::from_write(response.kv().map(<[_]>::to_vec).map_err(|rejection| rejection.why));
-            KvResponse { commit: response.commit, revision: response.revision, payload }
+    /// Completes a write and then a linearizable read, as a client that reaches only `nodes`. Never gives up.
+    pub async fn write_and_read(self, nodes: Vec<usize>) {
+        let number = self.cluster.world.random(|rng| rng.random_range(1 << 62..u64::MAX));
+        let put = KvOperation::Put { key: "probe".into(), value: format!("v{number}").into(), expires_in_ms: None };
+        for request in [KvRequest::Write(vec![put]), KvRequest::List] {
+            let (start, mut attempts, mut targets) = (now(), FuturesUnordered::new(), nodes.iter().cycle());
+            let response = loop {
+                let attempt = self.attempt(*targets.next().unwrap(), number, &request);
+                attempts.push(SimRuntime::timeout(PATIENT_ATTEMPT_TIMEOUT, attempt));
+                let first_response = async {
+                    while let Some(result) = attempts.next().await {
+                        let Ok(Some(response)) = result else { continue };
+                        return response;
+                    }
+                    std::future::pending().await
+                };
+                if let Ok(response) = SimRuntime::timeout(HEDGE_INTERVAL, first_response).await {
+                    break response;
+                }
+            };
+            drop(attempts);
+            self.record(CLIENT_COUNT, start, request, Some(response));
         }
-        KvRequest::Get(_) | KvRequest::List => {
-            if bug != InjectedClientBug::StaleReads {
-                group.read_barrier().await.ok()?;
+    }
+
+    fn record(&self, client: usize, start: MonotonicTime, request: KvRequest, response: Option<KvResponse>) {
+        let end = if response.is_some() { now().0 } else { NEVER };
+        self.calls.lock().unwrap().push(RecordedKvCall { client, start: start.0, end, request, response });
+    }
+
+    /// Makes one attempt against one node.
+    async fn attempt(&self, index: usize, id: u64, request: &KvRequest) -> Option<KvResponse> {
+        let (world, epoch) = (&self.cluster.world, self.cluster.world.epoch(index));
+        network_delay(world).await;
+        let is_serving = async || {
+            world.wait_until_scheduled(index, epoch).await
+                && self.cluster.inspect(index, |core| core.has_failed()) == Some(false)
+        };
+        is_serving().await.then_some(())?;
+        let response = self.handle(index, id, request).await.filter(|_| world.epoch(index) == epoch)?;
+        is_serving().await.then_some(())?;
+        network_delay(world).await;
+        Some(response)
+    }
+
+    /// Runs `step` on the leader. As on a real node, a follower forwards it only if it knows a coordinator.
+    async fn on_leader<T, F>(&self, index: usize, step: impl FnOnce(usize) -> F) -> Option<T>
+    where
+        F: Future<Output = Option<T>>,
+    {
+        let world = &self.cluster.world;
+        let leader = match world.running_group(index)?.0.ensure_leader() {
+            Ok(()) => return step(index).await,
+            Err(ProposeError::NotLeader { leader }) => index_of(leader?.node),
+            Err(_) => return None,
+        };
+        self.cluster.inspect(index, |core| core.election.coordinator())??;
+        let epoch = world.epoch(leader);
+        world.transmit(index, leader, SimMessageBody::Forwarded).await.then_some(())?;
+        let result = step(leader).await;
+        world.wait_until_scheduled(leader, epoch).await.then_some(())?;
+        world.transmit(leader, index, SimMessageBody::Forwarded).await.then_some(result)?
+    }
+
+    async fn handle(&self, index: usize, id: u64, request: &KvRequest) -> Option<KvResponse> {
+        let world = &self.cluster.world;
+        let (group, _) = world.running_group(index)?;
+        Some(match request {
+            KvRequest::Write(operations) => {
+                let write = LedgerWriteCommand::kv(RequestId(u128::from(id).to_be_bytes()), operations.clone());
+                // A client that retries early can send a duplicate, so one entry may contain the same request twice.
+                let writes = vec![write; if world.random(|rng| rng.random_bool(0.1)) { 2 } else { 1 }].into();
+                let millis = now().0 / 1000;
+                let command = RaftCommand::Ledger { stamp: LedgerTime(millis), date: UnixMillis(millis), writes };
+                let applied = self.on_leader(index, |leader| world.commit(leader, command)).await?;
+                let RaftCommandOutcome::Answered(responses) = applied.outcome else { return None };
+                let response = responses.into_iter().last()?;
+                let payload =
+                    KvResponsePayload::from_write(response.kv().map(<[_]>::to_vec).map_err(|rejection| rejection.why));
+                KvResponse { commit: response.commit, revision: response.revision, payload }
             }
-            let applied = group.machine().applied();
-            let ledger = applied.state.ledger();
-            let entries = match request {
-                KvRequest::Get(key) => ledger.get(key).into_iter().collect(),
-                _ => ledger.list(b"", None, usize::MAX).items,
-            };
-            let to_versioned = |entry: image_cloud_base::protocol::ledger::VersionedKeyValue| {
-                let (create_revision, mod_revision) = (entry.create_revision, entry.mod_revision);
-                (
-                    entry.key,
-                    VersionedValue { value: entry.value, create_revision, mod_revision, version: entry.version },
-                )
-            };
-            let payload = KvResponsePayload::Found(entries.into_iter().map(to_versioned).collect());
-            KvResponse { commit: log_position(applied.last).length, revision: ledger.revision(), payload }
-        }
-    };
-    // The response is lost if the node was killed in the meantime.
-    let is_alive = world.running_group(index).is_some_and(|(_, current_epoch)| current_epoch == epoch);
-    network_delay(world).await;
-    is_alive.then_some(response)
+            KvRequest::Get(_) | KvRequest::List => {
+                let read_index = |leader| async move {
+                    let (group, _) = world.running_group(leader)?;
+                    group.read_barrier().await.ok()?;
+                    Some(log_position(group.machine().applied().last).length)
+                };
+                if self.bug != InjectedClientBug::StaleReads {
+                    group.wait_until_applied(self.on_leader(index, read_index).await?).await.ok()?;
+                }
+                let applied = group.machine().applied();
+                let ledger = applied.state.ledger();
+                let entries = match request {
+                    KvRequest::Get(key) => ledger.get(key).into_iter().collect(),
+                    _ => ledger.list(b"", None, usize::MAX).items,
+                };
+                let to_versioned = |entry: image_cloud_base::protocol::ledger::VersionedKeyValue| {
+                    let (create_revision, mod_revision) = (entry.create_revision, entry.mod_revision);
+                    (
+                        entry.key,
+                        VersionedValue { value: entry.value, create_revision, mod_revision, version: entry.version },
+                    )
+                };
+                let payload = KvResponsePayload::Found(entries.into_iter().map(to_versioned).collect());
+                KvResponse { commit: log_position(applied.last).length, revision: ledger.revision(), payload }
+            }
+        })
+    }
 }
 
 async fn network_delay(world: &SimWorld) {
     SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(50..1_000)))).await;
-}
-
-fn virtual_micros() -> u64 {
-    SimInstant::try_now().map_or(0, |now| now.elapsed_since_start().as_micros() as u64)
 }
 
 fn random_request(rng: &mut SmallRng, number: u64) -> KvRequest {

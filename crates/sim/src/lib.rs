@@ -10,3 +10,5 @@ pub mod invariants;
 pub mod kv_clients;
 pub mod node_cluster;
 pub mod raft_cluster;
+pub mod random_faults;
+pub mod script;

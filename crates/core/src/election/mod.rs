@@ -457,6 +457,11 @@ impl Election {
         })
     }
 
+    /// Whether this node suspects that `node` has failed.
+    pub fn suspects(&self, node: NodeId) -> bool {
+        self.suspected.contains_key(&node)
+    }
+
     /// Returns this node's current election phase.
     pub fn phase(&self) -> ElectionPhase {
         match (self.candidate.running(), &self.transfer, &self.round) {

@@ -11,17 +11,20 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as Api
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, ChangeMembers, Precondition, ServerState};
 use thiserror::Error;
-use tokio::sync::watch;
 
 use crate::raft::error::RaftError;
 use crate::raft::handle::RaftGroup;
-use crate::raft::types::{StoredMembership, Tokio, TypeConfig, log_position};
+use crate::raft::types::{StoredMembership, TypeConfig, log_position};
 
 /// Time to wait for a change to commit before its outcome is reported as unknown.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between checks of a new member's replication progress.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Time after which a joint configuration is considered abandoned by the leader that started it. The current leader
+/// then completes the change.
+const JOINT_CONFIG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A membership change that failed or has an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -64,7 +67,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Returns the log positions of the effective, committed and applied memberships. [`RaftGroup::membership`] is
     /// derived from these three and changes only when one of them does.
-    pub(crate) fn membership_positions(&self) -> [u64; 3] {
+    pub fn membership_positions(&self) -> [u64; 3] {
         let server_metrics = self.raft().server_metrics().borrow_watched().clone();
         let applied = *self.machine().applied().membership.log_id();
         [*server_metrics.membership_config.log_id(), *server_metrics.committed_membership_config.log_id(), applied]
@@ -146,6 +149,29 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         self.propose_membership_change(membership, ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
+    /// Completes the membership changes that a previous leader left unfinished. Runs until Raft stops.
+    pub async fn finish_abandoned_changes(self) {
+        let mut server_metrics = self.raft().server_metrics();
+        loop {
+            let membership = self.membership();
+            if !membership.is_changing() {
+                let Ok(()) = server_metrics.changed().await else { return };
+                continue;
+            }
+            TypeConfig::<R>::sleep(JOINT_CONFIG_TIMEOUT).await;
+            if self.membership() == membership {
+                match self.finish_change(&membership).await {
+                    Ok(()) => {}
+                    Err(MembershipError::Stopped(_)) => return,
+                    // Every node tries, but only the leader can succeed.
+                    Err(error) => {
+                        verbose!("node {}: cannot complete the pending membership change: {error}", self.me())
+                    }
+                }
+            }
+        }
+    }
+
     async fn propose_membership_change(
         &self,
         membership: &Membership,
@@ -177,29 +203,6 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
             | ClientWriteError::PreconditionFailed(_) => MembershipError::Changed,
             other => MembershipError::Unknown(other.to_string()),
-        }
-    }
-}
-
-/// Time after which a joint configuration is considered abandoned by the leader that started it. The current leader
-/// then completes the change.
-const JOINT_CONFIG_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Completes membership changes that a previous leader left unfinished. Runs until Raft stops.
-pub(super) async fn finish_stalled_membership_changes(
-    group: RaftGroup<Tokio>,
-    mut memberships: watch::Receiver<Membership>,
-) {
-    while memberships.wait_for(Membership::is_changing).await.is_ok() {
-        let initial = group.membership();
-        tokio::time::sleep(JOINT_CONFIG_TIMEOUT).await;
-        let membership = group.membership();
-        if membership.is_changing()
-            && membership == initial
-            && let Err(error) = group.finish_change(&membership).await
-        {
-            // Every node tries, but only the leader can succeed.
-            verbose!("node {}: cannot complete the pending membership change: {error}", group.me());
         }
     }
 }

@@ -296,7 +296,7 @@ impl RaftNode {
     /// Returns how long the leader has waited for a quorum to acknowledge an entry, excluding the expected transfer
     /// time. Zero if no entry is in flight.
     pub fn quorum_wait_time(&self) -> Duration {
-        self.proposals.quorum_wait_time()
+        self.group.quorum_wait_time()
     }
 
     /// Returns how long the log has waited for an fsync to complete. Zero if none is pending.

@@ -19,7 +19,6 @@ use std::time::Duration;
 use image_cloud_base::id::Term;
 use image_cloud_base::protocol::kv::MAX_OPERATIONS;
 use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerRequest, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::peer_frame::max_transfer_time;
 use image_cloud_base::protocol::user::{MAX_NAME_BYTES, UnixMillis};
 use image_cloud_base::time;
 use image_cloud_core::group_commit::GroupCommitPolicy;
@@ -32,7 +31,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use crate::raft::cluster_clock::ClusterClock;
 use crate::raft::error::ProposeError;
 use crate::raft::handle::RaftGroup;
-use crate::raft::stall_timer::StallTimer;
 use crate::raft::types::{RaftCommand, RaftCommandOutcome, TypeConfig};
 
 /// Maximum total size of queued and in-flight writes. A single proposal may exceed it.
@@ -63,7 +61,6 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 #[derive(Clone)]
 pub(crate) struct ProposalQueue {
     queue: mpsc::Sender<QueuedProposal>,
-    quorum_timer: Arc<StallTimer>,
     slots: Arc<Semaphore>,
     in_flight_bytes: Arc<AtomicU64>,
 }
@@ -101,27 +98,13 @@ impl ProposalQueue {
         max_dedup_bytes: u64,
     ) -> ProposalQueue {
         let (queue, receiver) = mpsc::channel(capacity);
-        let quorum_timer = Arc::<StallTimer>::default();
-        drop(R::spawn(
-            ProposalBatcher::new(group, cluster_clock, receiver, max_dedup_bytes, quorum_timer.clone()).run(),
-        ));
-        ProposalQueue {
-            queue,
-            quorum_timer,
-            slots: Arc::new(Semaphore::new(capacity)),
-            in_flight_bytes: Arc::default(),
-        }
+        drop(R::spawn(ProposalBatcher::new(group, cluster_clock, receiver, max_dedup_bytes).run()));
+        ProposalQueue { queue, slots: Arc::new(Semaphore::new(capacity)), in_flight_bytes: Arc::default() }
     }
 
     /// Returns whether the queue is full, in which case the next write is rejected.
     pub fn is_full(&self) -> bool {
         self.slots.available_permits() == 0
-    }
-
-    /// Returns how long the in-flight entry has waited for a quorum, excluding the expected transfer time. Zero if no
-    /// entry is in flight.
-    pub fn quorum_wait_time(&self) -> Duration {
-        self.quorum_timer.elapsed(time::now())
     }
 
     /// Waits until every accepted write has completed.
@@ -176,8 +159,6 @@ struct ProposalBatcher<R: AsyncRuntime> {
     group_commit: GroupCommitPolicy,
     /// A proposal that did not fit in the previous entry and starts the next batch.
     carry_over: Option<WriteProposal>,
-    /// Tracks how long the in-flight entry has waited for a quorum, excluding the expected transfer time.
-    quorum_timer: Arc<StallTimer>,
     /// Set after an empty entry is applied, since more keys may be due to expire.
     is_expiring: bool,
 }
@@ -197,7 +178,6 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         cluster_clock: ClusterClock,
         queue: mpsc::Receiver<QueuedProposal>,
         max_dedup_bytes: u64,
-        quorum_timer: Arc<StallTimer>,
     ) -> Self {
         ProposalBatcher {
             group,
@@ -207,7 +187,6 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
             clock: LeaderClock::default(),
             group_commit: GroupCommitPolicy::default(),
             carry_over: None,
-            quorum_timer,
             is_expiring: false,
         }
     }
@@ -322,9 +301,9 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
             writes.extend(proposal.writes);
         }
         let start = TypeConfig::<R>::now();
-        self.quorum_timer.start(time::now() + max_transfer_time(bytes as usize));
         let group = self.group.clone();
-        let mut commit = pin!(group.propose(RaftCommand::Ledger { stamp, date, writes: writes.into() }));
+        let mut commit =
+            pin!(group.propose_timed(RaftCommand::Ledger { stamp, date, writes: writes.into() }, bytes as usize));
         let applied = loop {
             match TypeConfig::<R>::timeout(COMMIT_STALL_TIMEOUT, &mut commit).await {
                 Ok(applied) => break applied,
@@ -332,7 +311,6 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
                 Err(_) => self.reject_queued(),
             }
         };
-        self.quorum_timer.stop();
         self.is_expiring = waiters.is_empty() && applied.is_ok();
         if !waiters.is_empty() {
             let queued = self.queue.len() + usize::from(self.carry_over.is_some());

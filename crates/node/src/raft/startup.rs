@@ -7,6 +7,7 @@ use std::sync::Arc;
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::task::spawn;
+use image_cloud_base::time;
 use openraft::SnapshotPolicy;
 use tokio::sync::watch;
 
@@ -14,7 +15,6 @@ use super::cluster_clock::ClusterClock;
 use super::disk_space::DiskSpace;
 use super::handle::RaftGroup;
 use super::log_store::LogStore;
-use super::membership_changes::finish_stalled_membership_changes;
 use super::proposals::ProposalQueue;
 use super::snapshot::FileSnapshotStore;
 use super::state_machine::StateMachine;
@@ -34,7 +34,7 @@ impl RaftNode {
         let (sync_timer, compaction_log, log) =
             (log_store.sync_timer(), log_store.downgrade(), Arc::new(log_store.downgrade()));
         let group = RaftGroup::start(&config, SnapshotPolicy::Never, transport, log_store, machine).await?;
-        let group = group.with_sync_timer(sync_timer.clone());
+        let group = group.with_timers(time::now, sync_timer.clone());
 
         // Once this call returns, openraft has published the state it loaded from disk. An empty view would be mistaken
         // for a first start.
@@ -45,7 +45,7 @@ impl RaftNode {
         let (fault_sender, fault) = watch::channel(None);
         spawn(watch_metrics(group.clone(), view_sender, membership_sender, fault_sender));
         spawn(role_log::log_role_changes(group.clone()));
-        spawn(finish_stalled_membership_changes(group.clone(), memberships.clone()));
+        spawn(group.clone().finish_abandoned_changes());
         spawn(compaction::run_compaction(
             group.clone(),
             compaction_log,

@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::election::ElectionMessage;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_node::actor::executor::NodeHost;
@@ -15,10 +16,7 @@ use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 
 use super::{SimCluster, now};
-use crate::raft_cluster::{SimMessageBody, member, members};
-
-/// The time that a connection attempt takes if the host responds.
-const CONNECT_TIME: Duration = Duration::from_micros(400);
+use crate::raft_cluster::{SimMessageBody, addresses_of, index_of};
 
 /// One process of a simulated node.
 pub(super) struct SimHost<'a> {
@@ -26,10 +24,6 @@ pub(super) struct SimHost<'a> {
     pub index: usize,
     pub epoch: u64,
     pub group: RaftGroup<SimRuntime>,
-}
-
-fn index_of(node: NodeId) -> usize {
-    usize::from(node.0) - 1
 }
 
 impl NodeHost for SimHost<'_> {
@@ -42,7 +36,9 @@ impl NodeHost for SimHost<'_> {
     fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreInput>>) {
         let (cluster, index, epoch) = (self.cluster.clone(), self.index, self.epoch);
         SimRuntime::spawn(async move {
-            if let Some(input) = task.await.filter(|_| cluster.is_alive(index, epoch)) {
+            if let Some(input) = task.await
+                && cluster.world.wait_until_scheduled(index, epoch).await
+            {
                 cluster.send_input(index, input);
             }
         });
@@ -54,24 +50,18 @@ impl NodeHost for SimHost<'_> {
             cluster.nodes.lock().unwrap()[from].announced = Some(*leadership);
             cluster.winners.lock().unwrap().insert(*leadership);
         }
+        let sender = self.group.me();
         SimRuntime::spawn(async move {
-            if cluster.world.transmit(from, to, SimMessageBody::Election(Box::new(message.clone()))).await {
-                cluster.drive(to, |core| core.receive(now(), member(from), message));
+            let body = SimMessageBody::Election(Box::new(message.clone()));
+            if cluster.deliver(sender, to, PeerTrafficClass::Control, body).await {
+                cluster.drive(to, |core| core.receive(now(), sender, message));
             }
         });
     }
 
     fn probe(&self, node: NodeId, timeout: Duration) -> BoxFuture<'static, PortProbeOutcome> {
-        let (cluster, from, to) = (self.cluster.clone(), self.index, index_of(node));
-        Box::pin(async move {
-            let is_paused = cluster.nodes.lock().unwrap()[to].is_paused;
-            if (cluster.world.is_cut(from, to) || cluster.world.is_cut(to, from)) && !is_paused {
-                SimRuntime::sleep(timeout).await;
-                return PortProbeOutcome::NoAnswer;
-            }
-            SimRuntime::sleep(CONNECT_TIME).await;
-            cluster.inspect(to, |_| PortProbeOutcome::Connected).unwrap_or(PortProbeOutcome::Refused)
-        })
+        let (world, from) = (self.cluster.world.clone(), self.index);
+        Box::pin(async move { world.probe(from, index_of(node), timeout).await })
     }
 
     fn sync_state(
@@ -81,8 +71,9 @@ impl NodeHost for SimHost<'_> {
         timeout: Duration,
     ) -> BoxFuture<'static, Option<StateSyncResponse>> {
         let (cluster, from, to) = (self.cluster.clone(), self.index, index_of(peer));
+        let sender = self.group.me();
         let exchange = async move {
-            cluster.world.transmit(from, to, SimMessageBody::StateSync).await.then_some(())?;
+            cluster.deliver(sender, to, PeerTrafficClass::Control, SimMessageBody::StateSync).await.then_some(())?;
             let response = cluster.inspect(to, NodeCore::sync_state)?;
             cluster.world.transmit(to, from, SimMessageBody::StateSync).await.then_some(response)
         };
@@ -90,7 +81,7 @@ impl NodeHost for SimHost<'_> {
     }
 
     fn addresses(&self, member: MemberId) -> Option<MemberAddresses> {
-        members().remove(&member)
+        Some(addresses_of(index_of(member.node)))
     }
 
     fn set_muted(&self, is_muted: bool) {

@@ -1,18 +1,21 @@
 //! Complete nodes in virtual time: the production cores, their executor and Raft on a simulated network, clock and
 //! disk. This module feeds the cores, as the node actor does.
 
+mod connections;
 mod host;
+mod membership;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeLoad;
+use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, Heartbeat};
+use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::MonotonicTime;
-use image_cloud_core::failure_detector;
-use image_cloud_core::{election, failure_injection, node_lifecycle};
+use image_cloud_core::election::{BootstrapMode, ElectionSettings};
+use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
 use image_cloud_node::actor::executor;
 use image_cloud_node::actor::node_core::{
     NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings, NodeTickMeasurements,
@@ -25,7 +28,7 @@ use rand::RngExt;
 
 use self::host::SimHost;
 pub use crate::clock::now;
-use crate::raft_cluster::{NODES, SimMessageBody, SimWorld, member, members};
+use crate::raft_cluster::{SimMessageBody, SimWorld, addresses_of, index_of, member};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(5);
 const TICKS_PER_HEARTBEAT: u64 = 4;
@@ -37,8 +40,8 @@ pub type EffectObserver = Arc<dyn Fn(&SimCluster, usize, &NodeCoreEffect) + Send
 pub struct SimCluster {
     pub world: SimWorld,
     nodes: Arc<Mutex<Vec<SimNode>>>,
-    /// Election rules that are disabled for this run.
-    disabled_rules: Vec<election::ElectionRule>,
+    /// The election settings of every node, apart from its identity and its configured peers.
+    settings: Arc<ElectionSettings>,
     observer: Option<EffectObserver>,
     /// Every leadership that a node has announced.
     winners: Arc<Mutex<BTreeSet<ElectedCoordinator>>>,
@@ -49,12 +52,13 @@ pub struct SimCluster {
 struct SimNode {
     /// `None` while the node is not running.
     core: Option<NodeCore>,
-    epoch: u64,
+    /// The nodes in its configuration file. Empty if it starts with `--join`.
+    configured: Vec<NodeId>,
+    /// Identifies the membership that the core has last received.
+    membership_positions: [u64; 3],
     load: f64,
     /// Maximum random deviation from the base load on each tick.
     load_jitter: f64,
-    /// A paused process neither ticks nor receives messages.
-    is_paused: bool,
     /// While the node is muted, the time of its last heartbeat.
     muted_since: Option<MonotonicTime>,
     /// The leadership that the node last announced for itself.
@@ -67,9 +71,17 @@ impl SimCluster {
         disabled_rules: Vec<election::ElectionRule>,
         observer: Option<EffectObserver>,
     ) -> SimCluster {
-        let nodes = (0..NODES).map(|_| SimNode::default()).collect();
+        let configured: Vec<NodeId> = (0..world.size).map(|index| member(index).node).collect();
+        let nodes = world.slots().map(|_| SimNode { configured: configured.clone(), ..SimNode::default() }).collect();
         let (nodes, winners) = (Arc::new(Mutex::new(nodes)), Arc::default());
-        SimCluster { world, nodes, disabled_rules, observer, winners, records_elections: true }
+        let settings =
+            Arc::new(ElectionSettings { broken: disabled_rules, ..ElectionSettings::new(member(0), configured) });
+        SimCluster { world, nodes, settings, observer, winners, records_elections: true }
+    }
+
+    /// Changes the election settings of the nodes that start later.
+    pub(crate) fn configure(&mut self, change: impl FnOnce(&mut ElectionSettings)) {
+        change(Arc::make_mut(&mut self.settings));
     }
 
     /// Keeps election records (E7) out of the log, so that a trace shows only the election itself.
@@ -77,18 +89,22 @@ impl SimCluster {
         SimCluster { records_elections: false, ..self }
     }
 
-    /// Starts or restarts a node.
+    /// Starts a node, unless it is running.
     pub async fn start(&self, index: usize) {
+        if self.world.running_group(index).is_some() {
+            return;
+        }
+        // A process cannot even start on a stalled disk.
+        self.world.set_stalled(index, false);
         self.world.start(index).await;
-        let Some((group, _)) = self.world.running_group(index) else { return };
-        let (local_id, nodes) = (member(index), members().keys().map(|member| member.node).collect::<Vec<_>>());
+        let Some((group, epoch)) = self.world.running_group(index) else { return };
+        let (local_id, nodes) = (group.me(), self.nodes.lock().unwrap()[index].configured.clone());
         let peers = nodes.iter().copied().filter(|node| *node != local_id.node).collect();
+        let configured = nodes.iter().map(|node| (*node, addresses_of(index_of(*node)).http)).collect();
+        let first_start = if nodes.is_empty() { BootstrapMode::Never } else { BootstrapMode::Everybody };
         let seed = self.world.random(|rng| rng.random());
         let settings = NodeCoreSettings {
-            election: election::ElectionSettings {
-                broken: self.disabled_rules.clone(),
-                ..election::ElectionSettings::new(local_id, nodes)
-            },
+            election: ElectionSettings { me: local_id, nodes, first_start, ..ElectionSettings::clone(&self.settings) },
             liveness: failure_detector::FailureDetectorSettings::new(peers),
             recovery: node_lifecycle::NodeRecoverySettings::new(local_id.node),
             failures: failure_injection::FailureInjectorSettings {
@@ -98,15 +114,12 @@ impl SimCluster {
                 shortest: Duration::ZERO,
                 longest: Duration::ZERO,
             },
-            configured: members().iter().map(|(member, addresses)| (member.node, addresses.http.clone())).collect(),
+            configured,
         };
-        let epoch = {
-            let mut nodes = self.nodes.lock().unwrap();
-            let node = &mut nodes[index];
-            node.core = Some(NodeCore::new(now(), seed, settings));
-            node.epoch += 1;
-            node.epoch
-        };
+        {
+            let node = &mut self.nodes.lock().unwrap()[index];
+            (node.core, node.membership_positions) = (Some(NodeCore::new(now(), seed, settings)), [0; 3]);
+        }
         // A real node knows its log and its load before it handles the first message.
         self.sync_raft_view(index, epoch);
         self.report_load(index);
@@ -114,7 +127,7 @@ impl SimCluster {
         let (cluster, mut server) = (self.clone(), group.raft().server_metrics());
         SimRuntime::spawn(async move {
             use openraft::async_runtime::watch::WatchReceiver;
-            while cluster.is_alive(index, epoch) && server.changed().await.is_ok() {
+            while server.changed().await.is_ok() && cluster.world.wait_until_scheduled(index, epoch).await {
                 cluster.sync_raft_view(index, epoch);
             }
         });
@@ -122,29 +135,40 @@ impl SimCluster {
 
     /// Kills the process. Connected peers see the connection close after a short delay.
     pub fn kill(&self, index: usize) {
-        let connected_peers = {
-            let mut nodes = self.nodes.lock().unwrap();
-            nodes[index].core = None;
-            (nodes[index].announced, nodes[index].muted_since) = (None, None);
-            (0..NODES).filter(|other| *other != index && !self.world.is_cut(index, *other)).collect::<Vec<_>>()
-        };
+        if !self.end_process(index) {
+            return;
+        }
         self.world.crash(index);
-        self.world.set_failed(index, false);
-        for other in connected_peers {
+        let is_connected =
+            |other: &usize| self.world.running_group(*other).is_some() && !self.world.is_cut(index, *other);
+        for other in self.world.slots().filter(is_connected) {
             let (cluster, micros) = (self.clone(), self.world.random(|rng| rng.random_range(200..1_500)));
+            let (member, epoch) = (self.world.member(index), self.world.epoch(other));
             SimRuntime::spawn(async move {
-                SimRuntime::sleep(Duration::from_micros(micros)).await;
-                cluster.drive(other, |core| core.on_disconnect(now(), member(index)));
+                SimRuntime::sleep(Duration::from_micros(micros) + cluster.world.round_trip_delay(index, other)).await;
+                if cluster.world.wait_until_scheduled(other, epoch).await {
+                    cluster.drive(other, |core| core.on_disconnect(now(), member));
+                }
             });
         }
     }
 
-    /// Suspends or resumes the process, as a debugger would. Its ports still accept connections.
+    /// Cuts the power of the node's computer. Its peers see nothing.
+    pub fn power_off(&self, index: usize) {
+        self.end_process(index);
+        self.world.power_off(index);
+    }
+
+    /// Drops the node's core. Returns whether it was running.
+    fn end_process(&self, index: usize) -> bool {
+        let node = &mut self.nodes.lock().unwrap()[index];
+        (node.announced, node.muted_since) = (None, None);
+        node.core.take().is_some()
+    }
+
+    /// Suspends or resumes the process, as SIGSTOP and SIGCONT do.
     pub fn set_paused(&self, index: usize, is_paused: bool) {
-        self.nodes.lock().unwrap()[index].is_paused = is_paused;
-        for other in (0..NODES).filter(|other| *other != index) {
-            self.world.set_cut(index, other, is_paused);
-        }
+        self.world.set_paused(index, is_paused);
     }
 
     /// Delivers an input to a node, as a command to its actor does.
@@ -187,22 +211,21 @@ impl SimCluster {
             .filter(|announced| known.is_none_or(|known| known.term < announced.term || known == *announced))
     }
 
-    /// Returns the coordinator reported by a majority of nodes, if it is running.
+    /// Returns the coordinator reported by a majority of the initial number of nodes, if it is running.
     pub fn coordinator(&self) -> Option<ElectedCoordinator> {
         let coordinator_of = |index| self.inspect(index, |core| core.election.coordinator()).flatten();
-        let reported: Vec<ElectedCoordinator> = (0..NODES).filter_map(coordinator_of).collect();
-        let has_majority =
-            |candidate: &ElectedCoordinator| reported.iter().filter(|other| *other == candidate).count() > NODES / 2;
-        let is_running =
-            |candidate: &ElectedCoordinator| self.inspect(usize::from(candidate.node.0) - 1, |_| ()).is_some();
+        let reported: Vec<ElectedCoordinator> = self.world.slots().filter_map(coordinator_of).collect();
+        let has_majority = |candidate: &ElectedCoordinator| {
+            reported.iter().filter(|other| *other == candidate).count() > self.world.size / 2
+        };
+        let is_running = |candidate: &ElectedCoordinator| self.inspect(index_of(candidate.node), |_| ()).is_some();
         reported.iter().copied().find(|candidate| has_majority(candidate) && is_running(candidate))
     }
 
     /// Checks rule E7 on a settled cluster: the coordinator's history lists every announced election once, in order.
     /// Returns that history.
     pub fn check_election_history(&self) -> Result<Vec<ElectionResult>, String> {
-        let coordinator =
-            self.coordinator().and_then(|leader| self.world.running_group(usize::from(leader.node.0) - 1));
+        let coordinator = self.coordinator().and_then(|leader| self.world.running_group(index_of(leader.node)));
         let (group, _) = coordinator.ok_or("there is no coordinator")?;
         let history: Vec<ElectionResult> = group.machine().applied().state.elections().cloned().collect();
         let recorded: Vec<ElectedCoordinator> = history.iter().map(|result| result.coordinator).collect();
@@ -213,20 +236,12 @@ impl SimCluster {
         Ok(history)
     }
 
-    fn is_alive(&self, index: usize, epoch: u64) -> bool {
-        let nodes = self.nodes.lock().unwrap();
-        nodes[index].epoch == epoch && nodes[index].core.is_some()
-    }
-
     /// Feeds an input to a running node's core and executes the resulting effects.
     fn drive(&self, index: usize, input: impl FnOnce(&mut NodeCore) -> Vec<NodeCoreEffect>) {
-        let (effects, epoch) = {
-            let mut nodes = self.nodes.lock().unwrap();
-            let node = &mut nodes[index];
-            let Some(core) = node.core.as_mut().filter(|_| !node.is_paused) else { return };
-            (input(core), node.epoch)
+        let Some((group, epoch)) = self.world.running_group(index).filter(|_| !self.world.is_paused(index)) else {
+            return;
         };
-        let Some((group, _)) = self.world.running_group(index) else { return };
+        let Some(effects) = self.nodes.lock().unwrap()[index].core.as_mut().map(input) else { return };
         let host = SimHost { cluster: self, index, epoch, group };
         for effect in effects {
             if !self.skips_vote(&effect) {
@@ -250,7 +265,7 @@ impl SimCluster {
             return false;
         };
         *campaign != CampaignKind::Initialise
-            && self.disabled_rules.contains(&election::ElectionRule::AnnounceConfirmed)
+            && self.settings.broken.contains(&election::ElectionRule::AnnounceConfirmed)
     }
 
     /// Ticks and sends heartbeats until the process exits.
@@ -259,9 +274,8 @@ impl SimCluster {
         let micros = self.world.random(|rng| rng.random_range(0..TICK_INTERVAL.as_micros() as u64));
         SimRuntime::sleep(Duration::from_micros(micros)).await;
         for tick in 0_u64.. {
-            let Some((group, _)) = self.world.running_group(index).filter(|_| self.is_alive(index, epoch)) else {
-                return;
-            };
+            let is_alive = self.world.wait_until_scheduled(index, epoch).await;
+            let Some((group, _)) = self.world.running_group(index).filter(|_| is_alive) else { return };
             self.sync_raft_view(index, epoch);
             let load = self.sample_load(index);
             let measurements = NodeTickMeasurements {
@@ -270,8 +284,8 @@ impl SimCluster {
                 workers: 1,
                 jobs_accepted: 0,
                 last_append: group.last_append(),
-                disk_waits: self.world.disk(index).pending_sync_time(),
-                unconfirmed: Duration::ZERO,
+                disk_waits: self.world.sample_disk(index),
+                unconfirmed: group.quorum_wait_time(),
                 round_trip: group.round_trip(),
             };
             self.drive(index, |core| core.tick(now(), measurements));
@@ -300,8 +314,9 @@ impl SimCluster {
             *since = now();
         }
         let disk_waits_ms = self.world.disk(index).pending_sync_time().as_millis() as u32;
+        let member = self.world.member(index);
         let heartbeat = self.inspect(index, |core| Heartbeat {
-            member: member(index),
+            member,
             unix_ms: now().0 / 1000,
             sequence,
             state: core.recovery.state(),
@@ -314,10 +329,11 @@ impl SimCluster {
             coordinator: core.election.coordinator(),
         });
         let Some(heartbeat) = heartbeat else { return };
-        for to in (0..NODES).filter(|to| *to != index) {
+        for to in self.world.slots().filter(|to| *to != index) {
             let (cluster, heartbeat) = (self.clone(), heartbeat.clone());
             SimRuntime::spawn(async move {
-                if cluster.world.transmit(index, to, SimMessageBody::Heartbeat(Box::new(heartbeat.clone()))).await {
+                let body = SimMessageBody::Heartbeat(Box::new(heartbeat.clone()));
+                if cluster.deliver(member, to, PeerTrafficClass::Heartbeat, body).await {
                     cluster.drive(to, |core| core.on_heartbeat(now(), heartbeat));
                 }
             });
@@ -325,9 +341,9 @@ impl SimCluster {
     }
 
     fn sync_raft_view(&self, index: usize, epoch: u64) {
-        let Some((group, _)) = self.world.running_group(index).filter(|_| self.is_alive(index, epoch)) else { return };
-        let view = group.view();
-        if self.inspect(index, |core| core.raft.voters != view.voters) == Some(true) {
+        let Some((group, _)) = self.world.running_group(index).filter(|(_, current)| *current == epoch) else { return };
+        let (view, positions) = (group.view(), group.membership_positions());
+        if std::mem::replace(&mut self.nodes.lock().unwrap()[index].membership_positions, positions) != positions {
             self.drive(index, |core| core.on_membership_change(now(), group.membership()));
         }
         if self.inspect(index, |core| core.raft != view) == Some(true) {

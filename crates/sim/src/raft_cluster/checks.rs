@@ -1,15 +1,16 @@
 //! Observes the simulated nodes and checks Raft's invariants.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use image_cloud_base::id::MemberId;
 use image_cloud_node::raft::state_machine::AppliedState;
-use image_cloud_node::raft::types::log_position;
+use image_cloud_node::raft::types::{Entry, Payload, log_position};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState};
 use openraft_rt_sim::SimRuntime;
 
-use super::{NODES, SLOTS, SimRaftGroup, SimWorld, test_command};
+use super::{SimRaftGroup, SimWorld, index_of, test_command};
 use crate::invariants::{InvariantViolation, RaftInvariant, RaftNodeObservation};
 
 /// The runtime's timers can fire up to one tick late.
@@ -37,7 +38,7 @@ impl SimWorld {
         }
     }
 
-    pub(super) fn record_violation(&self, violation: InvariantViolation) {
+    pub(crate) fn record_violation(&self, violation: InvariantViolation) {
         self.state().violation.get_or_insert(violation);
     }
 
@@ -59,8 +60,36 @@ impl SimWorld {
         if let Some(violation) = self.state().violation.clone() {
             return Err(violation);
         }
-        let nodes: Vec<_> = (0..SLOTS).map(|index| (self.member(index), self.observe(index))).collect();
+        // Observations are expensive, and an idle cluster yields the same one again.
+        let progress: Vec<[u64; 3]> = self.slots().map(|index| self.progress(index)).collect();
+        if std::mem::replace(&mut self.state().checked, progress.clone()) == progress {
+            return Ok(());
+        }
+        let nodes: Vec<_> = self.slots().map(|index| (self.member(index), self.observe(index))).collect();
         self.invariants.lock().unwrap().check(&nodes)
+    }
+
+    /// Returns counters of which one changes whenever the node's log, vote or state does.
+    fn progress(&self, index: usize) -> [u64; 3] {
+        let applied = self.running_group(index).and_then(|(group, _)| group.machine().applied().last);
+        [self.epoch(index), self.disk(index).lock().write_count, log_position(applied).length]
+    }
+
+    /// Returns the voters of the last committed membership, and of each later one in any log. A joint membership
+    /// yields two sets. Requires a recent [`SimWorld::check`].
+    pub(crate) fn voter_sets(&self) -> BTreeSet<BTreeSet<MemberId>> {
+        let voter_sets = |entry: &Entry| match &entry.payload {
+            Payload::Membership(membership) => membership.get_joint_config().clone(),
+            _ => Vec::new(),
+        };
+        let invariants = self.invariants.lock().unwrap();
+        let committed = invariants.committed_entries().rfind(|entry| !voter_sets(entry).is_empty());
+        let mut sets: BTreeSet<_> = committed.into_iter().flat_map(voter_sets).collect();
+        for disk in self.slots().map(|index| self.disk(index)) {
+            let first = committed.map_or(0, |entry| entry.log_id.index() + 1);
+            sets.extend(disk.lock().visible.entries.range(first..).flat_map(|(_, entry)| voter_sets(entry)));
+        }
+        sets
     }
 
     fn observe(&self, index: usize) -> RaftNodeObservation {
@@ -104,14 +133,14 @@ impl SimWorld {
         let no_progress = |message: &str| InvariantViolation::new(RaftInvariant::Progress, message.to_owned());
         let (leader, _) = self.leader().ok_or_else(|| no_progress("no leader"))?;
         let membership = self.running_group(leader).map(|(group, _)| group.membership()).unwrap_or_default();
-        if membership.is_changing() || membership.voters.len() < NODES {
+        if membership.is_changing() {
             return Err(no_progress("a membership change is incomplete"));
         }
-        // Skip voters whose disks were lost and not replaced, which Raft cannot repair.
-        let voters = membership.voters.iter().filter(|voter| !self.state().lost_members.contains(voter)).copied();
-        let states: Vec<_> = voters.map(|voter| self.state_of(voter)).collect();
+        // Skip members whose disks were lost and not replaced, which Raft cannot repair.
+        let members = membership.places.keys().filter(|member| self.member(index_of(member.node)) == **member);
+        let states: Vec<_> = members.map(|member| self.state_of(*member)).collect();
         if states.windows(2).any(|pair| pair[0] != pair[1]) {
-            return Err(no_progress(&format!("states differ: {states:?}")));
+            return Err(no_progress("the replicas differ"));
         }
         if states.iter().any(Option::is_none)
             || states[0].as_ref().is_none_or(|applied| applied.state.cluster_id().is_none())
@@ -122,13 +151,13 @@ impl SimWorld {
     }
 
     fn state_of(&self, member: MemberId) -> Option<AppliedState> {
-        let (group, _) = self.running_group(member.node.0 as usize - 1)?;
+        let (group, _) = self.running_group(index_of(member.node))?;
         (group.me() == member).then(|| group.machine().applied().clone())
     }
 
     /// Formats every node's Raft metrics, for violation reports.
     pub fn describe(&self) -> String {
-        let nodes = (0..SLOTS).map(|index| match self.running_group(index) {
+        let nodes = self.slots().map(|index| match self.running_group(index) {
             Some((group, _)) => group.raft().metrics().borrow_watched().to_string(),
             None => format!("node {} is down", index + 1),
         });

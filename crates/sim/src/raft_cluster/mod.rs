@@ -2,38 +2,43 @@
 //! and partitions, with crashing nodes. Its invariants must hold at all times.
 
 mod checks;
-mod membership;
 mod network;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use futures::channel::oneshot;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionResult};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_node::raft::handle::{LOCAL_RAFT_TIMEOUT, PEER_RPC_TIMEOUT, RaftGroup};
+use image_cloud_node::raft::stall_timer::StallTimer;
 use image_cloud_node::raft::state_machine::StateMachine;
 use image_cloud_node::raft::types::log_position;
-use image_cloud_node::raft::{RaftCommand, RaftConfig};
+use image_cloud_node::raft::{AppliedCommand, RaftCommand, RaftConfig};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState, SnapshotPolicy};
 use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use self::network::SimTransport;
 pub use self::network::{NetworkModel, SimMessage, SimMessageBody};
+use self::network::{SimLink, SimTransport};
+use crate::clock::now;
 use crate::disk::{FsyncMode, SharedSimDisk};
 use crate::invariants::{InvariantChecker, InvariantViolation, RaftInvariant};
 
-/// Initial cluster size.
+/// Initial cluster size, unless a test chooses another.
 pub const NODES: usize = 3;
 
-/// Number of node slots: the initial nodes plus spares for nodes added later.
-pub const SLOTS: usize = 5;
+pub const MAX_NODES: usize = 7;
+
+/// Number of slots for nodes that are added later.
+const SPARE_SLOTS: usize = 2;
 
 type SimRaftGroup = RaftGroup<SimRuntime>;
 
@@ -41,49 +46,58 @@ pub fn member(index: usize) -> MemberId {
     MemberId { node: NodeId(index as u16 + 1), incarnation: Incarnation(index as u64 + 100) }
 }
 
-/// Returns the initial members. The simulated network ignores their addresses.
+pub fn index_of(node: NodeId) -> usize {
+    usize::from(node.0) - 1
+}
+
+/// Returns the members of a cluster of [`NODES`] nodes. The simulated network ignores their addresses.
 pub fn members() -> BTreeMap<MemberId, MemberAddresses> {
     (0..NODES).map(|index| (member(index), addresses_of(index))).collect()
 }
 
-fn addresses_of(index: usize) -> MemberAddresses {
+pub(crate) fn addresses_of(index: usize) -> MemberAddresses {
     let address = |port: usize| SocketAddr::from(([127, 0, 0, 1], port as u16));
     MemberAddresses::new(address(1 + index), address(1001 + index))
 }
 
-struct SimRaftNode {
-    /// The member that owns this slot's disk. The slot can be reused only after the member is removed or its disk is
-    /// lost.
+/// One computer.
+struct SimSlot {
+    /// The member that owns the disk.
     member: MemberId,
+    disk: SharedSimDisk,
     group: Option<SimRaftGroup>,
+    /// Incremented whenever the process ends.
     epoch: u64,
+    /// A node in a simulated failure neither sends nor receives.
+    is_failed: bool,
+    /// A computer without power does not even refuse connections.
+    is_powered_off: bool,
+    /// While the process is paused, whatever waits for it, in order of arrival.
+    waiting: Option<Vec<oneshot::Sender<()>>>,
+    sync_timer: Arc<StallTimer>,
+    /// Held while a ledger entry is in flight. A real leader also commits one at a time.
+    commit_lock: Arc<futures::lock::Mutex<()>>,
 }
 
 struct SimWorldState {
     rng: SmallRng,
-    slots: Vec<SimRaftNode>,
-    /// Cut links, as (sender, receiver) pairs.
-    cut_links: BTreeSet<(usize, usize)>,
-    /// Nodes in a simulated failure, which neither send nor receive.
-    failed: BTreeSet<usize>,
-    loss_rate: f64,
+    slots: Vec<SimSlot>,
+    /// Indexed by sender, then receiver.
+    links: [[SimLink; MAX_NODES]; MAX_NODES],
     violation: Option<InvariantViolation>,
     /// Number of disks created. Each new disk gets a new incarnation.
     disks_created: u64,
-    /// Members whose disks are permanently lost.
-    lost_members: BTreeSet<MemberId>,
-    /// Number of completed membership changes.
-    membership_changes: usize,
-    disks: Vec<SharedSimDisk>,
-    /// Requests sent, per (sender, receiver) pair.
-    request_counts: BTreeMap<(usize, usize), usize>,
     /// Total messages sent, of any kind.
     messages_sent: u64,
+    /// The progress of each node at the last check.
+    checked: Vec<[u64; 3]>,
 }
 
 #[derive(Clone)]
 pub struct SimWorld {
     state: Arc<Mutex<SimWorldState>>,
+    /// Initial cluster size.
+    pub size: usize,
     fsync_mode: FsyncMode,
     network: Option<Arc<dyn NetworkModel>>,
     invariants: Arc<Mutex<InvariantChecker>>,
@@ -93,30 +107,45 @@ pub struct SimWorld {
 
 impl SimWorld {
     pub fn new(seed: u64, fsync_mode: FsyncMode) -> SimWorld {
+        SimWorld::with_size(NODES, seed, fsync_mode)
+    }
+
+    pub fn with_size(size: usize, seed: u64, fsync_mode: FsyncMode) -> SimWorld {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let disks = (0..SLOTS).map(|_| SharedSimDisk::new(rng.random(), fsync_mode)).collect();
-        let slots = (0..SLOTS).map(|index| SimRaftNode { member: member(index), group: None, epoch: 0 }).collect();
+        let slot = |index| SimSlot {
+            member: member(index),
+            disk: SharedSimDisk::new(rng.random(), fsync_mode),
+            group: None,
+            epoch: 0,
+            is_failed: false,
+            is_powered_off: false,
+            waiting: None,
+            sync_timer: Arc::default(),
+            commit_lock: Arc::default(),
+        };
+        let slots = (0..MAX_NODES.min(size + SPARE_SLOTS)).map(slot).collect();
         let state = SimWorldState {
             rng,
             slots,
-            cut_links: BTreeSet::new(),
-            failed: BTreeSet::new(),
-            loss_rate: 0.0,
+            links: Default::default(),
             violation: None,
-            disks_created: SLOTS as u64,
-            lost_members: BTreeSet::new(),
-            membership_changes: 0,
-            disks,
-            request_counts: BTreeMap::new(),
+            disks_created: MAX_NODES as u64,
             messages_sent: 0,
+            checked: Vec::new(),
         };
         SimWorld {
             state: Arc::new(Mutex::new(state)),
+            size,
             fsync_mode,
             network: None,
             invariants: Arc::default(),
             acknowledged: Arc::default(),
         }
+    }
+
+    /// Returns the indexes of all slots, including the unused ones.
+    pub fn slots(&self) -> std::ops::Range<usize> {
+        0..MAX_NODES.min(self.size + SPARE_SLOTS)
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, SimWorldState> {
@@ -134,10 +163,31 @@ impl SimWorld {
 
     /// Returns the disk in the slot.
     pub fn disk(&self, index: usize) -> SharedSimDisk {
-        self.state().disks[index].clone()
+        self.state().slots[index].disk.clone()
     }
 
-    fn epoch(&self, index: usize) -> u64 {
+    /// Gives a slot whose node is not running an empty disk, and thus a new incarnation.
+    pub(crate) fn replace_disk(&self, index: usize) {
+        let mut state = self.state();
+        state.disks_created += 1;
+        let (seed, incarnation) = (state.rng.random(), Incarnation(100 + state.disks_created));
+        let slot = &mut state.slots[index];
+        (slot.disk, slot.member.incarnation) = (SharedSimDisk::new(seed, self.fsync_mode), incarnation);
+    }
+
+    /// Returns how long the node's current sync has been running, and reports it to the timer that Raft reads.
+    pub(crate) fn sample_disk(&self, index: usize) -> Duration {
+        let slot = &self.state().slots[index];
+        let pending = slot.disk.pending_sync_time();
+        if pending.is_zero() {
+            slot.sync_timer.stop_and_record(now())
+        } else {
+            slot.sync_timer.start(now() - pending)
+        }
+        pending
+    }
+
+    pub(crate) fn epoch(&self, index: usize) -> u64 {
         self.state().slots[index].epoch
     }
 
@@ -164,7 +214,14 @@ impl SimWorld {
                     return self.record_violation(InvariantViolation::new(RaftInvariant::Progress, details));
                 }
             };
-        self.state().slots[index].group = Some(group.clone());
+        let sync_timer = Arc::<StallTimer>::default();
+        let group = group.with_timers(now, sync_timer.clone());
+        {
+            let slot = &mut self.state().slots[index];
+            (slot.group, slot.is_powered_off) = (Some(group.clone()), false);
+            (slot.sync_timer, slot.commit_lock) = (sync_timer, Arc::default());
+        }
+        SimRuntime::spawn(group.clone().finish_abandoned_changes());
         SimRuntime::spawn(self.clone().monitor_leadership(index, epoch, group));
     }
 
@@ -173,11 +230,51 @@ impl SimWorld {
             let mut state = self.state();
             let slot = &mut state.slots[index];
             slot.epoch += 1;
+            (slot.is_failed, slot.waiting) = (false, None);
             slot.group.take()
         };
         self.disk(index).crash();
         if let Some(group) = group {
             SimRuntime::spawn(async move { group.shutdown().await });
+        }
+    }
+
+    /// Drops the nodes after a run, because their transports refer to this world.
+    pub(crate) fn release(&self) {
+        let slots = std::mem::take(&mut self.state().slots);
+        drop(slots);
+    }
+
+    /// Crashes the node together with its computer.
+    pub(crate) fn power_off(&self, index: usize) {
+        self.crash(index);
+        self.state().slots[index].is_powered_off = true;
+    }
+
+    /// Suspends or resumes the process, as SIGSTOP does. Messages wait in its sockets, and its ports accept
+    /// connections. Raft's timers keep running, but whatever they send waits too.
+    pub(crate) fn set_paused(&self, index: usize, is_paused: bool) {
+        let slot = &mut self.state().slots[index];
+        slot.waiting = (is_paused && slot.group.is_some()).then(|| slot.waiting.take().unwrap_or_default());
+    }
+
+    pub(crate) fn is_paused(&self, index: usize) -> bool {
+        self.state().slots[index].waiting.is_some()
+    }
+
+    /// Waits while the process is paused. Returns `false` if the process of this epoch has ended.
+    pub(crate) async fn wait_until_scheduled(&self, index: usize, epoch: u64) -> bool {
+        loop {
+            let resumed = {
+                let slot = &mut self.state().slots[index];
+                let is_alive = slot.epoch == epoch && slot.group.is_some();
+                let Some(waiting) = slot.waiting.as_mut().filter(|_| is_alive) else { return is_alive };
+                let (sender, resumed) = oneshot::channel();
+                waiting.push(sender);
+                resumed
+            };
+            // The sender is dropped when the pause ends.
+            let _ = resumed.await;
         }
     }
 
@@ -188,7 +285,7 @@ impl SimWorld {
 
     /// Returns the node in the leader state. If there are several, returns the one with the highest term.
     pub fn leader(&self) -> Option<(usize, ElectedCoordinator)> {
-        (0..SLOTS)
+        self.slots()
             .filter_map(|index| {
                 let (group, _) = self.running_group(index)?;
                 let status = group.raft().server_metrics().borrow_watched().clone();
@@ -253,15 +350,28 @@ impl SimWorld {
         }
     }
 
-    /// Proposes a command on a node and records it if it is acknowledged.
+    /// Proposes a command on a node in the background.
     pub fn propose(&self, index: usize, number: u64) {
-        let Some((group, _)) = self.running_group(index) else { return };
-        let world = self.clone();
-        SimRuntime::spawn(async move {
-            if let Ok(applied) = group.propose(test_command(number)).await {
-                world.acknowledged.lock().unwrap().insert(number, applied.position);
-            }
-        });
+        SimRuntime::spawn(self.clone().write(index, number));
+    }
+
+    /// Commits a command on a node as the node's batcher would: after the previous one, and even if the caller leaves.
+    pub(crate) async fn commit(&self, index: usize, command: RaftCommand) -> Option<AppliedCommand> {
+        let (group, _) = self.running_group(index)?;
+        let lock = self.state().slots[index].commit_lock.clone();
+        let turn = lock.lock_owned().await;
+        let commit = async move {
+            let _turn = turn;
+            group.propose_timed(command, 0).await.ok()
+        };
+        SimRuntime::spawn(commit).await.ok()?
+    }
+
+    /// Commits a command on a node, and records it if it is acknowledged.
+    pub(crate) async fn write(self, index: usize, number: u64) {
+        if let Some(applied) = self.commit(index, test_command(number)).await {
+            self.acknowledged.lock().unwrap().insert(number, applied.position);
+        }
     }
 
     pub fn acknowledged(&self) -> BTreeMap<u64, LogPosition> {

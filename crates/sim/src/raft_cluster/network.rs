@@ -7,15 +7,34 @@ use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
+use image_cloud_base::time::MonotonicTime;
+use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_node::raft::{RaftTransport, TransportError};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
 
-use super::{SLOTS, SimRaftGroup, SimWorld};
+use super::{SimRaftGroup, SimWorld, index_of};
+use crate::clock::now;
 
 /// Latency of a refused connection attempt.
 const CONNECTION_REFUSED_DELAY: Duration = Duration::from_micros(200);
+
+/// The time that a connection attempt takes if the host responds.
+const CONNECT_TIME: Duration = Duration::from_micros(400);
+
+/// One direction of the link between two slots.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SimLink {
+    is_cut: bool,
+    loss_rate: f64,
+    /// Added to the latency of each message.
+    delay: Duration,
+    /// When the delay of the last message ends. Later messages do not overtake it.
+    delayed_until: MonotonicTime,
+    /// Number of Raft requests sent.
+    requests: usize,
+}
 
 /// A message between two nodes, identified by slot index.
 #[derive(Clone)]
@@ -27,6 +46,8 @@ pub struct SimMessage {
     pub body: SimMessageBody,
     /// Whether the link is cut.
     pub is_cut: bool,
+    /// The random latency that applies without a model, or `None` if the message is lost at random.
+    pub latency: Option<Duration>,
 }
 
 /// The payload of a message.
@@ -40,6 +61,8 @@ pub enum SimMessageBody {
     Heartbeat(Box<Heartbeat>),
     /// A recovering node's state sync request, or the response to it.
     StateSync,
+    /// A client's request that a follower forwards to the leader, or the response to it.
+    Forwarded,
 }
 
 /// Controls message latency and loss. Without a model, both are random.
@@ -67,38 +90,40 @@ impl RaftTransport for SimTransport {
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
         let (world, from, epoch) = (self.world.clone(), self.from, self.epoch);
         let (sender, receiver) = (world.member(from), to);
-        let to = to.node.0 as usize - 1;
-        *world.state().request_counts.entry((from, to)).or_default() += 1;
+        let to = index_of(to.node);
+        world.state().links[from][to].requests += 1;
         let request: Arc<[u8]> = request.into();
         let exchange = async move {
-            if world.running_group(to).is_none() {
+            if world.running_group(to).is_none() && world.is_host_reachable(from, to) {
                 SimRuntime::sleep(CONNECTION_REFUSED_DELAY).await;
-                return Err(TransportError::Unreachable("connection refused".to_owned()));
+                return Some(Err(TransportError::Unreachable("connection refused".to_owned())));
             }
-            if !world.transmit(from, to, SimMessageBody::Request(request.clone())).await || world.epoch(from) != epoch {
-                return std::future::pending().await;
-            }
+            world.wait_until_scheduled(from, epoch).await.then_some(())?;
+            let is_delivered = world.transmit(from, to, SimMessageBody::Request(request.clone())).await;
+            (is_delivered && world.epoch(from) == epoch).then_some(())?;
             // The connection is refused if a different incarnation is listening, or if the receiver knows that the
             // sender was removed.
-            let accepts =
-                |group: &SimRaftGroup| group.me() == receiver && !group.membership().removed.contains(&sender);
-            let Some((group, target_epoch)) = world.running_group(to).filter(|(group, _)| accepts(group)) else {
-                return Err(TransportError::Unreachable("connection refused".to_owned()));
+            let accepts = |group: &SimRaftGroup| {
+                group.me() == receiver && !group.machine().applied().state.removed().any(|removed| removed == sender)
             };
-            // The receiver handles the request even if the sender has stopped waiting for the response.
-            let bytes = request.to_vec();
-            let response = SimRuntime::spawn(async move {
-                group.receive(sender, bytes, |_| unreachable!("the simulation does not forward writes")).await
-            })
-            .await;
-            let response = response.unwrap_or_default();
+            let Some((group, target_epoch)) = world.running_group(to).filter(|(group, _)| accepts(group)) else {
+                return Some(Err(TransportError::Unreachable("connection refused".to_owned())));
+            };
+            let response =
+                group.receive(sender, request.to_vec(), |_| unreachable!("clients forward their writes")).await;
             let body = SimMessageBody::Response(request, response.as_slice().into());
-            if world.epoch(to) != target_epoch || !world.transmit(to, from, body).await {
-                return std::future::pending().await;
-            }
-            Ok(response)
+            (world.wait_until_scheduled(to, target_epoch).await && world.transmit(to, from, body).await)
+                .then_some(Ok(response))
         };
-        Box::pin(async move { SimRuntime::timeout(timeout, exchange).await.unwrap_or(Err(TransportError::Timeout)) })
+        Box::pin(async move {
+            // The request stays in flight after the sender has stopped waiting for the response.
+            let exchange = SimRuntime::spawn(exchange);
+            let response = async {
+                let Ok(Some(response)) = exchange.await else { return std::future::pending().await };
+                response
+            };
+            SimRuntime::timeout(timeout, response).await.unwrap_or(Err(TransportError::Timeout))
+        })
     }
 }
 
@@ -108,80 +133,105 @@ impl SimWorld {
         SimWorld { network: Some(network), ..self }
     }
 
-    /// Waits for the message's latency. Returns `true` if it is delivered to a node that stayed up throughout.
+    /// Waits for the message's latency, and for a paused receiver. Returns `true` if it is delivered to a node that
+    /// stayed up throughout.
     pub async fn transmit(&self, from: usize, to: usize, body: SimMessageBody) -> bool {
-        let (number, default_latency, is_cut, epoch) = {
-            let mut state = self.state();
-            let loss_rate = state.loss_rate;
-            let is_lost = state.rng.random_bool(loss_rate);
-            let micros = state.rng.random_range(100..3_000);
-            let default_latency = (!is_lost).then_some(Duration::from_micros(micros));
+        let (message, delay, epoch) = {
+            let state = &mut *self.state();
+            let link = &mut state.links[from][to];
+            let is_lost = state.rng.random_bool(link.loss_rate);
+            let latency = Some(Duration::from_micros(state.rng.random_range(100..3_000))).filter(|_| !is_lost);
             state.messages_sent += 1;
-            let is_cut = state.cut_links.contains(&(from, to)) || state.failed.contains(&from);
-            (state.messages_sent, default_latency, is_cut, state.slots[to].epoch)
+            let (is_cut, now) = (link.is_cut || state.slots[from].is_failed, now());
+            link.delayed_until = link.delayed_until.max(now + link.delay);
+            let message = SimMessage { number: state.messages_sent, from, to, body, is_cut, latency };
+            (message, link.delayed_until.since(now), state.slots[to].epoch)
         };
-        let message = SimMessage { number, from, to, body, is_cut };
-        let latency = self.network.as_ref().map_or(default_latency, |network| network.on_send(&message));
-        let Some(latency) = latency.filter(|_| !is_cut) else { return false };
-        SimRuntime::sleep(latency).await;
-        let is_running = self.running_group(to).is_some_and(|(_, current_epoch)| current_epoch == epoch);
-        let is_received = is_running && !self.state().failed.contains(&to);
+        let latency = self.network.as_ref().map_or(message.latency, |network| network.on_send(&message));
+        let Some(latency) = latency.filter(|_| !message.is_cut) else { return false };
+        SimRuntime::sleep(delay + latency).await;
+        let is_received = self.wait_until_scheduled(to, epoch).await && !self.state().slots[to].is_failed;
         if let Some(network) = &self.network {
             network.on_arrival(&message, is_received);
         }
         is_received
     }
 
+    /// Tries to connect to a node's port.
+    pub(crate) async fn probe(&self, from: usize, to: usize, timeout: Duration) -> PortProbeOutcome {
+        let connect_time = CONNECT_TIME + self.round_trip_delay(from, to);
+        if !self.is_host_reachable(from, to) || connect_time > timeout {
+            SimRuntime::sleep(timeout).await;
+            return PortProbeOutcome::NoAnswer;
+        }
+        SimRuntime::sleep(connect_time).await;
+        if self.running_group(to).is_some() { PortProbeOutcome::Connected } else { PortProbeOutcome::Refused }
+    }
+
+    /// Whether the computer at `to` has power, and a link to `from` in both directions.
+    pub(crate) fn is_host_reachable(&self, from: usize, to: usize) -> bool {
+        let state = self.state();
+        !(state.slots[to].is_powered_off || state.links[from][to].is_cut || state.links[to][from].is_cut)
+    }
+
+    pub(crate) fn round_trip_delay(&self, from: usize, to: usize) -> Duration {
+        let links = &self.state().links;
+        links[from][to].delay + links[to][from].delay
+    }
+
     /// Partitions a node from all others, either in both directions or outbound only.
     pub fn isolate(&self, index: usize, block_inbound: bool) {
-        let mut state = self.state();
-        for other in (0..SLOTS).filter(|other| *other != index) {
-            state.cut_links.insert((index, other));
+        for other in self.slots().filter(|other| *other != index) {
+            self.cut_one_way(index, other);
             if block_inbound {
-                state.cut_links.insert((other, index));
+                self.cut_one_way(other, index);
             }
         }
     }
 
     /// Cuts or heals a link in both directions.
     pub fn set_cut(&self, node: usize, other: usize, is_cut: bool) {
-        let mut state = self.state();
-        for link in [(node, other), (other, node)] {
-            if is_cut {
-                state.cut_links.insert(link);
-            } else {
-                state.cut_links.remove(&link);
-            }
-        }
+        let links = &mut self.state().links;
+        (links[node][other].is_cut, links[other][node].is_cut) = (is_cut, is_cut);
     }
 
     /// Drops all messages from and to a node, or stops doing so. Its port still accepts connections.
     pub fn set_failed(&self, index: usize, is_failed: bool) {
-        let failed = &mut self.state().failed;
-        failed.retain(|other| *other != index);
-        failed.extend(is_failed.then_some(index));
+        self.state().slots[index].is_failed = is_failed;
     }
 
     /// Cuts a link in one direction.
     pub fn cut_one_way(&self, from: usize, to: usize) {
-        self.state().cut_links.insert((from, to));
+        self.state().links[from][to].is_cut = true;
     }
 
     /// Returns `true` if the link from `from` to `to` is cut.
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.state().cut_links.contains(&(from, to))
+        self.state().links[from][to].is_cut
+    }
+
+    pub(crate) fn set_delay(&self, from: usize, to: usize, delay: Duration) {
+        self.state().links[from][to].delay = delay;
+    }
+
+    pub(crate) fn set_loss_rate(&self, from: usize, to: usize, loss_rate: f64) {
+        self.state().links[from][to].loss_rate = loss_rate;
+    }
+
+    /// Ends the faults of all links between these slots.
+    pub(crate) fn heal_links(&self, slots: &[usize]) {
+        let links = &mut self.state().links;
+        for (from, to) in slots.iter().flat_map(|from| slots.iter().map(move |to| (*from, *to))) {
+            links[from][to] = SimLink { is_cut: false, loss_rate: 0.0, delay: Duration::ZERO, ..links[from][to] };
+        }
     }
 
     pub fn heal_network(&self) {
-        self.state().cut_links.clear();
+        self.heal_links(&self.slots().collect::<Vec<_>>());
     }
 
-    pub fn set_loss_rate(&self, loss_rate: f64) {
-        self.state().loss_rate = loss_rate;
-    }
-
-    /// Returns the number of requests sent from one node to another.
+    /// Returns the number of Raft requests sent from one node to another.
     pub fn request_count(&self, from: usize, to: usize) -> usize {
-        self.state().request_counts.get(&(from, to)).copied().unwrap_or_default()
+        self.state().links[from][to].requests
     }
 }

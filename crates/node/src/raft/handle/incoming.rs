@@ -4,7 +4,6 @@ use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::LedgerWriteCommand;
-use image_cloud_base::time;
 use image_cloud_core::membership::connection_policy::{PeerMembership, RaftRequestKind, admit};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError as ApiError};
@@ -165,11 +164,11 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     fn record_leader_contact(&self, leader: MemberId) {
         *self.last_contact() =
-            Some(LastLeaderContact { leader, raft_time: TypeConfig::<R>::now(), node_time: time::now() });
+            Some(LastLeaderContact { leader, raft_time: TypeConfig::<R>::now(), node_time: self.now() });
     }
 
     fn append_chunk(&self, chunk: SnapshotChunk) -> Result<Option<(Vote, Snapshot)>, String> {
-        self.partial_snapshot.lock().append(time::now(), chunk)
+        self.partial_snapshot.lock().append(self.now(), chunk)
     }
 }
 

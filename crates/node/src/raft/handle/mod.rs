@@ -72,6 +72,9 @@ pub struct RaftGroup<R: AsyncRuntime> {
     /// Why this node last asked Raft to start an election. Used only for logging.
     candidacy_reason: Arc<Mutex<Option<&'static str>>>,
     sync_timer: Arc<StallTimer>,
+    /// Tracks how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time.
+    quorum_timer: Arc<StallTimer>,
+    clock: fn() -> MonotonicTime,
 }
 
 impl<R: AsyncRuntime> Clone for RaftGroup<R> {
@@ -91,6 +94,8 @@ impl<R: AsyncRuntime> Clone for RaftGroup<R> {
             read_index_batcher: self.read_index_batcher.clone(),
             candidacy_reason: self.candidacy_reason.clone(),
             sync_timer: self.sync_timer.clone(),
+            quorum_timer: self.quorum_timer.clone(),
+            clock: self.clock,
         }
     }
 }
@@ -150,18 +155,24 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             read_index_batcher: ReadIndexBatcher::default(),
             candidacy_reason: Arc::default(),
             sync_timer: Arc::default(),
+            quorum_timer: Arc::default(),
+            clock: time::now,
         })
     }
 
-    /// Sets the timer of the log's fsyncs, so that timeouts allow for a slow disk.
-    pub(crate) fn with_sync_timer(self, sync_timer: Arc<StallTimer>) -> Self {
-        RaftGroup { sync_timer, ..self }
+    /// Sets the node's clock, and the timer of the log's fsyncs, so that timeouts allow for a slow disk.
+    pub fn with_timers(self, clock: fn() -> MonotonicTime, sync_timer: Arc<StallTimer>) -> Self {
+        RaftGroup { clock, sync_timer, ..self }
+    }
+
+    fn now(&self) -> MonotonicTime {
+        (self.clock)()
     }
 
     /// Returns how much later a quorum may respond if its disks are as slow as the local one. A follower responds after
     /// the fsync in progress and the next one.
     pub(crate) fn slow_disk_delay(&self) -> Duration {
-        MAX_SLOW_DISK_DELAY.min(2 * self.sync_timer.latency(time::now()))
+        MAX_SLOW_DISK_DELAY.min(2 * self.sync_timer.latency(self.now()))
     }
 
     /// Returns the underlying openraft handle, for views and tests.
@@ -236,7 +247,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Frees a partly received snapshot if the leader has stopped sending it.
     pub(super) fn expire_partial_snapshot(&self) {
-        self.partial_snapshot.lock().expire(time::now());
+        self.partial_snapshot.lock().expire(self.now());
     }
 
     /// Stops Raft. The log closes shortly afterward, when its last handle is dropped.

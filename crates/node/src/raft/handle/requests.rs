@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use image_cloud_base::id::MemberId;
+use image_cloud_base::protocol::peer_frame::max_transfer_time;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
     ClientWriteError, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError as ApiError,
@@ -64,6 +65,20 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             Ok(Err(ApiError::Fatal(fatal))) => Err(self.to_raft_error(&fatal).into()),
             Err(_) => Err(request_timeout_error()),
         }
+    }
+
+    /// Proposes a ledger entry of this size, and measures its wait. Only one may be in flight.
+    pub async fn propose_timed(&self, command: RaftCommand, bytes: usize) -> Result<AppliedCommand, ProposeError> {
+        self.quorum_timer.start(self.now() + max_transfer_time(bytes));
+        let result = self.propose(command).await;
+        self.quorum_timer.stop();
+        result
+    }
+
+    /// Returns how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time. Zero
+    /// if there is none.
+    pub fn quorum_wait_time(&self) -> Duration {
+        self.quorum_timer.elapsed(self.now())
     }
 
     /// Sends a heartbeat and returns whether a quorum acknowledged it promptly.

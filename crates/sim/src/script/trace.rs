@@ -17,8 +17,9 @@ use image_cloud_node::raft::messages::{
     RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteRequest, RequestVoteResponse,
 };
 use image_cloud_node::raft::types::log_position;
-use sim::node_cluster::now;
-use sim::raft_cluster::{NetworkModel, SimMessage, SimMessageBody};
+
+use crate::clock::now;
+use crate::raft_cluster::{NetworkModel, SimMessage, SimMessageBody};
 
 #[derive(Default)]
 pub struct Trace(Mutex<TraceState>);
@@ -29,6 +30,8 @@ struct TraceState {
     /// Each distinct line with its first time and its count.
     lines: Vec<(Duration, String, usize)>,
     hides_messages: bool,
+    /// Whether messages keep their random latency and loss.
+    is_random: bool,
     running: BTreeSet<usize>,
     /// The extra delay by message kind, sender and receiver. `None` drops the message.
     faults: BTreeMap<(String, usize, usize), Option<Duration>>,
@@ -44,6 +47,11 @@ impl TraceState {
 }
 
 impl Trace {
+    /// Creates a trace that does not change the run.
+    pub fn passive() -> Trace {
+        Trace(Mutex::new(TraceState { is_random: true, ..TraceState::default() }))
+    }
+
     fn state(&self) -> MutexGuard<'_, TraceState> {
         self.0.lock().unwrap()
     }
@@ -87,13 +95,14 @@ impl Trace {
 }
 
 impl NetworkModel for Trace {
-    fn on_send(&self, SimMessage { from, to, body, is_cut, .. }: &SimMessage) -> Option<Duration> {
-        // Each link has its own latency, so that no two events are simultaneous.
-        let latency = Duration::from_micros(800 + 90 * (from + 2 * to) as u64);
-        let Some((kind, details)) = describe_message(body) else { return Some(latency) };
+    fn on_send(&self, SimMessage { from, to, body, is_cut, latency, .. }: &SimMessage) -> Option<Duration> {
         let mut state = self.state();
+        // Each link has its own latency, so that no two events are simultaneous.
+        let fixed_latency = Duration::from_micros(800 + 90 * (from + 2 * to) as u64);
+        let latency = latency.map(|random_latency| if state.is_random { random_latency } else { fixed_latency });
+        let Some((kind, details)) = describe_message(body) else { return latency };
         let fault = state.faults.get(&(kind.to_owned(), *from, *to)).copied();
-        let delay = fault.unwrap_or(Some(Duration::ZERO)).filter(|_| !is_cut);
+        let delay = fault.unwrap_or(Some(Duration::ZERO)).filter(|_| !is_cut && latency.is_some());
         if let Some(details) = details.filter(|_| !state.hides_messages && state.running.contains(to)) {
             let fate = if delay.is_none() {
                 " [lost]"
@@ -104,7 +113,7 @@ impl NetworkModel for Trace {
             };
             state.add_line(format!("n{} -> n{} {kind}{details}{fate}", from + 1, to + 1));
         }
-        Some(latency + delay?)
+        Some(latency? + delay?)
     }
 
     fn on_arrival(&self, _: &SimMessage, _: bool) {}
@@ -140,6 +149,7 @@ fn describe_message(body: &SimMessageBody) -> Option<(&'static str, Option<Strin
     Some(match body {
         SimMessageBody::Heartbeat(_) => ("Heartbeat", None),
         SimMessageBody::StateSync => ("StateSync", None),
+        SimMessageBody::Forwarded => return None,
         SimMessageBody::Election(message) => {
             let (kind, details) = describe_election_message(message);
             (kind, Some(details))

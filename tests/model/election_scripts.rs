@@ -1,16 +1,12 @@
-//! Runs the scripts in `tests/elections/` on three simulated nodes, and compares the output with the recorded one.
+//! Runs the scripts in `tests/elections/` on simulated nodes, and compares the output with the recorded one.
 //! `tests/elections/README.md` describes the format.
-
-mod commands;
-mod trace;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
-
-use commands::{SEED, ScriptedNodes};
+use sim::script::{SEED, ScriptedNodes};
 
 const SEPARATOR: &str = "---";
 
@@ -26,7 +22,7 @@ fn read(path: &Path) -> String {
 fn run(script: &str) -> String {
     let blocks: Vec<String> = script.trim_end().split("\n\n").map(str::to_owned).collect();
     SimRuntime::with_seed(SEED).block_on(async move {
-        let (mut nodes, mut results) = (ScriptedNodes::new(), Vec::new());
+        let (mut nodes, mut results) = (ScriptedNodes::default(), Vec::new());
         for block in blocks {
             let mut lines: Vec<String> =
                 block.lines().take_while(|line| *line != SEPARATOR).map(str::to_owned).collect();

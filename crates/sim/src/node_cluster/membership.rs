@@ -1,0 +1,92 @@
+//! Adds, replaces and removes simulated members, with the planner and the steps of a real leader.
+
+use std::time::Duration;
+
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MembershipChangeKind};
+use image_cloud_core::election::ElectionInput;
+use image_cloud_core::membership::{MembershipChangePlan, MembershipContext, plan_admission, plan_removal};
+use openraft::AsyncRuntime;
+use openraft_rt_sim::SimRuntime;
+
+use super::{SimCluster, now};
+use crate::raft_cluster::{NODES, addresses_of};
+
+/// How long a leader that is being removed tries to step down.
+const STEP_DOWN_WINDOW: Duration = Duration::from_secs(5);
+
+/// Time for that leader's successor to be elected.
+const STEP_DOWN_DELAY: Duration = Duration::from_millis(100);
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl SimCluster {
+    /// Whether the slot has held a node, and no node has applied the removal of its current incarnation.
+    pub(crate) fn should_run(&self, index: usize) -> bool {
+        let (world, member) = (&self.world, self.world.member(index));
+        let mut groups = world.slots().filter_map(|other| world.running_group(other));
+        let is_used = index < world.size || member != crate::raft_cluster::member(index);
+        is_used && !groups.any(|(group, _)| group.machine().applied().state.removed().any(|removed| removed == member))
+    }
+
+    /// Kills the node and empties its disk.
+    pub(crate) fn wipe(&self, index: usize) {
+        self.kill(index);
+        self.world.replace_disk(index);
+        // With fewer configured nodes, the empty ones could bootstrap a second cluster.
+        if self.world.size < NODES {
+            self.nodes.lock().unwrap()[index].configured.clear();
+        }
+    }
+
+    /// Makes the slot's node a voter, in the background. In a free slot, it first starts a new node with `--join`.
+    pub(crate) async fn add(&self, index: usize) {
+        if !self.should_run(index) {
+            self.wipe(index);
+            self.nodes.lock().unwrap()[index].configured.clear();
+        }
+        self.start(index).await;
+        SimRuntime::spawn(self.clone().change_members(index, true));
+    }
+
+    /// Removes the slot's member, in the background.
+    pub(crate) fn remove(&self, index: usize) {
+        SimRuntime::spawn(self.clone().change_members(index, false));
+    }
+
+    async fn change_members(self, index: usize, is_addition: bool) -> Option<()> {
+        let (world, joining) = (&self.world, self.world.member(index));
+        for _ in 0..2 {
+            let (leader, _) = world.leader()?;
+            let (group, _) = world.running_group(leader)?;
+            let membership = group.membership();
+            let live = group.reachable_members(&membership.voters).await;
+            let context = MembershipContext { membership: &membership, me: group.me(), live: &live };
+            let plan = if is_addition {
+                let place = addresses_of(index);
+                let status =
+                    HandshakeNodeStatus { member: joining, place: place.clone(), last_log: world.last_log(index) };
+                let is_known = membership.nodes().contains(&joining.node);
+                let kind = if is_known { MembershipChangeKind::Replace } else { MembershipChangeKind::Add };
+                plan_admission(context, kind, joining.node, place, &status)
+            } else {
+                plan_removal(context, joining.node)
+            };
+            match plan.ok()? {
+                MembershipChangePlan::HandOverFirst => {
+                    self.send_input(leader, ElectionInput::GiveUpLead { until: now() + STEP_DOWN_WINDOW });
+                    SimRuntime::sleep(STEP_DOWN_DELAY).await;
+                }
+                MembershipChangePlan::Remove { leaves } => {
+                    return group.change_voters(&membership, None, &leaves).await.ok();
+                }
+                MembershipChangePlan::TakeIn { member, place, leaves } => {
+                    group.add_learner(&membership, member, place).await.ok()?;
+                    group.wait_until_caught_up(member, CATCH_UP_TIMEOUT).await.ok()?;
+                    return group.change_voters(&group.membership(), Some(member), &leaves).await.ok();
+                }
+                MembershipChangePlan::Move { .. } => return None,
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,198 @@
+//! Draws a run's configuration and its faults, as script commands.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+
+use crate::node_cluster::SimCluster;
+use crate::raft_cluster::{SimWorld, index_of};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FaultKind {
+    Crash,
+    PowerLoss,
+    Stop,
+    Pause,
+    SimulatedFailure,
+    OneWayCut,
+    TwoWayCut,
+    Delay,
+    Loss,
+    SlowDisk,
+    Load,
+    Membership,
+    Wipe,
+    /// Raft must be safe whoever campaigns, even on a false agreement that the leader has failed.
+    Campaign,
+}
+
+const FAULT_KINDS: [FaultKind; 14] = {
+    use FaultKind::*;
+    [
+        Crash,
+        PowerLoss,
+        Stop,
+        Pause,
+        SimulatedFailure,
+        OneWayCut,
+        TwoWayCut,
+        Delay,
+        Loss,
+        SlowDisk,
+        Load,
+        Membership,
+        Wipe,
+        Campaign,
+    ]
+};
+
+const DELAYS_MS: [u64; 5] = [20, 60, 150, 300, 700];
+
+/// What a seed enables.
+#[derive(Clone, Debug)]
+pub(super) struct Scenario {
+    pub size: usize,
+    pub faults: Vec<FaultKind>,
+    pub has_busy_clients: bool,
+    pub uses_raft_strategy: bool,
+    /// Whether the hold time and the cooldown are short enough for transfers to happen within the run.
+    pub transfers_quickly: bool,
+    pub steps: u32,
+    /// The longest time between two steps, in milliseconds.
+    pub max_gap_ms: u64,
+    /// Number of further steps at the end, all at the same time, so that the cluster cannot adapt in between.
+    pub burst: u32,
+}
+
+impl Scenario {
+    pub fn random(rng: &mut SmallRng) -> Scenario {
+        let share = pick(rng, &[0.15, 0.3, 0.6]);
+        let mut faults: Vec<FaultKind> = FAULT_KINDS.into_iter().filter(|_| rng.random_bool(share)).collect();
+        // Partial partitions have by far the most variants.
+        faults.push(pick(rng, &FAULT_KINDS));
+        faults.extend([FaultKind::OneWayCut, FaultKind::TwoWayCut].into_iter().filter(|_| rng.random_bool(0.3)));
+        let (steps, max_gap_ms) = pick(rng, &[(80, 100), (25, 400), (6, 1_500)]);
+        Scenario {
+            size: pick(rng, &[1, 2, 3, 3, 3, 3, 4, 4, 5, 5, 5, 5, 6, 7]),
+            faults,
+            has_busy_clients: rng.random(),
+            uses_raft_strategy: rng.random_bool(0.2),
+            transfers_quickly: rng.random_bool(0.7),
+            steps: if rng.random_bool(0.25) { 0 } else { rng.random_range(1..=steps) },
+            max_gap_ms,
+            burst: pick(rng, &[0, 2, 4, 8, 16]),
+        }
+    }
+
+    /// A run that is likely to expose a safety bug, and is cheap.
+    pub fn for_injected_bug() -> Scenario {
+        Scenario {
+            size: 3,
+            faults: vec![FaultKind::PowerLoss, FaultKind::TwoWayCut, FaultKind::Loss, FaultKind::Campaign],
+            has_busy_clients: true,
+            uses_raft_strategy: false,
+            transfers_quickly: false,
+            steps: 30,
+            max_gap_ms: 150,
+            burst: 0,
+        }
+    }
+
+    pub fn gap(&self, rng: &mut SmallRng) -> Duration {
+        Duration::from_millis(rng.random_range(0..self.max_gap_ms))
+    }
+
+    /// Returns commands that cut or delay each link independently. Faults of single nodes rarely add up to such a mesh.
+    pub fn scramble_links(&self, rng: &mut SmallRng, world: &SimWorld) -> Vec<String> {
+        let kinds = [FaultKind::OneWayCut, FaultKind::TwoWayCut, FaultKind::Delay];
+        let Some(kind) = kinds.into_iter().find(|kind| self.faults.contains(kind) && rng.random()) else {
+            return Vec::new();
+        };
+        let share = pick(rng, &[0.2, 0.35, 0.5]);
+        let command = |index| {
+            let peers: Vec<usize> = world.slots().filter(|peer| *peer != index && rng.random_bool(share)).collect();
+            let (node, others) = (names(&[index]), names(&peers));
+            (!peers.is_empty()).then(|| match kind {
+                FaultKind::OneWayCut => format!("cut {node} -> {others}"),
+                FaultKind::TwoWayCut => format!("cut {node} <-> {others}"),
+                _ => format!("slow {node} -> {others} {}ms", pick(rng, &DELAYS_MS)),
+            })
+        };
+        world.slots().filter_map(command).collect()
+    }
+
+    /// Returns a command that starts or ends one fault.
+    pub fn next_command(&self, rng: &mut SmallRng, cluster: &SimCluster) -> Option<String> {
+        let world = &cluster.world;
+        let nodes: Vec<usize> = world.slots().filter(|index| cluster.should_run(*index)).collect();
+        let leader = world.leader().map(|(leader, _)| leader);
+        let index = leader.filter(|_| rng.random_bool(0.25)).or(nodes.choose(rng).copied())?;
+        let (node, other) = (names(&[index]), names(&[*nodes.choose(rng)?]));
+        // A single link, or the links to any number of peers.
+        let peers: Vec<usize> = nodes.iter().copied().filter(|peer| *peer != index).collect();
+        let count = if rng.random() { 1 } else { rng.random_range(1..=nodes.len()) };
+        let peers = names(&peers.sample(rng, count).copied().collect::<Vec<_>>());
+        let arrow = pick(rng, &["->", "<-", "<->"]);
+        let down: Vec<usize> = nodes.iter().copied().filter(|index| world.running_group(*index).is_none()).collect();
+        let ends_fault = rng.random_bool(0.4);
+
+        use FaultKind::*;
+        Some(match pick(rng, &self.faults) {
+            Crash | PowerLoss | Stop | Wipe if !down.is_empty() && rng.random_bool(0.6) => {
+                let count = rng.random_range(1..=down.len());
+                format!("start {}", names(&down.sample(rng, count).copied().collect::<Vec<_>>()))
+            }
+            Crash => format!("kill {node}"),
+            PowerLoss if rng.random_bool(0.2) => format!("power-off {}", names(&nodes)),
+            PowerLoss => format!("power-off {node}"),
+            Stop if ends_fault => format!("kill {node}"),
+            Stop => format!("stop {node}"),
+            Pause if world.is_paused(index) => format!("resume {node}"),
+            Pause => format!("pause {node}"),
+            SimulatedFailure => format!("fail {node} {}", pick(rng, &["100ms", "400ms", "1s", "3s", "600s"])),
+            OneWayCut | TwoWayCut | Delay | Loss if ends_fault => format!("heal {node} {peers}"),
+            OneWayCut => format!("cut {node} {} {peers}", pick(rng, &["->", "<-"])),
+            TwoWayCut => format!("cut {node} <-> {peers}"),
+            Delay => format!("slow {node} {arrow} {peers} {}ms", pick(rng, &DELAYS_MS)),
+            Loss => format!("lose {node} {arrow} {peers} 10%"),
+            SlowDisk if ends_fault => format!("disk {node} fast"),
+            SlowDisk => format!("disk {node} {}", pick(rng, &["30ms", "150ms", "600ms", "1500ms", "stalled"])),
+            Load => format!("load {node}={}", random_load(rng)),
+            Membership if ends_fault => format!("remove {node}"),
+            Membership => format!("add {}", names(&[rng.random_range(world.slots())])),
+            Wipe => match lost_node(cluster) {
+                Some(lost) => format!("add {}", names(&[lost])),
+                None if world.voter_sets().iter().all(|voters| voters.len() >= 3) => format!("wipe {node}"),
+                None => return None,
+            },
+            Campaign => match rng.random_range(0..3) {
+                0 => format!("campaign {node}"),
+                1 => format!("campaign {node} against-leader-of {other}"),
+                _ => format!("transfer {} -> {other}", names(&[leader?])),
+            },
+        })
+    }
+}
+
+/// Returns a slot whose voter has lost its disk, and has not been replaced.
+fn lost_node(cluster: &SimCluster) -> Option<usize> {
+    let voters: BTreeSet<_> = cluster.world.voter_sets().into_iter().flatten().collect();
+    voters
+        .into_iter()
+        .find_map(|voter| Some(index_of(voter.node)).filter(|index| cluster.world.member(*index) != voter))
+}
+
+pub(super) fn random_load(rng: &mut SmallRng) -> f64 {
+    pick(rng, &[0.0, 0.2, 2.0, 5.0, 20.0])
+}
+
+pub(super) fn names(nodes: &[usize]) -> String {
+    nodes.iter().map(|index| format!("n{}", index + 1)).collect::<Vec<_>>().join(" ")
+}
+
+fn pick<T: Copy>(rng: &mut SmallRng, values: &[T]) -> T {
+    *values.choose(rng).unwrap()
+}

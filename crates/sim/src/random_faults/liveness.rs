@@ -1,0 +1,193 @@
+//! The liveness checks, after TigerBeetle's "Simulation Testing For Liveness": one majority is healed, and all other
+//! faults stay. Healing everything would also end the faults that keep a cluster stuck.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use image_cloud_base::protocol::membership::majority;
+use image_cloud_base::protocol::status::NodeState;
+use openraft::AsyncRuntime;
+use openraft_rt_sim::SimRuntime;
+use rand::RngExt;
+use rand::seq::SliceRandom;
+
+use super::faults::names;
+use super::{Checked, Run};
+use crate::clock::now;
+use crate::invariants::{InvariantViolation, RaftInvariant};
+use crate::raft_cluster::index_of;
+
+/// Time within which a client of the majority must complete a write and a read.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The term has settled after this long without a change. It exceeds the dead-man switch plus Raft's election timeout,
+/// and the longest shortened cooldown.
+const QUIET_WINDOW: Duration = Duration::from_secs(6);
+
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Time for the nodes to notice the last fault, before their transfers are judged.
+const DETECTION_DELAY: Duration = Duration::from_secs(2);
+
+/// The default `raft_heartbeat_ms`. A leader needs a quorum with shorter round trips.
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(400);
+
+/// Time for the remaining calls to end and the replicas to become equal.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Run {
+    /// Heals one majority, and checks that it makes progress. Returns `false` if there is none.
+    pub(super) async fn check_one_majority(&mut self) -> Checked<bool> {
+        let Some(majority) = self.choose_majority() else { return Ok(false) };
+        self.note(&format!("# Only {} are healed.", names(&majority)));
+        self.heal(&majority).await?;
+        match self.check_progress_and_stability(&majority).await {
+            // A membership change that was under way has ended the majority.
+            Err(InvariantViolation { invariant: RaftInvariant::Progress | RaftInvariant::Stability, .. })
+                if !self.is_majority(&majority) =>
+            {
+                Ok(false)
+            }
+            result => result.map(|()| true),
+        }
+    }
+
+    fn is_majority(&self, nodes: &[usize]) -> bool {
+        self.world.voter_sets().iter().all(|voters| {
+            nodes.iter().filter(|index| voters.contains(&self.world.member(**index))).count() >= majority(voters.len())
+        })
+    }
+
+    /// Returns a random set of voters with intact disks that is a majority of every membership, and usually no larger.
+    fn choose_majority(&mut self) -> Option<Vec<usize>> {
+        let voter_sets = self.world.voter_sets();
+        let is_voter = |index: &usize| voter_sets.iter().any(|voters| voters.contains(&self.world.member(*index)));
+        let mut voters: Vec<usize> = self.world.slots().filter(is_voter).collect();
+        voters.shuffle(&mut self.rng);
+        // A coordinator outside the majority keeps its faults.
+        let leader = self.world.leader().map(|(leader, _)| leader).filter(|_| self.rng.random());
+        voters.sort_by_key(|index| Some(*index) == leader);
+        let count = (1..=voters.len()).find(|count| self.is_majority(&voters[..*count]))?;
+        voters.truncate(count + usize::from(self.rng.random_bool(0.1)));
+        voters.sort_unstable();
+        Some(voters)
+    }
+
+    /// Heals the processes, disks and mutual links of these nodes, and waits for their pending syncs.
+    async fn heal(&mut self, nodes: &[usize]) -> Checked {
+        self.execute(&format!("heal {}", names(nodes))).await;
+        for index in nodes.iter().copied() {
+            let node = names(&[index]);
+            if self.world.disk(index).is_faulty() {
+                self.execute(&format!("disk {node} fast")).await;
+            }
+            if self.world.is_paused(index) {
+                self.execute(&format!("resume {node}")).await;
+            }
+            match self.nodes.cluster.inspect(index, |core| core.recovery.state()) {
+                Some(NodeState::Failed) => self.execute(&format!("recover {node}")).await,
+                Some(NodeState::Stopping) => self.execute(&format!("kill {node}")).await,
+                _ => {}
+            }
+            if self.world.running_group(index).is_none() {
+                self.execute(&format!("start {node}")).await;
+            }
+        }
+        let have_synced = |run: &Run| nodes.iter().all(|index| run.world.disk(*index).pending_sync_time().is_zero());
+        self.expect_within(PROGRESS_TIMEOUT, RaftInvariant::Progress, "the syncs did not end", have_synced).await
+    }
+
+    async fn check_progress_and_stability(&mut self, majority: &[usize]) -> Checked {
+        let healed_at = now();
+        // A write can reveal a fault, so an idle cluster is sometimes left alone at first.
+        let idle_time = if self.rng.random() { Duration::ZERO } else { DETECTION_DELAY };
+        self.wait(idle_time).await?;
+        self.write_and_read(majority, PROGRESS_TIMEOUT - idle_time).await?;
+        self.stats.recovery_time = now().since(healed_at);
+
+        self.wait(DETECTION_DELAY.saturating_sub(now().since(healed_at))).await?;
+        self.transfers.lock().unwrap().clear();
+        let (mut term, mut changed_at) = (None, now());
+        let has_settled = |run: &Run| {
+            let latest = majority.iter().map(|index| run.nodes.cluster.inspect(*index, |core| core.raft.term)).max();
+            if std::mem::replace(&mut term, latest) != latest {
+                changed_at = now();
+            }
+            now().since(changed_at) >= QUIET_WINDOW
+        };
+        let settled =
+            self.expect_within(SETTLE_TIMEOUT, RaftInvariant::Stability, "the term did not settle", has_settled).await;
+        let transfers = self.transfers.lock().unwrap().clone();
+        if let Some((from, to)) = transfers.into_iter().find(|(_, to)| !self.can_lead(*to)) {
+            let details = format!("n{} transferred leadership to n{}, which reaches no majority", from + 1, to + 1);
+            return Err(InvariantViolation::new(RaftInvariant::Stability, details));
+        }
+        settled?;
+        self.write_and_read(majority, PROGRESS_TIMEOUT).await
+    }
+
+    async fn write_and_read(&mut self, nodes: &[usize], timeout: Duration) -> Checked {
+        self.note(&format!("# A client of {} writes and reads.", names(nodes)));
+        let mut client = SimRuntime::spawn(self.clients.clone().write_and_read(nodes.to_vec()));
+        let is_done = |_: &Run| (&mut client).now_or_never().is_some();
+        self.expect_within(timeout, RaftInvariant::Progress, "the client did not finish", is_done).await
+    }
+
+    /// Whether the node has working links to a majority of some membership.
+    fn can_lead(&self, index: usize) -> bool {
+        let world = &self.world;
+        self.world.voter_sets().iter().any(|voters| {
+            let reachable = voters.iter().filter(|voter| {
+                let peer = index_of(voter.node);
+                world.member(peer) == **voter
+                    && self.all(&[peer], |core| !core.has_failed())
+                    && !world.is_paused(peer)
+                    && world.is_host_reachable(index, peer)
+                    && world.round_trip_delay(index, peer) < MAX_ROUND_TRIP
+            });
+            reachable.count() >= majority(voters.len())
+        })
+    }
+
+    /// Heals everything, and checks that the nodes come to agree.
+    pub(super) async fn check_convergence(&mut self) -> Checked {
+        self.note("# Everything is healed.");
+        let nodes: Vec<usize> = self.world.slots().filter(|index| self.nodes.cluster.should_run(*index)).collect();
+        self.execute("heal").await;
+        self.heal(&nodes).await?;
+        *self.is_writing.lock().unwrap() = false;
+        self.wait_until(CONVERGENCE_TIMEOUT, |run| run.clients.is_finished()).await?;
+        self.write_and_read(&nodes, PROGRESS_TIMEOUT).await?;
+        self.wait_until(CONVERGENCE_TIMEOUT, |run| run.check_healed_cluster().is_ok()).await?;
+        self.check_healed_cluster()
+    }
+
+    fn check_healed_cluster(&self) -> Checked {
+        self.world.check_final_state()?;
+        let leadership = self.world.leader().map(|(_, leadership)| leadership);
+        let voters: Vec<usize> = self
+            .world
+            .slots()
+            .filter(|index| self.world.is_voter(*index) && self.nodes.cluster.should_run(*index))
+            .collect();
+        for index in voters.iter().copied() {
+            let node = names(&[index]);
+            let is_suspected =
+                |peer: &&usize| !self.all(&[index], |core| !core.election.suspects(self.world.member(**peer).node));
+            if let Some(peer) = voters.iter().find(is_suspected) {
+                return Err(InvariantViolation::new(
+                    RaftInvariant::Accuracy,
+                    format!("{node} still suspects n{}", peer + 1),
+                ));
+            }
+            let is_in_sync = self.all(&[index], |core| {
+                core.election.coordinator() == leadership && core.recovery.state_for_elections() == NodeState::Active
+            });
+            if !is_in_sync {
+                let details = format!("{node} is not in sync with the coordinator, {leadership:?}");
+                return Err(InvariantViolation::new(RaftInvariant::Progress, details));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,296 @@
+//! One seeded run of a whole cluster: bootstrap, random faults, and then the liveness checks of `liveness.rs`.
+//!
+//! The safety checks hold throughout, and the clients' history must be linearizable.
+
+mod faults;
+mod liveness;
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::time::MonotonicTime;
+use image_cloud_core::election::ElectionEffect;
+use image_cloud_node::actor::node_core::{NodeCore, NodeCoreEffect};
+use openraft::AsyncRuntime;
+use openraft_rt_sim::SimRuntime;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
+use self::faults::{Scenario, names, random_load};
+use crate::clock::now;
+use crate::disk::FsyncMode;
+use crate::history::{check_by_commit_index, check_by_search};
+use crate::invariants::{InvariantViolation, RaftInvariant};
+use crate::kv_clients::{InjectedClientBug, SimClients};
+use crate::node_cluster::{EffectObserver, SimCluster};
+use crate::raft_cluster::{MAX_NODES, SimWorld, index_of};
+use crate::script::ScriptedNodes;
+use crate::script::trace::Trace;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Time within which a running member must accept jobs.
+const JOBS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest period of a trace in which recurring lines are printed once.
+const TRACE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The longest pause of a busy client between two writes, in microseconds.
+const MAX_WRITE_GAP_MICROS: u64 = 100_000;
+
+/// Each write with an unknown outcome multiplies the cost of the search. Above this, only commit indexes are checked.
+const MAX_UNKNOWN_WRITES: usize = 10;
+
+type Checked<T = ()> = Result<T, InvariantViolation>;
+
+/// A deliberate bug, which the checks must detect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InjectedBug {
+    FalseFsync,
+    Client(InjectedClientBug),
+}
+
+/// What a run's transcript shows, apart from its commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TraceLevel {
+    None,
+    Events,
+    Messages,
+}
+
+/// What a run has exercised.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RunStats {
+    /// A hash of the times and results of all calls and commits.
+    pub fingerprint: u64,
+    pub commits: usize,
+    pub terms: u64,
+    pub has_changed_members: bool,
+    /// Whether the run had a majority to check. Lost disks can leave none.
+    pub has_majority: bool,
+    /// Time until the client of that majority completed its write and its read.
+    pub recovery_time: Duration,
+}
+
+pub struct RunOutcome {
+    pub result: Checked<RunStats>,
+    /// The run in the form of an election script.
+    pub transcript: Vec<String>,
+}
+
+/// Runs one seed. The trace level does not affect the result.
+pub fn simulate(seed: u64, bug: Option<InjectedBug>, level: TraceLevel) -> RunOutcome {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let scenario = if bug.is_some() { Scenario::for_injected_bug() } else { Scenario::random(&mut rng) };
+    let fsync_mode = if bug == Some(InjectedBug::FalseFsync) { FsyncMode::Lossy } else { FsyncMode::Durable };
+    let client_bug = if let Some(InjectedBug::Client(bug)) = bug { bug } else { InjectedClientBug::None };
+    let mut world = SimWorld::with_size(scenario.size, rng.random(), fsync_mode);
+    let (trace, transfers) = (Arc::new(Trace::passive()), Arc::<Mutex<Vec<_>>>::default());
+    if level == TraceLevel::Messages {
+        world = world.with_network(trace.clone());
+    }
+    let observer: EffectObserver = {
+        let (trace, transfers) = (trace.clone(), transfers.clone());
+        Arc::new(move |_, index, effect| {
+            if let NodeCoreEffect::Election(ElectionEffect::HandOver { to, .. }) = effect {
+                transfers.lock().unwrap().push((index, index_of(to.node)));
+            }
+            if level != TraceLevel::None {
+                trace.record(index, effect);
+            }
+        })
+    };
+    let cluster = SimCluster::new(world, Vec::new(), Some(observer));
+    let mut run = Run {
+        transcript: vec![format!("# {scenario:?}"), format!("nodes {}", scenario.size)],
+        clients: SimClients::new(cluster.clone(), client_bug),
+        world: cluster.world.clone(),
+        nodes: ScriptedNodes { cluster, trace },
+        scenario,
+        rng,
+        transfers,
+        is_writing: Arc::default(),
+        recovering_since: [None; MAX_NODES],
+        traced_until: MonotonicTime::default(),
+        stats: RunStats::default(),
+    };
+    let result = SimRuntime::with_seed(seed).block_on(async {
+        let result = run.run(bug.is_none()).await;
+        run.execute("status").await;
+        result
+    });
+    // The nodes and the world refer to each other.
+    run.world.release();
+    RunOutcome { result: result.map(|()| run.stats), transcript: run.transcript }
+}
+
+struct Run {
+    scenario: Scenario,
+    rng: SmallRng,
+    nodes: ScriptedNodes,
+    world: SimWorld,
+    clients: SimClients,
+    /// The source and target of each leadership transfer that the election has requested.
+    transfers: Arc<Mutex<Vec<(usize, usize)>>>,
+    is_writing: Arc<Mutex<bool>>,
+    /// Since when each node should have accepted jobs, but has not.
+    recovering_since: [Option<MonotonicTime>; MAX_NODES],
+    transcript: Vec<String>,
+    traced_until: MonotonicTime,
+    stats: RunStats,
+}
+
+impl Run {
+    async fn run(&mut self, checks_liveness: bool) -> Checked {
+        self.bootstrap().await?;
+        let initial_voters = self.world.voter_sets();
+        if self.scenario.has_busy_clients {
+            self.clients.start();
+            *self.is_writing.lock().unwrap() = true;
+            SimRuntime::spawn(write_continuously(self.world.clone(), self.is_writing.clone()));
+        }
+        for step in 0..self.scenario.steps + self.scenario.burst {
+            if let Some(command) = self.scenario.next_command(&mut self.rng, &self.nodes.cluster) {
+                self.execute(&command).await;
+            }
+            let gap = if step < self.scenario.steps { self.scenario.gap(&mut self.rng) } else { Duration::ZERO };
+            self.wait(gap).await?;
+        }
+        for command in self.scenario.scramble_links(&mut self.rng, &self.world) {
+            self.execute(&command).await;
+        }
+        self.stats.has_majority = !checks_liveness || self.check_one_majority().await?;
+        if self.stats.has_majority {
+            self.check_convergence().await?;
+        }
+
+        let calls = self.clients.history();
+        let not_linearizable = |error: crate::history::LinearizabilityError| {
+            InvariantViolation::new(RaftInvariant::Linearizability, error.0)
+        };
+        // This checker needs the final read.
+        if self.stats.has_majority {
+            check_by_commit_index::check(&calls).map_err(not_linearizable)?;
+        }
+        if calls.iter().filter(|call| call.response.is_none() && !call.request.is_read()).count() <= MAX_UNKNOWN_WRITES
+        {
+            check_by_search::check(&calls).map_err(not_linearizable)?;
+        }
+        let mut hasher = DefaultHasher::new();
+        (format!("{calls:?}"), self.world.acknowledged()).hash(&mut hasher);
+        self.stats = RunStats {
+            fingerprint: hasher.finish(),
+            commits: self.world.acknowledged().len(),
+            terms: self.world.leader().map_or(0, |(_, leadership)| leadership.term.0),
+            has_changed_members: self.world.voter_sets() != initial_voters,
+            ..self.stats
+        };
+        Ok(())
+    }
+
+    async fn bootstrap(&mut self) -> Checked {
+        self.nodes.trace.restart_clock();
+        self.traced_until = now();
+        if self.scenario.uses_raft_strategy {
+            self.execute("strategy raft").await;
+        }
+        if self.scenario.transfers_quickly {
+            self.execute("hold 300ms cooldown 250ms").await;
+        }
+        let loads: Vec<_> =
+            self.world.slots().map(|index| format!("n{}={}", index + 1, random_load(&mut self.rng))).collect();
+        self.execute(&format!("load {}", loads.join(" "))).await;
+        let initial: Vec<usize> = (0..self.scenario.size).collect();
+        self.execute(&format!("start {}", names(&initial))).await;
+        let has_started = |run: &Run| run.all(&initial, |core| core.raft.applied > 0);
+        self.expect_within(JOBS_TIMEOUT, RaftInvariant::Progress, "the cluster did not bootstrap", has_started).await?;
+        let gap = self.scenario.gap(&mut self.rng);
+        self.wait(gap).await
+    }
+
+    /// Whether all of these nodes are running and satisfy the condition.
+    fn all(&self, nodes: &[usize], condition: impl Fn(&NodeCore) -> bool) -> bool {
+        nodes.iter().all(|index| self.nodes.cluster.inspect(*index, &condition) == Some(true))
+    }
+
+    async fn execute(&mut self, command: &str) {
+        self.note(command);
+        let output = self.nodes.execute(command).await;
+        self.transcript.extend(output);
+    }
+
+    /// Adds a line to the transcript, after what has happened since the previous one.
+    fn note(&mut self, line: &str) {
+        self.flush_trace();
+        self.transcript.push(line.to_owned());
+    }
+
+    fn flush_trace(&mut self) {
+        let elapsed = now().since(std::mem::replace(&mut self.traced_until, now()));
+        self.transcript.extend((!elapsed.is_zero()).then(|| format!("wait {}ms", elapsed.as_millis())));
+        self.transcript.extend(self.nodes.trace.take_lines());
+    }
+
+    async fn wait(&mut self, duration: Duration) -> Checked {
+        self.wait_until(duration, |_| false).await.map(drop)
+    }
+
+    /// Advances the clock, with the checks that hold at all times. Returns whether `condition` held before the timeout.
+    async fn wait_until(&mut self, timeout: Duration, mut condition: impl FnMut(&Run) -> bool) -> Checked<bool> {
+        let deadline = now() + timeout;
+        loop {
+            self.world.check()?;
+            self.check_job_availability()?;
+            let holds = condition(self);
+            if holds || now() >= deadline {
+                return Ok(holds);
+            }
+            if now().since(self.traced_until) >= TRACE_INTERVAL {
+                self.flush_trace();
+            }
+            SimRuntime::sleep(CHECK_INTERVAL.min(deadline.since(now()))).await;
+        }
+    }
+
+    async fn expect_within(
+        &mut self,
+        timeout: Duration,
+        invariant: RaftInvariant,
+        failure: &str,
+        condition: impl FnMut(&Run) -> bool,
+    ) -> Checked {
+        let holds = self.wait_until(timeout, condition).await?;
+        holds.then_some(()).ok_or_else(|| InvariantViolation::new(invariant, format!("{failure} within {timeout:?}")))
+    }
+
+    /// A node can know that it is a member only from its own log.
+    fn check_job_availability(&mut self) -> Checked {
+        for index in self.world.slots() {
+            let member = self.world.member(index);
+            let is_recovering =
+                |core: &NodeCore| core.recovery.state() == NodeState::Recovering && core.raft.voters.contains(&member);
+            let is_recovering = self.all(&[index], is_recovering) && !self.world.is_paused(index);
+            let since = &mut self.recovering_since[index];
+            *since = since.or(Some(now())).filter(|_| is_recovering);
+            if since.is_some_and(|since| now().since(since) > JOBS_TIMEOUT) {
+                let details = format!("n{} has been Recovering for {JOBS_TIMEOUT:?}", index + 1);
+                return Err(InvariantViolation::new(RaftInvariant::JobAvailability, details));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Proposes entries on whichever node is leader.
+async fn write_continuously(world: SimWorld, is_writing: Arc<Mutex<bool>>) {
+    for number in (1..).take_while(|_| *is_writing.lock().unwrap()) {
+        if let Some((leader, _)) = world.leader() {
+            let _ =
+                SimRuntime::timeout(Duration::from_micros(MAX_WRITE_GAP_MICROS), world.clone().write(leader, number))
+                    .await;
+        }
+        SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(0..MAX_WRITE_GAP_MICROS)))).await;
+    }
+}

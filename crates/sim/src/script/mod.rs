@@ -1,0 +1,215 @@
+//! The commands of election scripts, which `tests/elections/README.md` describes. Random runs consist of the same
+//! commands.
+
+pub(crate) mod trace;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use image_cloud_base::protocol::election::CampaignKind;
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_core::election::{ElectionRule, ElectionStrategy};
+use image_cloud_core::failure_injection::FailureInjectorInput;
+use image_cloud_core::node_lifecycle::NodeRecoveryInput;
+use image_cloud_node::actor::node_core::NodeCore;
+use openraft::AsyncRuntime;
+use openraft_rt_sim::SimRuntime;
+
+use self::trace::{Trace, describe_election, describe_leadership, describe_log};
+use crate::disk::FsyncMode;
+use crate::node_cluster::SimCluster;
+use crate::raft_cluster::{MAX_NODES, NODES, SimWorld};
+
+pub const SEED: u64 = 1;
+
+pub struct ScriptedNodes {
+    pub(crate) cluster: SimCluster,
+    pub(crate) trace: Arc<Trace>,
+}
+
+fn parse_node(word: &str) -> usize {
+    let number = word.strip_prefix('n').and_then(|number| number.parse::<usize>().ok());
+    number
+        .filter(|number| (1..=MAX_NODES).contains(number))
+        .unwrap_or_else(|| panic!("expected n1 to n7, found {word}"))
+        - 1
+}
+
+fn parse_nodes(words: &[&str]) -> Vec<usize> {
+    words.iter().copied().map(parse_node).collect()
+}
+
+/// Parses `n1 -> n2 n3` or `n1 <-> n2 n3` into (sender, receiver) pairs.
+fn parse_links(words: &[&str]) -> Vec<(usize, usize)> {
+    let [from, arrow @ ("->" | "<-" | "<->"), others @ ..] = words else {
+        panic!("expected links such as n1 -> n2, found {words:?}")
+    };
+    let from = parse_node(from);
+    let directions = |to| [arrow.ends_with('>').then_some((from, to)), arrow.starts_with('<').then_some((to, from))];
+    parse_nodes(others).into_iter().flat_map(directions).flatten().collect()
+}
+
+fn parse_duration(word: &str) -> Duration {
+    let millis = word.strip_suffix("ms").and_then(|number| number.parse().ok()).map(Duration::from_millis);
+    let seconds = || word.strip_suffix('s')?.parse().ok().map(Duration::from_secs);
+    millis.or_else(seconds).unwrap_or_else(|| panic!("expected a duration such as 20ms or 3s, found {word}"))
+}
+
+fn parse_rule(word: &str) -> ElectionRule {
+    match word {
+        "frozen-loads" => ElectionRule::FreezeLoads,
+        "voting" => ElectionRule::AnnounceConfirmed,
+        _ => panic!("expected frozen-loads or voting, found {word}"),
+    }
+}
+
+impl Default for ScriptedNodes {
+    fn default() -> ScriptedNodes {
+        ScriptedNodes::with_size(NODES)
+    }
+}
+
+impl ScriptedNodes {
+    fn with_size(size: usize) -> ScriptedNodes {
+        let trace = Arc::new(Trace::default());
+        let world = SimWorld::with_size(size, SEED, FsyncMode::Durable).with_network(trace.clone());
+        let observer = trace.clone();
+        let cluster =
+            SimCluster::new(world, Vec::new(), Some(Arc::new(move |_, index, effect| observer.record(index, effect))));
+        ScriptedNodes { cluster, trace }
+    }
+
+    /// Executes one line, and returns its output.
+    pub async fn execute(&mut self, line: &str) -> Vec<String> {
+        let (cluster, trace) = (self.cluster.clone(), self.trace.clone());
+        let world = &cluster.world;
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["nodes", count] => *self = ScriptedNodes::with_size(count.parse().unwrap()),
+            ["disable", ref rules @ ..] => {
+                self.cluster.configure(|settings| settings.broken = rules.iter().copied().map(parse_rule).collect());
+            }
+            ["strategy", "raft"] => self.cluster.configure(|settings| settings.strategy = ElectionStrategy::Raft),
+            ["hold", hold, "cooldown", cooldown] => self.cluster.configure(|settings| {
+                (settings.hand_over_hold, settings.hand_over_cool_down) =
+                    (parse_duration(hold), parse_duration(cooldown));
+            }),
+            ["cluster", ref loads @ ..] => return self.start_cluster(loads).await,
+            ["load", ref loads @ ..] => self.set_loads(loads),
+            ["start", ref nodes @ ..] => {
+                for index in parse_nodes(nodes) {
+                    trace.set_running(index, true);
+                    cluster.start(index).await;
+                }
+            }
+            [action @ ("kill" | "power-off" | "wipe"), ref nodes @ ..] => {
+                for index in parse_nodes(nodes) {
+                    trace.set_running(index, false);
+                    match action {
+                        "kill" => cluster.kill(index),
+                        "wipe" => cluster.wipe(index),
+                        _ => cluster.power_off(index),
+                    }
+                }
+            }
+            ["add", node] => {
+                trace.set_running(parse_node(node), true);
+                cluster.add(parse_node(node)).await;
+            }
+            ["remove", node] => cluster.remove(parse_node(node)),
+            [action @ ("pause" | "resume"), node] => cluster.set_paused(parse_node(node), action == "pause"),
+            ["recover", node] => cluster.send_input(parse_node(node), FailureInjectorInput::End),
+            ["fail", node, time] => {
+                cluster.send_input(parse_node(node), FailureInjectorInput::Command(parse_duration(time)));
+            }
+            ["stop", node] => {
+                cluster.send_input(parse_node(node), NodeRecoveryInput::Stop { why: "shutdown".to_owned() });
+            }
+            ["write", node] => world.propose(parse_node(node), 0),
+            ["disk", node, speed] => {
+                let disk = world.disk(parse_node(node));
+                let latency = (!["fast", "stalled"].contains(&speed)).then(|| parse_duration(speed));
+                disk.set_stalled(speed == "stalled");
+                disk.set_sync_latency(latency.map(|latency| latency..=latency));
+            }
+            ["campaign", node] => world.campaign(parse_node(node), CampaignKind::PreVote, None),
+            ["campaign", node, "against-leader-of", witness] => {
+                world.campaign(
+                    parse_node(node),
+                    CampaignKind::AgreedDeath,
+                    world.known_leadership(parse_node(witness)),
+                );
+            }
+            ["transfer", from, "->", to] => world.transfer_leadership(parse_node(from), world.member(parse_node(to))),
+            ["partition", node] => world.isolate(parse_node(node), true),
+            ["cut", ref links @ ..] => {
+                parse_links(links).into_iter().for_each(|(from, to)| world.cut_one_way(from, to))
+            }
+            ["slow", ref links @ .., time] => {
+                parse_links(links).into_iter().for_each(|(from, to)| world.set_delay(from, to, parse_duration(time)));
+            }
+            ["lose", ref links @ .., percent] => {
+                let rate = percent.trim_end_matches('%').parse::<f64>().unwrap() / 100.0;
+                parse_links(links).into_iter().for_each(|(from, to)| world.set_loss_rate(from, to, rate));
+            }
+            ["drop", kind, from, "->", to] => trace.add_fault(kind, parse_node(from), parse_node(to), None),
+            ["delay", kind, from, "->", to, time] => {
+                trace.add_fault(kind, parse_node(from), parse_node(to), Some(parse_duration(time)));
+            }
+            ["heal"] => {
+                world.heal_network();
+                trace.clear_faults();
+            }
+            ["heal", ref nodes @ ..] => world.heal_links(&parse_nodes(nodes)),
+            ["messages", state @ ("on" | "off")] => trace.show_messages(state == "on"),
+            ["wait", time] => {
+                SimRuntime::sleep(parse_duration(time)).await;
+                world.check().unwrap();
+                return trace.take_lines();
+            }
+            ["status"] => return self.status(),
+            ["history"] => return cluster.check_election_history().unwrap().iter().map(describe_election).collect(),
+            _ => panic!("unknown command \"{line}\"; hint: see tests/elections/README.md"),
+        }
+        Vec::new()
+    }
+
+    fn set_loads(&self, loads: &[&str]) {
+        for word in loads {
+            let (node, load) = word.split_once('=').unwrap_or_else(|| panic!("expected NODE=LOAD, found {word}"));
+            self.cluster.set_load(parse_node(node), load.parse().unwrap(), 0.0);
+        }
+    }
+
+    /// Starts all nodes, skips the first election, and restarts the script's clock.
+    async fn start_cluster(&self, loads: &[&str]) -> Vec<String> {
+        self.set_loads(loads);
+        for index in 0..self.cluster.world.size {
+            self.trace.set_running(index, true);
+            self.cluster.start(index).await;
+        }
+        SimRuntime::sleep(Duration::from_millis(300)).await;
+        let is_active = |index| self.cluster.inspect(index, |core| core.recovery.state()) == Some(NodeState::Active);
+        assert!(
+            (0..self.cluster.world.size).all(is_active),
+            "the cluster did not start: {:#?}",
+            self.trace.take_lines()
+        );
+        self.trace.restart_clock();
+        self.status()
+    }
+
+    fn status(&self) -> Vec<String> {
+        let describe = |index: usize, core: &NodeCore| {
+            let coordinator = core.election.coordinator().map_or("none".to_owned(), describe_leadership);
+            let (state, log) = (core.recovery.state(), describe_log(core.raft.last_log));
+            format!("n{} {state:?}, {log}, coordinator {coordinator}", index + 1)
+        };
+        let line = |index| self.cluster.inspect(index, |core| describe(index, core));
+        self.cluster
+            .world
+            .slots()
+            .filter(|index| self.cluster.should_run(*index))
+            .map(|index| line(index).unwrap_or_else(|| format!("n{} down", index + 1)))
+            .collect()
+    }
+}
