@@ -9,8 +9,8 @@
 //!    the target log index.
 //! 3. Once Raft has caught up to that index, the node is Active.
 //!
-//! After two seconds without a coordinator, the node accepts jobs anyway, because sealing does not need the ledger. It
-//! syncs once a coordinator is confirmed.
+//! If that takes more than two seconds, for whatever reason, the node accepts jobs anyway, because sealing does not
+//! need the ledger. The sync continues in the background.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub struct NodeRecoverySettings {
     pub answer_limit: Duration,
     /// Retry delay after a response from a peer that is not Active.
     pub pause: Duration,
-    /// Time without a coordinator after which the node accepts jobs without being in sync.
+    /// Time in the Recovering state after which the node accepts jobs without being in sync.
     pub jobs_only_after: Duration,
     /// How long the node measures its load before accepting jobs.
     pub warm_up: Duration,
@@ -109,7 +109,7 @@ pub enum NodeRecoveryEffect {
     Recovered {
         /// The node that served the sync.
         from: Option<NodeId>,
-        /// Number of entries caught up.
+        /// Number of entries that came from the coordinator. Those that were already in the local log do not count.
         entries: u64,
         /// Time since the failure ended or the process started.
         took: Duration,
@@ -127,6 +127,12 @@ enum StateSyncProgress {
     CatchingUp { response: StateSyncResponse },
 }
 
+#[derive(Clone, Copy, Debug)]
+struct LogCounts {
+    length: u64,
+    overwritten: u64,
+}
+
 /// One node's lifecycle state and recovery progress.
 #[derive(Clone, Debug)]
 pub struct NodeRecovery {
@@ -140,7 +146,11 @@ pub struct NodeRecovery {
     applied: u64,
     has_own_term_entry: bool,
     coordinator: Option<ElectedCoordinator>,
-    leaderless_since: Option<MonotonicTime>,
+    /// When the node accepts jobs even if it is not in sync.
+    jobs_deadline: MonotonicTime,
+    log: Option<LogCounts>,
+    /// The log when the last recovery started.
+    log_at_start: Option<LogCounts>,
     active_peers: BTreeSet<NodeId>,
     is_excluded: bool,
 }
@@ -149,6 +159,7 @@ impl NodeRecovery {
     /// Creates the state of a freshly started node, which is Recovering.
     pub fn new(settings: NodeRecoverySettings, now: MonotonicTime) -> Self {
         NodeRecovery {
+            jobs_deadline: now + settings.jobs_only_after,
             settings,
             state: NodeState::Recovering,
             sync: StateSyncProgress::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now },
@@ -157,7 +168,8 @@ impl NodeRecovery {
             applied: 0,
             has_own_term_entry: false,
             coordinator: None,
-            leaderless_since: Some(now),
+            log: None,
+            log_at_start: None,
             active_peers: BTreeSet::new(),
             is_excluded: false,
         }
@@ -175,6 +187,13 @@ impl NodeRecovery {
         } else {
             self.state
         }
+    }
+
+    /// Records the length of the local log, and how many of its entries leaders have overwritten since startup. The
+    /// first call must describe the log that the node started with.
+    pub fn record_log(&mut self, length: u64, overwritten: u64) {
+        self.log = Some(LogCounts { length, overwritten });
+        self.log_at_start = self.log_at_start.or(self.log);
     }
 
     /// Processes one input and returns the resulting effects.
@@ -197,7 +216,6 @@ impl NodeRecovery {
                     *in_flight = None;
                 }
                 self.coordinator = coordinator;
-                self.leaderless_since = if coordinator.is_some() { None } else { self.leaderless_since.or(Some(now)) };
             }
             NodeRecoveryInput::Stop { why: reason }
                 if matches!(self.state, NodeState::Active | NodeState::Recovering) =>
@@ -210,7 +228,9 @@ impl NodeRecovery {
                     self.start_recovery(now);
                     self.transition_to(NodeState::Recovering, "excluded from the cluster".into(), &mut effects);
                 }
-                self.is_excluded = is_excluded;
+                if std::mem::replace(&mut self.is_excluded, is_excluded) {
+                    self.jobs_deadline = now + self.settings.jobs_only_after;
+                }
             }
             NodeRecoveryInput::Synced(response) if self.state != NodeState::Failed => {
                 self.handle_sync_response(now, response, &mut effects);
@@ -234,7 +254,8 @@ impl NodeRecovery {
         self.sync = StateSyncProgress::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now };
         self.started_at = now;
         self.applied_at_start = self.applied;
-        self.leaderless_since = if self.coordinator.is_some() { None } else { Some(now) };
+        self.log_at_start = self.log;
+        self.jobs_deadline = now + self.settings.jobs_only_after;
     }
 
     fn handle_sync_response(
@@ -279,17 +300,17 @@ impl NodeRecovery {
                     self.finish(now, Some(from), &format!("in sync with node {from}"), effects);
                 }
             }
-            StateSyncProgress::Requesting { .. } => {
-                self.request_sync(now, effects);
-                let leaderless_for = self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since));
-                if self.state == NodeState::Recovering && leaderless_for >= self.settings.jobs_only_after {
-                    let seconds = self.settings.jobs_only_after.as_secs_f64();
-                    let reason = format!(
-                        "no coordinator for {seconds} s; accepting jobs and deferring sync until one is elected"
-                    );
-                    self.transition_to(NodeState::Active, reason, effects);
+            StateSyncProgress::Requesting { .. } => self.request_sync(now, effects),
+        }
+        if self.state == NodeState::Recovering && now >= self.jobs_deadline {
+            let seconds = self.settings.jobs_only_after.as_secs_f64();
+            let reason = match self.coordinator {
+                None => {
+                    format!("no coordinator for {seconds} s; accepting jobs and deferring sync until one is elected")
                 }
-            }
+                Some(_) => format!("not in sync after {seconds} s; accepting jobs while the sync continues"),
+            };
+            self.transition_to(NodeState::Active, reason, effects);
         }
     }
 
@@ -349,7 +370,11 @@ impl NodeRecovery {
         if self.state == NodeState::Recovering {
             self.transition_to(NodeState::Active, reason.into(), effects);
         }
-        let entries = self.applied.saturating_sub(self.applied_at_start);
+        let own_entries = self.log_at_start.zip(self.log).map_or(0, |(start, current)| {
+            start.length.saturating_sub(current.overwritten.saturating_sub(start.overwritten))
+        });
+        let received = self.applied.saturating_sub(own_entries.max(self.applied_at_start));
+        let entries = if from == Some(self.settings.me) { 0 } else { received };
         effects.push(NodeRecoveryEffect::Recovered { from, entries, took: now.since(self.started_at) });
     }
 

@@ -173,7 +173,7 @@ impl Default for FailureConfig {
 pub struct RecoveryConfig {
     /// Timeout for a `StateSync` response before trying the next peer, in milliseconds.
     pub answer_limit_ms: u64,
-    /// Time without a coordinator after which an unsynchronized node starts accepting jobs, in milliseconds.
+    /// Time after which a recovering node accepts jobs without being in sync, in milliseconds.
     pub jobs_only_after_ms: u64,
 }
 

@@ -3,7 +3,8 @@
 //! Each side first sends the six-byte [`preamble`], followed by frames. A frame is a big-endian `u32` length (at most
 //! [`MAX_MESSAGE_BYTES`](crate::protocol::codec::MAX_MESSAGE_BYTES)) and a payload encoded with
 //! [`codec`](crate::protocol::codec). The dialer's first frame is a [`PeerHandshakeRequest`], the listener's first
-//! frame is a [`PeerHandshakeResponse`], and all later frames are [`PeerWireFrame`]s.
+//! frame is a [`PeerHandshakeResponse`], and all later frames are
+//! [`ExtendedFrame`](crate::protocol::extended_frame::ExtendedFrame)s.
 
 use std::fmt;
 use std::time::Duration;
@@ -281,7 +282,7 @@ pub enum HandshakeRejection {
     },
 }
 
-/// A frame sent after the handshake.
+/// A frame sent after the handshake, as of cluster version 10.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "NodeFrame")]
 pub enum PeerWireFrame {

@@ -1,39 +1,133 @@
 //! Check-quorum (E8): a coordinator that loses contact with a quorum mutes itself.
 //!
-//! In an asymmetric partition, the coordinator's messages may still arrive. They would keep the other nodes from
+//! In an asymmetric partition, the coordinator's messages may still reach some nodes. They would keep those nodes from
 //! electing a replacement, even though this coordinator cannot commit anything.
+//!
+//! Missing heartbeats reveal a cut inbound link, and missing acknowledgments of its own heartbeats a cut outbound link.
+//! Missing Raft acknowledgments take longer, but reveal every cause, such as a long round trip or a stalled disk, and
+//! need no particular cluster version.
+//!
+//! A muted leader retries now and then. It gets no acknowledgments otherwise, and a voter whose log lags may not even
+//! know it as a member until it has received its entries.
 
 use std::time::Duration;
 
+use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::time::MonotonicTime;
 
-use super::leadership::QuorumContact;
+use super::peers::{PeerElectionStatus, RAFT_HEARTBEATS_PER_LEASE};
 use super::{Election, ElectionEffect};
 
+/// Time between two retries, in leases. A follower may trust the leader for one more lease, and then needs the
+/// dead-man switch if its membership differs from that of its peers.
+const MUTED_LEASES: u32 = 4;
+
+/// A leader's contact with a quorum.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) enum QuorumContact {
+    #[default]
+    Reachable,
+    Lost {
+        missing: Missing,
+        stage: LossStage,
+        since: MonotonicTime,
+    },
+}
+
+/// What a leader lacks from a quorum, most basic first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Missing {
+    Heartbeats,
+    HeartbeatAcks,
+    RaftAcks,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum LossStage {
+    /// The node still acts as coordinator.
+    Waiting,
+    Silent,
+    /// The node sends again, but does not act as coordinator.
+    Retrying,
+}
+
 impl Election {
-    /// Whether this node is a leader that has been without a quorum for too long.
-    pub(super) fn is_muted(&self) -> bool {
-        let quorum = self.leadership.as_ref().map(|leadership| leadership.quorum);
-        matches!(quorum, Some(QuorumContact::Lost { is_muted: true, .. }))
+    /// Records how long ago this leader sent the latest Raft message that a quorum has acknowledged, if there is one.
+    pub fn record_quorum_ack_age(&mut self, age: Option<Duration>) {
+        if let Some(leadership) = &mut self.leadership {
+            leadership.quorum_ack_age = Some(age.unwrap_or(Duration::MAX)).filter(|_| self.raft.voters.len() > 1);
+        }
     }
 
-    /// Mutes or unmutes this node based on the number of reachable voters. A peer is reachable if it has sent a
-    /// heartbeat since this process started and is not currently suspected.
+    /// Whether this node is a leader that has been without a quorum for too long.
+    pub(super) fn is_muted(&self) -> bool {
+        matches!(self.loss_stage(), Some(LossStage::Silent | LossStage::Retrying))
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.loss_stage() == Some(LossStage::Silent)
+    }
+
+    fn loss_stage(&self) -> Option<LossStage> {
+        let QuorumContact::Lost { stage, .. } = self.leadership.as_ref()?.quorum else { return None };
+        Some(stage)
+    }
+
+    /// Mutes or unmutes this node.
     pub(super) fn check_quorum(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let nodes = self.nodes();
-        let is_reachable = |node| self.peer_reports.contains_key(node) && !self.suspected.contains_key(node);
-        let reachable = nodes.iter().filter(|node| **node == self.local_id() || is_reachable(node)).count();
-        let (was_muted, timeout) = (self.is_muted(), self.quorum_loss_timeout());
-        let Some(leadership) = &mut self.leadership else { return };
-        leadership.quorum = match leadership.quorum {
-            _ if reachable >= majority(nodes.len()) => QuorumContact::Reachable,
-            QuorumContact::Reachable => QuorumContact::Lost { since: now, is_muted: false },
-            QuorumContact::Lost { since, .. } => QuorumContact::Lost { since, is_muted: now.since(since) >= timeout },
-        };
-        if self.is_muted() != was_muted {
-            effects.push(if was_muted { ElectionEffect::SpeakAgain } else { ElectionEffect::FallSilent });
+        let Some(leadership) = &self.leadership else { return };
+        let (was_silent, quorum) =
+            (self.is_silent(), self.next_contact(now, leadership.quorum, leadership.quorum_ack_age));
+        self.leadership.iter_mut().for_each(|leadership| leadership.quorum = quorum);
+        if self.is_silent() != was_silent {
+            effects.push(if was_silent { ElectionEffect::SpeakAgain } else { ElectionEffect::FallSilent });
         }
+    }
+
+    fn next_contact(&self, now: MonotonicTime, contact: QuorumContact, ack_age: Option<Duration>) -> QuorumContact {
+        let has_acks = ack_age.is_none_or(|age| age <= self.settings.lease);
+        let missing = if !self.is_quorum(|peer| !self.suspects(peer.member.node)) {
+            Missing::Heartbeats
+        } else if !self.is_quorum(|peer| !self.suspects(peer.member.node) && peer.receives_heartbeats()) {
+            Missing::HeartbeatAcks
+        } else if !has_acks && self.is_participating() {
+            Missing::RaftAcks
+        } else {
+            return QuorumContact::Reachable;
+        };
+        let enter = |stage| QuorumContact::Lost { missing, stage, since: now };
+        let QuorumContact::Lost { missing: was_missing, stage, since } = contact else {
+            return enter(LossStage::Waiting);
+        };
+        let elapsed = now.since(since);
+        // The wait covers two Raft heartbeats, because a pause of this process also expires the lease.
+        let is_ack_overdue = elapsed >= 2 * self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
+        let is_overdue =
+            if missing == Missing::RaftAcks { is_ack_overdue } else { elapsed >= self.quorum_loss_timeout() };
+        match stage {
+            // A link has returned, and its outage explains whatever is still missing.
+            _ if missing > was_missing => enter(LossStage::Waiting),
+            LossStage::Waiting if missing < was_missing => enter(LossStage::Waiting),
+            LossStage::Waiting | LossStage::Retrying if missing == Missing::RaftAcks && self.waits_for_disks() => {
+                enter(stage)
+            }
+            LossStage::Waiting if is_overdue => enter(LossStage::Silent),
+            LossStage::Silent if ack_age.is_some() && elapsed >= MUTED_LEASES * self.settings.lease => {
+                enter(LossStage::Retrying)
+            }
+            LossStage::Retrying if !has_acks && is_ack_overdue => enter(LossStage::Silent),
+            // Peers stop acknowledging the heartbeats of a silent node, which says nothing about the link.
+            _ if missing == Missing::HeartbeatAcks => contact,
+            _ => QuorumContact::Lost { missing, stage, since },
+        }
+    }
+
+    /// Whether this node and the peers that satisfy `condition` are a majority.
+    fn is_quorum(&self, condition: impl Fn(&PeerElectionStatus) -> bool) -> bool {
+        let nodes = self.nodes();
+        let counts = |node: &&NodeId| **node == self.local_id() || self.peer_reports.get(node).is_some_and(&condition);
+        nodes.iter().filter(counts).count() >= majority(nodes.len())
     }
 
     /// Delay between suspecting too many peers and muting.

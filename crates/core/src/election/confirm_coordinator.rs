@@ -178,16 +178,13 @@ impl Election {
             state: self.state,
             finding: ProbeVerdict::Unknown,
         };
-        let peers =
-            self.peer_reports.iter().filter(|(node, _)| !self.suspected.contains_key(node)).map(|(_, report)| {
-                CandidateStatus {
-                    member: report.member,
-                    load: report.load,
-                    last_log: report.last_log,
-                    state: report.state,
-                    finding: ProbeVerdict::Unknown,
-                }
-            });
+        let peers = self.trusted_peers().map(|report| CandidateStatus {
+            member: report.member,
+            load: report.load,
+            last_log: report.last_log,
+            state: report.state,
+            finding: ProbeVerdict::Unknown,
+        });
         candidate_ranking::sort_by_rank(
             peers.chain([local_standing]).collect(),
             &self.raft.voters,

@@ -22,7 +22,8 @@ use image_cloud_base::time::MonotonicTime;
 
 use super::candidate_ranking::preference_rank;
 use super::leadership::TransferTargets;
-use super::{Election, ElectionEffect, ElectionRule, ElectionStrategy, PeerElectionStatus};
+use super::peers::PeerElectionStatus;
+use super::{Election, ElectionEffect, ElectionRule, ElectionStrategy};
 
 /// Maximum gap between two load comparisons. A longer gap, e.g. a process pause, resets the hold timer of every node.
 const MAX_COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
@@ -104,8 +105,9 @@ impl Election {
     /// Starts or clears each peer's hold timer, depending on whether it would be a better coordinator.
     fn update_better_nodes(&mut self, now: MonotonicTime) {
         // Tolerate in-flight entries here. Full catch-up is checked just before the transfer.
-        let is_ready =
-            |report: &PeerElectionStatus| self.is_healthy_voter(report) && self.has_nearly_caught_up(report.member);
+        let is_ready = |report: &PeerElectionStatus| {
+            self.is_healthy_voter(report) && self.has_nearly_caught_up(report.member) && !self.has_slow_disk(report)
+        };
         let better =
             self.peer_reports.values().filter(|report| is_ready(report) && self.preference_cause(report).is_some());
         let better: Vec<NodeId> = better.map(|report| report.member.node).collect();
@@ -149,16 +151,20 @@ impl Election {
     }
 
     /// Whether the peer could take over immediately, and would not have to step down for the same cause.
-    fn is_ready_to_lead(&self, report: &PeerElectionStatus, cause: ElectionCause) -> bool {
+    fn is_ready_to_lead(&self, now: MonotonicTime, report: &PeerElectionStatus, cause: ElectionCause) -> bool {
         let is_equally_slow =
             cause == ElectionCause::DiskStall && MIN_DISK_SPEEDUP * report.disk.latency() >= self.disk.pending;
-        self.is_healthy_voter(report) && self.has_caught_up(report.member) && !is_equally_slow
+        self.is_healthy_voter(report)
+            && self.has_caught_up(report.member)
+            && self.reaches_majority_now(now, report.member.node)
+            && !is_equally_slow
     }
 
     /// Whether the peer could take over, ignoring replication lag.
     fn is_healthy_voter(&self, report: &PeerElectionStatus) -> bool {
         self.raft.voters.contains(&report.member)
             && !self.suspected.contains_key(&report.member.node)
+            && self.reaches_majority(report.member.node)
             && matches!(report.state, NodeState::Active | NodeState::Recovering)
             // Colocated nodes may share a disk. If it stalls, the peer cannot even persist its own vote.
             && report.disk.pending < self.settings.disk_stall / 2
@@ -178,6 +184,7 @@ impl Election {
             .min_by_key(|report| (preference_rank(prefer, report.member.node), report.load, report.member.node));
         if let Some(best) = best
             && self.has_caught_up(best.member)
+            && self.reaches_majority_now(now, best.member.node)
             && let Some(cause) = self.preference_cause(best)
         {
             self.start_transfer(now, best.member, term, cause, effects);
@@ -231,7 +238,7 @@ impl Election {
             )
         };
         if let Some(best) =
-            self.peer_reports.values().filter(|report| self.is_ready_to_lead(report, cause)).min_by_key(sort_key)
+            self.peer_reports.values().filter(|report| self.is_ready_to_lead(now, report, cause)).min_by_key(sort_key)
         {
             self.start_transfer(now, best.member, term, cause, effects);
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::time::MonotonicTime;
 
+use super::check_quorum::QuorumContact;
 use super::{Election, ElectionEffect};
 
 /// Created when Raft confirms this node in a term, and dropped when that term ends. A transfer and the cooldown are not
@@ -14,22 +15,13 @@ use super::{Election, ElectionEffect};
 pub(super) struct Leadership {
     pub term: Term,
     pub quorum: QuorumContact,
+    /// Age of the latest Raft message that a quorum has acknowledged. `None` if it is not measured, or not needed.
+    pub quorum_ack_age: Option<Duration>,
     pub targets: TransferTargets,
     /// Time that an entry has waited for a quorum acknowledgment.
     pub unacked_time: Duration,
     /// Whether a transfer has failed, so that Raft rejects writes.
     pub is_transfer_stuck: bool,
-}
-
-/// A leader's contact with a quorum.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) enum QuorumContact {
-    #[default]
-    Reachable,
-    Lost {
-        since: MonotonicTime,
-        is_muted: bool,
-    },
 }
 
 /// What a coordinator has learned about the nodes that could take over.
@@ -58,7 +50,7 @@ impl Election {
     pub(super) fn update_leadership(&mut self, effects: &mut Vec<ElectionEffect>) {
         let term = (self.raft.leader == Some(self.local_id())).then_some(self.raft.term);
         if self.leadership.as_ref().map(|leadership| leadership.term) != term {
-            effects.extend(self.is_muted().then_some(ElectionEffect::SpeakAgain));
+            effects.extend(self.is_silent().then_some(ElectionEffect::SpeakAgain));
             self.leadership = term.map(|term| Leadership { term, ..Leadership::default() });
         }
     }

@@ -79,11 +79,12 @@ impl Election {
                 // On slow disks, a lower load is not worth a second election.
                 let should_abort = !is_leader
                     || self.suspected.contains_key(&to.node)
+                    || !self.may_reach_majority(now, to.node)
                     || self.step_down_cause(now).is_some()
                     || self.slow_disk_delay() >= self.settings.hand_over;
                 if successor.is_some() || should_abort || now >= until {
                     self.finish_transfer(now, None, effects);
-                } else if self.has_caught_up(to) {
+                } else if self.has_caught_up(to) && self.reaches_majority_now(now, to.node) {
                     effects.push(ElectionEffect::HandOver { to, term, cause, with_entries: true });
                     self.transfer = self.transfer.take().map(|transfer| LeadershipTransfer {
                         stage: LeaderTransferStage::Requested { since: now },

@@ -35,7 +35,7 @@
 //!    the coordinator first tries to transfer leadership to that node (E1, `leadership_transfer.rs`).
 //!
 //! A live coordinator transfers leadership to a much better node, or immediately if it must step down (E4,
-//! `leader_rebalance.rs`). It mutes itself when it loses contact with a quorum (E8, `check_quorum.rs`).
+//! `leader_rebalance.rs`). It mutes itself when a quorum stops responding (E8, `check_quorum.rs`).
 //!
 //! # Rules
 //!
@@ -69,16 +69,19 @@
 //!   if the coordinator must step down. See the conditions below.
 //! - **E5, eligibility.** A Failed node does not participate. A Recovering node votes and appends, receives no jobs,
 //!   and is nominated only if no electable Active node responded or won. A Stopping node votes, appends and responds,
-//!   but is never nominated.
+//!   but is never nominated. A node that does not reach a majority in both directions is nominated last (`peers.rs`).
+//!   Nothing known about one incarnation of a node applies to the next.
 //! - **E6, dead-man switch.** After three seconds without a confirmed leader, Raft's native elections are enabled. They
 //!   are disabled once there has been a leader again and a quorum responds to a later Bully round. Strategy `raft`
 //!   keeps the switch on permanently.
 //! - **E7, election history.** The leader records in the log the node that initiated the election or transfer, the
 //!   cause, every node's load, the votes and the time. If a winner transfers leadership (E1) or fails first, the next
 //!   leader records its announced result (`NodeCore::election_to_record`). The last 64 elections are retained.
-//! - **E8, check-quorum.** A coordinator that has had no contact with a quorum for 300 ms, or three round trips if that
-//!   is longer, stops sending appends and sends only one heartbeat per second until contact resumes. Otherwise its
-//!   messages might still arrive and prevent a new election. It still responds to handshakes, probes and vote requests.
+//! - **E8, check-quorum.** A coordinator mutes itself if it has had no heartbeats from a quorum for 300 ms, or three
+//!   round trips if that is longer; if that quorum has not acknowledged its heartbeats for as long; or if no quorum
+//!   has acknowledged a Raft message for 2 s, not counting slow syncs (E9). It then stops sending appends and sends only
+//!   one heartbeat per second. Otherwise its messages might still arrive and prevent a new election. It still responds
+//!   to handshakes, probes and vote requests, and retries its appends every 5 s until contact resumes.
 //! - **E9, slow disks.** Heartbeats report each node's pending fsync. If every reachable quorum includes a disk that
 //!   needed 100 ms or more within the last 10 s, elections back off while such a disk is syncing: the timeouts for
 //!   nominees and transfers pause, native elections are suspended, and only the first campaign after an agreed death
@@ -95,8 +98,9 @@
 //!   completed no fsync for `disk_stall_ms`, or if no entry has been acknowledged by a quorum for four times as long.
 //!   In the last case, the new coordinator does not wait for in-flight entries, because a network link may deliver
 //!   heartbeats but drop larger messages. That timeout grows by three fsyncs if the quorum's disks are slow (E9).
-//! - *The transfer target* is always a reachable voter that has all committed entries and whose disk is not currently
-//!   slow. It must be Active, except that a coordinator that must step down falls back to a Recovering node if no
+//! - *The transfer target* is always a voter that reaches a majority, has all committed entries and whose disk is not
+//!   currently slow. A better node must not have been slow to sync its latest entry either. The target
+//!   must be Active, except that a coordinator that must step down falls back to a Recovering node if no
 //!   Active node is ready. After a disk stall, the target's disk must have been twice as fast for the last 10 s.
 //! - *A transfer that does not complete* within 800 ms leaves a leader that rejects writes. That leader starts a round
 //!   for its own leadership. The other nodes treat this as proof that it is gone and agree immediately, as after a
@@ -113,6 +117,7 @@ mod jitter;
 mod leader_rebalance;
 mod leadership;
 mod leadership_transfer;
+mod peers;
 mod round;
 mod round_response;
 mod settings;
@@ -124,9 +129,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad, Term};
-use image_cloud_base::protocol::election::{
-    CandidateStatus, ElectionCause, ElectionMessage, ElectionRoundId, Heartbeat,
-};
+use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, Heartbeat};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
@@ -140,6 +143,7 @@ use jitter::JitterRng;
 use leader_rebalance::TransferCooldown;
 use leadership::Leadership;
 use leadership_transfer::{LeaderTransferNotice, LeadershipTransfer};
+use peers::{PeerElectionStatus, PeerSuspicion};
 use round::{ElectionRound, ElectionRoundBackoff, ElectionRoundStage};
 use round_response::ElectionRoundResponse;
 use slow_disks::SyncHistory;
@@ -182,23 +186,6 @@ pub struct Election {
     round_trip: Duration,
     dead_man_switch: DeadManSwitch,
     last_alarm_at: Option<MonotonicTime>,
-}
-
-/// Why and since when a peer is suspected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct PeerSuspicion {
-    cause: ElectionCause,
-    since: MonotonicTime,
-}
-
-/// The election-related fields of a peer's latest heartbeat.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct PeerElectionStatus {
-    member: MemberId,
-    load: NodeLoad,
-    state: NodeState,
-    last_log: image_cloud_base::id::LogPosition,
-    disk: SyncHistory,
 }
 
 /// This node's current election phase.
@@ -287,9 +274,7 @@ impl Election {
             ElectionInput::Tick => {}
             ElectionInput::Raft(view) => self.handle_raft_update(now, view, effects),
             ElectionInput::Own { load, state } => self.handle_local_update(now, load, state, effects),
-            ElectionInput::Suspected { node, cause } => {
-                self.suspected.entry(node).or_insert(PeerSuspicion { cause, since: now });
-            }
+            ElectionInput::Suspected { node, cause } => self.suspect(now, node, cause),
             ElectionInput::Trusted { node } => {
                 self.suspected.remove(&node);
                 self.reset_quick_retries();
@@ -350,11 +335,9 @@ impl Election {
     }
 
     fn handle_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat, effects: &mut Vec<ElectionEffect>) {
-        let Heartbeat { member, load, state, last_log, coordinator, disk_waits_ms, .. } = heartbeat;
+        let Heartbeat { member, coordinator, .. } = heartbeat;
         if member.node != self.local_id() && self.is_participant(member) {
-            let mut disk = self.peer_reports.remove(&member.node).map(|report| report.disk).unwrap_or_default();
-            disk.record(now, Duration::from_millis(disk_waits_ms.into()));
-            self.peer_reports.insert(member.node, PeerElectionStatus { member, load, state, last_log, disk });
+            self.record_report(now, &heartbeat);
             if let Some(leadership) = coordinator {
                 self.observe_leadership(leadership);
             }
@@ -455,11 +438,6 @@ impl Election {
             };
             in_latest_term && is_serving
         })
-    }
-
-    /// Whether this node suspects that `node` has failed.
-    pub fn suspects(&self, node: NodeId) -> bool {
-        self.suspected.contains_key(&node)
     }
 
     /// Returns this node's current election phase.

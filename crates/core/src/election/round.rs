@@ -230,7 +230,7 @@ impl Election {
         }
         self.release_dead_man_switch(effects);
         let ranked = candidate_ranking::sort_by_rank(standings, &voters, &self.settings.prefer);
-        let candidates = if self.enforces(ElectionRule::CheckLogs) {
+        let mut candidates = if self.enforces(ElectionRule::CheckLogs) {
             candidate_ranking::candidates(&ranked, &voters, vacancy)
         } else {
             candidate_ranking::sort_by_rank(ranked.clone(), &[], &[])
@@ -238,6 +238,7 @@ impl Election {
                 .map(|standing| standing.member.node)
                 .collect()
         };
+        candidates.sort_by_key(|node| !self.may_reach_majority(now, *node));
         self.nominate_first(now, ranked, candidates, effects);
     }
 

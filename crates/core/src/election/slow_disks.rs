@@ -50,6 +50,11 @@ impl SyncHistory {
         self.slow_samples.front().map_or(Duration::ZERO, |(_, sample)| *sample)
     }
 
+    /// Whether the current sync has outlasted all that the election allows for.
+    pub fn is_stalled(&self) -> bool {
+        self.pending > MAX_SLOW_SYNC
+    }
+
     /// Whether a slow sync of at most `limit` is in progress or has just ended.
     fn is_syncing(&self, now: MonotonicTime, limit: Duration) -> bool {
         self.slow_samples.back().is_some_and(|(at, sample)| now.since(*at) < RESUME_DELAY && *sample <= limit)
@@ -79,6 +84,13 @@ impl Election {
         CONSECUTIVE_SYNCS * self.quorum_sync_latency().min(MAX_SLOW_SYNC)
     }
 
+    /// Whether disks explain a quorum's silence, because a follower acknowledges nothing during a sync. A stalled disk
+    /// does only if so many have stalled that no other leader could do better.
+    pub(super) fn waits_for_disks(&self) -> bool {
+        let (voters, stalled) = (self.nodes().len(), self.reachable_disks().filter(|disk| disk.is_stalled()).count());
+        self.is_paused() || voters < stalled + majority(voters)
+    }
+
     /// Returns the latency of the slowest disk in the fastest reachable quorum, or zero if there is no such quorum.
     fn quorum_sync_latency(&self) -> Duration {
         if self.reachable_disks().all(|disk| disk.latency().is_zero()) {
@@ -90,7 +102,6 @@ impl Election {
     }
 
     fn reachable_disks(&self) -> impl Iterator<Item = &SyncHistory> {
-        let peers = self.peer_reports.iter().filter(|(node, _)| !self.suspected.contains_key(node));
-        peers.map(|(_, report)| &report.disk).chain([&self.disk])
+        self.trusted_peers().map(|report| &report.disk).chain([&self.disk])
     }
 }

@@ -229,9 +229,13 @@ impl FailureDetector {
     }
 
     fn handle_heartbeat(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
+        let is_raft_stalled = self.is_raft_stalled(now, node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.record_heartbeat(now);
-        if peer.suspicion.is_some_and(|cause| cause != ElectionCause::RaftSilence) {
+        if is_raft_stalled {
+            // A muted leader sends a heartbeat every second, which must not make it the coordinator again.
+            peer.suspicion = peer.suspicion.map(|_| ElectionCause::RaftSilence);
+        } else if peer.suspicion.is_some_and(|cause| cause != ElectionCause::RaftSilence) {
             peer.suspicion = None;
             effects.push(FailureDetectorEffect::Trusted { node });
         }
@@ -411,12 +415,16 @@ impl FailureDetector {
         self.last_heard(node).or(self.started_at).is_some_and(|since| now.since(since) > timeout)
     }
 
+    /// Whether the node is the Raft leader, and has sent no append for a lease.
+    fn is_raft_stalled(&self, now: MonotonicTime, node: NodeId) -> bool {
+        self.leader_state.is_some_and(|leader_state| {
+            leader_state.leader == node && now.since(leader_state.last_append) > self.settings.lease
+        })
+    }
+
     /// Reports that the node is not gone: it is either alive or only its Raft is unresponsive.
     fn report_alive(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
-        let is_raft_stalled = self.leader_state.is_some_and(|leader_state| {
-            leader_state.leader == node && now.since(leader_state.last_append) > self.settings.lease
-        });
-        let verdict = if is_raft_stalled { ProbeVerdict::RaftSilent } else { ProbeVerdict::Alive };
+        let verdict = if self.is_raft_stalled(now, node) { ProbeVerdict::RaftSilent } else { ProbeVerdict::Alive };
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.report_verdict(node, verdict, effects);
         }

@@ -51,17 +51,21 @@ fn node_is_active_after_sync_catch_up_and_warm_up() {
     );
 }
 
-/// Without a `StateSync` response, the node accepts no jobs, even if it knows the coordinator and has applied many
-/// entries.
+/// The sync is stuck before or after the response, and the coordinator comes and goes.
 #[test]
-fn node_stays_recovering_without_sync_response() {
-    let mut recovery = recovering_node();
-    recovery.step(at(1), NodeRecoveryInput::Applied { applied: 1000, own_term: false });
-    for milliseconds in (5..60_000).step_by(5) {
-        for effect in recovery.step(at(milliseconds), NodeRecoveryInput::Tick) {
-            assert_eq!(effect, NodeRecoveryEffect::AskStateSync { peer: LEADER, applied: 1000, limit: SYNC_TIMEOUT });
+fn node_accepts_jobs_exactly_at_the_deadline_wherever_its_sync_is_stuck() {
+    for (has_response, is_flapping) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut recovery = recovering_node();
+        recovery.step(at(1), NodeRecoveryInput::Applied { applied: 1000, own_term: false });
+        if has_response {
+            recovery.step(at(2), NodeRecoveryInput::Synced(sync_response(LEADER, 1001)));
         }
-        assert_eq!(recovery.state(), NodeState::Recovering);
+        for milliseconds in (5..3_000).step_by(5) {
+            let coordinator = leadership(LEADER).filter(|_| !is_flapping || milliseconds % 1000 < 500);
+            recovery.step(at(milliseconds), NodeRecoveryInput::Coordinator(coordinator));
+            assert_eq!(recovery.state() == NodeState::Active, milliseconds >= 2_000);
+            assert_eq!(recovery.state_for_elections(), NodeState::Recovering);
+        }
     }
 }
 
@@ -104,7 +108,7 @@ fn new_coordinator_is_active_after_first_entry_of_term() {
         recovery.step(at(3), NodeRecoveryInput::Applied { applied: 5, own_term: true }),
         [
             state_change(NodeState::Recovering, NodeState::Active, "confirmed as coordinator"),
-            NodeRecoveryEffect::Recovered { from: Some(LOCAL), entries: 5, took: Duration::from_millis(3) },
+            NodeRecoveryEffect::Recovered { from: Some(LOCAL), entries: 0, took: Duration::from_millis(3) },
         ]
     );
 }
@@ -138,6 +142,7 @@ fn excluded_node_accepts_no_jobs() {
     let excluded = state_change(NodeState::Active, NodeState::Recovering, "excluded from the cluster");
     assert_eq!(node.step(at(2_100), NodeRecoveryInput::Outsider(true)), [excluded]);
     assert_eq!(node.step(at(9_000), NodeRecoveryInput::Tick), []);
+    assert_eq!(node.step(at(9_005), NodeRecoveryInput::Outsider(false)), [], "a new member first tries to sync");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! decision logic.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use actix::{Actor, AsyncContext, Context, Handler, Message};
@@ -9,9 +10,10 @@ use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::platform::process::TIMER_RESOLUTION;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::cluster_size_warning;
-use image_cloud_base::protocol::status::{ClockSkew, RaftRole};
+use image_cloud_base::protocol::status::{ClockSkew, NodeState, RaftRole};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time::{self, MonotonicTime};
@@ -101,7 +103,9 @@ impl NodeActor {
             unconfirmed: raft.quorum_wait_time(),
             round_trip: raft.group().round_trip(),
         };
+        self.components.cores.election.record_quorum_ack_age(raft.group().quorum_ack_age());
         let effects = self.components.cores.tick(now, sample);
+        *self.components.shared.heartbeat_acks.lock() = self.components.cores.election.heartbeat_acks(now);
         self.components.cores.on_load_report(now, self.components.shared.member, report);
         self.perform(effects, context);
         self.report_clock_skew();
@@ -145,6 +149,8 @@ impl NodeActor {
     fn publish_view(&self) {
         let NodeCore { recovery, raft, election, .. } = &self.components.cores;
         let view = NodeLeadershipView { state: recovery.state(), term: raft.term, coordinator: election.coordinator() };
+        let is_syncing = recovery.state_for_elections() == NodeState::Recovering;
+        self.components.shared.is_syncing.store(is_syncing, Ordering::Relaxed);
         self.components.shared.publish(view);
     }
 
@@ -214,12 +220,14 @@ pub struct HeartbeatReceived {
     pub at: MonotonicTime,
 }
 
-/// A heartbeat from a peer, with its load report. They form one message, so that no job is placed between the two.
+/// A heartbeat from a peer, with what later cluster versions add. They form one message, so that no job is placed
+/// between them.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct LoadReportReceived {
+pub(crate) struct DetailedHeartbeatReceived {
     pub heartbeat: HeartbeatReceived,
-    pub report: LoadReport,
+    pub report: Option<LoadReport>,
+    pub acks: Option<HeartbeatAcks>,
 }
 
 /// A peer's heartbeat connection closed.
@@ -252,6 +260,8 @@ impl Handler<RaftChanged> for NodeActor {
             let _ = self.components.tools.cluster_id.set(id);
         }
         self.sync_membership(now, context);
+        let overwritten = self.components.raft.group().overwritten_entries();
+        self.components.cores.recovery.record_log(view.last_log.length, overwritten);
         let effects = self.components.cores.on_raft_change(now, view);
         self.perform(effects, context);
     }
@@ -271,13 +281,17 @@ impl Handler<HeartbeatReceived> for NodeActor {
     }
 }
 
-impl Handler<LoadReportReceived> for NodeActor {
+impl Handler<DetailedHeartbeatReceived> for NodeActor {
     type Result = ();
 
-    fn handle(&mut self, LoadReportReceived { heartbeat, report }: LoadReportReceived, context: &mut Self::Context) {
+    fn handle(&mut self, message: DetailedHeartbeatReceived, context: &mut Self::Context) {
+        let DetailedHeartbeatReceived { heartbeat, report, acks } = message;
         let (member, at) = (heartbeat.heartbeat.member, heartbeat.at);
         Handler::<HeartbeatReceived>::handle(self, heartbeat, context);
-        self.components.cores.on_load_report(at, member, report);
+        if let Some(report) = report {
+            self.components.cores.on_load_report(at, member, report);
+        }
+        self.components.cores.election.record_acks(at, member, acks.as_ref());
     }
 }
 

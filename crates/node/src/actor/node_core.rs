@@ -6,7 +6,7 @@
 mod election_history;
 mod peers;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad, Term};
@@ -40,6 +40,10 @@ pub struct NodeCore {
     /// The latest parts of each node's load, including this node's.
     load_parts: BTreeMap<NodeId, LoadParts>,
     unrecorded: UnrecordedElections,
+    /// The peers that the state machines know, and the incarnation that each ID stands for. Empty before bootstrap.
+    watched: BTreeMap<NodeId, Option<MemberId>>,
+    /// The latest confirmed coordinator, even if it is suspected.
+    last_coordinator: Option<NodeId>,
 }
 
 /// Settings for all state machines.
@@ -102,6 +106,8 @@ impl NodeCore {
             last_append: None,
             load_parts: BTreeMap::new(),
             unrecorded: UnrecordedElections::default(),
+            watched: BTreeMap::new(),
+            last_coordinator: None,
         }
     }
 
@@ -192,8 +198,9 @@ impl NodeCore {
         let leader = view.leader.filter(|leader| *leader != self.peers.me());
         let applied =
             node_lifecycle::NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
-        let mut effects = self.step(now, failure_detector::FailureDetectorInput::Follows { leader });
-        self.dispatch(now, election::ElectionInput::Raft(view), &mut effects);
+        // The election comes first, or the end of a suspicion would restore the previous term's coordinator.
+        let mut effects = self.step(now, election::ElectionInput::Raft(view));
+        self.dispatch(now, failure_detector::FailureDetectorInput::Follows { leader }, &mut effects);
         self.dispatch(now, applied, &mut effects);
         effects
     }
@@ -260,16 +267,36 @@ impl NodeCore {
 
     /// Handles a membership change.
     pub fn on_membership_change(&mut self, now: MonotonicTime, membership: Membership) -> Vec<NodeCoreEffect> {
-        let nodes = membership.nodes();
         self.peers.set_membership(membership);
-        if nodes.is_empty() {
-            return Vec::new();
+        self.watch_peers(now);
+        Vec::new()
+    }
+
+    /// Makes the state machines watch the members and the coordinator, and forget each incarnation that has left. The
+    /// coordinator is not a member here if it has been removed, or if this node's log lags. Its failure must still be
+    /// detected.
+    fn watch_peers(&mut self, now: MonotonicTime) {
+        let (me, membership) = (self.peers.me(), self.peers.membership());
+        if !membership.is_empty() {
+            let peers = membership.nodes().into_iter().chain(self.last_coordinator).filter(|node| *node != me);
+            let watched: BTreeMap<_, _> = peers.map(|node| (node, membership.resolve_member(node))).collect();
+            let previous = std::mem::replace(&mut self.watched, watched.clone());
+            let (mut remaining, all): (BTreeSet<_>, BTreeSet<_>) =
+                (watched.keys().copied().collect(), watched.keys().copied().collect());
+            for (node, _) in previous.into_iter().filter(|(node, member)| watched.get(node) != Some(member)) {
+                remaining.remove(&node);
+                self.election.forget_peer(node);
+                self.load_parts.remove(&node);
+            }
+            for peers in [remaining, all] {
+                let nodes = peers.iter().copied().chain([me]).collect();
+                self.placement.step(now, job_placement::JobPlacementInput::Nodes(nodes));
+                self.liveness.step(now, failure_detector::FailureDetectorInput::Peers(peers));
+            }
         }
-        self.load_parts.retain(|node, _| nodes.contains(node));
-        let node_id = self.peers.me();
-        let peer_ids = nodes.iter().copied().filter(|node| *node != node_id).collect();
-        self.placement.step(now, job_placement::JobPlacementInput::Nodes(nodes.into_iter().chain([node_id]).collect()));
-        self.step(now, failure_detector::FailureDetectorInput::Peers(peer_ids))
+        if let Some(coordinator) = self.last_coordinator {
+            self.liveness.expect_heartbeats(now, coordinator);
+        }
     }
 
     fn dispatch(&mut self, now: MonotonicTime, input: impl Into<NodeCoreInput>, effects: &mut Vec<NodeCoreEffect>) {
@@ -316,7 +343,8 @@ impl NodeCore {
                 enqueue(failure_detector::FailureDetectorInput::Asked { round: *round, node: *node }.into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorConfirmed(coordinator)) => {
-                self.liveness.expect_heartbeats(now, coordinator.node);
+                self.last_coordinator = Some(coordinator.node);
+                self.watch_peers(now);
                 enqueue(node_lifecycle::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorLost) => {

@@ -17,6 +17,9 @@ impl NodeActor {
     pub(super) fn report(&self, effect: NodeCoreEffect, coordinator: Option<ElectedCoordinator>) {
         let (shared, node_id) = (&self.components.shared, self.node_id());
         match effect {
+            // A muted leader retries every few seconds. Only the loss and the return of its quorum are logged.
+            NodeCoreEffect::Election(ElectionEffect::FallSilent | ElectionEffect::SpeakAgain)
+                if coordinator.is_none() && shared.view().coordinator.is_none() => {}
             NodeCoreEffect::Election(effect) => self.report_election(effect),
             NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => match coordinator {
                 Some(coordinator) if coordinator.node == node => {

@@ -18,7 +18,7 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, workers: u32) {
     let views = raft.views();
     let mut interval = tokio::time::interval(period);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut sends_load_reports = false;
+    let mut version = ClusterVersion::OLDEST;
     for sequence in 1.. {
         interval.tick().await;
         panic_if_requested("heartbeats");
@@ -43,12 +43,17 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, workers: u32) {
             coordinator: view.coordinator,
         };
         // The cluster version never decreases, so the replicated state need not be locked again once it is reached.
-        sends_load_reports = sends_load_reports || raft.cluster_version() >= ClusterVersion::LOAD_REPORTS;
-        if sends_load_reports {
-            let report = LoadReport { disk_headroom_bytes: Some(raft.disk_headroom()), ..report };
-            node.membership.links.heartbeat_with_load(heartbeat, report);
+        if version < ClusterVersion::HEARTBEAT_ACKS {
+            version = raft.cluster_version();
+        }
+        let (links, report) =
+            (&node.membership.links, LoadReport { disk_headroom_bytes: Some(raft.disk_headroom()), ..report });
+        if version >= ClusterVersion::HEARTBEAT_ACKS {
+            links.heartbeat_with_acks(heartbeat, report, node.shared.heartbeat_acks.lock().delayed_until(time::now()));
+        } else if version >= ClusterVersion::LOAD_REPORTS {
+            links.heartbeat_with_load(heartbeat, report);
         } else {
-            node.membership.links.heartbeat(heartbeat);
+            links.heartbeat(heartbeat);
         }
     }
 }

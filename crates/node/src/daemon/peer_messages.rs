@@ -6,12 +6,13 @@ use std::sync::Arc;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time;
 
 use crate::actor::{
-    ElectionMessageReceived, GetSyncState, HeartbeatReceived, LoadReportReceived, PeerConnectionClosed,
+    DetailedHeartbeatReceived, ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed,
 };
 use crate::services::Node;
 use crate::transport::listener::PeerMessageHandler;
@@ -24,25 +25,30 @@ impl InboundPeerHandler {
     fn log_dropped(&self, description: &str) {
         log::warn!("node {}: overloaded, dropped {description}", self.0.shared.node());
     }
+
+    fn receive_heartbeat(&self, heartbeat: Heartbeat, report: Option<LoadReport>, acks: Option<HeartbeatAcks>) {
+        self.0.membership.links.record_heartbeat(heartbeat.member);
+        if let Some(bytes) = report.and_then(|report| report.disk_headroom_bytes) {
+            self.0.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
+        }
+        let heartbeat = HeartbeatReceived { heartbeat, at: time::now() };
+        if self.0.actor.try_send(DetailedHeartbeatReceived { heartbeat, report, acks }).is_err() {
+            self.log_dropped("a heartbeat");
+        }
+    }
 }
 
 impl PeerMessageHandler for InboundPeerHandler {
     fn heartbeat(&self, heartbeat: Heartbeat) {
-        self.0.membership.links.record_heartbeat(heartbeat.member);
-        if self.0.actor.try_send(HeartbeatReceived { heartbeat, at: time::now() }).is_err() {
-            self.log_dropped("a heartbeat");
-        }
+        self.receive_heartbeat(heartbeat, None, None);
     }
 
     fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
-        self.0.membership.links.record_heartbeat(heartbeat.member);
-        if let Some(bytes) = report.disk_headroom_bytes {
-            self.0.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
-        }
-        let heartbeat = HeartbeatReceived { heartbeat, at: time::now() };
-        if self.0.actor.try_send(LoadReportReceived { heartbeat, report }).is_err() {
-            self.log_dropped("a heartbeat");
-        }
+        self.receive_heartbeat(heartbeat, Some(report), None);
+    }
+
+    fn heartbeat_with_acks(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks) {
+        self.receive_heartbeat(heartbeat, Some(report), Some(acks));
     }
 
     fn connected(&self, member: MemberId, source: IpAddr) {

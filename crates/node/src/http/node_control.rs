@@ -230,7 +230,7 @@ pub struct ReadinessUrlQuery {
 /// Check readiness
 ///
 /// Succeeds if the node accepts jobs. With `for=store`, the node must also be able to serve reads, writes and views,
-/// all of which require contact with a coordinator.
+/// all of which require contact with a coordinator and a completed state sync.
 #[utoipa::path(get, path = route::READYZ, operation_id = "readyz", tag = "health", security(()), params(ReadinessUrlQuery),
     responses((status = 200, description = "The node is ready", body = String, content_type = "text/plain; charset=utf-8"), ReadinessErrors))]
 pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessUrlQuery>) -> Result<&'static str, ApiError> {

@@ -15,7 +15,7 @@ pub(super) async fn readyz(node: web::Data<Node>) -> Result<&'static str, ApiErr
     if let Some(recovery) = node.shared.until_failure_ends() {
         recovery.await;
     }
-    if node.shared.view().state == NodeState::Active && time_without_quorum(&node.shared).is_none() {
+    if node.shared.ledger_state() == NodeState::Active && time_without_quorum(&node.shared).is_none() {
         return Ok("ready\n");
     }
     Err(ApiError::new(ProblemCode::NotActive, "this node cannot serve share links; hint: try another node"))

@@ -206,8 +206,12 @@ impl Node {
         if state != NodeState::Active {
             return Err(not_active_error(state));
         }
-        let Some(leaderless) = time_without_quorum(&self.shared).filter(|_| kind == ReadinessKind::Store) else {
+        if kind != ReadinessKind::Store {
             return Ok(());
+        }
+        let Some(leaderless) = time_without_quorum(&self.shared) else {
+            let state = self.shared.ledger_state();
+            return if state == NodeState::Active { Ok(()) } else { Err(not_active_error(state)) };
         };
         let detail = format!(
             "this node has had no coordinator for {:.0} s and accepts only image jobs",

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use image_cloud_base::id::{MemberId, NodeId, Term};
 use image_cloud_base::protocol::election::{ElectionDetails, ElectionResult};
 use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::CandidateLoadParts;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeHealthWarning, NodeResources, NodeState};
@@ -46,6 +47,10 @@ pub struct SharedNodeState {
     leaderless_since: AtomicU64,
     /// Arrival time of each peer's last heartbeat.
     last_heartbeats: Mutex<BTreeMap<MemberId, MonotonicTime>>,
+    /// The acknowledgments for this node's next heartbeat.
+    pub(crate) heartbeat_acks: Mutex<HeartbeatAcks>,
+    /// Whether the state sync is incomplete. The node may accept jobs nevertheless.
+    pub(crate) is_syncing: AtomicBool,
     last_auth_failure: Mutex<Option<MonotonicTime>>,
     /// The parts of the candidates' loads in the latest elections that this node won.
     load_parts: Mutex<BTreeMap<ElectedCoordinator, Vec<CandidateLoadParts>>>,
@@ -75,6 +80,8 @@ impl SharedNodeState {
             link_views: AtomicU64::new(0),
             leaderless_since,
             last_heartbeats: Mutex::default(),
+            heartbeat_acks: Mutex::default(),
+            is_syncing: AtomicBool::new(false),
             last_auth_failure: Mutex::default(),
             load_parts: Mutex::default(),
             signs: Mutex::default(),
@@ -88,6 +95,14 @@ impl SharedNodeState {
 
     pub fn view(&self) -> NodeLeadershipView {
         *self.view.borrow()
+    }
+
+    /// Returns the state for requests that need the ledger, in which a node that only accepts jobs is Recovering.
+    pub(crate) fn ledger_state(&self) -> NodeState {
+        match self.view().state {
+            NodeState::Active if self.is_syncing.load(Ordering::Relaxed) => NodeState::Recovering,
+            state => state,
+        }
     }
 
     /// Subscribes to view changes.

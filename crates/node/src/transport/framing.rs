@@ -108,6 +108,15 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Reads the next message, which may be at most `limit` bytes long. Returns `None` on EOF at a frame boundary.
     pub async fn message<T: DeserializeOwned>(&mut self, limit: usize) -> Result<Option<T>, PeerProtocolError> {
+        self.message_with(limit, codec::decode).await
+    }
+
+    /// Like [`FrameReader::message`], with a custom decoder.
+    pub(crate) async fn message_with<T>(
+        &mut self,
+        limit: usize,
+        decode: fn(&[u8]) -> Result<T, CodecError>,
+    ) -> Result<Option<T>, PeerProtocolError> {
         while self.buffer.len() < 4 {
             if !self.fill(4).await? {
                 return Ok(None);
@@ -122,7 +131,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         while self.buffer.len() < 4 + length {
             self.fill(4 + length).await?;
         }
-        let message = codec::decode(&self.buffer[4..4 + length])?;
+        let message = decode(&self.buffer[4..4 + length])?;
         self.consume(4 + length);
         Ok(Some(message))
     }

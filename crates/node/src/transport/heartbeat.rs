@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
+use image_cloud_base::protocol::extended_frame::ExtendedFrame;
 use image_cloud_base::protocol::peer_frame::PeerWireFrame;
 use tokio::sync::watch;
 
@@ -21,7 +22,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) async fn run(
     mut connector: PeerConnector,
     gate: FailureGate,
-    mut latest: watch::Receiver<Option<PeerWireFrame>>,
+    mut latest: watch::Receiver<Option<ExtendedFrame>>,
 ) {
     while latest.has_changed().is_ok() {
         gate.wait_until_open().await;
@@ -40,7 +41,7 @@ async fn send_heartbeats(
     connection: OutboundPeerConnection,
     gate: &FailureGate,
     mut injector: FaultInjector,
-    latest: &mut watch::Receiver<Option<PeerWireFrame>>,
+    latest: &mut watch::Receiver<Option<ExtendedFrame>>,
 ) {
     let OutboundPeerConnection { mut reader, mut writer, .. } = connection;
     latest.mark_changed();

@@ -17,6 +17,8 @@ use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::extended_frame::{ExtendedFrame, LaterFrame};
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::peer_frame::{
@@ -57,6 +59,11 @@ pub trait PeerMessageHandler: Send + Sync + 'static {
     /// Handles a heartbeat that includes a load report. By default, the report is ignored.
     fn heartbeat_with_load(&self, heartbeat: Heartbeat, _report: LoadReport) {
         self.heartbeat(heartbeat);
+    }
+
+    /// Handles a heartbeat that also includes acknowledgments. By default, they are ignored.
+    fn heartbeat_with_acks(&self, heartbeat: Heartbeat, report: LoadReport, _acks: HeartbeatAcks) {
+        self.heartbeat_with_load(heartbeat, report);
     }
 
     /// Called when `member` has opened a connection from `source`.
@@ -384,7 +391,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         let mut has_dropped_frames = false;
         loop {
             let frame = tokio::select! {
-                frame = reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES), if responses.len() < MAX_CONCURRENT_REQUESTS => {
+                frame = reader.message_with(MAX_MESSAGE_BYTES, ExtendedFrame::decode), if responses.len() < MAX_CONCURRENT_REQUESTS => {
                     let Some(frame) = frame? else { return Ok(()) };
                     if self.gate.is_closed() || self.faults.is_inbound_cut(peer) {
                         has_dropped_frames |= is_request(&frame);
@@ -412,22 +419,30 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     fn dispatch(
         &self,
         hello: &PeerHandshakeRequest,
-        frame: PeerWireFrame,
+        frame: ExtendedFrame,
     ) -> Result<Option<InboundPeerRequest>, ConnectionCloseReason> {
         let purpose = hello.purpose;
-        match (purpose, frame) {
-            (
-                PeerTrafficClass::Heartbeat,
-                PeerWireFrame::Heartbeat(heartbeat) | PeerWireFrame::HeartbeatWithLoad(heartbeat, _),
-            ) if heartbeat.member != hello.member => {
+        let verified = |heartbeat: Heartbeat| match purpose {
+            PeerTrafficClass::Heartbeat if heartbeat.member == hello.member => Ok(heartbeat),
+            PeerTrafficClass::Heartbeat => {
                 Err(ConnectionCloseReason::IdentityMismatch { claimed: heartbeat.member, authenticated: hello.member })
             }
-            (PeerTrafficClass::Heartbeat, PeerWireFrame::Heartbeat(heartbeat)) => {
-                self.handler.heartbeat(heartbeat);
+            _ => Err(ConnectionCloseReason::UnexpectedFrame { frame_type: "heartbeat", purpose }),
+        };
+        let frame = match frame {
+            ExtendedFrame::Released(frame) => frame,
+            ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat, report, acks)) => {
+                self.handler.heartbeat_with_acks(verified(heartbeat)?, report, acks);
+                return Ok(None);
+            }
+        };
+        match (purpose, frame) {
+            (_, PeerWireFrame::Heartbeat(heartbeat)) => {
+                self.handler.heartbeat(verified(heartbeat)?);
                 Ok(None)
             }
-            (PeerTrafficClass::Heartbeat, PeerWireFrame::HeartbeatWithLoad(heartbeat, report)) => {
-                self.handler.heartbeat_with_load(heartbeat, report);
+            (_, PeerWireFrame::HeartbeatWithLoad(heartbeat, report)) => {
+                self.handler.heartbeat_with_load(verified(heartbeat)?, report);
                 Ok(None)
             }
             (PeerTrafficClass::Control, PeerWireFrame::Election(message)) => {
@@ -476,7 +491,8 @@ enum InboundPeerRequest {
 }
 
 /// Returns whether the frame expects a response.
-fn is_request(frame: &PeerWireFrame) -> bool {
+fn is_request(frame: &ExtendedFrame) -> bool {
+    let ExtendedFrame::Released(frame) = frame else { return false };
     matches!(
         frame,
         PeerWireFrame::Raft { .. }

@@ -46,6 +46,8 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::extended_frame::{ExtendedFrame, LaterFrame};
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::peer_frame::{
@@ -105,7 +107,7 @@ struct PeerPoolState {
     faults: NetworkFaults,
     dialer: PeerDialContext,
     configured_addresses: BTreeMap<NodeId, HostAndPort>,
-    heartbeat: watch::Sender<Option<PeerWireFrame>>,
+    heartbeat: watch::Sender<Option<ExtendedFrame>>,
     /// While muted, the time of muting or of the last heartbeat, whichever is later.
     muted_since: Mutex<Option<MonotonicTime>>,
     peers: RwLock<PeerConnectionTable>,
@@ -303,15 +305,20 @@ impl PeerPool {
 
     /// Broadcasts a heartbeat, limited to about one per second while muted. A slow peer receives only the latest one.
     pub fn heartbeat(&self, heartbeat: Heartbeat) {
-        self.broadcast_heartbeat(PeerWireFrame::Heartbeat(heartbeat));
+        self.broadcast_heartbeat(ExtendedFrame::Released(PeerWireFrame::Heartbeat(heartbeat)));
     }
 
     /// Like [`PeerPool::heartbeat`], with a load report. Requires [`ClusterVersion::LOAD_REPORTS`].
     pub fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
-        self.broadcast_heartbeat(PeerWireFrame::HeartbeatWithLoad(heartbeat, report));
+        self.broadcast_heartbeat(ExtendedFrame::Released(PeerWireFrame::HeartbeatWithLoad(heartbeat, report)));
     }
 
-    fn broadcast_heartbeat(&self, heartbeat: PeerWireFrame) {
+    /// Like [`PeerPool::heartbeat_with_load`], with acknowledgments. Requires [`ClusterVersion::HEARTBEAT_ACKS`].
+    pub(crate) fn heartbeat_with_acks(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks) {
+        self.broadcast_heartbeat(ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat, report, acks)));
+    }
+
+    fn broadcast_heartbeat(&self, heartbeat: ExtendedFrame) {
         if let Some(since) = &mut *self.lock_muted_since() {
             let now = time::now();
             if now.since(*since) < MUTED_HEARTBEAT_INTERVAL {

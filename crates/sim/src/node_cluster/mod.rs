@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_base::protocol::status::ElectedCoordinator;
@@ -46,6 +47,8 @@ pub struct SimCluster {
     /// Every leadership that a node has announced.
     winners: Arc<Mutex<BTreeSet<ElectedCoordinator>>>,
     records_elections: bool,
+    /// Decides what heartbeats contain.
+    pub(crate) version: ClusterVersion,
 }
 
 #[derive(Default)]
@@ -76,7 +79,15 @@ impl SimCluster {
         let (nodes, winners) = (Arc::new(Mutex::new(nodes)), Arc::default());
         let settings =
             Arc::new(ElectionSettings { broken: disabled_rules, ..ElectionSettings::new(member(0), configured) });
-        SimCluster { world, nodes, settings, observer, winners, records_elections: true }
+        SimCluster {
+            world,
+            nodes,
+            settings,
+            observer,
+            winners,
+            records_elections: true,
+            version: ClusterVersion::NEWEST,
+        }
     }
 
     /// Changes the election settings of the nodes that start later.
@@ -98,6 +109,10 @@ impl SimCluster {
         self.world.set_stalled(index, false);
         self.world.start(index).await;
         let Some((group, epoch)) = self.world.running_group(index) else { return };
+        if self.world.vote(index).is_some() {
+            // Once Raft responds, it has published the state from its disk.
+            let _ = group.log_end().await;
+        }
         let (local_id, nodes) = (group.me(), self.nodes.lock().unwrap()[index].configured.clone());
         let peers = nodes.iter().copied().filter(|node| *node != local_id.node).collect();
         let configured = nodes.iter().map(|node| (*node, addresses_of(index_of(*node)).http)).collect();
@@ -288,7 +303,10 @@ impl SimCluster {
                 unconfirmed: group.quorum_wait_time(),
                 round_trip: group.round_trip(),
             };
-            self.drive(index, |core| core.tick(now(), measurements));
+            self.drive(index, |core| {
+                core.election.record_quorum_ack_age(group.quorum_ack_age());
+                core.tick(now(), measurements)
+            });
             if tick % TICKS_PER_HEARTBEAT == 0 {
                 self.broadcast_heartbeat(index, tick, load);
             }
@@ -328,13 +346,19 @@ impl SimCluster {
             last_log: core.raft.last_log,
             coordinator: core.election.coordinator(),
         });
-        let Some(heartbeat) = heartbeat else { return };
+        let acks = self.inspect(index, |core| core.election.heartbeat_acks(now()));
+        let Some((heartbeat, acks)) = heartbeat.zip(acks) else { return };
         for to in self.world.slots().filter(|to| *to != index) {
-            let (cluster, heartbeat) = (self.clone(), heartbeat.clone());
+            let (cluster, heartbeat, acks) = (self.clone(), heartbeat.clone(), acks.clone());
             SimRuntime::spawn(async move {
                 let body = SimMessageBody::Heartbeat(Box::new(heartbeat.clone()));
                 if cluster.deliver(member, to, PeerTrafficClass::Heartbeat, body).await {
-                    cluster.drive(to, |core| core.on_heartbeat(now(), heartbeat));
+                    cluster.drive(to, |core| {
+                        let effects = core.on_heartbeat(now(), heartbeat);
+                        let acks = Some(&acks).filter(|_| cluster.version >= ClusterVersion::HEARTBEAT_ACKS);
+                        core.election.record_acks(now(), member, acks);
+                        effects
+                    });
                 }
             });
         }
@@ -345,6 +369,9 @@ impl SimCluster {
         let (view, positions) = (group.view(), group.membership_positions());
         if std::mem::replace(&mut self.nodes.lock().unwrap()[index].membership_positions, positions) != positions {
             self.drive(index, |core| core.on_membership_change(now(), group.membership()));
+        }
+        if let Some(core) = &mut self.nodes.lock().unwrap()[index].core {
+            core.recovery.record_log(view.last_log.length, group.overwritten_entries());
         }
         if self.inspect(index, |core| core.raft != view) == Some(true) {
             self.drive(index, |core| core.on_raft_change(now(), view));

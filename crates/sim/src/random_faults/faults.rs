@@ -51,6 +51,8 @@ const FAULT_KINDS: [FaultKind; 14] = {
 
 const DELAYS_MS: [u64; 5] = [20, 60, 150, 300, 700];
 
+const DISK_SPEEDS: [&str; 6] = ["30ms", "150ms", "600ms", "1500ms", "stalled", "stalled"];
+
 /// What a seed enables.
 #[derive(Clone, Debug)]
 pub(super) struct Scenario {
@@ -60,6 +62,8 @@ pub(super) struct Scenario {
     pub uses_raft_strategy: bool,
     /// Whether the hold time and the cooldown are short enough for transfers to happen within the run.
     pub transfers_quickly: bool,
+    /// Whether the cluster is still at version 10, and therefore cannot know which nodes can lead.
+    pub is_upgrading: bool,
     pub steps: u32,
     /// The longest time between two steps, in milliseconds.
     pub max_gap_ms: u64,
@@ -75,12 +79,15 @@ impl Scenario {
         faults.push(pick(rng, &FAULT_KINDS));
         faults.extend([FaultKind::OneWayCut, FaultKind::TwoWayCut].into_iter().filter(|_| rng.random_bool(0.3)));
         let (steps, max_gap_ms) = pick(rng, &[(80, 100), (25, 400), (6, 1_500)]);
+        let size = pick(rng, &[1, 2, 3, 3, 3, 3, 4, 4, 5, 5, 5, 5, 6, 7]);
+        let is_upgrading = size <= 3 && rng.random_bool(0.15);
         Scenario {
-            size: pick(rng, &[1, 2, 3, 3, 3, 3, 4, 4, 5, 5, 5, 5, 6, 7]),
+            size,
             faults,
             has_busy_clients: rng.random(),
             uses_raft_strategy: rng.random_bool(0.2),
-            transfers_quickly: rng.random_bool(0.7),
+            transfers_quickly: !is_upgrading && rng.random_bool(0.7),
+            is_upgrading,
             steps: if rng.random_bool(0.25) { 0 } else { rng.random_range(1..=steps) },
             max_gap_ms,
             burst: pick(rng, &[0, 2, 4, 8, 16]),
@@ -95,6 +102,7 @@ impl Scenario {
             has_busy_clients: true,
             uses_raft_strategy: false,
             transfers_quickly: false,
+            is_upgrading: false,
             steps: 30,
             max_gap_ms: 150,
             burst: 0,
@@ -105,23 +113,26 @@ impl Scenario {
         Duration::from_millis(rng.random_range(0..self.max_gap_ms))
     }
 
-    /// Returns commands that cut or delay each link independently. Faults of single nodes rarely add up to such a mesh.
-    pub fn scramble_links(&self, rng: &mut SmallRng, world: &SimWorld) -> Vec<String> {
-        let kinds = [FaultKind::OneWayCut, FaultKind::TwoWayCut, FaultKind::Delay];
-        let Some(kind) = kinds.into_iter().find(|kind| self.faults.contains(kind) && rng.random()) else {
-            return Vec::new();
-        };
-        let share = pick(rng, &[0.2, 0.35, 0.5]);
-        let command = |index| {
-            let peers: Vec<usize> = world.slots().filter(|peer| *peer != index && rng.random_bool(share)).collect();
-            let (node, others) = (names(&[index]), names(&peers));
-            (!peers.is_empty()).then(|| match kind {
-                FaultKind::OneWayCut => format!("cut {node} -> {others}"),
-                FaultKind::TwoWayCut => format!("cut {node} <-> {others}"),
-                _ => format!("slow {node} -> {others} {}ms", pick(rng, &DELAYS_MS)),
-            })
-        };
-        world.slots().filter_map(command).collect()
+    /// Returns commands that break each link and disk independently. Faults of single nodes rarely add up to such a mesh.
+    pub fn scramble(&self, rng: &mut SmallRng, world: &SimWorld) -> Vec<String> {
+        let mut commands = Vec::new();
+        for kind in [FaultKind::OneWayCut, FaultKind::TwoWayCut, FaultKind::Delay, FaultKind::SlowDisk] {
+            let share = if self.faults.contains(&kind) { pick(rng, &[0.0, 0.15, 0.3, 0.5]) } else { 0.0 };
+            for index in world.slots() {
+                let peers: Vec<usize> = world.slots().filter(|peer| *peer != index && rng.random_bool(share)).collect();
+                let (node, others) = (names(&[index]), names(&peers));
+                commands.extend(match kind {
+                    FaultKind::SlowDisk => {
+                        rng.random_bool(share).then(|| format!("disk {node} {}", pick(rng, &DISK_SPEEDS)))
+                    }
+                    _ if peers.is_empty() => None,
+                    FaultKind::OneWayCut => Some(format!("cut {node} -> {others}")),
+                    FaultKind::TwoWayCut => Some(format!("cut {node} <-> {others}")),
+                    _ => Some(format!("slow {node} -> {others} {}ms", pick(rng, &DELAYS_MS))),
+                });
+            }
+        }
+        commands
     }
 
     /// Returns a command that starts or ends one fault.
@@ -159,7 +170,7 @@ impl Scenario {
             Delay => format!("slow {node} {arrow} {peers} {}ms", pick(rng, &DELAYS_MS)),
             Loss => format!("lose {node} {arrow} {peers} 10%"),
             SlowDisk if ends_fault => format!("disk {node} fast"),
-            SlowDisk => format!("disk {node} {}", pick(rng, &["30ms", "150ms", "600ms", "1500ms", "stalled"])),
+            SlowDisk => format!("disk {node} {}", pick(rng, &DISK_SPEEDS)),
             Load => format!("load {node}={}", random_load(rng)),
             Membership if ends_fault => format!("remove {node}"),
             Membership => format!("add {}", names(&[rng.random_range(world.slots())])),

@@ -118,7 +118,9 @@ impl Run {
         let settled =
             self.expect_within(SETTLE_TIMEOUT, RaftInvariant::Stability, "the term did not settle", has_settled).await;
         let transfers = self.transfers.lock().unwrap().clone();
-        if let Some((from, to)) = transfers.into_iter().find(|(_, to)| !self.can_lead(*to)) {
+        if let Some((from, to)) =
+            transfers.into_iter().find(|(_, to)| !self.can_lead(*to) && !self.scenario.is_upgrading)
+        {
             let details = format!("n{} transferred leadership to n{}, which reaches no majority", from + 1, to + 1);
             return Err(InvariantViolation::new(RaftInvariant::Stability, details));
         }

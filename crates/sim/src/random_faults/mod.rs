@@ -158,7 +158,7 @@ impl Run {
             let gap = if step < self.scenario.steps { self.scenario.gap(&mut self.rng) } else { Duration::ZERO };
             self.wait(gap).await?;
         }
-        for command in self.scenario.scramble_links(&mut self.rng, &self.world) {
+        for command in self.scenario.scramble(&mut self.rng, &self.world) {
             self.execute(&command).await;
         }
         self.stats.has_majority = !checks_liveness || self.check_one_majority().await?;
@@ -195,6 +195,9 @@ impl Run {
         self.traced_until = now();
         if self.scenario.uses_raft_strategy {
             self.execute("strategy raft").await;
+        }
+        if self.scenario.is_upgrading {
+            self.execute("version 10").await;
         }
         if self.scenario.transfers_quickly {
             self.execute("hold 300ms cooldown 250ms").await;

@@ -6,6 +6,7 @@ pub(crate) mod trace;
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_core::election::{ElectionRule, ElectionStrategy};
@@ -88,6 +89,7 @@ impl ScriptedNodes {
             ["disable", ref rules @ ..] => {
                 self.cluster.configure(|settings| settings.broken = rules.iter().copied().map(parse_rule).collect());
             }
+            ["version", number] => self.cluster.version = ClusterVersion(number.parse().unwrap()),
             ["strategy", "raft"] => self.cluster.configure(|settings| settings.strategy = ElectionStrategy::Raft),
             ["hold", hold, "cooldown", cooldown] => self.cluster.configure(|settings| {
                 (settings.hand_over_hold, settings.hand_over_cool_down) =

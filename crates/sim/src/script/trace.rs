@@ -234,6 +234,9 @@ fn describe_effect(effect: &NodeCoreEffect) -> Option<String> {
             format!("sends StateSync to n{peer}: {applied} entries applied")
         }
         Recovery(NodeRecoveryEffect::Adopt(response)) => format!("must catch up to entry {}", response.commit),
+        Recovery(NodeRecoveryEffect::Recovered { from: Some(from), entries: entries @ 1.., .. }) => {
+            format!("has synced with n{from}; entries received: {entries}")
+        }
         _ => return None,
     })
 }

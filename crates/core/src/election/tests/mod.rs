@@ -17,6 +17,8 @@ use std::time::Duration;
 use image_cloud_base::id::{Incarnation, LogPosition};
 use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, ProbeVerdict};
 
+use image_cloud_base::protocol::election::ElectionCause;
+
 use super::*;
 
 pub const GONE: ProbeVerdict = ProbeVerdict::Gone;

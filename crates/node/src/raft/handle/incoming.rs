@@ -1,5 +1,7 @@
 //! Admits and handles the Raft requests of other nodes.
 
+use std::sync::atomic::Ordering;
+
 use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::codec;
@@ -17,7 +19,7 @@ use crate::raft::forward_response::{AppliedWrite, ForwardError};
 use crate::raft::messages::{
     AppendResponse, LeaderTransferRejection, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, SnapshotChunk,
 };
-use crate::raft::types::{Snapshot, TypeConfig, Vote, log_position};
+use crate::raft::types::{Entry, Snapshot, TypeConfig, Vote, log_position};
 
 impl<R: AsyncRuntime> RaftGroup<R> {
     /// Handles an RPC that `caller` sent with [`RaftTransport::call`](crate::raft::RaftTransport::call). The response
@@ -103,10 +105,14 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 if is_from_leader {
                     self.record_leader_contact(from);
                 }
+                let overwritten = self.count_overwritten(&request.entries);
                 let appended =
                     AppendResponse::from(self.raft.append_entries(request.into()).await.map_err(into_fatal)?);
                 if !matches!(appended, AppendResponse::HigherVote(_)) {
                     self.record_leader_contact(from);
+                }
+                if overwritten > 0 && matches!(appended, AppendResponse::All) {
+                    self.overwritten_entries.fetch_add(overwritten, Ordering::Relaxed);
                 }
                 RaftRpcResponse::Append(appended)
             }
@@ -143,6 +149,13 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 RaftRpcResponse::ReadIndex(applied.map_err(ForwardError::from))
             }
         })
+    }
+
+    /// Returns how many local entries these would replace: all from the first one whose term is later than the log's.
+    fn count_overwritten(&self, entries: &[Entry]) -> u64 {
+        let own = log_position(self.raft.data_metrics().borrow_watched().last_log);
+        let first_new = entries.iter().find(|entry| log_position(Some(entry.log_id)).term > own.term);
+        first_new.map_or(0, |entry| own.length.saturating_sub(entry.log_id.index()))
     }
 
     /// Removes the log position from a transfer request if the local log already contains it.

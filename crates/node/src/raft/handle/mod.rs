@@ -14,10 +14,11 @@ use std::time::Duration;
 use futures::channel::mpsc;
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::time::{self, MonotonicTime};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::storage::RaftLogStorage;
 use openraft::type_config::alias::InstantOf;
-use openraft::{AsyncRuntime, Raft, SnapshotPolicy};
+use openraft::{AsyncRuntime, Instant, Raft, SnapshotPolicy};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::raft::config::{RaftConfig, build_config};
@@ -74,7 +75,10 @@ pub struct RaftGroup<R: AsyncRuntime> {
     sync_timer: Arc<StallTimer>,
     /// Tracks how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time.
     quorum_timer: Arc<StallTimer>,
+    /// The term in which that entry was proposed.
+    timed_term: Arc<AtomicU64>,
     clock: fn() -> MonotonicTime,
+    overwritten_entries: Arc<AtomicU64>,
 }
 
 impl<R: AsyncRuntime> Clone for RaftGroup<R> {
@@ -95,7 +99,9 @@ impl<R: AsyncRuntime> Clone for RaftGroup<R> {
             candidacy_reason: self.candidacy_reason.clone(),
             sync_timer: self.sync_timer.clone(),
             quorum_timer: self.quorum_timer.clone(),
+            timed_term: self.timed_term.clone(),
             clock: self.clock,
+            overwritten_entries: self.overwritten_entries.clone(),
         }
     }
 }
@@ -156,7 +162,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             candidacy_reason: Arc::default(),
             sync_timer: Arc::default(),
             quorum_timer: Arc::default(),
+            timed_term: Arc::default(),
             clock: time::now,
+            overwritten_entries: Arc::default(),
         })
     }
 
@@ -202,6 +210,16 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns the round-trip time of the last heartbeat that this node sent as leader.
     pub fn round_trip(&self) -> Duration {
         Duration::from_micros(self.round_trip_micros.load(Ordering::Relaxed))
+    }
+
+    /// Returns how long ago this leader sent the latest message that a quorum has acknowledged, if there is one.
+    pub fn quorum_ack_age(&self) -> Option<Duration> {
+        self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|sent_at| sent_at.elapsed())
+    }
+
+    /// Returns how many uncommitted entries of this node's log a leader has replaced since startup.
+    pub fn overwritten_entries(&self) -> u64 {
+        self.overwritten_entries.load(Ordering::Relaxed)
     }
 
     /// Whether entries that this node sent to `member` were lost in the last 30 seconds although heartbeats arrived.

@@ -1,5 +1,6 @@
 //! Writes and linearizable reads on the leader.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use image_cloud_base::id::MemberId;
@@ -69,6 +70,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Proposes a ledger entry of this size, and measures its wait. Only one may be in flight.
     pub async fn propose_timed(&self, command: RaftCommand, bytes: usize) -> Result<AppliedCommand, ProposeError> {
+        self.timed_term.store(self.term(), Ordering::Relaxed);
         self.quorum_timer.start(self.now() + max_transfer_time(bytes));
         let result = self.propose(command).await;
         self.quorum_timer.stop();
@@ -76,9 +78,14 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     /// Returns how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time. Zero
-    /// if there is none.
+    /// if there is none, or if it is left from an earlier term, whose quorum says nothing about the current one.
     pub fn quorum_wait_time(&self) -> Duration {
-        self.quorum_timer.elapsed(self.now())
+        let is_current = self.timed_term.load(Ordering::Relaxed) == self.term();
+        if is_current { self.quorum_timer.elapsed(self.now()) } else { Duration::ZERO }
+    }
+
+    fn term(&self) -> u64 {
+        self.raft.server_metrics().borrow_watched().vote.leader_id().term
     }
 
     /// Sends a heartbeat and returns whether a quorum acknowledged it promptly.

@@ -47,6 +47,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             let target_position = format!("its log ends at {target_log} in term {target_term}");
             return Err(not_ready(format!("{target_position}, but the leader's ends at {local_log} in term {term}")));
         }
+        // The target may have been removed meanwhile. If it was the last other voter, nothing would end the transfer.
+        if !self.membership().next_voters.contains(&to) {
+            return Err(LeadershipTransferError::NotAVoter { to });
+        }
         match with_timeout::<R, _>(self.raft.trigger().transfer_leader(to)).await {
             Ok(result) => result.map_err(|fatal| self.to_raft_error(&fatal).into()),
             // The transfer may or may not have started. The result appears in the views.

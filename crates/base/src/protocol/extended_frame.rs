@@ -1,0 +1,89 @@
+//! The frames of cluster version 11 and later.
+//!
+//! [`PeerWireFrame`] is public, so it cannot gain variants. Its first unused tag introduces a [`LaterFrame`] instead.
+
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::protocol::codec::{self, CodecError};
+use crate::protocol::election::Heartbeat;
+use crate::protocol::heartbeat_acks::HeartbeatAcks;
+use crate::protocol::load::LoadReport;
+use crate::protocol::peer_frame::PeerWireFrame;
+
+/// The number of variants of [`PeerWireFrame`].
+const LATER_TAG: u8 = 11;
+
+/// Any frame after the handshake.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ExtendedFrame {
+    Released(PeerWireFrame),
+    Later(LaterFrame),
+}
+
+/// Append new frames here, and gate each on a cluster version. `image_cloud` must not export this type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LaterFrame {
+    /// Replaces the other heartbeats from
+    /// [`HEARTBEAT_ACKS`](crate::protocol::cluster_version::ClusterVersion::HEARTBEAT_ACKS).
+    Heartbeat(Heartbeat, LoadReport, HeartbeatAcks),
+}
+
+impl Serialize for ExtendedFrame {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            ExtendedFrame::Released(frame) => frame.serialize(serializer),
+            ExtendedFrame::Later(frame) => (LATER_TAG, frame).serialize(serializer),
+        }
+    }
+}
+
+impl ExtendedFrame {
+    /// Decodes a frame.
+    ///
+    /// # Errors
+    /// Same as [`codec::decode`].
+    pub fn decode(bytes: &[u8]) -> Result<ExtendedFrame, CodecError> {
+        match bytes.split_first() {
+            Some((&LATER_TAG, frame)) => codec::decode(frame).map(ExtendedFrame::Later),
+            _ => codec::decode(bytes).map(ExtendedFrame::Released),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::MemberId;
+    use crate::protocol::heartbeat_acks::PeerAck;
+    use crate::protocol::status::NodeState;
+    use crate::time::MonotonicTime;
+
+    #[test]
+    fn later_frames_follow_the_released_ones() {
+        let heartbeat = Heartbeat {
+            member: MemberId::from(1),
+            unix_ms: 2,
+            sequence: 3,
+            state: NodeState::Active,
+            load: 0.5.into(),
+            pressure: 0.5.into(),
+            workers: 4,
+            jobs_accepted: 5,
+            disk_waits_ms: 6,
+            last_log: Default::default(),
+            coordinator: None,
+        };
+        let last_released = PeerWireFrame::HeartbeatWithLoad(heartbeat.clone(), LoadReport::default());
+        let bytes = codec::encode(&last_released).unwrap();
+        assert_eq!(bytes[0], LATER_TAG - 1);
+        assert_eq!(codec::encode(&ExtendedFrame::Released(last_released.clone())).unwrap(), bytes);
+        assert_eq!(ExtendedFrame::decode(&bytes).unwrap(), ExtendedFrame::Released(last_released));
+
+        let acks =
+            HeartbeatAcks::new(MonotonicTime(7), vec![PeerAck::new(MemberId::from(2), Some(MonotonicTime(8)), true)]);
+        let later = ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat, LoadReport::default(), acks));
+        let bytes = codec::encode(&later).unwrap();
+        assert_eq!(ExtendedFrame::decode(&bytes).unwrap(), later);
+        assert!(codec::decode::<PeerWireFrame>(&bytes).is_err(), "the tag should be unused");
+    }
+}

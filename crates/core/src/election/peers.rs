@@ -1,0 +1,188 @@
+//! What this node knows about its peers, and which of them can lead (E5).
+//!
+//! A heartbeat proves only one direction of a link. A peer is *reachable* if its heartbeats arrive, they acknowledge this
+//! node's promptly, and its disk has not stalled. Each node advertises the peers that it reaches, so its peers know
+//! whether it would have a quorum. Before cluster version 11 there are no acknowledgments, and every node is assumed
+//! to have one.
+
+use std::time::Duration;
+
+use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad};
+use image_cloud_base::protocol::election::{ElectionCause, Heartbeat};
+use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
+use image_cloud_base::protocol::membership::majority;
+use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::time::MonotonicTime;
+
+use super::Election;
+use super::slow_disks::SyncHistory;
+
+/// By default, Raft sends this many heartbeats per lease. It gives up on each when the next one is due.
+pub(super) const RAFT_HEARTBEATS_PER_LEASE: u32 = 3;
+
+/// How long a disk counts as too slow to lead, if no later sync shows otherwise.
+const SLOW_ENTRY_TTL: Duration = Duration::from_mins(5);
+
+/// Why and since when a peer is suspected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct PeerSuspicion {
+    pub cause: ElectionCause,
+    pub since: MonotonicTime,
+}
+
+/// What a voter's heartbeats say.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct PeerElectionStatus {
+    pub member: MemberId,
+    pub load: NodeLoad,
+    pub state: NodeState,
+    pub last_log: LogPosition,
+    pub disk: SyncHistory,
+    /// When a sync was last slow enough to make a coordinator step down, and the end of the log at that time.
+    slow_entry: Option<(MonotonicTime, LogPosition)>,
+    /// `None` if the peer sends no acknowledgments.
+    links: Option<PeerLinks>,
+}
+
+/// What a voter's acknowledgments say.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct PeerLinks {
+    /// Since when they have been arriving. `None` if none has since the peer was last suspected.
+    since: Option<MonotonicTime>,
+    /// The time of the latest one, by the peer's clock and by the local one.
+    sent_at: MonotonicTime,
+    received_at: MonotonicTime,
+    /// `None` if the peer does not receive this node's heartbeats. Zero if it does, but could not echo their time.
+    round_trip: Option<Duration>,
+    reaches: Vec<MemberId>,
+}
+
+impl PeerElectionStatus {
+    /// Whether the peer receives this node's heartbeats, as far as is known.
+    pub fn receives_heartbeats(&self) -> bool {
+        self.links.as_ref().is_none_or(|links| links.round_trip.is_some())
+    }
+}
+
+impl Election {
+    /// Whether this node suspects that `node` has failed.
+    pub fn suspects(&self, node: NodeId) -> bool {
+        self.suspected.contains_key(&node)
+    }
+
+    /// Discards everything about a node whose incarnation has left the cluster.
+    pub fn forget_peer(&mut self, node: NodeId) {
+        self.suspected.remove(&node);
+        self.peer_reports.remove(&node);
+        self.responses.remove(&node);
+        self.clear_verdicts(node);
+    }
+
+    /// Records the acknowledgments in a heartbeat, or that it had none. Call it after the heartbeat itself.
+    pub fn record_acks(&mut self, now: MonotonicTime, from: MemberId, acks: Option<&HeartbeatAcks>) {
+        let Some(report) = self.peer_reports.get_mut(&from.node).filter(|report| report.member == from) else { return };
+        let since = report.links.as_ref().and_then(|links| links.since).or(Some(now));
+        report.links = acks.map(|acks| {
+            let own_ack = acks.peers.iter().find(|ack| ack.member == self.settings.me);
+            PeerLinks {
+                since,
+                sent_at: acks.sent_at,
+                received_at: now,
+                round_trip: own_ack.map(|ack| now.since(ack.echo.unwrap_or(now))),
+                reaches: acks.peers.iter().filter(|ack| ack.is_reachable).map(|ack| ack.member).collect(),
+            }
+        });
+    }
+
+    /// Returns the acknowledgments for a heartbeat that is sent at `now`.
+    pub fn heartbeat_acks(&self, now: MonotonicTime) -> HeartbeatAcks {
+        let is_prompt = |round_trip| round_trip < self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
+        let ack = |report: &PeerElectionStatus| {
+            let links = report.links.as_ref();
+            let echo = links.map(|links| links.sent_at + now.since(links.received_at));
+            PeerAck::new(
+                report.member,
+                echo,
+                links.is_none_or(|links| links.round_trip.is_some_and(is_prompt)) && !report.disk.is_stalled(),
+            )
+        };
+        // A leader may be suspected only for missing appends, while its heartbeats arrive.
+        let is_heard = |node| !self.suspects(node) || self.links(node).is_some_and(|links| links.since.is_some());
+        let heard = self.peer_reports.values().filter(|report| is_heard(report.member.node));
+        HeartbeatAcks::new(now, heard.map(ack).collect())
+    }
+
+    pub(super) fn record_report(&mut self, now: MonotonicTime, heartbeat: &Heartbeat) {
+        let Heartbeat { member, load, state, last_log, disk_waits_ms, .. } = *heartbeat;
+        let previous = self.peer_reports.remove(&member.node).filter(|report| report.member == member);
+        let (mut disk, slow_entry, links) =
+            previous.map(|report| (report.disk, report.slow_entry, report.links)).unwrap_or_default();
+        disk.record(now, Duration::from_millis(disk_waits_ms.into()));
+        // Heartbeats sample a sync, and may miss its end.
+        let is_slow = disk.pending >= self.settings.disk_stall * 3 / 4;
+        let slow_entry =
+            is_slow.then_some((now, last_log)).or(slow_entry.filter(|(at, _)| now.since(*at) < SLOW_ENTRY_TTL));
+        let report = PeerElectionStatus { member, load, state, last_log, disk, slow_entry, links };
+        self.peer_reports.insert(member.node, report);
+    }
+
+    pub(super) fn suspect(&mut self, now: MonotonicTime, node: NodeId, cause: ElectionCause) {
+        self.suspected.entry(node).or_insert(PeerSuspicion { cause, since: now });
+        if let Some(links) = self.peer_reports.get_mut(&node).and_then(|report| report.links.as_mut()) {
+            links.since = None;
+        }
+    }
+
+    /// Returns the voters that have sent a heartbeat since this process started, and are not suspected.
+    pub(super) fn trusted_peers(&self) -> impl Iterator<Item = &PeerElectionStatus> {
+        self.peer_reports.values().filter(|report| !self.suspects(report.member.node))
+    }
+
+    /// Whether the peer reaches a majority, by its own account.
+    pub(super) fn reaches_majority(&self, node: NodeId) -> bool {
+        self.reaches_majority_with(node, |_| false)
+    }
+
+    /// Like [`Election::reaches_majority`], but the account must be current. It is not if this node has just been paused
+    /// or Failed.
+    pub(super) fn reaches_majority_now(&self, now: MonotonicTime, node: NodeId) -> bool {
+        self.links(node).is_none_or(|links| now.since(links.received_at) < self.settings.suspicion)
+            && self.reaches_majority(node)
+    }
+
+    fn links(&self, node: NodeId) -> Option<&PeerLinks> {
+        self.peer_reports.get(&node)?.links.as_ref()
+    }
+
+    /// Whether a node that has just responded to this node's round may reach a majority. Its account can be a few
+    /// heartbeats old, so it is assumed to reach this node, and any that have only just appeared.
+    pub(super) fn may_reach_majority(&self, now: MonotonicTime, node: NodeId) -> bool {
+        let is_new = |node| {
+            self.links(node)
+                .and_then(|links| links.since)
+                .is_some_and(|since| now.since(since) < self.settings.suspicion)
+        };
+        is_new(node) || self.reaches_majority_with(node, |other| other == self.local_id() || is_new(other))
+    }
+
+    fn reaches_majority_with(&self, node: NodeId, is_assumed: impl Fn(NodeId) -> bool) -> bool {
+        let Some(links) = self.links(node) else { return true };
+        let nodes = self.nodes();
+        // The peer may not have noticed yet that the coordinator has failed.
+        let vacancy =
+            self.latest_leadership.map(|latest| latest.node).filter(|coordinator| self.suspects(*coordinator));
+        let is_reached = |other: &&NodeId| {
+            **other == node
+                || is_assumed(**other)
+                || links.reaches.iter().any(|member| member.node == **other && Some(**other) != vacancy)
+        };
+        nodes.iter().filter(is_reached).count() >= majority(nodes.len())
+    }
+
+    /// Whether the latest entry that the peer has synced took so long that, as coordinator, it would step down again.
+    pub(super) fn has_slow_disk(&self, report: &PeerElectionStatus) -> bool {
+        report
+            .slow_entry
+            .is_some_and(|(_, entry)| self.raft.matched.get(&report.member).is_none_or(|matched| *matched <= entry))
+    }
+}
