@@ -1,6 +1,6 @@
 //! Who can use a join code, and how `cloud-node create` and `join` fail.
 
-use image_cloud_base::config::secrets::read_certificates;
+use image_cloud_base::config::secrets::{AdminToken, read_certificates};
 use image_cloud_base::protocol::invitation::encode_secret;
 use image_cloud_base::protocol::join::{JoinCode, PastedCode, route};
 use image_cloud_base::protocol::membership::PEER_PORT_OFFSET;
@@ -110,4 +110,11 @@ async fn only_the_code_yields_secrets() {
         let (status, problem) = post(route::JOIN, json!({"secret": secret, "until": until, "node": node})).await;
         assert!(status == 409 && problem["detail"].as_str().unwrap().contains(cause), "{problem}");
     }
+
+    // The node has just read the old token, and accepts it for up to a second.
+    let old_token = AdminToken::read(&first.path("data/cluster/admin.token")).unwrap();
+    AdminToken::renew(&first.path("data/cluster")).unwrap();
+    let request = http.post(format!("https://{}{}", nodes[0], route::JOIN_CODE)).bearer_auth(old_token.secret());
+    let response = request.body(json!({"for_ms": 1000}).to_string()).send().await.unwrap();
+    assert_eq!(response.status().as_u16(), 403, "the old token should not create a code for the new one");
 }

@@ -53,10 +53,13 @@ fn any_connected_majority_makes_progress() {
     let (checked, changed) = (count(|run| run.has_majority), count(|run| run.has_changed_members));
     let (busy, failed_over) = (count(|run| run.commits > 20), count(|run| run.terms > 1));
     let slowest = runs.iter().map(|run| run.recovery_time).max().unwrap_or_default();
-    println!("{} seeds: {checked} had a majority, which needed at most {slowest:?} for a write and a read", runs.len());
+    println!(
+        "{} seeds: {checked} checked one majority, which needed at most {slowest:?} for a write and a read",
+        runs.len()
+    );
     println!("{busy} were busy, {failed_over} had further elections, and {changed} changed their members");
     let is_representative =
-        checked * 10 >= runs.len() * 9 && [busy, failed_over, changed].iter().all(|count| count * 20 >= runs.len());
+        checked * 4 >= runs.len() * 3 && [busy, failed_over, changed].iter().all(|count| count * 20 >= runs.len());
     assert!(is_representative || runs.len() < REPRESENTATIVE_SEEDS, "the runs exercise too little");
 }
 

@@ -23,7 +23,7 @@ pub struct PeerAck {
     /// The peer's latest `sent_at`, plus the time since it arrived. The peer's clock is one round trip ahead of this
     /// when it receives the acknowledgment. `None` if the peer sends no acknowledgments.
     pub echo: Option<MonotonicTime>,
-    /// Whether the sender could count on this peer as leader.
+    /// Whether this peer would count toward the sender's quorum.
     pub is_reachable: bool,
 }
 

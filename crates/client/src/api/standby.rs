@@ -120,9 +120,19 @@ impl Cluster {
     /// See [`shut_down`](Self::shut_down).
     pub async fn restart(&self, node: NodeId) -> Result<NodeRestartOutcome, ClientError> {
         let NodeControlResponse { stood_by, .. } = self.send_standby_command(node, route::RESTART).await?;
-        let status = self.wait_until(node, |status| status.state == NodeState::Active && !status.stands_by).await?;
-        // A node is active and accepts jobs even without a coordinator.
-        Ok(NodeRestartOutcome { stood_by, has_caught_up: status.coordinator.is_some() })
+        let deadline = now() + STATE_CHANGE_TIMEOUT;
+        // A node accepts jobs before it has caught up, and cannot catch up without a coordinator.
+        loop {
+            let status = self.wait_until(node, |status| status.state == NodeState::Active && !status.stands_by).await?;
+            if status.coordinator.is_none() || self.ready_for_store(node).await.is_ok() {
+                return Ok(NodeRestartOutcome { stood_by, has_caught_up: status.coordinator.is_some() });
+            }
+            if now() >= deadline {
+                let (state, seconds) = (NodeState::Recovering, STATE_CHANGE_TIMEOUT.as_secs());
+                return Err(ClientError::NotYet { node, state, seconds });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     async fn send_standby_command(&self, node: NodeId, route: &str) -> Result<NodeControlResponse, ClientError> {

@@ -4,8 +4,8 @@
 //! electing a replacement, even though this coordinator cannot commit anything.
 //!
 //! Missing heartbeats reveal a cut inbound link, and missing acknowledgments of its own heartbeats a cut outbound link.
-//! Missing Raft acknowledgments take longer, but reveal every cause, such as a long round trip or a stalled disk, and
-//! need no particular cluster version.
+//! Missing Raft acknowledgments take longer, but reveal every cause, such as a long round trip or a stalled disk. They
+//! count only if another node could do better: when all links are congested, an election would not help.
 //!
 //! A muted leader retries now and then. It gets no acknowledgments otherwise, and a voter whose log lags may not even
 //! know it as a member until it has received its entries.
@@ -91,7 +91,7 @@ impl Election {
             Missing::Heartbeats
         } else if !self.is_quorum(|peer| !self.suspects(peer.member.node) && peer.receives_heartbeats()) {
             Missing::HeartbeatAcks
-        } else if !has_acks && self.is_participating() {
+        } else if !has_acks && self.is_participating() && self.has_possible_successor() {
             Missing::RaftAcks
         } else {
             return QuorumContact::Reachable;
@@ -109,7 +109,8 @@ impl Election {
             // A link has returned, and its outage explains whatever is still missing.
             _ if missing > was_missing => enter(LossStage::Waiting),
             LossStage::Waiting if missing < was_missing => enter(LossStage::Waiting),
-            LossStage::Waiting | LossStage::Retrying if missing == Missing::RaftAcks && self.waits_for_disks() => {
+            // A follower acknowledges nothing during a sync.
+            LossStage::Waiting | LossStage::Retrying if missing == Missing::RaftAcks && self.is_paused() => {
                 enter(stage)
             }
             LossStage::Waiting if is_overdue => enter(LossStage::Silent),

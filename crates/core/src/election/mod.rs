@@ -78,10 +78,11 @@
 //!   cause, every node's load, the votes and the time. If a winner transfers leadership (E1) or fails first, the next
 //!   leader records its announced result (`NodeCore::election_to_record`). The last 64 elections are retained.
 //! - **E8, check-quorum.** A coordinator mutes itself if it has had no heartbeats from a quorum for 300 ms, or three
-//!   round trips if that is longer; if that quorum has not acknowledged its heartbeats for as long; or if no quorum
-//!   has acknowledged a Raft message for 2 s, not counting slow syncs (E9). It then stops sending appends and sends only
-//!   one heartbeat per second. Otherwise its messages might still arrive and prevent a new election. It still responds
-//!   to handshakes, probes and vote requests, and retries its appends every 5 s until contact resumes.
+//!   round trips if that is longer, or if no quorum has acknowledged its heartbeats for as long. It also does if Raft's
+//!   lease has not been renewed for 800 ms after its expiry, not counting slow syncs (E9), and another node reaches a
+//!   majority without it. It then stops sending appends and sends only one heartbeat per second. Otherwise its messages
+//!   might still arrive and prevent a new election. It still responds to handshakes, probes and vote requests, and
+//!   retries its appends every 5 s until contact resumes.
 //! - **E9, slow disks.** Heartbeats report each node's pending fsync. If every reachable quorum includes a disk that
 //!   needed 100 ms or more within the last 10 s, elections back off while such a disk is syncing: the timeouts for
 //!   nominees and transfers pause, native elections are suspended, and only the first campaign after an agreed death

@@ -179,6 +179,14 @@ impl Election {
         nodes.iter().filter(is_reached).count() >= majority(nodes.len())
     }
 
+    /// Whether a peer is known to reach a majority even without this node.
+    pub(super) fn has_possible_successor(&self) -> bool {
+        let others = |links: &PeerLinks| links.reaches.iter().filter(|member| **member != self.settings.me).count();
+        let links =
+            self.trusted_peers().filter(|report| !report.disk.is_stalled()).filter_map(|report| report.links.as_ref());
+        links.map(others).any(|others| others + 1 >= majority(self.nodes().len()))
+    }
+
     /// Whether the latest entry that the peer has synced took so long that, as coordinator, it would step down again.
     pub(super) fn has_slow_disk(&self, report: &PeerElectionStatus) -> bool {
         report

@@ -84,13 +84,6 @@ impl Election {
         CONSECUTIVE_SYNCS * self.quorum_sync_latency().min(MAX_SLOW_SYNC)
     }
 
-    /// Whether disks explain a quorum's silence, because a follower acknowledges nothing during a sync. A stalled disk
-    /// does only if so many have stalled that no other leader could do better.
-    pub(super) fn waits_for_disks(&self) -> bool {
-        let (voters, stalled) = (self.nodes().len(), self.reachable_disks().filter(|disk| disk.is_stalled()).count());
-        self.is_paused() || voters < stalled + majority(voters)
-    }
-
     /// Returns the latency of the slowest disk in the fastest reachable quorum, or zero if there is no such quorum.
     fn quorum_sync_latency(&self) -> Duration {
         if self.reachable_disks().all(|disk| disk.latency().is_zero()) {

@@ -225,14 +225,10 @@ fn leader_without_any_heartbeat_is_suspected_as_unresponsive() {
         with_append.step(ms(401), FailureDetectorInput::Appended),
         [FailureDetectorEffect::Trusted { node: NODE_1 }]
     );
+    assert_eq!(detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1 }), [], "appends are still missing");
     assert_eq!(
-        detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1 }),
+        detector.step(ms(402), FailureDetectorInput::Appended),
         [FailureDetectorEffect::Trusted { node: NODE_1 }]
-    );
-    assert_eq!(
-        detector.step(ms(405), FailureDetectorInput::Tick),
-        [suspected(ElectionCause::RaftSilence)],
-        "the leader sends heartbeats but no appends"
     );
 }
 

@@ -17,7 +17,7 @@ impl NodeActor {
     pub(super) fn report(&self, effect: NodeCoreEffect, coordinator: Option<ElectedCoordinator>) {
         let (shared, node_id) = (&self.components.shared, self.node_id());
         match effect {
-            // A muted leader retries every few seconds. Only the loss and the return of its quorum are logged.
+            // A muted leader retries every few seconds. That is not logged, and its success is a `CoordinatorKnown` event.
             NodeCoreEffect::Election(ElectionEffect::FallSilent | ElectionEffect::SpeakAgain)
                 if coordinator.is_none() && shared.view().coordinator.is_none() => {}
             NodeCoreEffect::Election(effect) => self.report_election(effect),

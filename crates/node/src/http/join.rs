@@ -14,7 +14,7 @@ use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::Mutex;
 
-use super::authorization::{AdminAction, HttpAccessPolicy, peer_ip};
+use super::authorization::{AdminAction, HttpAccessPolicy, RequiredAuth, peer_ip};
 use super::body_limits::SmallJsonBody;
 use super::error::ApiError;
 use super::lan_addresses;
@@ -50,6 +50,7 @@ impl GuessLimiter {
 pub async fn create_code(
     node: web::Data<Node>,
     access: web::Data<HttpAccessPolicy>,
+    http_request: HttpRequest,
     request: SmallJsonBody<JoinCodeRequest>,
 ) -> Result<HttpResponse, ApiError> {
     if !(1..=MAX_CODE_TTL_MS).contains(&request.0.for_ms) {
@@ -67,7 +68,10 @@ pub async fn create_code(
     }
     // A code lists only the first few nodes, and this one is known to be running.
     nodes.sort_by_key(|address| *address != node.shared.place.http);
-    let (secret, until) = node.create_join_code(&access.token.reload(), request.0.for_ms).await?;
+    // The caller was admitted with a cached token. If that has been replaced, its code must not yield the new one.
+    let token = access.token.reload();
+    access.check(&http_request, RequiredAuth::Token)?;
+    let (secret, until) = node.create_join_code(&token, request.0.for_ms).await?;
     let code = JoinCode { secret, until, authority: access.authority, nodes }.to_string();
     let mut response = HttpResponse::Ok();
     response.extensions_mut().insert(AdminAction("join code created".to_owned()));

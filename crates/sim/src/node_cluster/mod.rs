@@ -47,7 +47,7 @@ pub struct SimCluster {
     /// Every leadership that a node has announced.
     winners: Arc<Mutex<BTreeSet<ElectedCoordinator>>>,
     records_elections: bool,
-    /// Decides what heartbeats contain.
+    /// The cluster version until the log raises it.
     pub(crate) version: ClusterVersion,
 }
 
@@ -346,8 +346,11 @@ impl SimCluster {
             last_log: core.raft.last_log,
             coordinator: core.election.coordinator(),
         });
-        let acks = self.inspect(index, |core| core.election.heartbeat_acks(now()));
-        let Some((heartbeat, acks)) = heartbeat.zip(acks) else { return };
+        let Some((heartbeat, (group, _))) = heartbeat.zip(self.world.running_group(index)) else { return };
+        let version = self.version.max(group.machine().applied().state.cluster_version());
+        let acks = self
+            .inspect(index, |core| core.election.heartbeat_acks(now()))
+            .filter(|_| version >= ClusterVersion::HEARTBEAT_ACKS);
         for to in self.world.slots().filter(|to| *to != index) {
             let (cluster, heartbeat, acks) = (self.clone(), heartbeat.clone(), acks.clone());
             SimRuntime::spawn(async move {
@@ -355,8 +358,7 @@ impl SimCluster {
                 if cluster.deliver(member, to, PeerTrafficClass::Heartbeat, body).await {
                     cluster.drive(to, |core| {
                         let effects = core.on_heartbeat(now(), heartbeat);
-                        let acks = Some(&acks).filter(|_| cluster.version >= ClusterVersion::HEARTBEAT_ACKS);
-                        core.election.record_acks(now(), member, acks);
+                        core.election.record_acks(now(), member, acks.as_ref());
                         effects
                     });
                 }

@@ -62,7 +62,7 @@ pub(super) struct Scenario {
     pub uses_raft_strategy: bool,
     /// Whether the hold time and the cooldown are short enough for transfers to happen within the run.
     pub transfers_quickly: bool,
-    /// Whether the cluster is still at version 10, and therefore cannot know which nodes can lead.
+    /// Whether the cluster starts at version 10, and finishes its upgrade amid the faults.
     pub is_upgrading: bool,
     pub steps: u32,
     /// The longest time between two steps, in milliseconds.
@@ -80,13 +80,13 @@ impl Scenario {
         faults.extend([FaultKind::OneWayCut, FaultKind::TwoWayCut].into_iter().filter(|_| rng.random_bool(0.3)));
         let (steps, max_gap_ms) = pick(rng, &[(80, 100), (25, 400), (6, 1_500)]);
         let size = pick(rng, &[1, 2, 3, 3, 3, 3, 4, 4, 5, 5, 5, 5, 6, 7]);
-        let is_upgrading = size <= 3 && rng.random_bool(0.15);
+        let is_upgrading = rng.random_bool(0.1);
         Scenario {
             size,
             faults,
             has_busy_clients: rng.random(),
             uses_raft_strategy: rng.random_bool(0.2),
-            transfers_quickly: !is_upgrading && rng.random_bool(0.7),
+            transfers_quickly: rng.random_bool(0.7),
             is_upgrading,
             steps: if rng.random_bool(0.25) { 0 } else { rng.random_range(1..=steps) },
             max_gap_ms,
@@ -149,6 +149,10 @@ impl Scenario {
         let arrow = pick(rng, &["->", "<-", "<->"]);
         let down: Vec<usize> = nodes.iter().copied().filter(|index| world.running_group(*index).is_none()).collect();
         let ends_fault = rng.random_bool(0.4);
+
+        if self.is_upgrading && rng.random_bool(0.2) {
+            return Some(format!("upgrade {}", names(&[leader?])));
+        }
 
         use FaultKind::*;
         Some(match pick(rng, &self.faults) {

@@ -38,18 +38,17 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 impl Run {
     /// Heals one majority, and checks that it makes progress. Returns `false` if there is none.
     pub(super) async fn check_one_majority(&mut self) -> Checked<bool> {
-        let Some(majority) = self.choose_majority() else { return Ok(false) };
-        self.note(&format!("# Only {} are healed.", names(&majority)));
-        self.heal(&majority).await?;
-        match self.check_progress_and_stability(&majority).await {
-            // A membership change that was under way has ended the majority.
-            Err(InvariantViolation { invariant: RaftInvariant::Progress | RaftInvariant::Stability, .. })
-                if !self.is_majority(&majority) =>
-            {
-                Ok(false)
+        while let Some(majority) = self.choose_majority() {
+            self.note(&format!("# Only {} are healed.", names(&majority)));
+            self.heal(&majority).await?;
+            match self.check_progress_and_stability(&majority).await {
+                // A membership change that was under way has ended the majority, so another is needed.
+                Err(InvariantViolation { invariant: RaftInvariant::Progress | RaftInvariant::Stability, .. })
+                    if !self.is_majority(&majority) => {}
+                result => return result.map(|()| true),
             }
-            result => result.map(|()| true),
         }
+        Ok(false)
     }
 
     fn is_majority(&self, nodes: &[usize]) -> bool {
@@ -59,7 +58,7 @@ impl Run {
     }
 
     /// Returns a random set of voters with intact disks that is a majority of every membership, and usually no larger.
-    fn choose_majority(&mut self) -> Option<Vec<usize>> {
+    pub(super) fn choose_majority(&mut self) -> Option<Vec<usize>> {
         let voter_sets = self.world.voter_sets();
         let is_voter = |index: &usize| voter_sets.iter().any(|voters| voters.contains(&self.world.member(*index)));
         let mut voters: Vec<usize> = self.world.slots().filter(is_voter).collect();
@@ -118,9 +117,7 @@ impl Run {
         let settled =
             self.expect_within(SETTLE_TIMEOUT, RaftInvariant::Stability, "the term did not settle", has_settled).await;
         let transfers = self.transfers.lock().unwrap().clone();
-        if let Some((from, to)) =
-            transfers.into_iter().find(|(_, to)| !self.can_lead(*to) && !self.scenario.is_upgrading)
-        {
+        if let Some((from, to)) = transfers.into_iter().find(|(_, to)| !self.can_lead(*to)) {
             let details = format!("n{} transferred leadership to n{}, which reaches no majority", from + 1, to + 1);
             return Err(InvariantViolation::new(RaftInvariant::Stability, details));
         }

@@ -9,6 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::ElectionEffect;
@@ -68,7 +69,7 @@ pub struct RunStats {
     pub commits: usize,
     pub terms: u64,
     pub has_changed_members: bool,
-    /// Whether the run had a majority to check. Lost disks can leave none.
+    /// Whether the run has checked the progress of one majority.
     pub has_majority: bool,
     /// Time until the client of that majority completed its write and its read.
     pub recovery_time: Duration,
@@ -161,8 +162,10 @@ impl Run {
         for command in self.scenario.scramble(&mut self.rng, &self.world) {
             self.execute(&command).await;
         }
-        self.stats.has_majority = !checks_liveness || self.check_one_majority().await?;
-        if self.stats.has_majority {
+        self.stats.has_majority = checks_liveness && self.has_heartbeat_acks() && self.check_one_majority().await?;
+        // Lost disks can leave no majority at all.
+        let can_converge = self.choose_majority().is_some();
+        if can_converge {
             self.check_convergence().await?;
         }
 
@@ -171,7 +174,7 @@ impl Run {
             InvariantViolation::new(RaftInvariant::Linearizability, error.0)
         };
         // This checker needs the final read.
-        if self.stats.has_majority {
+        if can_converge {
             check_by_commit_index::check(&calls).map_err(not_linearizable)?;
         }
         if calls.iter().filter(|call| call.response.is_none() && !call.request.is_read()).count() <= MAX_UNKNOWN_WRITES
@@ -211,6 +214,13 @@ impl Run {
         self.expect_within(JOBS_TIMEOUT, RaftInvariant::Progress, "the cluster did not bootstrap", has_started).await?;
         let gap = self.scenario.gap(&mut self.rng);
         self.wait(gap).await
+    }
+
+    /// Whether no node is left at version 10, which does not guarantee progress in a partial partition.
+    fn has_heartbeat_acks(&self) -> bool {
+        let version = |index| Some(self.world.running_group(index)?.0.machine().applied().state.cluster_version());
+        let mut nodes = self.world.slots().filter(|index| self.nodes.cluster.should_run(*index));
+        !self.scenario.is_upgrading || nodes.all(|index| version(index) >= Some(ClusterVersion::HEARTBEAT_ACKS))
     }
 
     /// Whether all of these nodes are running and satisfy the condition.

@@ -13,6 +13,7 @@ use image_cloud_core::election::{ElectionRule, ElectionStrategy};
 use image_cloud_core::failure_injection::FailureInjectorInput;
 use image_cloud_core::node_lifecycle::NodeRecoveryInput;
 use image_cloud_node::actor::node_core::NodeCore;
+use image_cloud_node::raft::RaftCommand;
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 
@@ -125,6 +126,10 @@ impl ScriptedNodes {
             }
             ["stop", node] => {
                 cluster.send_input(parse_node(node), NodeRecoveryInput::Stop { why: "shutdown".to_owned() });
+            }
+            ["upgrade", node] => {
+                let (world, index) = (world.clone(), parse_node(node));
+                SimRuntime::spawn(async move { world.commit(index, RaftCommand::Level(ClusterVersion::NEWEST)).await });
             }
             ["write", node] => world.propose(parse_node(node), 0),
             ["disk", node, speed] => {

@@ -138,9 +138,10 @@ fn leftover_secret_warnings(before: &MemberList, after: &MemberList) -> impl Ite
     };
     before.members.iter().filter(has_left).map(|MemberStatus { node, address, .. }| {
         format!(
-            "the computer of the former node {node} at {address} still has the admin token, and can still impersonate a \
-             node; hint: run `cloud-node key new-token` on a remaining server. That does not revoke the certificate, CA \
-             key or cluster key on the removed computer, so also delete its secrets (data/cluster, or its bundle)"
+            "the computer of the former node {node} at {address} still has the admin token, and replacing the token \
+             does not revoke its certificate, the CA key or the cluster key, with which it can impersonate a node; \
+             hint: delete its secrets (data/cluster, or its bundle), and run `cloud-node key new-token` on a remaining \
+             server"
         )
     })
 }
