@@ -39,7 +39,7 @@ const HELP: &str = "Measure coordinator failover time under full load: no faults
      failover [-- OPTIONS]\n  --trials N      kill -9 trials (default: 30; full run: 100)\n  --stops N       SIGSTOP \
      trials (default: 10)\n  --beside N      trials of each kind under continuous disk writes (default: 10)\n  --soak \
      S        seconds of fault-free load before the trials (default: 60; full run: 600)\n  --log-over MS   print node \
-     logs for trials slower than this (default: 500)";
+     logs for trials slower than this (default: 500)\n  --program PATH  the cloud-node binary to measure";
 
 const NODES: u16 = 3;
 /// Enough concurrent requests to keep every image worker busy.
@@ -58,7 +58,10 @@ fn main() {
     println!("{}; {NODES} nodes, {IN_FLIGHT} seals in flight", describe_machine());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let mut cluster = TestCluster::start(NODES, "").await;
+        let mut cluster = TestCluster::configure(NODES, "");
+        cluster.binary = arg_or("--program", cluster.binary.clone());
+        (1..=NODES).for_each(|node| cluster.spawn(node));
+        cluster.wait_until_stable().await;
         let disk = FsyncProbe::start(&cluster.directory().join("disk-probe"));
         let load = BackgroundJobClients::start(&cluster).await;
         run_soak(&cluster, &load, &disk, Duration::from_secs(soak)).await;

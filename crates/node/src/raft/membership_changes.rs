@@ -165,7 +165,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                     Err(MembershipError::Stopped(_)) => return,
                     // Every node tries, but only the leader can succeed.
                     Err(error) => {
-                        verbose!("node {}: cannot complete the pending membership change: {error}", self.me())
+                        verbose!("node {}: cannot complete the pending membership change: {error}", self.me());
                     }
                 }
             }

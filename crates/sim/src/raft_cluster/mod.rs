@@ -180,9 +180,9 @@ impl SimWorld {
         let slot = &self.state().slots[index];
         let pending = slot.disk.pending_sync_time();
         if pending.is_zero() {
-            slot.sync_timer.stop_and_record(now())
+            slot.sync_timer.stop_and_record(now());
         } else {
-            slot.sync_timer.start(now() - pending)
+            slot.sync_timer.start(now() - pending);
         }
         pending
     }

@@ -149,7 +149,7 @@ impl ScriptedNodes {
             ["transfer", from, "->", to] => world.transfer_leadership(parse_node(from), world.member(parse_node(to))),
             ["partition", node] => world.isolate(parse_node(node), true),
             ["cut", ref links @ ..] => {
-                parse_links(links).into_iter().for_each(|(from, to)| world.cut_one_way(from, to))
+                parse_links(links).into_iter().for_each(|(from, to)| world.cut_one_way(from, to));
             }
             ["slow", ref links @ .., time] => {
                 parse_links(links).into_iter().for_each(|(from, to)| world.set_delay(from, to, parse_duration(time)));
