@@ -110,7 +110,11 @@ impl HttpAccessPolicy {
                 if let Some(node) = request.app_data::<web::Data<Node>>() {
                     node.shared.record_auth_failure(peer_ip(request));
                 }
-                let detail = format!("invalid admin token for this cluster; hint: pass --admin-token-file {file}");
+                let detail = format!(
+                    "invalid admin token for this cluster; hint: pass --admin-token-file with a copy of this server's \
+                     {file}; after `cloud-node key new-token`, copy the new file to every server and run `client \
+                     join` with a new code on the other computers"
+                );
                 Err(ApiError::new(error_code, detail))
             }
             None if required.accepts_signature() => {
