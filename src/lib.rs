@@ -52,8 +52,8 @@ pub use image_cloud_base::id::{NodeId, RequestId};
 pub use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 pub use image_cloud_client::api::new_request_id;
 pub use image_cloud_client::{
-    ClientCredentials, ClientError, ClientSettings, Cluster, Job, JobError, JobOutput, JobSpec, JobTimes, NodeAddress,
-    NodeRequestError,
+    ClientCredentials, ClientError, ClientSettings, Cluster, Job, JobError, JobOutput, JobSpec, JobTimes, LinkStatus,
+    NodeAddress, NodeRequestError,
 };
 
 // The key-value store.

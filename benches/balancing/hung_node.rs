@@ -7,10 +7,10 @@ use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::time::now;
 use image_cloud_client::jobs::JobSpec;
 use testkit::signals::Signal;
-use testkit::{TestCluster, WAIT_TIMEOUT, test_png};
+use testkit::{TestCluster, WAIT_TIMEOUT};
 use tokio::time::{sleep, timeout};
 
-use crate::load_generator::{connect, new_job, wait_until_idle};
+use crate::load_generator::{connect, new_job, photo, wait_until_idle};
 use crate::scenarios::{NodeCapacity, start_cluster};
 use crate::support::{format_verdict, quantile};
 
@@ -22,10 +22,7 @@ pub async fn run(rounds: usize) {
     println!("\n{ROW}: time from a node hanging until another node runs its job");
     let cluster = start_cluster(&[NodeCapacity { workers: 2, delay_ms: 500 }; 3]).await;
     for (name, bytes) in [("16 KiB", 16 << 10), ("8 MiB", 8 << 20)] {
-        // Encryption does not decode the image, so padding makes it larger.
-        let mut image = test_png(1);
-        image.resize(bytes, 0);
-        let (image, mut times_ms) = (Bytes::from(image), Vec::new());
+        let (image, mut times_ms) = (photo(bytes), Vec::new());
         for _ in 0..rounds * TRIALS_PER_ROUND {
             times_ms.push(run_trial(&cluster, image.clone()).await.as_secs_f64() * 1000.0);
         }

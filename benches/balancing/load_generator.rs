@@ -60,6 +60,11 @@ pub fn new_job(image: Bytes, work: JobSpec) -> Job {
     Job { id, image, name: "image.png".to_owned(), work }
 }
 
+/// Encryption does not decode the image, so padding makes it larger.
+pub fn photo(bytes: usize) -> Bytes {
+    test_png(1).into_iter().chain(Xoshiro256PlusPlus::seed_from_u64(SEED).random_iter()).take(bytes).collect()
+}
+
 fn label() -> ImageLabel {
     ImageLabel { usernames: vec!["bob".to_owned()], quota: 1 }
 }
@@ -98,11 +103,7 @@ impl Workload {
     pub fn new(scenario: &Scenario) -> Workload {
         let images = match scenario.jobs {
             JobKind::Tiny => vec![test_png(1).into()],
-            JobKind::Photo => {
-                // Encryption does not decode the image, so padding makes it larger.
-                let padding = Xoshiro256PlusPlus::seed_from_u64(SEED).random_iter::<u8>();
-                vec![test_png(1).into_iter().chain(padding).take(450_000).collect()]
-            }
+            JobKind::Photo => vec![photo(450_000)],
             JobKind::Labels => input_images::generate(SEED).unwrap().into_iter().map(|image| image.bytes).collect(),
         };
         Workload { scenario: *scenario, images }

@@ -8,6 +8,7 @@
 mod hung_node;
 mod load_generator;
 mod proxy;
+mod saturated_link;
 mod scenarios;
 
 #[path = "../support/mod.rs"]
@@ -27,10 +28,11 @@ cargo bench --bench balancing [-- OPTIONS]
   --rounds N     number of rounds, each with a new cluster (default: 3)
   --seconds S    measurement time per balancer, after a warm-up (default: 10)
   --rows LIST    any of workers, slow-50, mild-1, one-each, separate, hung, images,
-                 slow-link-1, slow-link-8, moving-link, far-node, lan, failover
-                 (default: all)
+                 slow-link-1, slow-link-8, moving-link, far-node, lan, separate-lan,
+                 failover, hotspot-2, hotspot-10, hotspot-50 (default: all)
 
-A round of all rows takes about 12 minutes.
+A round of all rows takes about 13 minutes. The hotspot rows run once, for six
+minutes each, and need tc and either root or user namespaces.
 Requires haproxy (Debian) and traefik 3.6 or later (conda-forge) in PATH.";
 
 /// Targets, relative to the best proxy.
@@ -46,13 +48,20 @@ async fn main() {
     }
     testkit::require_linux("this benchmark");
     let (rounds, duration) = (arg_or("--rounds", 3), Duration::from_secs_f64(arg_or("--seconds", 10.0)));
-    let names: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).chain([hung_node::ROW]).collect();
+    let names: Vec<&str> = SCENARIOS
+        .iter()
+        .map(|scenario| scenario.name)
+        .chain([hung_node::ROW])
+        .chain(saturated_link::ROWS.map(|(name, ..)| name))
+        .collect();
     let rows: String = arg_or("--rows", names.join(","));
     let rows: Vec<&str> = rows.split(',').collect();
     if let Some(unknown) = rows.iter().find(|row| !names.contains(row)) {
         panic!("unknown row \"{unknown}\"; choose from {}", names.join(", "));
     }
-    println!("{}; {}; rounds: {rounds}", describe_machine(), proxy::versions());
+    if !testkit::namespaces::is_in_namespace() {
+        println!("{}; {}; rounds: {rounds}", describe_machine(), proxy::versions());
+    }
     for scenario in SCENARIOS.iter().filter(|scenario| rows.contains(&scenario.name)) {
         let workload = Workload::new(scenario);
         let mut results = Vec::new();
@@ -63,6 +72,9 @@ async fn main() {
     }
     if rows.contains(&hung_node::ROW) {
         hung_node::run(rounds).await;
+    }
+    for row in saturated_link::ROWS.into_iter().filter(|(name, ..)| rows.contains(name)) {
+        saturated_link::run(row).await;
     }
 }
 

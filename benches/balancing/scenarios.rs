@@ -65,7 +65,7 @@ const fn slow_link(name: &'static str, description: &'static str, clients: usize
     Scenario { links, jobs: JobKind::Photo, ..row(name, description, [node(2, 0); 3], clients) }
 }
 
-pub const SCENARIOS: [Scenario; 12] = [
+pub const SCENARIOS: [Scenario; 13] = [
     row("workers", "1, 2 and 8 workers, 200 ms jobs, 33 clients", [node(1, 200), node(2, 200), node(8, 200)], 33),
     row("slow-50", "jobs take 50, 50 and 500 ms, 50 clients", [node(2, 50), node(2, 50), node(2, 500)], 50),
     row("mild-1", "jobs take 50, 75 and 95 ms, 1 client", [node(2, 50), node(2, 75), node(2, 95)], 1),
@@ -100,6 +100,11 @@ pub const SCENARIOS: [Scenario; 12] = [
     Scenario {
         links: Some([link(1000.0, 10); 3]),
         ..row("lan", "all nodes are 10 ms away, 10 ms jobs, 4 clients", [node(2, 10); 3], 4)
+    },
+    Scenario {
+        links: Some([link(1000.0, 10); 3]),
+        are_separate: true,
+        ..row("separate-lan", "like lan, but one worker per node, 40 ms jobs, 3 separate clients", [node(1, 40); 3], 3)
     },
 ];
 

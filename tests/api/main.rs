@@ -21,5 +21,6 @@ mod privacy;
 mod share_link_editor;
 mod share_links;
 mod sharing;
+mod slow_link;
 mod unauthorized;
 mod upload_quota;

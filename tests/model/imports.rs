@@ -124,6 +124,8 @@ const PURE_MODULES: &[&str] = &[
     "client/api/retry/call",
     "client/api/retry/budget",
     "client/api/retry/silence_detector",
+    "client/api/retry/transfers",
+    "client/api/retry/window",
     "client/sharing/albums/permission",
     "client/sharing/albums/plan",
     "client/sharing/albums/record",

@@ -64,6 +64,13 @@ pub struct Prediction {
     pub worker_wait: f64,
 }
 
+impl Prediction {
+    /// Whether the job alone would take measurably longer than `time`.
+    pub fn is_slower_than(&self, time: f64) -> bool {
+        self.alone > time + imprecision(time)
+    }
+}
+
 /// The cost of a job as a function of its size, averaged over all nodes so that their speeds are comparable.
 #[derive(Clone, Copy, Debug)]
 pub struct CompletionModel {

@@ -30,9 +30,9 @@ pub mod sharing;
 pub mod web;
 
 pub use api::{
-    ClientCredentials, ClientError, ClientSettings, Cluster, KvLookupResult, KvWatchStream, MEMBERSHIP_CHANGE_TIMEOUT,
-    NetworkLinkFaults, NodeAddress, NodeRequestError, NodeStatusResult, ReadConsistency, SimulatedFailureTarget,
-    UserRequestSigner, VersionedValue, confirmed_coordinator,
+    ClientCredentials, ClientError, ClientSettings, Cluster, KvLookupResult, KvWatchStream, LinkStatus,
+    MEMBERSHIP_CHANGE_TIMEOUT, NetworkLinkFaults, NodeAddress, NodeRequestError, NodeStatusResult, ReadConsistency,
+    SimulatedFailureTarget, UserRequestSigner, VersionedValue, confirmed_coordinator,
 };
 pub use jobs::{ImageOwnershipTerms, Job, JobAttempt, JobError, JobOutput, JobPlacementSource, JobSpec, JobTimes};
 pub use sharing::{SealedImageFile, audit};

@@ -34,4 +34,5 @@ pub mod share_links;
 pub mod sharing_api;
 pub mod state_sync;
 pub mod status;
+pub mod upload_progress;
 pub mod user;

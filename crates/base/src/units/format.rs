@@ -29,6 +29,12 @@ pub fn format_size(bytes: u64) -> String {
     }
 }
 
+/// Formats the rate of a network link, e.g. `1.9 Mbit/s`.
+pub fn format_rate(bytes_per_second: f64) -> String {
+    let kbit = bytes_per_second / 125.0;
+    if kbit < 999.5 { format!("{kbit:.0} kbit/s") } else { format!("{:.1} Mbit/s", kbit / 1000.0) }
+}
+
 /// Formats a duration in the largest unit that divides it evenly, e.g. `30d`, `90s` or `500ms`. The output is also
 /// valid input.
 pub fn format_duration(duration: Duration) -> String {

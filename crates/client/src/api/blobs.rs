@@ -1,25 +1,29 @@
 //! Blob upload, download and status.
 
+use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::blobs::{BlobRef, BlobStatus, LostShareList, route};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::BodyHash;
+use image_cloud_base::time::now;
 use reqwest::{Method, Response};
 
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::request_signer::{UserRequestSigner, new_request_id};
-use super::retry::{Liveness, NodeUrl, Recovery, RetryRules, UploadProgress, select_first, upload_body};
+use super::retry::{Demand, Liveness, NodeUrl, Recovery, RetryRules, Transfer, Upload, UploadHooks, select_first};
 
 /// The maximum time without data from a live node during a download.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Assumed minimum upload rate, used to extend the deadline.
+/// The assumed minimum rate, which extends the deadline. With a stall timeout, it covers only the replication.
 const MIN_UPLOAD_BYTES_PER_SEC: u64 = 32 << 10;
 
 impl Cluster {
@@ -30,14 +34,27 @@ impl Cluster {
     pub async fn upload_blob(&self, signer: &UserRequestSigner, blob: Bytes) -> Result<BlobRef, ClientError> {
         let (hash, id) = (BodyHash::from_body(&blob), new_request_id());
         let transfer_time = Duration::from_secs(blob.len() as u64 / MIN_UPLOAD_BYTES_PER_SEC);
+        let (rules, has_stall_timeout) = (RetryRules::new(&self.shared.settings, recovery), self.has_stall_timeout);
+        let deadline = if has_stall_timeout { rules.deadline } else { rules.deadline.saturating_add(transfer_time) };
+        let demand = Demand::new(now(), blob.len(), (!has_stall_timeout).then_some(deadline));
+        let upload = &Upload::new(&self.shared.retry.monitor, demand, transfer_time);
         let put = |url: NodeUrl| {
             let authorization = signer.authorization("PUT", route::BLOBS, hash, id);
             let request = self.shared.http.put(format!("{url}{}", route::BLOBS));
             let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
-            let body = upload_body(&self.shared.retry.monitor, &url, blob.clone(), UploadProgress::default());
-            http::send_for_json(request.body(body))
+            let (transfer, blob) = (upload.take().zip(self.shared.index_of(&url)), blob.clone());
+            async move {
+                let (transfer, node) = transfer.ok_or(NodeRequestError::NoNode)?;
+                let start = now();
+                let result = http::send_for_json(transfer.start(node, request, blob)).await;
+                let stored = result.map_err(|error| transfer.explain(error))?;
+                // The node does not say how long it took to replicate the blob.
+                transfer.record_response(0, (Duration::ZERO, now().since(start)));
+                Ok(stored)
+            }
         };
-        self.call_blob_store(transfer_time, put).await
+        let hooks = UploadHooks { upload, better_node: pending().boxed() };
+        self.call_blob_store(RetryRules { deadline, has_stall_timeout, ..rules }, Some(hooks), put).await
     }
 
     /// Downloads the blob of an offer, starting at a byte offset. Tries each node until one has it.
@@ -57,7 +74,7 @@ impl Cluster {
             let request = self.shared.http.get(format!("{url}{path}"));
             http::send(request.header("authorization", authorization).header(REQUEST_ID, id.to_string()))
         };
-        self.call_blob_store(Duration::ZERO, get).await
+        self.call_blob_store(RetryRules::new(&self.shared.settings, recovery), None, get).await
     }
 
     /// Returns how many of the referenced blobs a node stores, or `None` if its release does not report that.
@@ -102,8 +119,18 @@ impl Cluster {
     /// caller can resume at another one.
     pub(crate) async fn read_blob_chunk(&self, response: &mut Response) -> Result<Option<Bytes>, NodeRequestError> {
         let url = response.url().origin().ascii_serialization();
+        let monitor = &self.shared.retry.monitor;
+        if response.extensions().get::<Arc<Transfer>>().is_none()
+            && let Some((node, bytes)) = self.shared.index_of(&url).zip(response.content_length())
+        {
+            response.extensions_mut().insert(Arc::new(Transfer::download(monitor, node, bytes)));
+        }
         let chunk = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
-        self.shared.retry.monitor.run_until(&url, Liveness::Silent, READ_TIMEOUT, chunk).await
+        let chunk = monitor.run_until(&url, Liveness::Silent, READ_TIMEOUT, chunk).await?;
+        if let Some((transfer, chunk)) = response.extensions().get::<Arc<Transfer>>().zip(chunk.as_ref()) {
+            transfer.record_received(chunk.len());
+        }
+        Ok(chunk)
     }
 
     /// Reads a whole download with [`read_blob_chunk`](Self::read_blob_chunk).
@@ -118,20 +145,19 @@ impl Cluster {
         Ok(blob)
     }
 
-    /// Calls any node, starting at a random one. `transfer_time` extends the deadline.
+    /// Calls any node, starting at a random one.
     async fn call_blob_store<T, F>(
         &self,
-        transfer_time: Duration,
+        rules: RetryRules,
+        hooks: Option<UploadHooks<'_>>,
         send: impl Fn(NodeUrl) -> F + Sync,
     ) -> Result<T, ClientError>
     where
         T: Send,
         F: Future<Output = Result<T, NodeRequestError>> + Send,
     {
-        let rules = RetryRules::new(&self.shared.settings, recovery);
-        let rules = RetryRules { deadline: rules.deadline.saturating_add(transfer_time), ..rules };
         let nodes = self.shared.urls_from_random_start();
-        let result = self.shared.retry.run(rules, &nodes, None, select_first, send).await;
+        let result = self.shared.retry.run_with_hooks(rules, &nodes, None, hooks, select_first, send).await;
         result.map(|(_, response)| response).map_err(|failure| self.call_error(failure))
     }
 }

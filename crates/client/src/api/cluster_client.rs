@@ -15,7 +15,7 @@ use super::job_announcer::{ANNOUNCE_QUEUE_CAPACITY, JobAnnouncer, PendingJobAnno
 use super::node_state::TrackedNodeState;
 use super::placement_policy::PlacementPolicy;
 use super::request_signer::new_request_id;
-use super::retry::{LivenessMonitor, NodeUrl, RetryDriver};
+use super::retry::{LinkStatus, LivenessMonitor, NodeUrl, RetryDriver};
 use super::settings::{ClientSettings, NodeAddress};
 
 /// A client for one cluster. Clones share the connection pool, announcers and per-node state.
@@ -25,6 +25,7 @@ pub struct Cluster {
     /// The queue of each node's announcer. The announcers exit when the last clone is dropped.
     pub(crate) announcers: Arc<[mpsc::Sender<PendingJobAnnouncement>]>,
     pub(crate) placement: PlacementPolicy,
+    pub(crate) has_stall_timeout: bool,
 }
 
 /// State shared by all clones of a [`Cluster`].
@@ -69,10 +70,10 @@ impl Cluster {
         }
         let settings = Arc::new(settings);
         let urls: Vec<NodeUrl> = nodes.iter().map(|node| node.url.as_str().into()).collect();
-        let monitor = LivenessMonitor::new(&urls, settings.probe_interval, http.clone(), runtime.clone());
         // Separate processes start at different nodes.
         let first_node = (settings.seed % nodes.len() as u64) as usize;
         let view = Arc::new(Mutex::new(ClusterView::new(nodes.len(), first_node)));
+        let monitor = LivenessMonitor::new(&urls, &settings, view.clone(), http.clone(), runtime.clone());
         let client_id = new_request_id().to_string();
         let spawn_announcer = |(index, node): (NodeIndex, &Arc<TrackedNodeState>)| {
             let (sender, queue) = mpsc::channel(ANNOUNCE_QUEUE_CAPACITY);
@@ -95,13 +96,37 @@ impl Cluster {
             http,
             nodes,
         };
-        Ok(Cluster { shared: Arc::new(shared), announcers, placement: PlacementPolicy::default() })
+        Ok(Cluster {
+            shared: Arc::new(shared),
+            announcers,
+            placement: PlacementPolicy::default(),
+            has_stall_timeout: false,
+        })
     }
 
     /// Returns this client with another placement policy for its image jobs. Existing clones are not affected.
     #[must_use]
     pub fn with_placement(self, placement: PlacementPolicy) -> Cluster {
         Cluster { placement, ..self }
+    }
+
+    /// Returns this client with `request_deadline` as a stall timeout for image jobs and uploads: they continue for as
+    /// long as bytes move. Existing clones are not affected.
+    #[must_use]
+    pub fn with_stall_timeout(self) -> Cluster {
+        Cluster { has_stall_timeout: true, ..self }
+    }
+
+    /// Returns the progress and the rates of the transfers of this client and its clones.
+    pub fn link_status(&self) -> LinkStatus {
+        self.shared.retry.monitor.link_status()
+    }
+
+    /// Returns how many image jobs a batch should keep open: two per known worker, but from 4 to 16, to bound memory.
+    pub fn batch_size(&self) -> usize {
+        // Without upload reports, the window cannot protect a slow link from small images.
+        let workers = if self.shared.retry.monitor.has_older_node() { 0 } else { self.shared.view.lock().workers() };
+        workers.clamp(2, 8) * 2
     }
 }
 

@@ -17,7 +17,7 @@ use image_cloud_base::completion_time::{Candidate, CompletionModel, JobSize, Pre
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::job::EncryptionResponse;
 use image_cloud_base::protocol::load::{JobWork, WorkReport};
-use image_cloud_base::protocol::placement::{NodeHint, NodeReport, PlacementHints};
+use image_cloud_base::protocol::placement::{LinkEstimate, NodeHint, NodeReport, PlacementHints};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
@@ -49,6 +49,9 @@ const JOBS_PER_TRIAL: u32 = 40;
 /// A node counts as unused after this long, or after twice its time for the job if that is longer.
 const MIN_TRIAL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long other clients are assumed to be active after a node has reported their jobs.
+const OTHER_CLIENTS_TTL: Duration = Duration::from_secs(10);
+
 /// How long a node is avoided after it has failed a job that another node completed.
 const AVOID_TIME: Duration = Duration::from_secs(5);
 
@@ -69,7 +72,7 @@ pub(crate) struct OpenJob {
     pub node: NodeIndex,
     serial: u64,
     size: JobSize,
-    opened_at: MonotonicTime,
+    pub opened_at: MonotonicTime,
     /// The number of the client's jobs at the node at that time, including this one.
     concurrency: u32,
 }
@@ -85,6 +88,7 @@ struct NodeView {
     /// When the outstanding announcement was sent.
     asked_at: Option<MonotonicTime>,
     link: LinkMeter,
+    link_queue: u64,
     open: BTreeMap<u64, JobWork>,
     open_work: u64,
     last_used_at: MonotonicTime,
@@ -95,6 +99,17 @@ struct NodeView {
 impl NodeView {
     fn silence(&self, now: MonotonicTime) -> Duration {
         self.asked_at.map_or(Duration::ZERO, |asked_at| now.since(asked_at))
+    }
+
+    /// The seconds of silence beyond what a busy link explains.
+    fn unexplained_silence(&self, now: MonotonicTime) -> f64 {
+        self.silence(now).saturating_sub(2 * self.link.longest_round_trip()).as_secs_f64()
+    }
+
+    /// Silence and the link's queue count as distance.
+    fn link_estimate(&self, now: MonotonicTime) -> LinkEstimate {
+        let queue = seconds(self.link.estimate(now, Duration::ZERO).transfer_time(self.link_queue));
+        self.link.estimate(now, self.silence(now).max(queue))
     }
 
     fn avoided_from(&self, now: MonotonicTime) -> Option<JobWork> {
@@ -108,13 +123,13 @@ impl NodeView {
             workers: self.report.workers,
             backlog: WorkReport { jobs, work: JobWork(others.work.0.saturating_add(self.open_work)), ..others },
             extra_load: self.report.extra_load,
-            link: self.link.estimate(now, self.silence(now)),
+            link: self.link_estimate(now),
             last_used_at: self.last_used_at,
         }
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ClusterView {
     nodes: Vec<NodeView>,
     /// Where ties between unused nodes start, so that separate processes choose different ones.
@@ -122,12 +137,18 @@ pub(crate) struct ClusterView {
     coordinator: Option<ElectedCoordinator>,
     last_serial: u64,
     jobs_since_trial: u32,
+    /// The node that completed the last job, until it gets another one.
+    freed_node: Option<NodeIndex>,
+    other_clients_until: MonotonicTime,
+    /// When a link last became much slower.
+    slowed_at: MonotonicTime,
+    serial_at_slowdown: u64,
 }
 
 impl ClusterView {
     pub fn new(node_count: usize, first_node: NodeIndex) -> ClusterView {
         let nodes = std::iter::repeat_with(NodeView::default).take(node_count).collect();
-        ClusterView { nodes, first_node, coordinator: None, last_serial: 0, jobs_since_trial: 0 }
+        ClusterView { nodes, first_node, ..ClusterView::default() }
     }
 
     /// Records that an announcement is on its way to a node, and returns the hints for it. Only the coordinator needs
@@ -138,7 +159,7 @@ impl ClusterView {
             let is_down = node.is_known && !node.report.is_active;
             Some(NodeHint {
                 node: node.id?,
-                link: node.link.estimate(now, node.silence(now)),
+                link: node.link_estimate(now),
                 open_jobs: node.open.len() as u32,
                 open_work: JobWork(node.open_work),
                 jobs_ended: node.report.jobs_ended,
@@ -182,6 +203,9 @@ impl ClusterView {
     pub fn record_report(&mut self, now: MonotonicTime, index: NodeIndex, report: NodeReport) {
         let node = &mut self.nodes[index];
         (node.report, node.reported_at, node.is_known) = (report, Some(now), true);
+        if report.others.jobs > 0 {
+            self.other_clients_until = now + OTHER_CLIENTS_TTL;
+        }
     }
 
     /// Records that a node is unreachable or not Active. That holds until its next response.
@@ -205,6 +229,15 @@ impl ClusterView {
     pub fn needs_report(&self, now: MonotonicTime, index: NodeIndex, age: Duration) -> bool {
         let node = &self.nodes[index];
         node.reported_at.map_or(!node.report.is_active, |reported_at| now.since(reported_at) > age)
+    }
+
+    /// Whether the node has been silent for long enough to justify a move by itself.
+    pub fn is_hung(&self, now: MonotonicTime, index: NodeIndex) -> bool {
+        self.nodes[index].unexplained_silence(now) >= MIN_MOVE_GAIN
+    }
+
+    pub fn workers(&self) -> usize {
+        self.active_nodes().map(|(_, node)| node.report.workers as usize).sum()
     }
 
     pub fn coordinator(&self) -> Option<NodeIndex> {
@@ -239,9 +272,17 @@ impl ClusterView {
         self.best(now, job, &is_allowed).map(|(index, _)| index)
     }
 
+    /// Sets the bytes that the next job would wait for on each node's link.
+    pub fn set_link_queues(&mut self, queues: &[u64]) {
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            node.link_queue = queues.get(index).copied().unwrap_or(0);
+        }
+    }
+
     /// Counts a job against a node, until it is closed.
     pub fn open(&mut self, now: MonotonicTime, index: NodeIndex, size: JobSize) -> OpenJob {
         (self.last_serial, self.jobs_since_trial) = (self.last_serial + 1, self.jobs_since_trial.saturating_add(1));
+        self.freed_node.take_if(|freed| *freed == index);
         let node = &mut self.nodes[index];
         node.open.insert(self.last_serial, size.work);
         (node.open_work, node.last_used_at) = (node.open_work + size.work.0, now.max(MonotonicTime(1)));
@@ -251,9 +292,27 @@ impl ClusterView {
     /// Records the response to an open job, which spent `at_node` in the node's queue and on its worker.
     pub fn record_response(&mut self, now: MonotonicTime, job: &OpenJob, at_node: Duration) {
         let (node, total) = (&mut self.nodes[job.node], now.since(job.opened_at));
+        self.freed_node = Some(job.node);
         let pace = total * 2 / (job.concurrency + node.open.len() as u32);
-        node.link.record_transfer(now, job.size.bytes, total.saturating_sub(at_node), pace);
-        // The slowest link is the last to be measured. Until then, it must not seem faster than the others.
+        if node.link.progress_at <= job.opened_at {
+            node.link.record_transfer(now, job.size.bytes, total.saturating_sub(at_node), pace);
+        }
+        self.assume_fastest_link(now);
+    }
+
+    /// Records that a node's link has carried `bytes` of unfinished transfers in `time`.
+    pub fn record_progress(&mut self, now: MonotonicTime, index: NodeIndex, bytes: u64, time: Duration) {
+        if self.nodes[index].link.record_progress(now, bytes, time)
+            && self.last_serial >= self.serial_at_slowdown + u64::from(JOBS_PER_TRIAL)
+        {
+            // The other links may have changed too, so a trial is due now.
+            (self.slowed_at, self.serial_at_slowdown, self.jobs_since_trial) = (now, self.last_serial, JOBS_PER_TRIAL);
+        }
+        self.assume_fastest_link(now);
+    }
+
+    /// The slowest link is the last to be measured. Until then, it must not seem faster than the others.
+    fn assume_fastest_link(&mut self, now: MonotonicTime) {
         let fastest = self.nodes.iter().filter_map(|node| node.link.measured_micros_per_mb(now)).min().unwrap_or(0);
         self.nodes.iter_mut().for_each(|node| node.link.assumed_micros_per_mb = fastest);
     }
@@ -270,11 +329,17 @@ impl ClusterView {
             return None;
         }
         let model = self.model();
+        let predict = |node: &NodeView| model.predict(&node.candidate(now), job);
+        let best = self.active_nodes().map(|(_, node)| predict(node).alone).reduce(f64::min)?;
         let is_due = |(index, node): &(NodeIndex, &NodeView)| {
             let is_idle = node.open.is_empty() && node.report.extra_load.hundredths() < 100;
-            let interval = || seconds(2.0 * model.predict(&node.candidate(now), job).alone).max(MIN_TRIAL_INTERVAL);
+            let interval = || seconds(2.0 * predict(node).alone).max(MIN_TRIAL_INTERVAL);
             let is_usable = node.reported_at.is_some() && !self.is_avoided(now, *index, job);
-            is_idle && is_usable && now.since(node.last_used_at) >= interval()
+            let is_outdated = || node.link.progress_at < self.slowed_at && node.last_used_at < self.slowed_at;
+            is_idle
+                && is_usable
+                && (is_outdated() || now.since(node.last_used_at) >= interval())
+                && predict(node).is_slower_than(best)
         };
         let (index, _) = self.active_nodes().filter(is_due).min_by_key(|(_, node)| node.last_used_at)?;
         self.jobs_since_trial = 0;
@@ -298,10 +363,10 @@ impl ClusterView {
             (jobs, work) = (jobs.saturating_add(1), work.saturating_add(earlier.0));
         }
         (ahead.backlog.jobs, ahead.backlog.work, ahead.extra_load) = (jobs, JobWork(work), NodeLoad::default());
-        // A job that has a worker stays, unless its node is silent for longer than a busy link explains.
+        // A job that has a worker stays, unless its node is silent.
         let remaining = match jobs >= ahead.workers {
             true => self.model().predict(&ahead, job.size).completion,
-            false => node.silence(now).saturating_sub(2 * node.link.longest_round_trip()).as_secs_f64(),
+            false => node.unexplained_silence(now),
         };
         let is_target = |index| index != job.node && is_allowed(index) && !self.is_avoided(now, index, job.size);
         let (index, prediction) = self.best(now, job.size, &is_target)?;
@@ -332,10 +397,22 @@ impl ClusterView {
         is_allowed: &dyn Fn(NodeIndex) -> bool,
     ) -> Option<(NodeIndex, Prediction)> {
         let model = self.model();
+        // Other nodes may only look idle between the jobs of other clients. A worker that this client has just freed
+        // is certain, so it wins a tie.
+        let candidate = |index, node: &NodeView| {
+            let mut candidate = node.candidate(now);
+            if self.freed_node == Some(index)
+                && now < self.other_clients_until
+                && candidate.backlog.jobs < candidate.workers
+            {
+                candidate.last_used_at = MonotonicTime::default();
+            }
+            candidate
+        };
         [false, true].into_iter().find_map(|is_avoided| {
             let is_usable = |index| is_allowed(index) && self.is_avoided(now, index, job) == is_avoided;
             let usable = self.active_nodes().filter(|(index, _)| is_usable(*index));
-            model.choose(usable.map(|(index, node)| (index, node.candidate(now))), job)
+            model.choose(usable.map(|(index, node)| (index, candidate(index, node))), job)
         })
     }
 }

@@ -78,14 +78,14 @@ pub(crate) async fn read_json<T: DeserializeOwned>(response: Response) -> Result
 
 /// Reads a body of at most `limit` bytes into a buffer preallocated from `Content-Length`.
 pub(crate) async fn read_body(response: Response, limit: u64) -> Result<Bytes, NodeRequestError> {
-    read_body_with_progress(response, limit, || {}).await
+    read_body_with_progress(response, limit, |_| {}).await
 }
 
-/// Like [`read_body`], but calls `on_chunk` whenever data arrives.
+/// Like [`read_body`], but calls `on_chunk` with the size of each chunk.
 pub(crate) async fn read_body_with_progress(
     mut response: Response,
     limit: u64,
-    on_chunk: impl Fn(),
+    on_chunk: impl Fn(usize),
 ) -> Result<Bytes, NodeRequestError> {
     let content_length = response.content_length();
     let check_size = |have| if have > limit { Err(NodeRequestError::AnswerTooLarge { have, limit }) } else { Ok(()) };
@@ -94,7 +94,7 @@ pub(crate) async fn read_body_with_progress(
     while let Some(chunk) = response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error))? {
         check_size(body.len() as u64 + chunk.len() as u64)?;
         body.extend_from_slice(&chunk);
-        on_chunk();
+        on_chunk(chunk.len());
     }
     Ok(body.freeze())
 }

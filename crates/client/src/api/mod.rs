@@ -53,6 +53,7 @@ pub use network_faults::NetworkLinkFaults;
 pub use node_calls::{NodeStatusResult, SimulatedFailureTarget, confirmed_coordinator};
 pub use request_signer::{UserRequestSigner, new_request_id};
 pub use restore_guard::RunningNode;
+pub use retry::LinkStatus;
 pub use scheme_probe::{detect_scheme as find_scheme, is_node_at, is_reachable};
 pub use settings::{ClientCredentials, ClientSettings, NodeAddress, credentials_directory};
 pub use standby::{NodeRestartOutcome, RemainingVoters};

@@ -100,7 +100,7 @@ fn is_loopback(url: &Url) -> bool {
 pub struct ClientSettings {
     /// All nodes of the cluster.
     pub nodes: Vec<NodeAddress>,
-    /// Overall deadline for a request, including retries.
+    /// Overall deadline for a request, including retries and the wait for the link.
     pub request_deadline: Duration,
     /// Minimum time that an image job waits at a live node before it is also sent to another one. Half of the request
     /// deadline is used if that is longer.
@@ -117,7 +117,7 @@ pub struct ClientSettings {
     pub back_off_base: Duration,
     /// Upper bound on the jitter, which is added to the delay that a node requests.
     pub back_off_cap: Duration,
-    /// Maximum number of concurrent image jobs. Further jobs wait.
+    /// Maximum number of concurrent image jobs. Further jobs wait, and so do those that the link has no room for.
     pub upload_limit: usize,
     /// Maximum size of a result image, in bytes.
     pub answer_limit: u64,

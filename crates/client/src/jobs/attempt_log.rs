@@ -52,11 +52,10 @@ impl AttemptLog {
         self.0.iter_mut().for_each(|logged| logged.has_moved = true);
     }
 
-    /// Returns the open attempt and the start of its upload, if exactly one is open.
-    pub fn only_open_attempt(&self) -> Option<(MonotonicTime, OpenJob)> {
+    /// Returns the open attempt, if exactly one is open.
+    pub fn only_open_attempt(&self) -> Option<OpenJob> {
         let mut open = self.0.iter().filter(|logged| logged.error.is_none());
-        let logged = open.next().filter(|_| open.next().is_none())?;
-        Some((logged.started_at + logged.attempt.announce, logged.job?))
+        open.next().filter(|_| open.next().is_none())?.job
     }
 
     /// Returns the node of the last attempt, if it was busy.

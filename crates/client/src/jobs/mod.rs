@@ -9,6 +9,8 @@
 //!   │ 6 ◀───────────────────────────────────────────── PNG, x-node, x-job-micros│
 //! ```
 //!
+//! A job first waits in the client until the link has room for it (`api/retry/window.rs`).
+//!
 //! 1. The client announces the request (ID, operation, size) to **all** nodes, with its measurements of the links.
 //!    Requests that arrive during an announcement are batched into the next one (`api/job_announcer.rs`).
 //! 2. Each node responds with its load and its current coordinator. The coordinator's response includes the placement
@@ -43,8 +45,10 @@ use bytes::Bytes;
 use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind, ImageLabel, SealedImageEncoding};
+use image_cloud_base::time::MonotonicTime;
 
 pub use crate::api::placement_policy::PlacementPolicy;
+use crate::api::retry::Demand;
 use crate::api::{NodeRequestError, UserRequestSigner};
 
 /// A logical request, which may take several attempts.
@@ -62,6 +66,10 @@ pub struct Job {
 impl Job {
     fn size(&self) -> JobSize {
         JobSize::new(self.work.operation(), self.image.len() as u64)
+    }
+
+    fn demand(&self, now: MonotonicTime, limit: Option<Duration>) -> Demand {
+        Demand { has_download: true, ..Demand::new(now, self.image.len(), limit) }
     }
 
     fn announcement(&self) -> EncryptionRequest {
@@ -155,9 +163,9 @@ pub struct JobOutput {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobTimes {
-    /// Until the successful upload started, including any earlier attempts.
+    /// Choosing a node for the successful upload, and any earlier attempts.
     pub placement: Duration,
-    /// The upload and the download.
+    /// The upload, the download, and waiting for the link.
     pub transfer: Duration,
     /// Waiting for a worker.
     pub queue: Duration,
@@ -173,12 +181,19 @@ pub struct JobError {
     pub attempts: Vec<JobAttempt>,
     /// The error from the last attempt.
     pub last: NodeRequestError,
-    /// Time from the first announcement to the final failure.
+    /// Time from the start of the call to the final failure.
     pub took: Duration,
 }
 
 impl fmt::Display for JobError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let (NodeRequestError::Timeout(limit), []) = (&self.last, &self.attempts[..]) {
+            return write!(
+                formatter,
+                "not sent within {} ms: earlier jobs occupied the network link",
+                limit.as_millis()
+            );
+        }
         self.last.fmt(formatter)?;
         if let Some(node) = self.attempts.last().and_then(|attempt| attempt.node) {
             write!(formatter, " (node {node})")?;

@@ -13,14 +13,15 @@ use super::attempt_log::AttemptLog;
 use super::placement::Placement;
 use super::upload::{self, JobUploadResponse};
 use super::{Job, JobError, JobOutput, JobTimes, PlacementPolicy};
-use crate::api::retry::{Hedging, JobHooks, NodeUrl, Recovery, RetryRules, UploadProgress};
+use crate::api::retry::{Hedging, NodeUrl, Recovery, RetryRules, Upload, UploadHooks};
 use crate::api::{ClientSettings, Cluster, NodeRequestError};
 
 impl Cluster {
     /// Runs a job, retrying as needed, and returns exactly one result.
     ///
     /// # Errors
-    /// Fails on a non-retryable error or when the deadline expires. The error lists all attempts.
+    /// Fails on a non-retryable error or when the deadline expires. The error lists all attempts. After a timeout,
+    /// [`Cluster::link_status`] shows whether the link was too slow for `request_deadline`.
     pub async fn run(&self, job: Job) -> Result<JobOutput, JobError> {
         self.run_timed(job).await.map(|(output, _)| output)
     }
@@ -35,11 +36,13 @@ impl Cluster {
         let (deadline, is_by_load) = (shared.settings.request_deadline, self.placement == PlacementPolicy::Load);
         let job_error = |attempts, last| JobError { id: job.id, attempts, last, took: now().since(start) };
         upload::validate_usernames(&job.work).map_err(|error| job_error(Vec::new(), error))?;
+        let limit = (!self.has_stall_timeout).then_some(deadline);
         // One permit covers all attempts. Otherwise, uploads to a hung node could block their own hedges.
-        let Ok(Ok(_permit)) = timeout(deadline, shared.upload_permits.acquire()).await else {
+        let Ok(Ok(_permit)) = timeout(limit.unwrap_or(Duration::MAX), shared.upload_permits.acquire()).await else {
             return Err(job_error(Vec::new(), NodeRequestError::Timeout(deadline)));
         };
-        let (log, progress) = (&Mutex::new(AttemptLog::default()), &UploadProgress::default());
+        let (log, demand) = (&Mutex::new(AttemptLog::default()), job.demand(start, limit));
+        let upload = &Upload::new(&shared.retry.monitor, demand, Duration::ZERO);
         // The retry policy sees only a node's URL, so its placement waits here until the attempt starts.
         let placements = &Mutex::new(Vec::new());
         let hold = move |started_at, placement: Placement| {
@@ -52,6 +55,8 @@ impl Cluster {
             if let Some(busy) = log.lock().last_busy_node().filter(|_| is_by_load && candidates.len() > 1) {
                 candidates.retain(|url| *url != shared.urls[busy]);
             }
+            let queues = shared.retry.monitor.link_queues();
+            shared.view.lock().set_link_queues(&queues);
             let started_at = now();
             let placement = self.place(job, &candidates).await;
             let placement = placement.inspect_err(|error| log.lock().fail_to_place(started_at, now(), error))?;
@@ -61,12 +66,12 @@ impl Cluster {
             Ok(hold(started_at, placement))
         };
         let send = move |url: NodeUrl| {
-            let held = placements.lock().pop_if(|(held_url, ..)| *held_url == url);
+            let held = placements.lock().pop_if(|(held_url, ..)| *held_url == url).zip(upload.take());
             async move {
-                let (_, started_at, placement) = held.ok_or(NodeRequestError::NoNode)?;
+                let ((_, started_at, placement), transfer) = held.ok_or(NodeRequestError::NoNode)?;
                 let node = placement.job.node;
                 log.lock().start(started_at, now(), placement.job, placement.source);
-                let result = upload::upload(shared, placement, job, start + deadline, progress).await;
+                let result = upload::upload(shared, placement, job, demand.deadline, transfer).await;
                 result.inspect_err(|error| log.lock().fail(now(), node, error))
             }
         };
@@ -75,12 +80,13 @@ impl Cluster {
                 std::future::pending::<()>().await;
             }
             let (current, has_tried) = (|| log.lock().only_open_attempt(), |node| log.lock().has_tried(node));
-            let placement = self.wait_for_better_node(job, current, has_tried, progress).await;
+            let placement = self.wait_for_better_node(job, current, has_tried, upload).await;
             log.lock().record_move();
             hold(now(), placement)
         };
-        let rules = job_rules(&shared.settings, deadline.saturating_sub(now().since(start)));
-        let hooks = JobHooks { progress, better_node: better_node.boxed() };
+        let remaining = demand.deadline.map_or(deadline, |deadline| deadline.since(now()));
+        let rules = RetryRules { has_stall_timeout: self.has_stall_timeout, ..job_rules(&shared.settings, remaining) };
+        let hooks = UploadHooks { upload, better_node: better_node.boxed() };
         let result = shared.retry.run_with_hooks(rules, &shared.urls, None, Some(hooks), select, send).await;
         let log = std::mem::take(&mut *log.lock());
         match result {
@@ -97,7 +103,8 @@ impl Cluster {
                 }
                 let attempts = log.finish(now(), winner, shared);
                 let times = attempts.last().zip(queue_and_work).map(|(attempt, (queue, work))| {
-                    let upload_time = attempt.took.saturating_sub(attempt.announce);
+                    let upload_time =
+                        (attempt.took.saturating_sub(attempt.announce) + upload.waited()).min(now().since(start));
                     let transfer = upload_time.saturating_sub(queue + work);
                     JobTimes { placement: now().since(start).saturating_sub(upload_time), transfer, queue, work }
                 });
@@ -124,8 +131,8 @@ fn job_rules(settings: &ClientSettings, deadline: Duration) -> RetryRules {
 
 fn recovery(error: &NodeRequestError) -> Recovery {
     match error.problem_code() {
-        // Each node has its own limits.
-        Some(ProblemCode::TooLarge) => Recovery::OtherNodesOnly,
+        // Each node has its own limits, and its own link.
+        Some(ProblemCode::TooLarge | ProblemCode::TooSlow) => Recovery::OtherNodesOnly,
         _ if !error.is_retryable() => Recovery::Fail,
         // A new cluster has no ID until all of its nodes have started.
         Some(ProblemCode::Busy | ProblemCode::NoClusterId) => Recovery::Backoff,

@@ -17,7 +17,7 @@ use super::{Job, JobSpec};
 use crate::api::cluster_client::ClusterClientState;
 use crate::api::cluster_view::NodeIndex;
 use crate::api::job_announcer::parse_node_report;
-use crate::api::retry::{UploadProgress, upload_body};
+use crate::api::retry::Transfer;
 use crate::api::{NodeRequestError, UserRequestSigner, http};
 
 /// The owner and access terms of a sealed image.
@@ -51,11 +51,11 @@ pub(super) async fn upload(
     shared: &ClusterClientState,
     placement: Placement,
     job: &Job,
-    deadline: MonotonicTime,
-    progress: &UploadProgress,
+    deadline: Option<MonotonicTime>,
+    transfer: Transfer,
 ) -> Result<JobUploadResponse, NodeRequestError> {
     let index = placement.job.node;
-    let result = exchange(shared, index, job, deadline, progress).await;
+    let result = exchange(shared, index, job, deadline, &transfer).await.map_err(|error| transfer.explain(error));
     match &result {
         Ok(JobUploadResponse { queue_and_work: Some((queue, work)), .. }) => {
             shared.view.lock().record_response(now(), &placement.job, *queue + *work);
@@ -75,8 +75,8 @@ async fn exchange(
     shared: &ClusterClientState,
     index: NodeIndex,
     job: &Job,
-    deadline: MonotonicTime,
-    progress: &UploadProgress,
+    deadline: Option<MonotonicTime>,
+    transfer: &Transfer,
 ) -> Result<JobUploadResponse, NodeRequestError> {
     let (base, settings, monitor) = (&shared.urls[index], &shared.settings, &shared.retry.monitor);
     let url = job_url(base, job)?;
@@ -85,14 +85,18 @@ async fn exchange(
         Some(signature) => request.header("authorization", signature),
         None => settings.credentials.apply(url.as_str(), request),
     };
-    let request = request
+    let mut request = request
         .header(route::REQUEST_ID, job.id.to_string())
         .header(route::CLIENT_ID, &shared.client_id)
-        .header(route::TIMEOUT_MS, deadline.since(now()).as_millis() as u64)
         .header(route::CANCEL_ON_CLOSE, "true")
-        .header("content-type", "application/octet-stream")
-        .body(upload_body(monitor, base, job.image.clone(), progress.clone()));
-    let response = http::send(request).await?;
+        .header("content-type", "application/octet-stream");
+    if let Some(deadline) = deadline {
+        // The result is useful only if there is time to download it.
+        let left = deadline.since(now());
+        let limit = left - monitor.download_time(job.image.len() as u64).min(left / 2);
+        request = request.header(route::TIMEOUT_MS, limit.as_millis() as u64);
+    }
+    let response = http::send(transfer.start(index, request, job.image.clone())).await?;
     let headers = response.headers();
     let node = header(headers, route::NODE).and_then(|text| text.parse().ok());
     let time = |name| header(headers, name).and_then(|text| text.parse().ok()).map(Duration::from_micros);
@@ -102,8 +106,10 @@ async fn exchange(
         shared.view.lock().record_report(now(), index, report);
     }
     let repeated = header(headers, route::REPEATED) == Some("true");
+    let bytes = response.content_length().unwrap_or(job.image.len() as u64);
+    transfer.record_response(bytes, queue_and_work.unwrap_or((job_time, Duration::ZERO)));
     let image =
-        http::read_body_with_progress(response, settings.answer_limit, || monitor.record_activity(base)).await?;
+        http::read_body_with_progress(response, settings.answer_limit, |bytes| transfer.record_received(bytes)).await?;
     Ok(JobUploadResponse { image, node, job_time, repeated, queue_and_work })
 }
 

@@ -38,7 +38,14 @@ impl LoadTestTarget for Cluster {
     }
 
     async fn run_timed(&self, job: Job) -> Result<(JobOutput, Option<JobTimes>), FailedRequestError> {
-        Cluster::run_timed(self, job).await.map_err(FailedRequestError::from)
+        let mut error = match Cluster::run_timed(self, job).await {
+            Ok(output) => return Ok(output),
+            Err(error) => FailedRequestError::from(error),
+        };
+        if let Some(link) = self.link_status().describe_congestion().filter(|_| error.reason == "timeout") {
+            error.detail += &format!("; {link}, too little for this load and --timeout");
+        }
+        Err(error)
     }
 }
 

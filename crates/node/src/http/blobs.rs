@@ -18,6 +18,7 @@ use utoipa::IntoParams;
 use super::error::ApiError;
 use super::openapi_errors::{BlobReadErrors, BlobWriteErrors, CommonErrors, SignedReadErrors};
 use super::signature_auth;
+use super::upload_progress::{UploadBody, UploadCounter};
 use crate::services::{BlobDownload, BlobWriter, Node, store_problem};
 
 /// Idle timeout for uploads. A photo can take a long time on a slow network, so the total time is limited only by the
@@ -45,13 +46,14 @@ pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload
     let blob = BlobRef { hash, bytes };
     let reservation = node.kept.reserve_upload(signer, blob).await?;
     let (mut writer, _permit) = node.kept.start_upload(blob).await?;
-    receive_body(&mut writer, body).await?;
+    let counter = UploadCounter::new(&request);
+    receive_body(&mut writer, counter.count(body)).await?;
     node.kept.finish_upload(reservation, writer).await?;
     Ok(HttpResponse::Ok().json(blob))
 }
 
 /// Writes the body to `writer`. `None` means that the node already has the blob, so the body is discarded.
-async fn receive_body(writer: &mut Option<BlobWriter>, mut body: web::Payload) -> Result<(), ApiError> {
+async fn receive_body(writer: &mut Option<BlobWriter>, mut body: impl UploadBody) -> Result<(), ApiError> {
     loop {
         let chunk = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await.map_err(|_| {
             let detail =

@@ -22,6 +22,7 @@ use super::chunked_body::ChunkedBody;
 use super::error::{self, ApiError};
 use super::openapi_errors::JobErrors;
 use super::signature_auth::{self, request_id};
+use super::upload_progress::{UploadBody, UploadCounter};
 use super::{job_clients, server};
 use crate::jobs::{Admission, JobAdmissionRequest, JobStageTimes};
 use crate::services::{Node, UnverifiedSignature};
@@ -214,6 +215,8 @@ async fn admit_and_run(
             return Err(problem.into());
         }
     };
+    let counter = UploadCounter::new(request);
+    let body = counter.count(body);
     let (output, times) = match admission {
         Admission::Repeated { output, checksum } => {
             if body_checksum(node, body, length, claim).await? != checksum {
@@ -283,7 +286,7 @@ fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, 
 /// Reads the body into a single preallocated buffer.
 async fn read_body(
     node: &web::Data<Node>,
-    body: web::Payload,
+    body: impl UploadBody,
     length: u64,
     claim: Option<&UnverifiedSignature>,
 ) -> Result<Bytes, ApiError> {
@@ -295,7 +298,7 @@ async fn read_body(
 /// Computes the CRC-32 of the body without buffering it.
 async fn body_checksum(
     node: &web::Data<Node>,
-    body: web::Payload,
+    body: impl UploadBody,
     length: u64,
     claim: Option<&UnverifiedSignature>,
 ) -> Result<u32, ApiError> {
@@ -308,7 +311,7 @@ async fn body_checksum(
 /// request, the signed hash.
 async fn for_each_chunk(
     node: &web::Data<Node>,
-    mut body: web::Payload,
+    mut body: impl UploadBody,
     length: u64,
     claim: Option<&UnverifiedSignature>,
     mut on_chunk: impl FnMut(&[u8]),

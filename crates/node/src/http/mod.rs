@@ -40,6 +40,7 @@ mod signature_auth;
 mod standby;
 mod tls;
 mod upgrade;
+mod upload_progress;
 mod users;
 
 use std::net::TcpListener;
@@ -97,6 +98,7 @@ pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> s
     let start_server = |HttpListener { listener, settings }: HttpListener| {
         let HttpServerSettings { access, tls, connections, connection_time } = settings;
         let access = web::Data::new(access);
+        let uploads = web::Data::new(upload_progress::OpenUploads::new(limits.upload_time, connection_time));
         let (node_data, watch_slots, body_budget) = (node_data.clone(), watch_slots.clone(), body_budget.clone());
         let (backup_limiter, relays, json_config) = (backup_limiter.clone(), relays.clone(), json_config.clone());
         let (request_metrics, guesses, mailbox) = (request_metrics.clone(), guesses.clone(), mailbox.clone());
@@ -107,6 +109,7 @@ pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> s
                 .app_data(web::Data::new(connection_fairness::ConnectionYieldBudget::default()))
                 .app_data(node_data.clone())
                 .app_data(access.clone())
+                .app_data(uploads.clone())
                 .app_data(watch_slots.clone())
                 .app_data(body_budget.clone())
                 .app_data(backup_limiter.clone())

@@ -12,6 +12,7 @@ use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{NodeControlResponse, NodeState, NodeStatus};
+use image_cloud_base::protocol::upload_progress::UPLOAD_REPORT;
 use image_cloud_base::units::format::format_duration;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -21,6 +22,7 @@ use super::body_limits::SmallJsonBody;
 use super::error::ApiError;
 use super::lan_addresses;
 use super::openapi_errors::{CommandErrors, CommonErrors, QueryErrors, ReadinessErrors};
+use super::upload_progress;
 use crate::services::{Node, ReadinessKind};
 use crate::state::SharedNodeState;
 
@@ -214,8 +216,12 @@ fn faults_set_response(active: &[NetworkLinkFault]) -> HttpResponse {
 /// Succeeds whenever the process is running, with or without a quorum.
 #[utoipa::path(get, path = route::LIVEZ, operation_id = "livez", tag = "health", security(()),
     responses((status = 200, description = "The process is running", body = String, content_type = "text/plain; charset=utf-8"), CommonErrors))]
-pub async fn livez() -> &'static str {
-    "live\n"
+pub async fn livez(request: HttpRequest) -> HttpResponse {
+    let mut response = HttpResponse::Ok();
+    if let Some(report) = upload_progress::report(&request) {
+        response.insert_header((UPLOAD_REPORT, report));
+    }
+    response.content_type("text/plain; charset=utf-8").body("live\n")
 }
 
 #[derive(Deserialize, IntoParams)]

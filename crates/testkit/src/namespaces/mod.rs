@@ -282,6 +282,32 @@ impl NetworkNamespaceCluster {
         client.stdin(Stdio::null()).output().unwrap()
     }
 
+    /// Puts the control host behind a gateway that limits each direction to `mbit` Mbit/s, with a queue of 100 ms.
+    pub fn limit_control_link(&self, mbit: u32) {
+        let host = address(CONTROL_HOST);
+        for command in [
+            "netns add gateway",
+            "link set control netns gateway",
+            "link add wifi type veth peer name hotspot netns gateway",
+            &format!("addr add {host}/32 dev wifi"),
+            "link set wifi up",
+            "route add 10.77.0.0/16 via 10.78.0.1 dev wifi onlink",
+            "-n gateway addr add 10.78.0.1/32 dev hotspot",
+            "-n gateway link set hotspot up",
+            "-n gateway link set control up",
+            "-n gateway route add 10.77.0.0/16 dev control",
+            &format!("-n gateway route add {host}/32 dev hotspot"),
+            "netns exec gateway sysctl net.ipv4.ip_forward=1",
+        ] {
+            ip(command);
+        }
+        for device in ["hotspot", "control"] {
+            ip(&format!(
+                "netns exec gateway tc qdisc add dev {device} root tbf rate {mbit}mbit burst 32k latency 100ms"
+            ));
+        }
+    }
+
     /// Creates a library client on the control host for the given nodes.
     pub fn library_client(&self, nodes: &[u16]) -> Cluster {
         let operator = self.path("secrets/operator");

@@ -3,18 +3,26 @@
 
 use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use futures::{StreamExt, stream};
-use indicatif::{ProgressBar, ProgressStyle};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use image_cloud_client::Cluster;
+use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::Value;
+use tokio::time::timeout;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line, print_values};
+use crate::support::progress::{explain_timeout, progress_line, show_count, with_slow_notice, with_transfers};
 use crate::support::report::{Report, Reporter, notify};
 
-/// Enough to keep a cluster busy while bounding memory use.
+/// For work without transfers: enough to keep the processors busy while bounding memory use.
 const MAX_CONCURRENT_IMAGES: usize = 4;
+
+/// How often a batch checks whether the link has room for another image.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Calls `work` for each item and prints its report as it completes. `verb` is the verb for the summary, e.g.
 /// "encrypted".
@@ -30,13 +38,44 @@ pub async fn run_each<'a, T, F>(
 where
     F: Future<Output = Result<Report, CommandError>>,
 {
+    print_each(items, verb, reporter, (&progress_line(), None), work).await
+}
+
+/// Like [`run_each`], for work that transfers images. It shows the transferred bytes, and starts an item only when the
+/// link has room, so that its wait does not count against `--timeout`.
+pub async fn transfer_each<'a, T>(
+    items: &'a [T],
+    verb: &str,
+    reporter: Reporter,
+    cluster: &Cluster,
+    work: impl AsyncFn(&'a T) -> Result<Report, CommandError>,
+) -> Result<(), CommandError> {
+    let bar = progress_line();
+    let work = async |item| work(item).await.map_err(|error| explain_timeout(cluster, error));
+    let batch = with_transfers(&bar, cluster, Box::pin(print_each(items, verb, reporter, (&bar, Some(cluster)), work)));
+    if items.len() == 1 { with_slow_notice(&bar, cluster, batch).await } else { batch.await }
+}
+
+/// A batch's progress line, and the client whose link sets its pace.
+type BatchContext<'a> = (&'a ProgressBar, Option<&'a Cluster>);
+
+async fn print_each<'a, T, F>(
+    items: &'a [T],
+    verb: &str,
+    reporter: Reporter,
+    context: BatchContext<'_>,
+    work: impl Fn(&'a T) -> F,
+) -> Result<(), CommandError>
+where
+    F: Future<Output = Result<Report, CommandError>>,
+{
     let print_error = OnceCell::new();
     let print = |report: &Report| {
         if let Err(error) = reporter.print(report) {
             print_error.get_or_init(|| error);
         }
     };
-    let outcome = run_batch(items, work, print).await;
+    let outcome = run_paced(items, context, work, print).await;
     print_error.into_inner().map_or_else(|| outcome.summarize(verb, "images"), Err)
 }
 
@@ -56,12 +95,36 @@ pub async fn run_batch<'a, T, R, F>(
 where
     F: Future<Output = Result<R, CommandError>>,
 {
-    let bar = progress_bar(items.len());
+    run_paced(items, (&progress_line(), None), work, on_result).await
+}
+
+async fn run_paced<'a, T, R, F>(
+    items: &'a [T],
+    (bar, cluster): BatchContext<'_>,
+    work: impl Fn(&'a T) -> F,
+    on_result: impl Fn(&R),
+) -> BatchOutcome<R>
+where
+    F: Future<Output = Result<R, CommandError>>,
+{
     let work = &work;
-    let tasks = items.iter().enumerate().map(async |(index, item)| (index, work(item).await));
-    let mut completed = stream::iter(tasks).buffer_unordered(MAX_CONCURRENT_IMAGES);
-    let (mut results, mut failures) = (Vec::new(), Vec::new());
-    while let Some((index, result)) = completed.next().await {
+    let mut tasks = items.iter().enumerate().map(async |(index, item)| (index, work(item).await));
+    let (mut running, mut results, mut failures) = (FuturesUnordered::new(), Vec::new(), Vec::new());
+    show_count(bar, 0, items.len());
+    while results.len() + failures.len() < items.len() {
+        let limit = cluster.map_or(MAX_CONCURRENT_IMAGES, Cluster::batch_size);
+        let has_room = running.is_empty() || cluster.is_none_or(|cluster| cluster.link_status().has_room);
+        let finished = if has_room
+            && running.len() < limit
+            && let Some(task) = tasks.next()
+        {
+            // The first poll lets the item claim its room.
+            running.push(task);
+            running.next().now_or_never()
+        } else {
+            timeout(ROOM_CHECK_INTERVAL, running.next()).await.ok()
+        };
+        let Some((index, result)) = finished.flatten() else { continue };
         match result {
             Ok(result) => {
                 bar.suspend(|| on_result(&result));
@@ -69,17 +132,10 @@ where
             }
             Err(error) => failures.push((index, error)),
         }
-        bar.inc(1);
+        show_count(bar, results.len() + failures.len(), items.len());
     }
     bar.finish_and_clear();
     BatchOutcome { results: sort_by_index(results), failures: sort_by_index(failures) }
-}
-
-/// Returns a progress bar, which is hidden for a single item and without a terminal.
-pub fn progress_bar(total: usize) -> ProgressBar {
-    let style =
-        ProgressStyle::with_template("{bar:30} {pos} of {len}  {elapsed}").unwrap_or(ProgressStyle::default_bar());
-    if total == 1 { ProgressBar::hidden() } else { ProgressBar::new(total as u64) }.with_style(style)
 }
 
 fn sort_by_index<T>(mut indexed: Vec<(usize, T)>) -> Vec<T> {

@@ -44,7 +44,8 @@ pub struct ClusterConnectionArguments {
     /// Admin token file [default: admin.token in the configured secrets directory, e.g. data/cluster]
     #[arg(long, global = true, env = "CLOUD_ADMIN_TOKEN_FILE", value_name = "FILE", help_heading = "Cluster")]
     pub admin_token_file: Option<PathBuf>,
-    /// Time limit for each request, including retries [default: 10s for queries and the key-value store, otherwise 30s]
+    /// Time limit for each request, including retries [default: 10s for queries and the key-value store, otherwise
+    /// 30s; a file transfer ends only after 30s without progress]
     #[arg(long, global = true, alias = "deadline", value_name = "TIME", value_parser = parse_duration, help_heading = "Cluster")]
     pub timeout: Option<Duration>,
     /// Key directory passed to the command. Joined clusters are recorded next to the keys.
@@ -68,7 +69,8 @@ impl ClusterConnectionArguments {
         }
         settings.request_deadline = self.timeout.or(default_timeout).unwrap_or(settings.request_deadline);
         settings.on_wait = warn_waiting;
-        Ok(Cluster::new(settings)?)
+        let cluster = Cluster::new(settings)?;
+        Ok(if self.timeout.is_none() { cluster.with_stall_timeout() } else { cluster })
     }
 
     /// Returns the node addresses and credentials.

@@ -75,6 +75,7 @@ pub struct CommandError {
     pub causes: Vec<String>,
     /// Whether the command failed because this machine has no keys for the user.
     pub is_unregistered: bool,
+    pub is_timeout: bool,
 }
 
 /// Separates a message from its next step.
@@ -120,13 +121,15 @@ impl CommandError {
             request_id: None,
             causes: Vec::new(),
             is_unregistered: false,
+            is_timeout: false,
         }
     }
 
     fn from_attempt(error: &NodeRequestError, message: String) -> Self {
         let problem = if let NodeRequestError::Refused(problem) = error { Some(problem.clone()) } else { None };
         let is_retryable = error.is_retryable();
-        CommandError { problem, is_retryable, ..CommandError::new(exit_for_attempt(error), message) }
+        let is_timeout = matches!(error, NodeRequestError::Timeout(_));
+        CommandError { problem, is_retryable, is_timeout, ..CommandError::new(exit_for_attempt(error), message) }
     }
 
     /// Prefixes the message with a file path, unless it already contains it.

@@ -1,6 +1,5 @@
 //! Shared code for `encrypt` and `label`: submits an image job and writes the result.
 
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,7 +9,6 @@ use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::observe::ClusterOverview;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy, ensure_output_directory};
 use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
 use image_cloud_image::ImageSizeLimits;
@@ -19,10 +17,7 @@ use serde_json::json;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::input_files::extension_warning;
 use crate::support::output::format_size;
-use crate::support::report::{Report, warn};
-
-/// Delay before a notice explains why the command is still waiting.
-const SLOW_NOTICE_DELAY: Duration = Duration::from_secs(3);
+use crate::support::report::Report;
 
 /// Flag shared by all commands that write files.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -111,37 +106,6 @@ impl From<ImageEncodingArgument> for SealedImageEncoding {
             ImageEncodingArgument::Stored => SealedImageEncoding::Stored,
         }
     }
-}
-
-/// Runs `work`. If it takes longer than `SLOW_NOTICE_DELAY`, prints a one-time notice with the cluster's state.
-pub async fn with_slow_notice<T>(cluster: &Cluster, work: impl Future<Output = T>) -> T {
-    tokio::select! {
-        // Poll `work` first: it may have blocked the thread, e.g. on a file read, which must not be reported as an
-        // unresponsive cluster.
-        biased;
-        result = work => result,
-        never = print_if_slow(cluster) => match never {},
-    }
-}
-
-async fn print_if_slow(cluster: &Cluster) -> Infallible {
-    tokio::time::sleep(SLOW_NOTICE_DELAY).await;
-    let reports = tokio::time::timeout(SLOW_NOTICE_DELAY, cluster.status()).await.unwrap_or_default();
-    let unreachable_nodes = reports.iter().filter(|report| report.result.is_err());
-    let unreachable_nodes: Vec<String> = unreachable_nodes
-        .map(|report| report.node.map_or_else(|| report.address.clone(), |node| format!("node {node}")))
-        .collect();
-    let unreachable_note = if unreachable_nodes.is_empty() {
-        String::new()
-    } else {
-        format!("; no response from {}", unreachable_nodes.join(", "))
-    };
-    let cluster_state = match reports.iter().any(|report| report.result.is_ok()) {
-        true => format!(" ({}{unreachable_note})", ClusterOverview::from_reports(&reports).heading()),
-        false => String::new(),
-    };
-    warn(format!("no response yet; waiting until --timeout expires{cluster_state}"));
-    std::future::pending().await
 }
 
 /// Returns the file name that is stored inside the sealed image.

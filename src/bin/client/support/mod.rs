@@ -10,6 +10,7 @@ pub mod input_files;
 pub mod keystore;
 pub mod output;
 mod output_format;
+pub mod progress;
 pub mod report;
 pub mod seal;
 pub mod sealed_files;

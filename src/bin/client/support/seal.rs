@@ -18,11 +18,10 @@ use image_cloud_client::{Cluster, SealedImageFile, UserRequestSigner};
 use image_cloud_image::ImageSizeLimits;
 use serde_json::{Value, json};
 
-use crate::support::batch::run_each;
+use crate::support::batch::transfer_each;
 use crate::support::exit_codes::{CliExitCode, CommandError, insert_before_hints};
 use crate::support::image_job::{
-    ImageOutputArguments, WrittenOutputImage, file_name, reject_format_as_file_name, single_output_error,
-    with_slow_notice, write_result,
+    ImageOutputArguments, WrittenOutputImage, file_name, reject_format_as_file_name, single_output_error, write_result,
 };
 use crate::support::report::{Report, Reporter, warn};
 
@@ -92,11 +91,8 @@ pub async fn for_each_image(
             .map(|damage| insert_before_hints(&damage.to_string(), "; the image was encrypted as is"));
         Ok::<_, CommandError>(work(input, contents, sink).await?.warnings(warning))
     };
-    if let [target] = targets {
-        return reporter.print(&with_slow_notice(cluster, process(target)).await?);
-    }
-    run_each(targets, "encrypted", reporter, async |target| {
-        process(target).await.map_err(|error| error.with_path(&target.0))
+    transfer_each(targets, "encrypted", reporter, cluster, async |target| {
+        process(target).await.map_err(|error| if targets.len() == 1 { error } else { error.with_path(&target.0) })
     })
     .await
 }

@@ -16,6 +16,10 @@ const MAX_AGE: Duration = Duration::from_secs(60);
 /// The time of a smaller transfer says more about scheduling delays than about bandwidth.
 const MIN_TRANSFER_BYTES: u64 = 16 << 10;
 
+/// A sample that differs from the estimate by this factor shows that a link has become slow, or is no longer slow. It
+/// replaces the earlier samples, which would outweigh it.
+const CHANGE_FACTOR: f64 = 4.0;
+
 #[derive(Debug, Default)]
 struct RecentSamples<T>(VecDeque<(MonotonicTime, T)>);
 
@@ -40,6 +44,8 @@ pub(super) struct LinkMeter {
     round_trip: Duration,
     micros_per_mb: u32,
     transferred_at: MonotonicTime,
+    /// When an unfinished transfer was last measured, which is more precise than a job's total time.
+    pub progress_at: MonotonicTime,
     /// Replaces `micros_per_mb` while the bandwidth is unknown.
     pub assumed_micros_per_mb: u32,
 }
@@ -63,7 +69,31 @@ impl LinkMeter {
         if bytes < MIN_TRANSFER_BYTES {
             return;
         }
-        self.transfers.push(now, ((in_transit.saturating_sub(self.round_trip) / 2).min(pace), bytes));
+        self.record(now, (in_transit.saturating_sub(self.round_trip) / 2).min(pace), bytes);
+    }
+
+    /// Records that the link has carried `bytes` in `time`, and was busy throughout. Returns whether a measured link
+    /// has become much slower.
+    pub fn record_progress(&mut self, now: MonotonicTime, bytes: u64, time: Duration) -> bool {
+        let bytes = bytes.max(MIN_TRANSFER_BYTES);
+        let is_slower = !self.transfers.0.is_empty() && self.slowdown(now, time, bytes) > CHANGE_FACTOR;
+        if is_slower {
+            self.transfers.0.clear();
+        }
+        self.record(now, time, bytes);
+        self.progress_at = now;
+        is_slower
+    }
+
+    fn slowdown(&self, now: MonotonicTime, time: Duration, bytes: u64) -> f64 {
+        time.as_secs_f64() / self.estimate(now, Duration::ZERO).transfer_time(bytes)
+    }
+
+    fn record(&mut self, now: MonotonicTime, time: Duration, bytes: u64) {
+        if now < self.progress_at + WINDOW && self.slowdown(now, time, bytes) < 1.0 / CHANGE_FACTOR {
+            self.transfers.0.clear();
+        }
+        self.transfers.push(now, (time, bytes));
         let (seconds, bytes) = self
             .transfers
             .values()

@@ -64,6 +64,31 @@ fn client_without_current_reports_asks_all_nodes() {
 }
 
 #[test]
+fn client_stays_with_its_node_only_while_other_clients_are_active() {
+    for (other_jobs, expected) in [(0, 1), (1, 0)] {
+        let idle = report(40);
+        let mut view = view_of([idle, NodeReport { others: WorkReport { jobs: other_jobs, ..idle.others }, ..idle }]);
+        view.record_report(NOW, 1, idle);
+        for _ in 0..JOBS_PER_TRIAL {
+            let job = view.open(NOW, 0, JOB);
+            view.record_response(NOW, &job, Duration::ZERO);
+            view.close(&job);
+        }
+        assert_eq!(view.choose(NOW, JOB, |_| true), Some(expected));
+        assert_eq!(view.take_trial(NOW, JOB), None, "a copy would only delay the other client");
+    }
+}
+
+#[test]
+fn unfinished_transfer_outweighs_earlier_measurements() {
+    let (mut view, photo) = (view_of([report(10), report(300)]), JobSize { work: JobWork(500_000), bytes: 500_000 });
+    (0..20).for_each(|sample| view.record_progress(NOW, sample % 2, 5_000_000, Duration::from_millis(100)));
+    assert_eq!(view.choose(NOW, photo, |_| true), Some(0));
+    view.record_progress(NOW, 0, 50_000, Duration::from_millis(100));
+    assert_eq!(view.choose(NOW, photo, |_| true), Some(1));
+}
+
+#[test]
 fn unmeasured_link_does_not_seem_faster_than_a_measured_one() {
     let (mut view, photo) = (view_of([report(1); 2]), JobSize { work: JobWork(500_000), bytes: 500_000 });
     let [first, _] = [0, 1].map(|index| view.open(NOW, index, photo));

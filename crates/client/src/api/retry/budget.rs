@@ -1,7 +1,7 @@
-//! A token bucket that limits speculative attempts to a fraction of the successful calls, as in gRPC and Finagle.
+//! A token bucket that limits hedges, moves and trials to a fraction of the successful calls, as in gRPC and Finagle.
 
 /// The number of successful calls that earn one speculative attempt.
-const CALLS_PER_ATTEMPT: u32 = 10;
+const CALLS_PER_ATTEMPT: u32 = 20;
 
 /// The number of speculative attempts that a full bucket allows.
 const MAX_BURST: u32 = 10;
@@ -33,11 +33,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allows_a_burst_and_then_one_attempt_per_ten_successes() {
+    fn allows_a_burst_and_then_one_attempt_per_twenty_successes() {
         let mut budget = RetryBudget::default();
         let drain = |budget: &mut RetryBudget| (0..1000).filter(|_| budget.try_spend()).count();
         assert_eq!(drain(&mut budget), 10);
-        (0..29).for_each(|_| budget.record_success());
+        (0..59).for_each(|_| budget.record_success());
         assert_eq!(drain(&mut budget), 2);
         (0..1000).for_each(|_| budget.record_success());
         assert_eq!(drain(&mut budget), 10);

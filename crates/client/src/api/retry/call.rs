@@ -2,9 +2,9 @@
 //!
 //! - An attempt has no timeout of its own. It stays open until the call ends.
 //! - When every open attempt is on a silent node, the call *hedges*: it starts another attempt on a live node.
-//! - Failing over from one silent node is free, because it adds no work for the live nodes. Hedges beyond that, and
-//!   hedges against a live node, are speculative and spend the retry budget. Replacing a rejected hedge is free,
-//!   and so is leaving a node at which another call's attempt was *overtaken* by its hedge.
+//! - Leaving a failed node is free: one that is lost, or the first that is silent on a link without congestion. Other
+//!   hedges are speculative and spend the retry budget. Replacing a rejected hedge is free, and so is leaving a node
+//!   at which another call's attempt was *overtaken* by its hedge.
 //! - The caller can *move* a call, which starts another attempt at a node that it knows to be faster.
 //! - A node that cannot serve the call is *excluded*, and the next one is tried immediately. Other transient errors
 //!   are retried with exponential backoff and full jitter (M. Brooker, "Exponential Backoff and Jitter", 2015).
@@ -34,6 +34,9 @@ const WAIT_REPORT_DELAY: Duration = Duration::from_millis(500);
 /// A call that reaches its deadline this soon after a rejection reports that rejection instead of a timeout.
 const REJECTION_TTL: Duration = Duration::from_secs(2);
 
+/// A call whose progress has extended its deadline gives up after this many interrupted transfers.
+const MAX_INTERRUPTIONS: u32 = 3;
+
 /// Maximum number of addresses that one call learns from redirects.
 const MAX_REDIRECT_TARGETS: usize = 16;
 
@@ -43,7 +46,7 @@ pub(crate) enum Hedging {
     /// The call is not idempotent.
     Never,
     OnSilence,
-    /// Also after this long without upload progress at a live node, which may have a hung worker or be cut off from its peers.
+    /// Also after this long without progress at a live node, which may have a hung worker or be cut off from its peers.
     OnSilenceOrAfter(Duration),
 }
 
@@ -66,6 +69,8 @@ pub(crate) enum Recovery {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetryRules {
     pub deadline: Duration,
+    /// Whether the deadline counts from the last progress, instead of from the start.
+    pub has_stall_timeout: bool,
     pub hedging: Hedging,
     /// Whether to start over when every node has been excluded, instead of failing.
     pub outlasts_outages: bool,
@@ -81,6 +86,7 @@ impl RetryRules {
     pub fn new(settings: &ClientSettings, recovery: fn(&NodeRequestError) -> Recovery) -> Self {
         RetryRules {
             deadline: settings.request_deadline,
+            has_stall_timeout: false,
             hedging: Hedging::OnSilence,
             outlasts_outages: false,
             recovery,
@@ -94,6 +100,7 @@ impl RetryRules {
 /// The state that a call shares with the client's other calls.
 pub(super) trait CallEnvironment {
     fn liveness(&self, url: &str) -> Liveness;
+    fn is_congested(&self) -> bool;
     /// Returns when an attempt at this node last lost to its hedge.
     fn overtaken_at(&self, url: &str) -> Option<MonotonicTime>;
     /// Spends one attempt of the retry budget, if any is left.
@@ -108,6 +115,8 @@ pub(super) enum CallInput {
     Wake,
     /// The result of [`CallEffect::Select`].
     Selected(Result<NodeUrl, NodeRequestError>),
+    /// The selection has waited for the link, and the attempt may no longer be needed.
+    Reconsider,
     Failed(NodeUrl, NodeRequestError),
     /// Start an attempt at this node, whatever the state of the others.
     Move(NodeUrl),
@@ -171,8 +180,10 @@ pub(super) struct CallState {
     budget_check_at: MonotonicTime,
     /// The number of concurrent hedges that the retry budget has granted.
     granted_hedges: usize,
-    /// When the request body last moved.
+    /// When a transfer of the call last moved.
     progress_at: MonotonicTime,
+    stalled_since: MonotonicTime,
+    interruptions: u32,
     backoffs: u32,
     has_redirected: bool,
     last_failure: Option<(MonotonicTime, Option<NodeUrl>, NodeRequestError)>,
@@ -196,6 +207,8 @@ impl CallState {
             budget_check_at: now,
             granted_hedges: 0,
             progress_at: now,
+            stalled_since: now,
+            interruptions: 0,
             backoffs: 0,
             has_redirected: false,
             last_failure: None,
@@ -215,6 +228,7 @@ impl CallState {
         let mut effects = Vec::new();
         match input {
             CallInput::Wake => {}
+            CallInput::Reconsider => self.is_selecting = false,
             CallInput::Selected(Ok(url)) => {
                 self.is_selecting = false;
                 effects.extend(self.open(now, url));
@@ -232,10 +246,13 @@ impl CallState {
             CallInput::Failed(url, error) => {
                 let index = self.targets.iter().position(|target| target.url == url && target.opened_at.is_some());
                 if let Some(index) = index {
+                    let has_moved = self.targets[index].opened_at < Some(self.progress_at);
+                    self.interruptions += u32::from(has_moved && now > self.started_at + self.rules.deadline);
                     self.targets[index] = Target::new(url);
                 }
                 self.outcome_unknown |= error.is_outcome_unknown();
-                let recovery = (self.rules.recovery)(&error);
+                let is_hopeless = self.interruptions >= MAX_INTERRUPTIONS && !self.has_open_attempt();
+                let recovery = if is_hopeless { Recovery::Fail } else { (self.rules.recovery)(&error) };
                 effects.extend(self.recover(now, index, error, recovery, environment));
             }
         }
@@ -264,9 +281,9 @@ impl CallState {
             .fold(self.deadline(), MonotonicTime::min)
     }
 
-    /// Records that the request body moved at `time`, which postpones a hedge against a live node.
-    pub fn record_progress(&mut self, time: MonotonicTime) {
-        self.progress_at = self.progress_at.max(time);
+    /// Records when a transfer last moved, which postpones a hedge against a live node, and the start of the stall.
+    pub fn record_progress(&mut self, moved_at: MonotonicTime, stalled_since: MonotonicTime) {
+        (self.progress_at, self.stalled_since) = (self.progress_at.max(moved_at), self.started_at.max(stalled_since));
     }
 
     /// Returns the nodes whose open attempt started before the one at `winner`.
@@ -367,7 +384,8 @@ impl CallState {
             }
             candidates = self.eligible().map(|target| target.url.clone()).collect();
         }
-        let is_speculative = best == Liveness::Live || (best == Liveness::Silent && open > 1);
+        let is_doubtful = open > 1 || environment.is_congested();
+        let is_speculative = best == Liveness::Live || (best == Liveness::Silent && is_doubtful);
         if is_speculative && open > self.granted_hedges {
             let is_free = open == 1 && is_overtaken;
             if !is_free && !environment.try_spend_budget() {
@@ -462,8 +480,9 @@ impl CallState {
         Some(opened_at.max(self.progress_at) + delay)
     }
 
-    fn deadline(&self) -> MonotonicTime {
-        self.started_at + self.rules.deadline
+    pub fn deadline(&self) -> MonotonicTime {
+        let start = if self.rules.has_stall_timeout { self.stalled_since } else { self.started_at };
+        start + self.rules.deadline
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::future::{Ready, ready};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::future::{BoxFuture, Fuse};
+use futures::future::{BoxFuture, Fuse, FusedFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt, TryFutureExt};
 use image_cloud_base::time::{MonotonicTime, now};
@@ -18,7 +18,7 @@ use super::budget::RetryBudget;
 use super::call::{CallEffect, CallEnvironment, CallFailure, CallInput, CallState, RetryRules};
 use super::monitor::{LivenessMonitor, NodeWatch};
 use super::silence_detector::{Liveness, NodeUrl};
-use super::upload_body::UploadProgress;
+use super::upload::Upload;
 use crate::api::error::NodeRequestError;
 use crate::api::settings::ClientSettings;
 
@@ -35,11 +35,11 @@ pub(crate) struct RetryDriver {
     has_reported_wait: AtomicBool,
 }
 
-/// What an image job adds to an ordinary call.
-pub(crate) struct JobHooks<'a> {
-    /// The call does not hedge against a live node while this advances.
-    pub progress: &'a UploadProgress,
-    /// Resolves if the job should move to another node.
+/// What an upload adds to an ordinary call.
+pub(crate) struct UploadHooks<'a> {
+    /// Each attempt waits for room in the window, and must then [take](Upload::take) its transfer before it is polled.
+    pub upload: &'a Upload,
+    /// Resolves if the job should move to another node, and has reserved room for that.
     pub better_node: BoxFuture<'a, NodeUrl>,
 }
 
@@ -77,13 +77,13 @@ impl RetryDriver {
         self.run_with_hooks(rules, nodes, preferred, None, select, send).await
     }
 
-    /// Like [`run`](Self::run), for a call that may be an image job.
+    /// Like [`run`](Self::run), for a call that may be an upload.
     pub async fn run_with_hooks<T: Send, Selection, Attempt>(
         &self,
         rules: RetryRules,
         nodes: &[NodeUrl],
         preferred: Option<NodeUrl>,
-        hooks: Option<JobHooks<'_>>,
+        hooks: Option<UploadHooks<'_>>,
         select: impl Fn(Vec<NodeUrl>) -> Selection + Sync,
         send: impl Fn(NodeUrl) -> Attempt + Sync,
     ) -> Result<(NodeUrl, T), CallFailure>
@@ -105,12 +105,13 @@ impl RetryDriver {
         rules: RetryRules,
         nodes: &[NodeUrl],
         preferred: Option<NodeUrl>,
-        hooks: Option<JobHooks<'_>>,
+        hooks: Option<UploadHooks<'_>>,
         select: &(dyn Fn(Vec<NodeUrl>) -> NodeRequest<'a, NodeUrl> + Sync),
         send: &(dyn Fn(NodeUrl) -> NodeRequest<'a, ()> + Sync),
     ) -> Result<NodeUrl, CallFailure> {
         let mut call = CallState::new(now(), rules, nodes, preferred);
-        let progress = hooks.as_ref().map(|hooks| hooks.progress);
+        let upload = hooks.as_ref().map(|hooks| hooks.upload);
+        let mut admission = Fuse::terminated();
         let mut better_node = hooks.map_or_else(Fuse::terminated, |hooks| hooks.better_node.fuse());
         let mut selection = Fuse::terminated();
         let mut attempts = FuturesUnordered::new();
@@ -119,17 +120,30 @@ impl RetryDriver {
         let mut input = CallInput::Wake;
         loop {
             let stepped_at = now();
-            if let Some(progress) = progress {
-                call.record_progress(progress.last_moved_at());
+            if let Some((moved_at, stalled_since)) = upload.map(Upload::progress) {
+                call.record_progress(moved_at, stalled_since);
             }
             for effect in call.step(stepped_at, input, self) {
                 match effect {
-                    CallEffect::Select(candidates) => selection = select(candidates).fuse(),
+                    CallEffect::Select(candidates) => match upload.filter(|upload| !upload.has_reservation()) {
+                        Some(upload) => admission = upload.reserve().boxed().fuse(),
+                        None => selection = select(candidates).fuse(),
+                    },
                     CallEffect::Send(url) => attempts.push(send(url.clone()).map(move |result| (url, result))),
                     CallEffect::Watch(url) => watches.push(self.monitor.watch(url)),
                     CallEffect::ReportWait(reason) => self.report_wait_once(&reason),
+                    // An earlier attempt's error is not the reason why a call has spent its time waiting for the link.
+                    CallEffect::Fail(failure)
+                        if attempts.is_empty() && !admission.is_terminated() && stepped_at >= call.deadline() =>
+                    {
+                        return Err(CallFailure { error: NodeRequestError::Timeout(rules.deadline), ..failure });
+                    }
                     CallEffect::Fail(failure) => return Err(failure),
                 }
+            }
+            if selection.is_terminated() {
+                // No attempt needs the room.
+                drop(upload.and_then(Upload::take));
             }
             let wake_at = call.wake_at(stepped_at);
             input = tokio::select! {
@@ -151,12 +165,18 @@ impl RetryDriver {
                         }
                     }
                 }
+                () = &mut admission => CallInput::Reconsider,
                 selected = &mut selection => CallInput::Selected(selected),
                 url = &mut better_node => CallInput::Move(url),
                 Ok(()) = changes.changed(), if !watches.is_empty() => CallInput::Wake,
                 () = async { sleep(wake_at.since(now())).await } => CallInput::Wake,
             };
         }
+    }
+
+    /// Spends the budget for one extra copy of a request, if any is left.
+    pub fn try_spend_copy(&self) -> bool {
+        self.budget.lock().try_spend()
     }
 
     /// Reports why a call is waiting for the cluster, at most once per client.
@@ -172,12 +192,16 @@ impl CallEnvironment for RetryDriver {
         self.monitor.liveness(url)
     }
 
+    fn is_congested(&self) -> bool {
+        self.monitor.is_congested()
+    }
+
     fn overtaken_at(&self, url: &str) -> Option<MonotonicTime> {
         self.overtaken_at.lock().get(url).copied()
     }
 
     fn try_spend_budget(&self) -> bool {
-        self.budget.lock().try_spend()
+        self.try_spend_copy()
     }
 
     fn random(&self) -> f64 {

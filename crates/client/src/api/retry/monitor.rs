@@ -1,39 +1,50 @@
-//! Runs the [`SilenceDetector`] for one client. Its task exists only while a node needs probes.
+//! Runs the [`TransferTracker`] for one client. Its task exists only while a transfer is open or a node needs probes.
 
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::upload_progress::{UPLOAD_ID, UPLOAD_REPORT, UploadReport};
 use image_cloud_base::time::now;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use super::silence_detector::{
-    DetectorEffect, DetectorInput, Liveness, NodeUrl, ProbeOutcome, SilenceDetector, TICK_INTERVAL,
-};
+use super::link_status::LinkStatus;
+use super::silence_detector::{DetectorInput, Liveness, NodeUrl, ProbeOutcome, TICK_INTERVAL};
+use super::transfers::{TransferEffect, TransferId, TransferInput, TransferTracker};
+use super::window::Demand;
+use crate::api::cluster_view::ClusterView;
 use crate::api::error::NodeRequestError;
 use crate::api::http;
+use crate::api::settings::ClientSettings;
 
 /// After this time, a probe is replaced by one on another connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A handle to a client's view of which nodes are alive. Clones share the same state.
+/// The same on a congested link, whose queue can be seconds long.
+const CONGESTED_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A handle to a client's view of which nodes are alive and which transfers are moving. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct LivenessMonitor(Arc<SharedMonitor>);
 
 struct SharedMonitor {
     state: Mutex<MonitorState>,
     changes: watch::Sender<()>,
+    /// Receives the link measurements. It is never locked while `state` is.
+    view: Arc<Mutex<ClusterView>>,
     probe_interval: Duration,
     http: reqwest::Client,
     runtime: Handle,
 }
 
 struct MonitorState {
-    detector: SilenceDetector,
+    tracker: TransferTracker,
+    waiting: BTreeMap<TransferId, oneshot::Sender<()>>,
     is_ticking: bool,
 }
 
@@ -45,16 +56,23 @@ pub(crate) struct NodeWatch {
 
 impl Drop for NodeWatch {
     fn drop(&mut self) {
-        self.monitor.step(DetectorInput::Unwatch(&self.url));
+        self.monitor.detect(DetectorInput::Unwatch(&self.url));
     }
 }
 
 impl LivenessMonitor {
-    pub fn new(nodes: &[NodeUrl], probe_interval: Duration, http: reqwest::Client, runtime: Handle) -> Self {
-        let state =
-            Mutex::new(MonitorState { detector: SilenceDetector::new(nodes, probe_interval), is_ticking: false });
+    pub fn new(
+        nodes: &[NodeUrl],
+        settings: &ClientSettings,
+        view: Arc<Mutex<ClusterView>>,
+        http: reqwest::Client,
+        runtime: Handle,
+    ) -> Self {
+        let probe_interval = settings.probe_interval;
+        let tracker = TransferTracker::new(nodes, probe_interval, settings.request_deadline, rand::random());
         LivenessMonitor(Arc::new(SharedMonitor {
-            state,
+            state: Mutex::new(MonitorState { tracker, waiting: BTreeMap::new(), is_ticking: false }),
+            view,
             changes: watch::Sender::new(()),
             probe_interval,
             http,
@@ -63,7 +81,29 @@ impl LivenessMonitor {
     }
 
     pub fn liveness(&self, url: &str) -> Liveness {
-        self.0.state.lock().detector.liveness(url)
+        self.read(|tracker| tracker.detector.liveness(url))
+    }
+
+    pub fn is_congested(&self) -> bool {
+        self.read(|tracker| tracker.detector.is_congested(now()))
+    }
+
+    pub fn has_older_node(&self) -> bool {
+        self.read(|tracker| tracker.has_older_node)
+    }
+
+    pub fn link_status(&self) -> LinkStatus {
+        self.read(|tracker| LinkStatus::new(now(), tracker))
+    }
+
+    /// See [`TransferTracker::link_queues`].
+    pub fn link_queues(&self) -> Vec<u64> {
+        self.read(|tracker| tracker.link_queues(now()))
+    }
+
+    /// The predicted time for the response to a job of this size.
+    pub fn download_time(&self, bytes: u64) -> Duration {
+        self.read(|tracker| tracker.window.download_time(bytes))
     }
 
     /// Returns a receiver that is notified whenever a node's liveness changes.
@@ -72,20 +112,15 @@ impl LivenessMonitor {
     }
 
     pub fn watch(&self, url: NodeUrl) -> NodeWatch {
-        self.step(DetectorInput::Watch(&url));
+        self.detect(DetectorInput::Watch(&url));
         NodeWatch { monitor: self.clone(), url }
-    }
-
-    /// Records that bytes are moving to or from the node.
-    pub fn record_activity(&self, url: &str) {
-        self.step(DetectorInput::Activity(url));
     }
 
     /// Records what the result of a request proves about the node.
     pub fn record_result<T>(&self, url: &str, result: &Result<T, NodeRequestError>) {
         match classify(result) {
-            ProbeOutcome::Response => self.record_activity(url),
-            ProbeOutcome::ConnectionFailed => self.step(DetectorInput::ConnectionFailed(url)),
+            ProbeOutcome::Response => self.detect(DetectorInput::Activity(url)),
+            ProbeOutcome::ConnectionFailed => self.detect(DetectorInput::ConnectionFailed(url)),
             ProbeOutcome::NoResponse => {}
         }
     }
@@ -126,22 +161,54 @@ impl LivenessMonitor {
         result
     }
 
-    fn step(&self, input: DetectorInput<'_>) {
-        let (effects, starts_ticking) = {
-            let mut state = self.0.state.lock();
-            let effects = state.detector.step(now(), input);
-            let starts_ticking = !state.is_ticking && state.detector.is_active();
-            state.is_ticking |= starts_ticking;
-            (effects, starts_ticking)
-        };
+    pub(super) fn read<T>(&self, read: impl FnOnce(&TransferTracker) -> T) -> T {
+        read(&self.0.state.lock().tracker)
+    }
+
+    /// Adds an upload. If it has to wait, the receiver resolves once it may start.
+    pub(super) fn request(&self, demand: Demand) -> (TransferId, Option<oneshot::Receiver<()>>) {
+        let mut state = self.0.state.lock();
+        let (id, effects) = state.tracker.request(now(), demand);
+        let (sender, admission) = (!effects.contains(&TransferEffect::Admitted(id))).then(oneshot::channel).unzip();
+        state.waiting.extend(sender.map(|sender| (id, sender)));
+        self.execute(state, effects);
+        (id, admission)
+    }
+
+    pub(super) fn add_download(&self, node: usize, bytes: u64) -> TransferId {
+        self.0.state.lock().tracker.add_download(now(), node, bytes)
+    }
+
+    pub(super) fn step(&self, input: TransferInput<'_>) {
+        let mut state = self.0.state.lock();
+        if let TransferInput::End(id) = input {
+            state.waiting.remove(&id);
+        }
+        let effects = state.tracker.step(now(), input);
+        self.execute(state, effects);
+    }
+
+    fn detect(&self, input: DetectorInput<'_>) {
+        self.step(TransferInput::Detector(input));
+    }
+
+    fn execute(&self, mut state: MutexGuard<'_, MonitorState>, effects: Vec<TransferEffect>) {
+        let starts_ticking = !state.is_ticking && state.tracker.is_active();
+        state.is_ticking |= starts_ticking;
+        drop(state);
         if starts_ticking {
             self.0.runtime.spawn(tick_while_active(Arc::downgrade(&self.0)));
         }
         for effect in effects {
             match effect {
-                DetectorEffect::Changed => self.0.changes.send_replace(()),
-                DetectorEffect::Probe(url) => {
-                    self.0.runtime.spawn(probe(Arc::downgrade(&self.0), self.0.http.clone(), url));
+                TransferEffect::LivenessChanged => self.0.changes.send_replace(()),
+                TransferEffect::Probe(url, uploads) => {
+                    let limit = if self.is_congested() { CONGESTED_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
+                    self.0.runtime.spawn(probe(Arc::downgrade(&self.0), self.0.http.clone(), url, uploads, limit));
+                }
+                TransferEffect::Admitted(id) => _ = self.0.state.lock().waiting.remove(&id).map(|call| call.send(())),
+                TransferEffect::LinkSample { node, bytes, time } => {
+                    self.0.view.lock().record_progress(now(), node, bytes, time);
                 }
             }
         }
@@ -149,9 +216,9 @@ impl LivenessMonitor {
 
     /// Ticks once, and returns whether more ticks are needed.
     fn tick(&self) -> bool {
-        self.step(DetectorInput::Tick);
+        self.detect(DetectorInput::Tick);
         let mut state = self.0.state.lock();
-        state.is_ticking = state.detector.is_active();
+        state.is_ticking = state.tracker.is_active();
         state.is_ticking
     }
 }
@@ -163,13 +230,29 @@ async fn tick_while_active(monitor: Weak<SharedMonitor>) {
 }
 
 /// Requests `/livez`, which every release serves without credentials, and which a simulated failure silences.
-async fn probe(monitor: Weak<SharedMonitor>, client: reqwest::Client, url: NodeUrl) {
-    // Reading the body returns the connection to the pool.
-    let request =
-        async { http::read_body(http::send(client.get(format!("{url}{}", route::LIVEZ))).await?, 1024).await };
-    let outcome = timeout(PROBE_TIMEOUT, request).await.map_or(ProbeOutcome::NoResponse, |result| classify(&result));
-    if let Some(monitor) = monitor.upgrade() {
-        LivenessMonitor(monitor).step(DetectorInput::ProbeFinished(&url, outcome));
+async fn probe(
+    monitor: Weak<SharedMonitor>,
+    client: reqwest::Client,
+    url: NodeUrl,
+    uploads: Vec<TransferId>,
+    limit: Duration,
+) {
+    let mut request = client.get(format!("{url}{}", route::LIVEZ));
+    if !uploads.is_empty() {
+        request = request.header(UPLOAD_ID, uploads.iter().map(u64::to_string).collect::<Vec<_>>().join(","));
+    }
+    let exchange = async {
+        let response = http::send(request).await?;
+        let report = response.headers().get(UPLOAD_REPORT);
+        let report: Option<UploadReport> = report.and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
+        // Reading the body returns the connection to the pool.
+        http::read_body(response, 1024).await.map(|_| report)
+    };
+    let result = timeout(limit, exchange).await.unwrap_or(Err(NodeRequestError::Timeout(limit)));
+    let Some(monitor) = monitor.upgrade().map(LivenessMonitor) else { return };
+    monitor.detect(DetectorInput::ProbeFinished(&url, classify(&result)));
+    if let Ok(report) = result {
+        monitor.step(TransferInput::Report(&uploads, report.as_ref()));
     }
 }
 

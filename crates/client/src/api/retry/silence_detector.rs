@@ -3,7 +3,7 @@
 //! A node is probed only while a call waits for it and it shows no other sign of life. An unanswered probe alone proves
 //! little, because the client's own link may be saturated. The verdict therefore needs a *witness*: another node that
 //! responded to a probe sent no earlier. The timeout grows with the round trips of both nodes, and time during which
-//! the client itself did not run is not counted.
+//! the client itself did not run is not counted. A congested link loses probes, so it extends the timeout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +28,12 @@ const LOSS_TIMEOUT: Duration = Duration::from_millis(1800);
 
 /// The round trips added to both timeouts. A probe on a new connection needs three: TCP, TLS and HTTP.
 const ROUND_TRIPS: u32 = 3;
+
+/// What congestion adds to [`SILENCE_TIMEOUT`]. TCP repeats a lost handshake after one second.
+const CONGESTION_DELAY: Duration = Duration::from_millis(1200);
+
+/// How long the link counts as congested after the last sign of it.
+const CONGESTION_TTL: Duration = Duration::from_secs(4);
 
 /// How long after the client's last call the detector stops probing and forgets its verdicts.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,6 +63,10 @@ pub(super) enum DetectorInput<'a> {
     /// A call could not connect to the node.
     ConnectionFailed(&'a str),
     ProbeFinished(&'a str, ProbeOutcome),
+    /// A transfer is moving, but slowly.
+    Congestion,
+    /// Probe the node, unless that was done within this interval.
+    Poll(&'a str, Duration),
     Tick,
 }
 
@@ -111,6 +121,15 @@ impl NodeRecord {
         self.latencies[0].min(self.latencies[1])
     }
 
+    /// Returns whether a probe was due.
+    fn start_probe(&mut self, now: MonotonicTime, interval: Duration) -> bool {
+        let is_due = !self.is_probe_open && self.probe_sent_at.is_none_or(|sent_at| now.since(sent_at) >= interval);
+        if is_due {
+            (self.probe_sent_at, self.is_probe_open) = (Some(now), true);
+        }
+        is_due
+    }
+
     fn needs_probes(&self) -> bool {
         let has_unconfirmed_latency = self.latencies[0] > self.latencies[1] + WITNESS_DELAY;
         self.watchers > 0 || self.liveness != Liveness::Live || self.silence.is_some() || has_unconfirmed_latency
@@ -124,17 +143,43 @@ pub(super) struct SilenceDetector {
     nodes: BTreeMap<NodeUrl, NodeRecord>,
     last_tick: MonotonicTime,
     last_call: MonotonicTime,
+    congested_until: MonotonicTime,
 }
 
 impl SilenceDetector {
     pub fn new(configured: &[NodeUrl], probe_interval: Duration) -> Self {
         let record = |url: &NodeUrl| (url.clone(), NodeRecord { is_configured: true, ..NodeRecord::default() });
-        let (last_tick, last_call) = Default::default();
-        SilenceDetector { probe_interval, nodes: configured.iter().map(record).collect(), last_tick, last_call }
+        let (last_tick, last_call, congested_until) = Default::default();
+        SilenceDetector {
+            probe_interval,
+            nodes: configured.iter().map(record).collect(),
+            last_tick,
+            last_call,
+            congested_until,
+        }
     }
 
     pub fn liveness(&self, url: &str) -> Liveness {
         self.nodes.get(url).map_or(Liveness::Live, |node| node.liveness)
+    }
+
+    /// The time of the node's last sign of life.
+    pub fn last_activity(&self, url: &str) -> MonotonicTime {
+        self.nodes.get(url).and_then(|node| node.last_activity).unwrap_or_default()
+    }
+
+    /// The longest round trip to a live node.
+    pub fn round_trip(&self) -> Duration {
+        self.nodes
+            .values()
+            .filter(|node| node.liveness == Liveness::Live)
+            .map(NodeRecord::round_trip)
+            .max()
+            .unwrap_or_default()
+    }
+
+    pub fn is_congested(&self, now: MonotonicTime) -> bool {
+        now < self.congested_until
     }
 
     /// Whether the detector needs ticks.
@@ -163,6 +208,14 @@ impl SilenceDetector {
             DetectorInput::Activity(url) => self.end_silence(now, url, Liveness::Live),
             DetectorInput::ConnectionFailed(url) => self.end_silence(now, url, Liveness::Silent),
             DetectorInput::ProbeFinished(url, outcome) => self.finish_probe(now, url, outcome),
+            DetectorInput::Congestion => {
+                self.congested_until = now + CONGESTION_TTL;
+                Vec::new()
+            }
+            DetectorInput::Poll(url, interval) => {
+                let is_sent = self.nodes.get_mut(url).is_some_and(|node| node.start_probe(now, interval));
+                is_sent.then(|| DetectorEffect::Probe(url.into())).into_iter().collect()
+            }
             DetectorInput::Tick => self.tick(now),
         }
     }
@@ -201,6 +254,7 @@ impl SilenceDetector {
         let witnesses: Vec<FinishedProbe> = self.nodes.values().filter_map(|node| node.last_probe).collect();
         let mut effects = Vec::new();
         let mut needs_witness = false;
+        let delay = if self.is_congested(now) { CONGESTION_DELAY } else { Duration::ZERO };
         for node in self.nodes.values_mut() {
             let Some(silence) = &mut node.silence else {
                 if node.needs_probes() && is_due(node.last_activity) {
@@ -212,9 +266,11 @@ impl SilenceDetector {
             let Silence { since, observed } = *silence;
             // The node's own last probe is never a witness, because it ended before this silence began.
             let witness = witnesses.iter().filter(|probe| probe.sent_at >= since).map(|probe| probe.took).min();
-            let exceeds = |timeout, other: Duration| observed >= timeout + ROUND_TRIPS * node.round_trip().max(other);
+            let exceeds = |timeout: Duration, other| observed >= timeout + ROUND_TRIPS * node.round_trip().max(other);
             let verdict = match node.liveness {
-                Liveness::Live if witness.is_some_and(|took| exceeds(SILENCE_TIMEOUT, took)) => Liveness::Silent,
+                Liveness::Live if witness.is_some_and(|took| exceeds(SILENCE_TIMEOUT + delay, took)) => {
+                    Liveness::Silent
+                }
                 Liveness::Silent if exceeds(LOSS_TIMEOUT, Duration::ZERO) => Liveness::Lost,
                 unchanged => unchanged,
             };
@@ -224,8 +280,7 @@ impl SilenceDetector {
             needs_witness |= verdict == Liveness::Live && observed >= WITNESS_DELAY;
         }
         for (url, node) in &mut self.nodes {
-            if (needs_witness || node.silence.is_some()) && !node.is_probe_open && is_due(node.probe_sent_at) {
-                (node.probe_sent_at, node.is_probe_open) = (Some(now), true);
+            if (needs_witness || node.silence.is_some()) && node.start_probe(now, self.probe_interval) {
                 effects.push(DetectorEffect::Probe(url.clone()));
                 if node.silence.is_none() && is_due(node.last_activity) {
                     node.silence = Some(Silence { since: now, observed: Duration::ZERO });

@@ -26,7 +26,7 @@ pub use request::{ClusterStorage, ImageSource, LinkRecipient, ShareRequest, pars
 
 use super::{SharingError, UserSession};
 
-/// Enough to keep two cores and the network busy. At most this many images are in memory at once.
+/// At most this many images are in memory at once. The client's upload window decides how many of them are being sent.
 const MAX_CONCURRENT_IMAGES: usize = 4;
 
 impl UserSession {

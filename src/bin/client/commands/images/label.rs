@@ -6,15 +6,15 @@ use std::sync::Arc;
 use image_cloud_base::protocol::job::ImageLabel;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::units::parse::integer_parser;
+use image_cloud_client::JobSpec;
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::sharing::output_file::{OutputDestination, truncate_file_name};
-use image_cloud_client::{Cluster, JobSpec};
 use tokio::sync::OnceCell;
 
-use crate::support::batch::run_each;
+use crate::support::batch::transfer_each;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
-use crate::support::image_job::{ImageOutputArguments, run_job, with_slow_notice};
+use crate::support::image_job::{ImageOutputArguments, run_job};
 use crate::support::input_directories::RecursiveArgument;
 use crate::support::input_files::{self, InputImagesArgument};
 use crate::support::report::Reporter;
@@ -63,43 +63,36 @@ pub async fn run(
     let names = to.iter().flat_map(|names| names.split([',', ';']));
     let label = ImageLabel { usernames: names.map(|name| name.trim().to_owned()).collect(), quota: *quota };
     let limits = target.limits();
-    let (anonymous, session) = (OnceCell::<Cluster>::new(), OnceCell::<UserSession>::new());
+    let (cluster, is_reachable, session) = (target.open(None)?, OnceCell::new(), OnceCell::<UserSession>::new());
+    let ping = || is_reachable.get_or_try_init(|| cluster.ping_any());
+    let sign_in = || session.get_or_try_init(|| user.keys.open_with(cluster.clone(), user.user.as_deref()));
     let label_one = async |(input, sink): &(PathBuf, OutputDestination)| {
         let image = input_files::read_original(input, &limits)?;
-        let submit = async |cluster: &Cluster, work: JobSpec| {
-            let job = run_job(input, image.clone(), work, sink, cluster, "labeled");
-            let written = if inputs.len() == 1 { with_slow_notice(cluster, job).await? } else { job.await? };
+        let submit = async |work: JobSpec| {
+            let written = run_job(input, image.clone(), work, sink, &cluster, "labeled").await?;
             Ok::<_, CommandError>(written.report.field("usernames", &label.usernames).field("quota", label.quota))
         };
         if user.user.is_none() && !session.initialized() {
-            match submit(anonymous.get_or_try_init(|| connect(target)).await?, JobSpec::Label(label.clone())).await {
+            ping().await?;
+            match submit(JobSpec::Label(label.clone())).await {
                 // The cluster requires authentication, so retry with a signed request.
                 Err(CommandError { problem: Some(problem), .. }) if problem.code == ProblemCode::Unauthorized => {}
                 result => return result,
             }
         }
-        let session = session.get_or_try_init(|| user.open(target)).await?;
-        submit(&session.cluster, JobSpec::SignedLabel(label.clone(), Arc::new(session.signer().clone()))).await
+        let session = sign_in().await?;
+        submit(JobSpec::SignedLabel(label.clone(), Arc::new(session.signer().clone()))).await
     };
-    if let [single] = &targets[..] {
-        return reporter.print(&label_one(single).await?);
-    }
     // Connect once, so that an unreachable cluster or a wrong passphrase is one error.
-    if user.user.is_none() {
-        anonymous.get_or_try_init(|| connect(target)).await?;
-    } else {
-        session.get_or_try_init(|| user.open(target)).await?;
+    match (targets.len(), &user.user) {
+        (1, _) => {}
+        (_, None) => _ = ping().await?,
+        (_, Some(_)) => _ = sign_in().await?,
     }
-    run_each(&targets, "labeled", reporter, async |item| {
-        label_one(item).await.map_err(|error| error.with_path(&item.0))
+    transfer_each(&targets, "labeled", reporter, &cluster, async |item| {
+        label_one(item).await.map_err(|error| if targets.len() == 1 { error } else { error.with_path(&item.0) })
     })
     .await
-}
-
-async fn connect(target: &ClusterConnectionArguments) -> Result<Cluster, CommandError> {
-    let cluster = target.open(None)?;
-    cluster.ping_any().await?;
-    Ok(cluster)
 }
 
 fn labeled_name(input: &Path) -> PathBuf {

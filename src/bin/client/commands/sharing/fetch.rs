@@ -12,7 +12,7 @@ use image_cloud_client::sharing::{DecryptedInboxItem, UserSession};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use crate::support::batch::run_each;
+use crate::support::batch::transfer_each;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::format_size;
@@ -91,7 +91,7 @@ pub async fn run(
         })?;
         Ok(build_report(offer, *image, &path))
     };
-    run_each(&offers, "fetched", reporter, fetch_one).await
+    transfer_each(&offers, "fetched", reporter, &session.cluster, fetch_one).await
 }
 
 fn build_report(offer: &IncomingOffer, image: ImageId, path: &Path) -> Report {

@@ -13,11 +13,10 @@ use image_cloud_image::PreviewKind;
 use crate::commands::sharing::share_output::SharePrinter;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
-use crate::support::image_job::{
-    ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments, with_slow_notice,
-};
+use crate::support::image_job::{ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments};
 use crate::support::input_directories::RecursiveArgument;
 use crate::support::input_files::{InputImagesArgument, check_single_input, is_pipe};
+use crate::support::progress::{with_slow_notice, with_transfers};
 use crate::support::report::{Reporter, notify};
 use crate::support::seal::{RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs};
 use crate::support::user_identity::UserIdentityArguments;
@@ -119,12 +118,13 @@ pub async fn run(
     request.limits = target.limits();
 
     let session = arguments.user.open(target).await?;
-    let printer = SharePrinter::new(reporter, session.identity.name(), None);
+    let printer = SharePrinter::new(reporter, &session, None);
     let print = |event: ShareEvent<'_>| printer.print(event);
-    let share = session.share_with_events(&images, &request, &print);
+    let share =
+        with_transfers(&printer.bar, &session.cluster, Box::pin(session.share_with_events(&images, &request, &print)));
     // Preparing a large photo for a link can take seconds without any request.
     let is_quick = images.len() == 1 && request.links.is_empty();
-    let outcome = if is_quick { with_slow_notice(&session.cluster, share).await? } else { share.await? };
+    let outcome = if is_quick { with_slow_notice(&printer.bar, &session.cluster, share).await? } else { share.await? };
     let is_stored = outcome.images.last().map(|image| image.is_stored);
     printer.finish(outcome, images.len())?;
     match is_stored {

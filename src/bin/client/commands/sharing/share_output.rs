@@ -5,41 +5,40 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use image_cloud_base::units::format::pluralize;
+use image_cloud_client::Cluster;
 use image_cloud_client::sharing::output_file::OutputDestination;
 use image_cloud_client::sharing::{
-    AlbumRemoval, LinkChange, ShareEvent, ShareFailure, ShareOutcome, SharedImage, SharedLink,
+    AlbumRemoval, LinkChange, ShareEvent, ShareFailure, ShareOutcome, SharedImage, SharedLink, UserSession,
 };
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use crate::support::batch::progress_bar;
 use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::input_files::extension_warning;
 use crate::support::output::{date, format_size};
+use crate::support::progress::{explain_timeout, progress_line, show_count};
 use crate::support::report::{Report, Reporter, warn};
 
 pub struct SharePrinter<'a> {
     reporter: Reporter,
     owner: &'a str,
     album: Option<&'a str>,
-    bar: OnceLock<ProgressBar>,
+    cluster: &'a Cluster,
+    pub bar: ProgressBar,
     print_error: OnceLock<CommandError>,
 }
 
 impl<'a> SharePrinter<'a> {
-    pub fn new(reporter: Reporter, owner: &'a str, album: Option<&'a str>) -> SharePrinter<'a> {
-        SharePrinter { reporter, owner, album, bar: OnceLock::new(), print_error: OnceLock::new() }
+    pub fn new(reporter: Reporter, session: &'a UserSession, album: Option<&'a str>) -> SharePrinter<'a> {
+        let (owner, cluster) = (session.identity.name(), &session.cluster);
+        SharePrinter { reporter, owner, album, cluster, bar: progress_line(), print_error: OnceLock::new() }
     }
 
     pub fn print(&self, event: ShareEvent<'_>) {
         let report = match event {
-            ShareEvent::Progress { done, total } if total > 1 => {
-                let bar = self.bar.get_or_init(|| progress_bar(total));
-                bar.set_length(total as u64);
-                return bar.set_position(done as u64);
-            }
+            ShareEvent::Progress { done, total } => return show_count(&self.bar, done, total),
             ShareEvent::Warning(warning) => {
-                return self.suspend(|| warn(with_user_flag(&warning.to_string(), Some(self.owner))));
+                return self.bar.suspend(|| warn(with_user_flag(&warning.to_string(), Some(self.owner))));
             }
             ShareEvent::Image(image) => self.image_report(image),
             ShareEvent::Link(link) => self.link_report(link),
@@ -47,21 +46,14 @@ impl<'a> SharePrinter<'a> {
             _ => return,
         };
         let report = if self.album.is_some() { report.field("album", self.album) } else { report };
-        if let Err(error) = self.suspend(|| self.reporter.print(&report)) {
+        if let Err(error) = self.bar.suspend(|| self.reporter.print(&report)) {
             self.print_error.get_or_init(|| error);
-        }
-    }
-
-    fn suspend<R>(&self, print: impl FnOnce() -> R) -> R {
-        match self.bar.get() {
-            Some(bar) => bar.suspend(print),
-            None => print(),
         }
     }
 
     /// Removes the progress bar, and fails if anything failed. `input_count` is the number of images given.
     pub fn finish(self, outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
-        self.bar.get().into_iter().for_each(ProgressBar::finish_and_clear);
+        self.bar.finish_and_clear();
         if let Some(error) = self.print_error.into_inner() {
             return Err(error);
         }
@@ -70,7 +62,7 @@ impl<'a> SharePrinter<'a> {
             outcome.failures.iter().filter_map(|failure| failure.image.clone()).collect();
         let has_general_failure = outcome.failures.iter().any(|failure| failure.image.is_none());
         let mut messages = BTreeSet::new();
-        let errors = outcome.failures.into_iter().map(command_error);
+        let errors = outcome.failures.into_iter().map(|failure| explain_timeout(self.cluster, command_error(failure)));
         let mut errors: Vec<CommandError> = errors.filter(|error| messages.insert(error.message.clone())).collect();
         let Some(last) = errors.last().cloned() else { return Ok(()) };
         let summary = if has_general_failure || (errors.len() == 1 && input_count <= 1) {

@@ -13,12 +13,17 @@ struct Environment {
     verdicts: BTreeMap<&'static str, Liveness>,
     overtaken_at: Option<MonotonicTime>,
     budget: Cell<u32>,
+    is_congested: bool,
     random: f64,
 }
 
 impl CallEnvironment for Environment {
     fn liveness(&self, url: &str) -> Liveness {
         self.verdicts.get(url).copied().unwrap_or_default()
+    }
+
+    fn is_congested(&self) -> bool {
+        self.is_congested
     }
 
     fn overtaken_at(&self, _: &str) -> Option<MonotonicTime> {
@@ -106,6 +111,11 @@ impl Call {
             self.step(CallInput::Wake);
         }
         self.now = end;
+        self
+    }
+
+    fn progress(&mut self) -> &mut Call {
+        self.state.record_progress(self.now, self.now);
         self
     }
 
@@ -256,9 +266,38 @@ fn hedge_that_is_redirected_to_the_open_attempt_continues_elsewhere_for_free() {
 fn moving_upload_is_not_hedged() {
     let mut call = hedged_call(1);
     for time in [400, 800, 1200] {
-        call.at(time).state.record_progress(MonotonicTime::from_millis(time));
+        call.at(time).progress();
     }
     assert_eq!(call.at(2000).sent, ["a@0", "b@1700"]);
+}
+
+#[test]
+fn silence_on_a_congested_link_needs_budget_until_the_node_is_lost() {
+    for (budget, hedge) in [(1, "b@2000"), (0, "b@3500")] {
+        let mut call = Call::start(rules(), &[]);
+        (call.environment.is_congested, call.environment.budget) = (true, budget.into());
+        call.at(2000).judge("a", Liveness::Silent).at(3500).judge("a", Liveness::Lost);
+        assert_eq!(call.sent, ["a@0", hedge]);
+    }
+}
+
+#[test]
+fn progress_extends_only_a_stall_timeout() {
+    for (has_stall_timeout, end) in [(false, 30_000), (true, 50_000)] {
+        let mut call = Call::start(RetryRules { has_stall_timeout, ..rules() }, &[]);
+        assert_eq!(call.at(20_000).progress().at(end - 1).failure(), None);
+        assert_eq!(call.at(end).failure().unwrap().1, "timeout");
+    }
+}
+
+#[test]
+fn transfer_that_is_always_interrupted_is_not_repeated_forever() {
+    let mut call = Call::start(RetryRules { has_stall_timeout: true, outlasts_outages: true, ..rules() }, &[]);
+    for (url, round) in ["a", "b", "c", "a"].into_iter().zip(1..) {
+        assert_eq!(call.failure(), None);
+        call.at(round * 20_000).progress().fail(url, NodeRequestError::Broken("reset".into()));
+    }
+    assert_eq!(call.failure().unwrap().1, "connection");
 }
 
 #[test]

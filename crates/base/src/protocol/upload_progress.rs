@@ -1,0 +1,29 @@
+//! How a client learns how much of its uploads has arrived. It labels each upload with a random ID, and lists these IDs
+//! in its liveness probes. Everything travels in headers, so either side works with an older release.
+
+use serde::{Deserialize, Serialize};
+
+/// Request header: a decimal 64-bit ID on an upload, or a comma-separated list of them on a probe.
+pub const UPLOAD_ID: &str = "x-upload-id";
+/// Response header of a probe that lists IDs: an [`UploadReport`].
+pub const UPLOAD_REPORT: &str = "x-upload-report";
+
+/// Further IDs in a probe are ignored.
+pub const MAX_QUERIED_UPLOADS: usize = 256;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UploadReport {
+    /// The received bytes for each ID, or `None` if the node is not handling such a request.
+    pub received: Vec<Option<u64>>,
+    /// Probes need no credentials, so only a client with an open upload learns these.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limits: Option<UploadTimeLimits>,
+}
+
+/// A node's `http.upload_s` and `http.connection_s`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadTimeLimits {
+    pub upload_ms: u64,
+    pub connection_ms: u64,
+}
