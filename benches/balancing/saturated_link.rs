@@ -38,7 +38,7 @@ pub async fn run((name, mbit, bytes): (&str, u32, usize)) {
         NetworkNamespaceCluster::start(Duration::from_millis(1), Path::new(env!("CARGO_BIN_EXE_cloud-node")), "");
     cluster.wait_until_stable().await;
     cluster.limit_control_link(mbit);
-    let (image, mut rates, mut most_uploads) = (photo(bytes), Vec::new(), 0.0_f64);
+    let (image, mut rates, mut max_uploads) = (photo(bytes), Vec::new(), 0.0_f64);
     for clients in CLIENTS {
         let client = cluster.library_client(&NODES);
         let calls = run_closed_loop(0..clients, WARM_UP + DURATION, async |_| {
@@ -57,11 +57,11 @@ pub async fn run((name, mbit, bytes): (&str, u32, usize)) {
         let uploads = calls.iter().map(|call| call.result.1).sum::<usize>() as f64 / (calls.len() - unsent) as f64;
         println!("  {clients:8}{rate:8.2}{percent:9.0}%{failed:8}{unsent:8}{uploads:17.2}");
         rates.push(rate);
-        most_uploads = most_uploads.max(uploads);
+        max_uploads = max_uploads.max(uploads);
     }
     let ratio = rates[2].min(rates[3]) / rates.iter().copied().fold(0.0, f64::max);
     let verdict = format_verdict(&format!("≥ {MIN_THROUGHPUT_RATIO} and ≤ {MAX_UPLOADS_PER_REQUEST}"), || {
-        ratio >= MIN_THROUGHPUT_RATIO && most_uploads <= MAX_UPLOADS_PER_REQUEST
+        ratio >= MIN_THROUGHPUT_RATIO && max_uploads <= MAX_UPLOADS_PER_REQUEST
     });
-    println!("  overload / best: throughput {ratio:.2}; uploads per request {most_uploads:.2}; {verdict}");
+    println!("  overload / best: throughput {ratio:.2}; uploads per request {max_uploads:.2}; {verdict}");
 }

@@ -83,6 +83,18 @@ async fn blob_calls_do_not_wait_for_a_silent_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn blob_upload_leaves_a_dead_connection_to_a_live_node() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    nodes[0].configure(|script| script.uploads = [FakeUploadBehavior::Hang].into());
+    let (request_deadline, attempt_timeout) = (Duration::from_secs(6), Duration::ZERO);
+    let cluster =
+        Cluster::new(ClientSettings { request_deadline, attempt_timeout, ..relaxed_settings(&nodes) }).unwrap();
+    let signer = UserRequestSigner::generate(ClusterId([1; 32])).unwrap();
+    let uploads = join_all((0..16).map(|_| cluster.upload_blob(&signer, Bytes::from_static(b"blob")))).await;
+    assert!(uploads.iter().all(Result::is_ok));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn query_waits_for_a_slow_node_but_not_for_a_silent_one() {
     let nodes: [FakeNode; 2] = start_nodes();
     nodes[0].configure(|script| script.status_delay = Duration::from_millis(2300));

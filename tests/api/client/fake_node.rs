@@ -249,6 +249,10 @@ async fn handle_probe(node: web::Data<FakeNodeHandlerState>) -> &'static str {
 
 async fn handle_blob(node: web::Data<FakeNodeHandlerState>, body: web::Bytes) -> HttpResponse {
     hang_if_scripted(&node).await;
+    let behavior = node.script.lock().unwrap().uploads.pop_front();
+    if matches!(behavior, Some(FakeUploadBehavior::Hang)) {
+        std::future::pending::<()>().await;
+    }
     HttpResponse::Ok().json(BlobRef { hash: FileHash([0; 32]), bytes: body.len() as u64 })
 }
 

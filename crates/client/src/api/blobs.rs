@@ -18,7 +18,10 @@ use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::request_signer::{UserRequestSigner, new_request_id};
-use super::retry::{Demand, Liveness, NodeUrl, Recovery, RetryRules, Transfer, Upload, UploadHooks, select_first};
+use super::retry::{
+    CONNECTION_LIMIT, Demand, Hedging, Liveness, NodeUrl, Recovery, RetryRules, Transfer, Upload, UploadHooks,
+    select_first,
+};
 
 /// The maximum time without data from a live node during a download.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -53,8 +56,10 @@ impl Cluster {
                 Ok(stored)
             }
         };
+        // A connection can die while its node stays reachable, e.g. when this computer's address changes.
+        let hedging = Hedging::OnSilenceOrAfter((rules.deadline / 4).max(self.shared.settings.attempt_timeout));
         let hooks = UploadHooks { upload, better_node: pending().boxed() };
-        self.call_blob_store(RetryRules { deadline, has_stall_timeout, ..rules }, Some(hooks), put).await
+        self.call_blob_store(RetryRules { deadline, hedging, has_stall_timeout, ..rules }, Some(hooks), put).await
     }
 
     /// Downloads the blob of an offer, starting at a byte offset. Tries each node until one has it.
@@ -158,7 +163,13 @@ impl Cluster {
     {
         let nodes = self.shared.urls_from_random_start();
         let result = self.shared.retry.run_with_hooks(rules, &nodes, None, hooks, select_first, send).await;
-        result.map(|(_, response)| response).map_err(|failure| self.call_error(failure))
+        result.map(|(_, response)| response).map_err(|failure| match &failure.error {
+            // The nodes did respond, so the usual advice would be wrong.
+            NodeRequestError::Broken(cause) if cause.contains(CONNECTION_LIMIT) => {
+                ClientError::Exchange { address: nodes.join(", "), source: failure.error }
+            }
+            _ => self.call_error(failure),
+        })
     }
 }
 

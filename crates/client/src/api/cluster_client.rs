@@ -119,7 +119,7 @@ impl Cluster {
 
     /// Returns the progress and the rates of the transfers of this client and its clones.
     pub fn link_status(&self) -> LinkStatus {
-        self.shared.retry.monitor.link_status()
+        self.shared.retry.monitor.link_status(self.has_stall_timeout)
     }
 
     /// Returns how many image jobs a batch should keep open: two per known worker, but from 4 to 16, to bound memory.

@@ -20,9 +20,10 @@ const MAX_JSON_BYTES: u64 = 8 * 1024 * 1024;
 const MAX_PROBLEM_BYTES: u64 = 64 * 1024;
 /// Timeout for the TCP and TLS handshakes. Calls fail over from a silent node much sooner.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Shorter than the nodes' idle timeout of 75 s.
+pub(super) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Builds the shared HTTP client. It bounds the number of idle connections and closes them after 30 s, before the
-/// node's 75 s idle timeout.
+/// Builds the shared HTTP client. It bounds the number of idle connections.
 pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, ClientError> {
     let setup_error = |error: &dyn std::fmt::Display| ClientError::Setup(error.to_string());
     Client::builder()
@@ -34,7 +35,7 @@ pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, Cli
         .tcp_nodelay(true)
         .connect_timeout(CONNECT_TIMEOUT)
         .connector_layer(MapFutureLayer::new(closed_ports::fail_if_closed))
-        .pool_idle_timeout(Duration::from_secs(30))
+        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
         // A smaller pool would close connections that the next burst of uploads has to reopen.
         .pool_max_idle_per_host(settings.upload_limit.max(128))
         .build()

@@ -190,7 +190,7 @@ impl fmt::Display for JobError {
         if let (NodeRequestError::Timeout(limit), []) = (&self.last, &self.attempts[..]) {
             return write!(
                 formatter,
-                "not sent within {} ms: earlier jobs occupied the network link",
+                "no upload started within {} ms: earlier jobs occupied the network link",
                 limit.as_millis()
             );
         }

@@ -14,8 +14,10 @@ use crate::support::report::warn;
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// After this long, a notice explains why the command is still waiting, unless a slow transfer does.
+/// After this long, a notice explains why the command is still waiting.
 const SLOW_NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// The same after a slow transfer has last moved, because pauses are normal on a congested link.
+const STALL_NOTICE_DELAY: Duration = Duration::from_secs(12);
 
 /// Returns a progress line, which is empty until it has a count or a message, and hidden without a terminal.
 pub fn progress_line() -> ProgressBar {
@@ -74,10 +76,10 @@ fn describe(link: &LinkStatus) -> String {
 
 async fn print_if_stalled(bar: &ProgressBar, cluster: &Cluster) -> Infallible {
     // Counting intervals leaves out the time in which the command has blocked the thread, e.g. for a passphrase.
-    let mut waited = Duration::ZERO;
-    while waited < SLOW_NOTICE_DELAY || cluster.link_status().is_congested {
+    let mut delay = SLOW_NOTICE_DELAY;
+    while !delay.is_zero() {
         sleep(REFRESH_INTERVAL).await;
-        waited += REFRESH_INTERVAL;
+        delay = if cluster.link_status().is_congested { STALL_NOTICE_DELAY } else { delay - REFRESH_INTERVAL };
     }
     let reports = timeout(SLOW_NOTICE_DELAY, cluster.status()).await.unwrap_or_default();
     let unreachable_nodes = reports.iter().filter(|report| report.result.is_err());
@@ -93,6 +95,9 @@ async fn print_if_stalled(bar: &ProgressBar, cluster: &Cluster) -> Infallible {
         true => format!(" ({}{unreachable_note})", ClusterOverview::from_reports(&reports).heading()),
         false => String::new(),
     };
-    bar.suspend(|| warn(format!("no response yet; waiting until the timeout expires{cluster_state}")));
+    // On a slow link, the transfer may have started only during the status query.
+    if !cluster.link_status().is_congested {
+        bar.suspend(|| warn(format!("no response yet; waiting until the timeout expires{cluster_state}")));
+    }
     std::future::pending().await
 }

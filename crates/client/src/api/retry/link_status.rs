@@ -4,6 +4,7 @@ use image_cloud_base::time::MonotonicTime;
 use image_cloud_base::units::format::format_rate;
 
 use super::transfers::TransferTracker;
+use super::window::Room;
 
 /// A snapshot of a client's transfers.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -24,14 +25,15 @@ pub struct LinkStatus {
 }
 
 impl LinkStatus {
-    pub(super) fn new(now: MonotonicTime, tracker: &TransferTracker) -> LinkStatus {
+    /// Trying another lane often means waiting, so that counts as room only for uploads that `can_wait`.
+    pub(super) fn new(now: MonotonicTime, tracker: &TransferTracker, can_wait: bool) -> LinkStatus {
         LinkStatus {
             uploaded: tracker.nodes.iter().map(|node| node.uploaded).sum(),
             downloaded: tracker.nodes.iter().map(|node| node.downloaded).sum(),
             upload_rate: tracker.window.up.rate(),
             download_rate: tracker.window.down.rate(),
             is_congested: tracker.detector.is_congested(now),
-            has_room: tracker.has_room(),
+            has_room: tracker.has_room() && (can_wait || tracker.window.room() != Some(Room::UntriedLane)),
         }
     }
 

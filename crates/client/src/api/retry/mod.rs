@@ -37,5 +37,5 @@ pub(crate) use driver::{RetryDriver, UploadHooks, select_first};
 pub use link_status::LinkStatus;
 pub(crate) use monitor::LivenessMonitor;
 pub(crate) use silence_detector::{Liveness, NodeUrl};
-pub(crate) use upload::{Transfer, Upload};
+pub(crate) use upload::{CONNECTION_LIMIT, Transfer, Upload};
 pub(crate) use window::Demand;

@@ -92,8 +92,8 @@ impl LivenessMonitor {
         self.read(|tracker| tracker.has_older_node)
     }
 
-    pub fn link_status(&self) -> LinkStatus {
-        self.read(|tracker| LinkStatus::new(now(), tracker))
+    pub fn link_status(&self, can_wait: bool) -> LinkStatus {
+        self.read(|tracker| LinkStatus::new(now(), tracker, can_wait))
     }
 
     /// See [`TransferTracker::link_queues`].

@@ -257,7 +257,7 @@ impl TransferTracker {
             TransferInput::Start(id, node) => self.start(now, id, node),
             TransferInput::Buffered(id, bytes) => {
                 let transfer = self.update(id, |transfer| {
-                    (transfer.buffered, transfer.first_buffered_at) = (bytes, transfer.first_buffered_at.or(Some(now)))
+                    (transfer.buffered, transfer.first_buffered_at) = (bytes, transfer.first_buffered_at.or(Some(now)));
                 });
                 if transfer.phase == Phase::Uploading && transfer.first_buffered_at <= Some(now - BUFFER_FILL_WINDOW) {
                     self.record_progress(now, id, 0, now);

@@ -17,13 +17,17 @@ use super::transfers::{Phase, TransferId, TransferInput};
 use super::upload_body::upload_body;
 use super::window::Demand;
 use crate::api::error::NodeRequestError;
+use crate::api::http::POOL_IDLE_TIMEOUT;
+
+/// The setting that an error names if a node has probably closed the connection for its age.
+pub(crate) const CONNECTION_LIMIT: &str = "http.connection_s";
 
 #[derive(Default)]
 struct CallTransfers {
     open: Vec<TransferId>,
     /// How long the node may need for a complete upload before the call starts to stall.
     processing_time: Duration,
-    /// When a transfer of the call last moved.
+    /// When a transfer of the call last moved, or was still within `processing_time`.
     moved_at: MonotonicTime,
     /// The last time at which the call was not stalled.
     active_at: MonotonicTime,
@@ -36,13 +40,11 @@ impl CallTransfers {
     fn refresh(&mut self, monitor: &LivenessMonitor) {
         monitor.read(|tracker| {
             for transfer in self.open.iter().map(|id| tracker.get(*id)) {
-                self.moved_at = self.moved_at.max(transfer.moved_at);
-                self.active_at = self.active_at.max(match transfer.phase {
-                    Phase::Waiting => tracker.moved_at,
-                    Phase::Admitted => transfer.link_moved_at,
-                    Phase::AtNode => now().min(transfer.moved_at + self.processing_time),
-                    Phase::Uploading | Phase::Downloading => transfer.moved_at,
-                });
+                let allowance = if transfer.phase == Phase::AtNode { self.processing_time } else { Duration::ZERO };
+                self.moved_at = self.moved_at.max(now().min(transfer.moved_at + allowance));
+                let link_moved_at =
+                    if transfer.phase == Phase::Waiting { tracker.moved_at } else { transfer.link_moved_at };
+                self.active_at = self.active_at.max(self.moved_at).max(link_moved_at);
             }
         });
     }
@@ -94,7 +96,10 @@ impl Transfer {
             let rate = format_rate(state.arrived as f64 / time.as_secs_f64().max(0.001));
             format!("with {} of {} transferred at {rate}", format_size(state.arrived), format_size(state.total))
         };
-        let limit = limit.filter(|limit| now().since(state.started_at) >= *limit && state.phase != Phase::AtNode);
+        // A connection from the pool may have been near its end.
+        let age = now().since(state.started_at);
+        let limit =
+            limit.filter(|limit| age + POOL_IDLE_TIMEOUT >= *limit && (1..state.total).contains(&state.arrived));
         match (error, limit) {
             (NodeRequestError::Refused(mut problem), _)
                 if problem.code == ProblemCode::TooSlow && problem.detail.ends_with("(http.upload_s)") =>
@@ -103,7 +108,7 @@ impl Transfer {
                 NodeRequestError::Refused(problem)
             }
             (NodeRequestError::Broken(_), Some(limit)) => NodeRequestError::Broken(format!(
-                "the transfer exceeded http.connection_s ({}), {}; hint: raise http.connection_s on the nodes",
+                "the transfer probably exceeded {CONNECTION_LIMIT} ({}), {}; hint: raise it on the nodes",
                 format_duration(limit),
                 progress()
             )),

@@ -23,7 +23,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::input_directories::RecursiveArgument;
 use crate::support::input_files::is_pipe;
 use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
-use crate::support::progress::with_transfers;
+use crate::support::progress::{show_count, with_transfers};
 use crate::support::report::{Reporter, notify, warn};
 use crate::support::seal::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::user_identity::UserIdentityArguments;
@@ -127,6 +127,7 @@ pub async fn run(
     }
     let name = existing.map_or(name, |album| album.name);
     let printer = SharePrinter::new(reporter, &session, Some(&name));
+    show_count(&printer.bar, 0, edit.add.len());
     let edit_album = Box::pin(async { session.edit_album(&name, &edit, &|event| printer.print(event)).await });
     let outcome = with_transfers(&printer.bar, &session.cluster, edit_album).await?;
     let is_silent = outcome.images.is_empty() && outcome.links.is_empty() && outcome.removals.is_empty();

@@ -16,7 +16,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::image_job::{ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments};
 use crate::support::input_directories::RecursiveArgument;
 use crate::support::input_files::{InputImagesArgument, check_single_input, is_pipe};
-use crate::support::progress::{with_slow_notice, with_transfers};
+use crate::support::progress::{show_count, with_slow_notice, with_transfers};
 use crate::support::report::{Reporter, notify};
 use crate::support::seal::{RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs};
 use crate::support::user_identity::UserIdentityArguments;
@@ -119,6 +119,7 @@ pub async fn run(
 
     let session = arguments.user.open(target).await?;
     let printer = SharePrinter::new(reporter, &session, None);
+    show_count(&printer.bar, 0, images.len());
     let print = |event: ShareEvent<'_>| printer.print(event);
     let share =
         with_transfers(&printer.bar, &session.cluster, Box::pin(session.share_with_events(&images, &request, &print)));

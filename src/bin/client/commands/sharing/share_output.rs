@@ -61,6 +61,16 @@ impl<'a> SharePrinter<'a> {
         let failed_images: BTreeSet<String> =
             outcome.failures.iter().filter_map(|failure| failure.image.clone()).collect();
         let has_general_failure = outcome.failures.iter().any(|failure| failure.image.is_none());
+        if has_general_failure
+            && input_count > outcome.images.len().max(1)
+            && outcome.links.is_empty()
+            && !self.reporter.is_json
+        {
+            warn(format!(
+                "stopped after {} of {input_count} images; hint: share the others again",
+                outcome.images.len()
+            ));
+        }
         let mut messages = BTreeSet::new();
         let errors = outcome.failures.into_iter().map(|failure| explain_timeout(self.cluster, command_error(failure)));
         let mut errors: Vec<CommandError> = errors.filter(|error| messages.insert(error.message.clone())).collect();
