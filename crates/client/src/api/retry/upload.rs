@@ -91,15 +91,17 @@ impl Transfer {
     /// Adds the measured rate and the setting to an error that a node's time limit has caused.
     pub fn explain(&self, error: NodeRequestError) -> NodeRequestError {
         let (state, limit) = self.monitor.read(|tracker| (tracker.get(self.id), tracker.connection_limit));
+        let link = self.monitor.link_status(false);
         let time = state.moved_at.since(state.phase_started_at);
         let progress = || {
-            let rate = format_rate(state.arrived as f64 / time.as_secs_f64().max(0.001));
+            let own_rate = (state.arrived > 0).then(|| state.arrived as f64 / time.as_secs_f64().max(0.001));
+            let rate = format_rate(own_rate.or(link.upload_rate).unwrap_or(0.0));
             format!("with {} of {} transferred at {rate}", format_size(state.arrived), format_size(state.total))
         };
         // A connection from the pool may have been near its end.
         let age = now().since(state.started_at);
-        let limit =
-            limit.filter(|limit| age + POOL_IDLE_TIMEOUT >= *limit && (1..state.total).contains(&state.arrived));
+        let limit = limit
+            .filter(|limit| age + POOL_IDLE_TIMEOUT >= *limit && link.is_congested && state.phase != Phase::AtNode);
         match (error, limit) {
             (NodeRequestError::Refused(mut problem), _)
                 if problem.code == ProblemCode::TooSlow && problem.detail.ends_with("(http.upload_s)") =>
