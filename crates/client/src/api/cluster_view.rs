@@ -294,8 +294,10 @@ impl ClusterView {
         let (node, total) = (&mut self.nodes[job.node], now.since(job.opened_at));
         self.freed_node = Some(job.node);
         let pace = total * 2 / (job.concurrency + node.open.len() as u32);
-        if node.link.progress_at <= job.opened_at {
-            node.link.record_transfer(now, job.size.bytes, total.saturating_sub(at_node), pace);
+        let in_transit = total.saturating_sub(at_node);
+        // A much faster job shows that the last progress was held up by a pause, and not by the link.
+        if node.link.progress_at <= job.opened_at || node.link.is_much_faster(now, in_transit / 2, job.size.bytes) {
+            node.link.record_transfer(now, job.size.bytes, in_transit, pace);
         }
         self.assume_fastest_link(now);
     }
@@ -363,6 +365,8 @@ impl ClusterView {
             (jobs, work) = (jobs.saturating_add(1), work.saturating_add(earlier.0));
         }
         (ahead.backlog.jobs, ahead.backlog.work, ahead.extra_load) = (jobs, JobWork(work), NodeLoad::default());
+        // The upload is over, and moving the job is no cure for one slow measurement.
+        ahead.link.micros_per_mb = ahead.link.micros_per_mb.min(node.link.assumed_micros_per_mb);
         // A job that has a worker stays, unless its node is silent.
         let remaining = match jobs >= ahead.workers {
             true => self.model().predict(&ahead, job.size).completion,

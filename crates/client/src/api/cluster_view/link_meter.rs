@@ -85,12 +85,16 @@ impl LinkMeter {
         is_slower
     }
 
+    pub fn is_much_faster(&self, now: MonotonicTime, time: Duration, bytes: u64) -> bool {
+        self.slowdown(now, time, bytes) < 1.0 / CHANGE_FACTOR
+    }
+
     fn slowdown(&self, now: MonotonicTime, time: Duration, bytes: u64) -> f64 {
         time.as_secs_f64() / self.estimate(now, Duration::ZERO).transfer_time(bytes)
     }
 
     fn record(&mut self, now: MonotonicTime, time: Duration, bytes: u64) {
-        if now < self.progress_at + WINDOW && self.slowdown(now, time, bytes) < 1.0 / CHANGE_FACTOR {
+        if now < self.progress_at + WINDOW && self.is_much_faster(now, time, bytes) {
             self.transfers.0.clear();
         }
         self.transfers.push(now, (time, bytes));

@@ -18,7 +18,7 @@ pub struct LinkStatus {
     pub upload_rate: Option<f64>,
     /// Bytes per second during recent downloads.
     pub download_rate: Option<f64>,
-    /// Whether a transfer has recently taken longer than half a second.
+    /// Whether a transfer has recently taken longer than half a second, while few others finished.
     pub is_congested: bool,
     /// Whether another upload would probably start without waiting.
     pub has_room: bool,

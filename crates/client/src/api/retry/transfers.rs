@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use image_cloud_base::protocol::upload_progress::{MAX_QUERIED_UPLOADS, UploadReport};
@@ -24,6 +24,10 @@ const BUFFER_FILL_WINDOW: Duration = Duration::from_millis(100);
 
 /// A transfer that is still moving at this age shows that the link is congested.
 const SLOW_TRANSFER: Duration = Duration::from_millis(500);
+
+/// While this many responses arrive within this time, live nodes show signs of life without probes. A slow transfer is
+/// then no reason to delay a failover, and is often caused by busy processors.
+const FREQUENT_RESPONSES: (usize, Duration) = (45, Duration::from_secs(3));
 
 /// A transfer that has not moved for this long, although its node responds, is not waiting for the link.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -177,6 +181,7 @@ pub(super) struct TransferTracker {
     open: BTreeMap<TransferId, TransferState>,
     last_id: TransferId,
     busy_at: MonotonicTime,
+    recent_responses: VecDeque<MonotonicTime>,
     effects: Vec<TransferEffect>,
 }
 
@@ -195,6 +200,7 @@ impl TransferTracker {
             open: BTreeMap::new(),
             last_id: first_id,
             busy_at: MonotonicTime::default(),
+            recent_responses: VecDeque::new(),
             effects: Vec::new(),
         }
     }
@@ -233,7 +239,8 @@ impl TransferTracker {
     pub fn may_be_moving(&self, now: MonotonicTime, id: TransferId) -> bool {
         let transfer = self.get(id);
         transfer.phase != Phase::AtNode
-            && (self.detector.is_congested(now) || now < transfer.moved_at + self.probe_interval)
+            && (self.detector.is_congested(now)
+                || now < transfer.moved_at + self.probe_interval + transfer.upload_time.min(SLOW_TRANSFER))
     }
 
     /// Adds an upload, which waits for [`TransferEffect::Admitted`].
@@ -265,6 +272,8 @@ impl TransferTracker {
             }
             TransferInput::Report(ids, report) => self.record_report(now, ids, report),
             TransferInput::Response { id, bytes, queue, work } => {
+                self.recent_responses.truncate(FREQUENT_RESPONSES.0 - 1);
+                self.recent_responses.push_front(now);
                 let transfer = self.get(id);
                 if transfer.phase == Phase::Uploading {
                     self.record_progress(now, id, transfer.total, now - queue - work);
@@ -406,7 +415,10 @@ impl TransferTracker {
         });
         self.step_detector(now, DetectorInput::Activity(&url));
         if !transfer.was_suspended && arrived_at.since(transfer.phase_started_at) >= SLOW_TRANSFER {
-            self.step_detector(now, DetectorInput::Congestion);
+            let oldest = self.recent_responses.get(FREQUENT_RESPONSES.0 - 1);
+            if oldest.is_none_or(|time| now.since(*time) > FREQUENT_RESPONSES.1) {
+                self.step_detector(now, DetectorInput::Congestion);
+            }
             self.window.record_saturation(now);
         }
     }

@@ -140,6 +140,21 @@ fn small_jobs_do_not_make_the_link_seem_too_slow_for_a_large_one() {
 }
 
 #[test]
+fn slow_transfer_delays_failover_only_while_responses_are_rare() {
+    for (other_jobs, is_congested) in [(3, true), (100, false)] {
+        let mut tracker = tracker();
+        let slow = tracker.add_download(START, 0, 1000);
+        for _ in 0..other_jobs {
+            let id = request(&mut tracker, START, 1000);
+            tracker.step(START, TransferInput::Response { id, bytes: 0, queue: Duration::ZERO, work: Duration::ZERO });
+            tracker.step(START, TransferInput::End(id));
+        }
+        tracker.step(at(600), TransferInput::Received(slow, 500));
+        assert_eq!(tracker.detector.is_congested(at(600)), is_congested);
+    }
+}
+
+#[test]
 fn only_an_upload_that_has_arrived_or_whose_node_has_failed_leaves_the_window() {
     let report = |bytes| UploadReport { received: vec![Some(bytes)], limits: None };
     let (part, whole) = (report(16_000), report(1_000_000));
