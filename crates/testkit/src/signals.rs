@@ -16,10 +16,18 @@ pub enum Signal {
     CONT,
 }
 
-/// Sends a signal to a running process.
+/// Sends a signal to a running process. On Linux, `STOP` returns once it has taken effect: the process's other threads
+/// keep serving requests until the one that received the signal is scheduled.
 #[cfg(unix)]
 pub fn send_signal(pid: u32, signal: Signal) {
     rustix::process::kill_process(rustix::process::Pid::from_raw(pid as i32).unwrap(), signal).unwrap();
+    if signal == Signal::STOP {
+        crate::wait::eventually("the process has stopped", || {
+            let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+            let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+            states.all(|state| [") T ", ") Z "].iter().any(|stopped| state.contains(stopped))).then_some(())
+        });
+    }
 }
 
 /// Sends a signal to a running process.
