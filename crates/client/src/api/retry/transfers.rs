@@ -182,6 +182,8 @@ pub(super) struct TransferTracker {
     last_id: TransferId,
     busy_at: MonotonicTime,
     recent_responses: VecDeque<MonotonicTime>,
+    /// How long the last complete upload took. A new client assumes a slow link.
+    last_upload_time: Duration,
     effects: Vec<TransferEffect>,
 }
 
@@ -201,6 +203,7 @@ impl TransferTracker {
             last_id: first_id,
             busy_at: MonotonicTime::default(),
             recent_responses: VecDeque::new(),
+            last_upload_time: STALL_TIMEOUT,
             effects: Vec::new(),
         }
     }
@@ -235,11 +238,13 @@ impl TransferTracker {
         queues
     }
 
-    /// On a congested link, a transfer may be moving without a recent sign of it.
+    /// A transfer may be moving without a recent sign of it: on a congested link, and while it may be causing the
+    /// congestion that delays its first report.
     pub fn may_be_moving(&self, now: MonotonicTime, id: TransferId) -> bool {
         let transfer = self.get(id);
         transfer.phase != Phase::AtNode
             && (self.detector.is_congested(now)
+                || now < transfer.started_at + self.last_upload_time.min(STALL_TIMEOUT)
                 || now < transfer.moved_at + self.probe_interval + transfer.upload_time.min(SLOW_TRANSFER))
     }
 
@@ -404,6 +409,9 @@ impl TransferTracker {
         };
         direction.record_delivery(bytes);
         (*node_bytes, self.moved_at) = (*node_bytes + bytes, now);
+        if transfer.phase == Phase::Uploading && transfer.arrived + bytes == transfer.total {
+            self.last_upload_time = arrived_at.since(transfer.started_at);
+        }
         let url = node.url.clone();
         self.update(id, |transfer| {
             transfer.arrived += bytes;

@@ -155,6 +155,20 @@ fn slow_transfer_delays_failover_only_while_responses_are_rare() {
 }
 
 #[test]
+fn unreported_upload_counts_as_moving_unless_the_link_is_known_to_be_fast() {
+    for (earlier_upload_ms, is_moving) in [(None, true), (Some(900), true), (Some(20), false)] {
+        let mut tracker = tracker();
+        if let Some(ms) = earlier_upload_ms {
+            let id = request(&mut tracker, START, 220_000);
+            tracker.step(at(ms), TransferInput::Response { id, bytes: 0, queue: Duration::ZERO, work: Duration::ZERO });
+            tracker.step(at(ms), TransferInput::End(id));
+        }
+        let id = request(&mut tracker, at(20_000), 220_000);
+        assert_eq!(tracker.may_be_moving(at(20_400), id), is_moving, "{earlier_upload_ms:?}");
+    }
+}
+
+#[test]
 fn only_an_upload_that_has_arrived_or_whose_node_has_failed_leaves_the_window() {
     let report = |bytes| UploadReport { received: vec![Some(bytes)], limits: None };
     let (part, whole) = (report(16_000), report(1_000_000));
