@@ -49,7 +49,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "daemon",
         ],
     ),
-    ("client", &["api", "jobs keystore observe", "sharing", "p2p node_runner", "joining web"]),
+    ("client", &["api latency", "jobs keystore observe", "sharing", "p2p node_runner", "joining web"]),
     (
         "demo",
         &[
@@ -81,7 +81,7 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("rcgen::", &["base/config/secrets/certificate_authority"]),
     ("tokio_rustls::", &["node/transport/tls"]),
     ("indicatif::", &["demo"]),
-    ("hdrhistogram::", &["demo", "client/web/dashboard/run_totals"]),
+    ("hdrhistogram::", &["demo", "client/latency"]),
     ("sysinfo::", &["node/actor/process_stats", "node/transport/lan_addresses", "demo"]),
     ("toml::", &["base/config", "demo", "node/data_dir"]),
     ("png::", &["image"]),
@@ -131,6 +131,7 @@ const PURE_MODULES: &[&str] = &[
     "client/sharing/albums/record",
     "demo/cluster/clock_offset",
     "demo/cluster/history",
+    "demo/cluster/usage",
     "demo/analyze",
 ];
 

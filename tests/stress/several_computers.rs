@@ -197,7 +197,7 @@ fn sweep_from_three_machines_reports_all_their_requests() {
         with_three_laptops(|[first, mut second, mut third]| {
             second.start(ASSIST, "");
             third.start(ASSIST, "");
-            let load = "--clients 4 --rate 20 --duration 2s --warm-up 500ms --images photos --out out";
+            let load = "--clients 4 --rate 20 --duration 2s --warm-up 500ms --timeout 8s --images photos --out out";
             first.run(&format!("demo --attach --machines 3 --down 2,0 {load} --threshold p50<1m"), "").expect_success();
             assert_eq!([second.wait_for_exit(), third.wait_for_exit()], [Some(0); 2]);
             for (run, down) in [("out/run-1-down-2", 2), ("out/run-2-down-0", 0)] {

@@ -23,6 +23,7 @@ mod deprecated;
 pub mod jobs;
 pub mod joining;
 pub mod keystore;
+pub mod latency;
 pub mod node_runner;
 pub mod observe;
 pub mod p2p;

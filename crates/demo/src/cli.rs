@@ -1,19 +1,15 @@
 //! The demo's entry point: parses the command line, and dispatches to a subcommand, a single run or a sweep.
-//!
-//! [`DemoArguments`] describes one run. The command line also accepts lists, so it is parsed twice: once as typed, and
-//! then as the flags of each single run, which validates every combination before anything starts.
 
 mod flags;
 mod local_nodes;
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
-use image_cloud_base::cli::{format_error, run_generator, with_generators};
+use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
+use image_cloud_base::cli::{format_error, format_warning, run_generator, with_generators};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 use image_cloud_base::logging::filters_from_env;
 use image_cloud_base::platform::process::raise_open_file_limit;
@@ -21,16 +17,17 @@ use image_cloud_base::thread_scheduling;
 use image_cloud_base::time::unix_millis;
 use tokio::runtime::Runtime;
 
-use self::flags::{REPEAT, flag};
+use self::flags::REPEAT;
 use crate::cluster::local_cluster::{NODE_ARGUMENT, run_as_node};
+use crate::cluster::node_settings::NodeSettings;
 use crate::console::interrupt;
-use crate::console::progress::ProgressBarVisibility;
-use crate::load::verification_workers::ResponseVerifyMode;
+use crate::load::host_info::host_info;
 use crate::merge::{self, MergeArguments};
-use crate::run::options::{DemoArguments, DemoRunOptions, DemoSubcommand};
+use crate::run::options::{DemoArguments, DemoSubcommand, FailureInjectionMode};
 use crate::run::setup::SetupError;
-use crate::sweep::child::WITH_PARENT;
-use crate::sweep::plan::{Axis, SweepPlan};
+use crate::run::spec::RunSpec;
+use crate::sweep::axis::Axis;
+use crate::sweep::plan::SweepPlan;
 use crate::sweep::{self, Sweep};
 use crate::{compare_runs, lesson, run, team, tour};
 
@@ -64,7 +61,9 @@ pub fn main() -> ExitCode {
 }
 
 fn command() -> Command {
-    with_generators(flags::with_lists(DemoArguments::command()).subcommand(MergeArguments::command()))
+    let about = DemoArguments::command().get_about().cloned().unwrap_or_default();
+    let command = RunSpec::augment_args(Command::new("demo")).about(about);
+    with_generators(flags::with_lists(command).subcommand(MergeArguments::command()))
 }
 
 fn runtime() -> Runtime {
@@ -92,34 +91,33 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
 }
 
 fn run_load_test(matches: &ArgMatches) -> Result<u8> {
-    let is_child = matches.get_flag(WITH_PARENT);
-    if let Some(warning) = flags::ambiguity_warning(matches) {
-        eprintln!("{warning}");
+    if let Some(spec) = sweep::child::inherited_spec()? {
+        return execute(LoadTest::Single(Box::new(spec)), true);
     }
+    flags::ambiguity_warning(matches).inspect(|warning| eprintln!("{warning}"));
     // Keep the seed short so that it is easy to retype.
     let load_test = plan_load_test(matches, (unix_millis() ^ (u64::from(std::process::id()) << 8)) % 1_000_000)?;
     if let Some(out) = matches.get_one::<PathBuf>("out") {
         sweep::check_not_overwritten(out)?;
     }
-    if !is_child
-        && !matches.contains_id("attach")
-        && let Some(notice) = local_nodes::running_notice()
-    {
-        eprintln!("{notice}");
+    if !matches.contains_id("attach") {
+        local_nodes::running_notice().inspect(|notice| eprintln!("{notice}"));
     }
+    execute(load_test, false)
+}
+
+fn execute(load_test: LoadTest, is_child: bool) -> Result<u8> {
     // The client actors run on this thread; their requests run on the runtime's worker threads.
     actix::System::with_tokio_rt(runtime).block_on(async {
         // The child of a sweep stops when its stdin closes.
         let signals = if is_child { interrupt::listen_with_parent() } else { interrupt::listen() };
         let signals = &signals.context("cannot install the Ctrl-C handler")?;
         match load_test {
-            LoadTest::Single(options) if options.arguments.conditions.team.machines > Some(1) => {
-                team::lead(*options, signals).await
+            LoadTest::Single(spec) if spec.arguments.conditions.team.assist => team::assist(&spec, signals).await,
+            LoadTest::Single(spec) if spec.arguments.conditions.team.machines > Some(1) => {
+                team::lead(&spec, signals).await
             }
-            LoadTest::Single(options) => run::run(*options, signals).await,
-            LoadTest::Assist(flags) => {
-                team::assist(|plan| resolve([flags.clone(), plan].concat(), 0), matches.get_one("team"), signals).await
-            }
+            LoadTest::Single(spec) => run::run(&spec, signals).await,
             LoadTest::Sweep(sweep) => sweep::run(&sweep, signals).await,
         }
     })
@@ -127,90 +125,49 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
 
 #[derive(Debug)]
 enum LoadTest {
-    Single(Box<DemoRunOptions>),
+    Single(Box<RunSpec>),
     Sweep(Box<Sweep>),
-    /// The flags that describe this machine. Another machine supplies the rest.
-    Assist(Vec<OsString>),
+}
+
+/// Completes the parsed options with the configuration or the attached cluster.
+fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
+    let is_given =
+        |id: &str| matches.try_contains_id(id).is_ok() && matches.value_source(id) == Some(ValueSource::CommandLine);
+    let mut spec = RunSpec { is_key_optional: !is_given("verify"), ..RunSpec::from_arg_matches(matches)? };
+    if let Some(id) = spec.shared().keys().find(|id| is_given("assist") && is_given(id)) {
+        let flag = id.replace('_', "-");
+        return Err(usage_error(format!("--assist cannot be used with --{flag}; hint: set it on the first machine")));
+    }
+    if is_given("attach") {
+        local_nodes::complete_attach(&mut spec.arguments)?;
+        return Ok(spec);
+    }
+    let (configured, mut warnings) = NodeSettings::load(|name| std::env::var(name).ok()).map_err(usage_error)?;
+    if !is_given("failures") && !is_given("down") {
+        spec.arguments.failures = configured.failures.random.then_some(FailureInjectionMode::Random);
+        if !configured.failures.random && configured.failures != Default::default() {
+            warnings.push("the [failures] settings have no effect; hint: add --failures random".to_owned());
+        }
+    }
+    warnings.iter().for_each(|warning| eprintln!("{}", format_warning(warning)));
+    Ok(RunSpec { configured, ..spec })
 }
 
 /// Validates the command line. Uses `fresh_seed` if no seed is given.
 fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
-    let is_given = |id: &str| matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
-    let lists = Axis::ALL.map(|axis| (axis, flags::axis_values(matches, axis)));
-    let (swept, fixed): (Vec<_>, Vec<_>) = lists.into_iter().partition(|(_, values)| values.len() > 1);
+    let mut spec = parse_spec(matches)?;
+    let seed_flag = spec.arguments.seed.is_none().then(|| ["--seed".into(), fresh_seed.to_string().into()]);
+    let seed = *spec.arguments.seed.get_or_insert(fresh_seed);
+    let lists = Axis::ALL.map(|axis| (axis, axis.values(matches)));
+    let swept: Vec<_> = lists.into_iter().filter(|(_, values)| values.len() > 1).collect();
     let repeats = matches.get_one::<u32>(REPEAT).copied();
-    let is_sweep = !swept.is_empty() || repeats.is_some();
-
-    let mut handled = Axis::ALL.map(Axis::name).to_vec();
-    if is_given("assist") {
-        handled.extend(["assist", "team"]);
+    if swept.is_empty() && repeats.is_none() {
+        spec.resolve()?;
+        return Ok(LoadTest::Single(Box::new(spec)));
     }
-    if is_sweep {
-        handled.extend(["seed", "out", "exit", "no_progress", "no_page"]);
-    }
-    let mut flags = flags::given_flags(&DemoArguments::command(), matches, &handled);
-    flags.extend(fixed.iter().filter_map(|(axis, values)| Some(flag(axis.name(), values.first()?))));
-    if let Some(urls) = matches.get_raw("attach") {
-        let urls: Vec<String> = urls.map(|url| url.to_string_lossy().trim_end_matches('/').to_owned()).collect();
-        flags.extend(local_nodes::attach_flags(&urls, is_given)?);
-    }
-    if is_given("assist") {
-        return Ok(LoadTest::Assist(flags));
-    }
-    if !is_sweep {
-        return Ok(LoadTest::Single(Box::new(resolve(flags, fresh_seed)?)));
-    }
-
-    if is_given("keep_running") {
-        return Err(usage_error("--keep-running cannot be used in a sweep; hint: omit it, or start a single run"));
-    }
-    let mut notes = Vec::new();
-    let machines = matches.get_one::<u32>("machines").copied().unwrap_or(1);
-    if machines > 1 {
-        notes.push(format!("The load comes from {machines} machines."));
-    }
-    if !is_given("failures") && !is_given("down") {
-        if is_given("fail_for") {
-            return Err(usage_error("--fail-for requires --failures in a sweep; hint: add --failures scenario"));
-        }
-        flags.push(flag("failures", "none"));
-        notes.push("Failure injection is off in a sweep; turn it on with --failures scenario.".to_owned());
-    }
-    let given_seed = matches.get_one::<u64>("seed").copied();
-    let plan = SweepPlan::new(swept, repeats.unwrap_or(1), given_seed.unwrap_or(fresh_seed)).map_err(usage_error)?;
-    let seed_flag = given_seed.is_none().then(|| ["--seed".into(), fresh_seed.to_string().into()]);
-    let sweep = Sweep {
-        plan,
-        flags,
-        command: flags::format_command(std::env::args_os().skip(1).chain(seed_flag.into_iter().flatten())),
-        notes,
-        duration: matches.get_one("duration").copied(),
-        has_team: machines > 1,
-        out: matches.get_one("out").cloned(),
-        bar: if is_given("no_progress") { ProgressBarVisibility::Hidden } else { ProgressBarVisibility::Shown },
-    };
-    for run in sweep.plan.runs.iter().filter(|run| run.repeat == 1) {
-        resolve(sweep.flags_for(run), run.seed)?;
-    }
-    Ok(LoadTest::Sweep(Box::new(sweep)))
-}
-
-/// Parses and validates the flags of a single run.
-fn resolve(flags: Vec<OsString>, fresh_seed: u64) -> Result<DemoRunOptions> {
-    let command = with_tilde_expansion(DemoArguments::command());
-    let matches = command.try_get_matches_from([OsString::from("demo")].into_iter().chain(flags))?;
-    let mut arguments = DemoArguments::from_arg_matches(&matches)?;
-    // Unless verification is requested, a run without the cluster key checks what it can.
-    let has_key = arguments.attach.is_empty()
-        || arguments.cluster_key.is_some()
-        || local_nodes::has_key_for(arguments.ca.as_deref());
-    let verify = arguments.verify;
-    if !has_key && matches.value_source("verify") == Some(ValueSource::DefaultValue) {
-        arguments.verify = ResponseVerifyMode::None;
-    }
-    let mut options = DemoRunOptions::resolve(arguments, fresh_seed).map_err(usage_error)?;
-    options.arguments.verify = verify;
-    Ok(options)
+    let plan = SweepPlan::new(swept, repeats.unwrap_or(1), seed).map_err(usage_error)?;
+    let command = flags::format_command(std::env::args_os().skip(1).chain(seed_flag.into_iter().flatten()));
+    Ok(LoadTest::Sweep(Box::new(Sweep::new(spec, plan, command, host_info().cores)?)))
 }
 
 fn usage_error(message: impl ToString) -> anyhow::Error {
@@ -220,7 +177,7 @@ fn usage_error(message: impl ToString) -> anyhow::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::options::FailureInjectionMode;
+    use crate::run::options::DemoRunOptions;
 
     fn matches(line: &str) -> Result<ArgMatches> {
         Ok(command().try_get_matches_from(["demo"].into_iter().chain(line.split_whitespace()))?)
@@ -233,10 +190,9 @@ mod tests {
     /// Returns the options of each run.
     fn runs(line: &str) -> Vec<DemoRunOptions> {
         match plan(line).unwrap() {
-            LoadTest::Single(options) => vec![*options],
-            LoadTest::Assist(_) => Vec::new(),
+            LoadTest::Single(spec) => vec![spec.resolve().unwrap()],
             LoadTest::Sweep(sweep) => {
-                sweep.plan.runs.iter().map(|run| resolve(sweep.flags_for(run), 0).unwrap()).collect()
+                sweep.plan.runs.iter().map(|run| sweep.spec_for(run).unwrap().resolve().unwrap()).collect()
             }
         }
     }
@@ -263,11 +219,18 @@ mod tests {
     }
 
     #[test]
+    fn nodes_keep_their_size_in_a_sweep() {
+        let workers = |run: DemoRunOptions| RunSpec::from(run.arguments).node_jobs(64)[0].workers;
+        let workers: Vec<u32> = runs("--nodes 1,2,7").into_iter().map(workers).collect();
+        assert_eq!(workers, [workers[0]; 3]);
+    }
+
+    #[test]
     fn thousands_separator_in_clients_is_not_a_list() {
         let clients = |line| runs(line).iter().map(|run| run.arguments.clients).collect::<Vec<_>>();
         assert_eq!(clients("-c 10,100"), [10, 100]);
         assert_eq!(clients("-c 1 -c 100"), [1, 100]);
-        assert_eq!(flags::axis_values(&matches("-c 1,100").unwrap(), Axis::Clients), ["1100"]);
+        assert_eq!(Axis::CLIENTS.values(&matches("-c 1,100").unwrap()), ["1100"]);
         let warns = |line| flags::ambiguity_warning(&matches(line).unwrap()).is_some();
         assert_eq!(["-c 1,100", "-c 1,000", "-c 10,100", "-c 5"].map(warns), [true, false, false, false]);
     }
@@ -286,6 +249,7 @@ mod tests {
             ("--nodes 1,3 --attach h:1", "--attach"),
             ("--repeat 2 --fail-for 1s", "add --failures scenario"),
             ("--repeat 0", "--repeat"),
+            ("--attach h:1 --assist --warm-up 1s", "cannot be used with --warm-up"),
             ("--down 0,1,3", "lower --down"),
             ("--attach h:1 --assist --repeat 2", "--repeat"),
         ] {

@@ -7,7 +7,7 @@ use image_cloud_base::cli::{format_error, format_warning};
 use serde::{Deserialize, Deserializer, de};
 
 use crate::analyze::comparison::{SecondMetric, differing_settings, relative_noise, success_rate_noise};
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::RunReport;
 use crate::console::terminal;
 use crate::format::{format_ms, format_percent, printable, wrap_text};
 use crate::reader;
@@ -31,7 +31,7 @@ pub struct CompareArguments {
 
 /// The report of a run to compare.
 #[derive(Clone, Debug)]
-pub struct ComparedRunReport(LoadTestReport);
+pub struct ComparedRunReport(RunReport);
 
 impl<'de> Deserialize<'de> for ComparedRunReport {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -66,7 +66,7 @@ pub fn read_report(run: &Path) -> Result<ComparedRunReport, RecordedRunError> {
 
 /// Formats one row per metric, followed by the settings that differ.
 pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) -> String {
-    let runs = [&before.0, &after.0];
+    let runs = [&before.0.base, &after.0.base];
     let relative_row = |name: &str, [a, b]: [f64; 2], metric: SecondMetric, format: fn(f64) -> String| {
         let change = if a == b { 0.0 } else { b / a - 1.0 };
         format_row(name, [a, b].map(format), change, relative_noise(runs, metric), ("%", 0))
@@ -103,7 +103,7 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
         let latencies = runs.map(|run| run.by_operation.get(name)?.latency_ms.as_ref());
         rows.push(latency_row(&format!("  {} p50", printable(name)), latencies, |ms| ms.p50, |second| second.p50));
     }
-    let differences = printable(&differing_settings(runs).join(", "));
+    let differences = printable(&differing_settings([&before.0, &after.0]).join(", "));
     if !differences.is_empty() {
         rows.push(format!("\n{}\n", wrap_text("", &format!("Settings differ: {differences}"), 80)));
     }
@@ -166,7 +166,7 @@ mod tests {
             (report.metrics.success_rate, report.totals.requests) = (rate, 1000);
             report.metrics.latency_ms.as_mut().unwrap().p50 = p50;
         }
-        let text = format_comparison(&ComparedRunReport(before), &ComparedRunReport(after));
+        let text = format_comparison(&ComparedRunReport((&before).into()), &ComparedRunReport((&after).into()));
         assert!(text.contains("+1.00 pt   within noise (±2.74 pt)"), "{text}");
         assert!(text.contains("+3.9%") && !text.contains("+3.9%   unchanged"), "{text}");
     }

@@ -27,6 +27,11 @@ pub fn format_significant(value: f64) -> String {
     }
 }
 
+/// Formats a measurement with three significant digits, or as a whole number if it has more.
+pub(crate) fn format_value(value: f64) -> String {
+    if value < 1000.0 { format_significant(value) } else { format_thousands(value.round() as u64) }
+}
+
 /// Formats a fraction as a percentage. Only exactly 1 is shown as 100%.
 pub fn format_percent(fraction: f64) -> String {
     let percent = if fraction < 1.0 { (fraction * 10_000.0).floor() / 100.0 } else { 100.0 };

@@ -10,6 +10,7 @@ use image_cloud_client::web::dashboard::{DashboardError, DashboardServer, open_r
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::analyze::report::RunReport;
 use crate::reader::read_report;
 use crate::record::run_record::{RecordedRunError, read_events};
 use crate::render::headline::run_totals;
@@ -31,10 +32,11 @@ impl RecordedRun {
     /// # Errors
     /// Fails if the directory contains no run, or if a file is corrupt or has an unsupported schema version.
     pub fn read(directory: &Path) -> Result<RecordedRun, RecordedRunError> {
-        let (report, warnings) = read_report(directory)?;
+        let (RunReport { base: report, .. }, warnings) = read_report(directory)?;
         let (events, damage) = read_events(directory, None);
         damage.map_or(Ok(()), Err)?;
-        let timeline = json!({"run": report.run, "nodes": report.nodes, "timeline": report.timeline});
+        let timeline =
+            json!({"run": report.run, "nodes": report.nodes, "timeline": report.timeline, "failures": report.failures});
         let timeline =
             RecordedRunReport::deserialize(timeline).map_err(|error| RecordedRunError::damaged(directory, error))?;
         let story = report.story.into_iter().chain(warnings.iter().map(format_warning)).collect();

@@ -223,5 +223,5 @@ pub fn write_run(
     written.unwrap();
     let report = crate::analyze::run_analysis::report_of(&record);
     crate::render::files::write_report_files(directory, &report, record.requests.records()).unwrap();
-    report
+    report.base
 }

@@ -201,14 +201,12 @@ fn check_leadership_transfer(election: &ElectionConfig) -> Result<(), ConfigErro
 }
 
 fn check_failures(failures: &FailureConfig) -> Result<(), ConfigError> {
-    let is_probability = (0.0..=1.0).contains(&failures.probability);
+    check_range("failures.probability", failures.probability, 0.0..=1.0)?;
     // Comparisons with NaN are false, so NaN is rejected too.
     let has_valid_durations = failures.every_s > 0.0 && failures.min_s > 0.0 && failures.max_s >= failures.min_s;
     let max_duration = SimulateFailureRequest::MAX_DURATION.as_secs_f64();
-    if !is_probability || !has_valid_durations || failures.max_s > max_duration {
-        return invalid(format!(
-            "[failures] requires 0 ≤ probability ≤ 1, every_s > 0 and 0 < min_s ≤ max_s ≤ {max_duration}"
-        ));
+    if !has_valid_durations || failures.max_s > max_duration {
+        return invalid(format!("[failures] requires every_s > 0 and 0 < min_s ≤ max_s ≤ {max_duration}"));
     }
     Ok(())
 }

@@ -25,6 +25,7 @@ pub mod log_tail;
 pub mod mailbox;
 pub mod membership;
 pub mod network_faults;
+pub mod node_counters;
 mod pasted_code;
 pub mod peer_frame;
 pub mod placement;

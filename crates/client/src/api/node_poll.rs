@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::protocol::job::route;
+use image_cloud_base::protocol::node_counters::{NODE_COUNTERS, NodeCounters};
 use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_base::time::parse_http_date;
 use reqwest::Method;
@@ -20,6 +21,7 @@ pub struct ClockedStatus {
     pub status: NodeStatus,
     /// Bounds on the node's wall-clock time when it responded, in Unix milliseconds.
     pub clock: Option<RangeInclusive<u64>>,
+    pub counters: Option<NodeCounters>,
 }
 
 /// Fetches the status of the node at `address`, without a timeout.
@@ -29,7 +31,8 @@ pub struct ClockedStatus {
 pub async fn fetch_status(cluster: &Cluster, address: &str) -> Result<ClockedStatus, NodeRequestError> {
     let response = http::send(cluster.unsigned_request(Method::GET, &format!("{address}{}", route::STATUS))).await?;
     let clock = read_clock(response.headers());
-    Ok(ClockedStatus { status: http::read_json(response).await?, clock })
+    let counters = response.headers().get(NODE_COUNTERS).and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
+    Ok(ClockedStatus { status: http::read_json(response).await?, clock, counters })
 }
 
 fn read_clock(headers: &HeaderMap) -> Option<RangeInclusive<u64>> {

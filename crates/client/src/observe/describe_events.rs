@@ -69,6 +69,11 @@ pub fn describe_cause(cause: ElectionCause, previous: &str) -> String {
 
 /// Describes why the winner beat the other eligible nodes.
 pub fn describe_win(result: &ElectionResult) -> Option<String> {
+    // Without a caller, nobody ranked the candidates. The standings were collected after the election.
+    if result.caller.is_none() {
+        return Some("won Raft's election by timeout".to_owned());
+    }
+
     let winner = result.standings.iter().find(|standing| standing.member.node == result.coordinator.node)?;
     let failed_node = result.vacancy.map(|vacancy| vacancy.node).filter(|_| !result.cause.is_leadership_transfer());
     let is_eligible = |standing: &&CandidateStatus| {
@@ -85,8 +90,12 @@ pub fn describe_win(result: &ElectionResult) -> Option<String> {
         std::cmp::Ordering::Less => format!("had the lowest load ({})", compare_loads(min_load)),
         std::cmp::Ordering::Equal => format!("tied for the lowest load ({min_load}) and won the tiebreak"),
         std::cmp::Ordering::Greater => {
-            let is_behind =
-                |standing: &CandidateStatus| standing.load < winner.load && standing.last_log < winner.last_log;
+            // A log that ends in the new term was read after the win, and says nothing about its reason.
+            let is_behind = |standing: &CandidateStatus| {
+                standing.load < winner.load
+                    && standing.last_log < winner.last_log
+                    && winner.last_log.term < result.coordinator.term
+            };
             // Standings are sorted by rank, in which a configured preference outranks load.
             let top_ranked = result.standings.iter().find(|standing| *standing == winner || is_eligible(standing));
             match (rivals().any(is_behind), top_ranked == Some(winner)) {
@@ -188,6 +197,8 @@ mod tests {
         ] {
             assert_eq!(describe(standings), format!("{prefix}{suffix}"));
         }
+        let by_raft = ElectionResult { caller: None, ..election_result(vec![standing(3, 12, 5), standing(1, 50, 5)]) };
+        assert_eq!(describe_win(&by_raft).unwrap(), "won Raft's election by timeout");
         assert_eq!(describe(vec![]), "Node 3 became coordinator in term 4 because node 2 stopped responding.");
         assert_eq!(
             describe_election(&election_result(vec![])),

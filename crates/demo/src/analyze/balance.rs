@@ -1,4 +1,4 @@
-//! Pure comparison of each node's share of the responses with its share of the cluster's capacity. Equal counts are not
+//! Pure comparison of each node's share of the requests with its share of the cluster's capacity. Equal counts are not
 //! the goal: placement sends fewer jobs to a slow node on purpose.
 
 use image_cloud_base::id::NodeId;
@@ -12,6 +12,9 @@ const SHARE_TOLERANCE: f64 = 0.1;
 pub(crate) struct NodeShare {
     pub node: NodeId,
     pub responses: f64,
+    /// Includes the requests that failed there.
+    requests: f64,
+    failed: u64,
     /// `None` if the nodes' speeds are unknown, as in an attached cluster.
     pub capacity: Option<f64>,
 }
@@ -20,9 +23,16 @@ pub(crate) struct NodeShare {
 pub(crate) fn node_shares(report: &LoadTestReport) -> Vec<NodeShare> {
     let capacities: Option<Vec<f64>> = report.nodes.iter().map(|row| capacity(report, row.node)).collect();
     let total: f64 = capacities.iter().flatten().sum();
+    let failed = |index: usize| {
+        report.utilization().and_then(|usage| usage.nodes.get(index)).map_or(0, |node| node.failed_requests)
+    };
+    let requests =
+        report.totals.successful as f64 + (0..report.nodes.len()).map(|index| failed(index) as f64).sum::<f64>();
     let shares = report.nodes.iter().enumerate().map(|(index, row)| NodeShare {
         node: row.node,
         responses: row.answers as f64 / report.totals.successful.max(1) as f64,
+        requests: (row.answers as f64 + failed(index) as f64) / requests.max(1.0),
+        failed: failed(index),
         capacity: capacities.as_ref().filter(|_| total > 0.0).map(|capacities| capacities[index] / total),
     });
     shares.collect()
@@ -63,15 +73,16 @@ pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
     let shares = node_shares(report);
     let responses = shares.iter().map(|share| format_share(share.responses)).collect::<Vec<_>>().join(", ");
     let known = || shares.iter().filter_map(|share| Some((share, share.capacity?)));
-    let Some((busiest, capacity)) = known().max_by(|(a, x), (b, y)| (a.responses - x).total_cmp(&(b.responses - y)))
+    let Some((busiest, capacity)) = known().max_by(|(a, x), (b, y)| (a.requests - x).total_cmp(&(b.requests - y)))
     else {
         return Some(format!("Responses by node: {responses}."));
     };
-    if known().all(|(share, capacity)| (share.responses - capacity).abs() <= SHARE_TOLERANCE) {
+    if known().all(|(share, capacity)| (share.requests - capacity).abs() <= SHARE_TOLERANCE) {
         return Some(format!("Responses by node: {responses}, in line with capacity."));
     }
-    let (served, capacity) = (format_share(busiest.responses), format_share(capacity));
-    Some(format!("Node {} served {served} of the responses with {capacity} of the capacity.", busiest.node))
+    let (received, capacity) = (format_share(busiest.requests), format_share(capacity));
+    let failed = if busiest.failed > 0 { format!("; {} of them failed", busiest.failed) } else { String::new() };
+    Some(format!("Node {} received {received} of the requests with {capacity} of the capacity{failed}.", busiest.node))
 }
 
 #[cfg(test)]
@@ -98,7 +109,7 @@ mod tests {
     #[test]
     fn balance_is_judged_by_capacity() {
         assert_eq!(describe([48, 47, 5], true), "Responses by node: 48%, 47%, 5%, in line with capacity.");
-        assert_eq!(describe([20, 20, 20], true), "Node 3 served 33% of the responses with 5% of the capacity.");
+        assert_eq!(describe([20, 20, 20], true), "Node 3 received 33% of the requests with 5% of the capacity.");
         assert_eq!(describe([20, 20, 20], false), "Responses by node: 33%, 33%, 33%.");
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use image_cloud_base::id::NodeId;
 use serde_json::{Value, json};
 
-use super::report::LoadTestReport;
+use super::report::{LoadTestReport, RunReport};
 use super::statistics::TimelineBucket;
 
 const MIN_NOISE: f64 = 0.05;
@@ -23,11 +23,29 @@ pub(crate) type SecondMetric = fn(&TimelineBucket) -> Option<f64>;
 pub(crate) fn relative_noise(runs: [&LoadTestReport; 2], metric: SecondMetric) -> Option<f64> {
     let [(before, freedom_before), (after, freedom_after)] =
         [relative_error(runs[0], metric)?, relative_error(runs[1], metric)?];
-    // Welch's degrees of freedom, and an expansion of Student's t that is within 3% from two degrees on.
-    let error = before.hypot(after);
-    let freedom = error.powi(4) / (before.powi(4) / freedom_before + after.powi(4) / freedom_after);
-    let t = 1.96 + 2.37 / freedom + 2.82 / freedom.powi(2) + 2.56 / freedom.powi(3);
-    Some(if error > 0.0 { (t * error).max(MIN_NOISE) } else { MIN_NOISE })
+    Some(noise([(before, freedom_before), (after, freedom_after)], 1))
+}
+
+/// Returns the relative difference that noise can explain in one of several `comparisons`, given two relative standard
+/// errors with their degrees of freedom. This is Welch's interval with Bonferroni's correction.
+pub(crate) fn noise([(a, freedom_a), (b, freedom_b)]: [(f64, f64); 2], comparisons: usize) -> f64 {
+    let error = a.hypot(b);
+    let freedom = error.powi(4) / (a.powi(4) / freedom_a + b.powi(4) / freedom_b);
+    if error > 0.0 { (student_t(0.05 / comparisons as f64, freedom) * error).max(MIN_NOISE) } else { MIN_NOISE }
+}
+
+/// Returns the value that |t| exceeds with this probability. With t = √ν·cot θ, the density is proportional to
+/// sin θ to the power of ν − 1, on a finite range.
+fn student_t(probability: f64, freedom: f64) -> f64 {
+    const STEPS: u32 = 2000;
+    let (freedom, step) = (freedom.min(200.0), std::f64::consts::FRAC_PI_2 / f64::from(STEPS));
+    let areas = (0..STEPS).map(|index| ((f64::from(index) + 0.5) * step).sin().powf(freedom - 1.0));
+    let (mut rest, mut angle) = (probability * areas.clone().sum::<f64>(), 0.0);
+    for area in areas {
+        angle += if rest >= area { step } else { step * (rest / area).max(0.0) };
+        rest -= area;
+    }
+    freedom.sqrt() / angle.tan()
 }
 
 /// Returns the standard error of a metric's mean, relative to the mean, and its degrees of freedom.
@@ -65,7 +83,7 @@ pub(crate) fn success_rate_noise(runs: [&LoadTestReport; 2]) -> f64 {
 }
 
 /// Describes the settings that differ.
-pub(crate) fn differing_settings(runs: [&LoadTestReport; 2]) -> Vec<String> {
+pub(crate) fn differing_settings(runs: [&RunReport; 2]) -> Vec<String> {
     let [left, right] = runs.map(settings);
     let format = |value: Option<&Value>| match value {
         None => "none".to_owned(),
@@ -78,7 +96,7 @@ pub(crate) fn differing_settings(runs: [&LoadTestReport; 2]) -> Vec<String> {
 }
 
 /// Returns the settings by name, except those that always differ, such as the ID.
-fn settings(report: &LoadTestReport) -> BTreeMap<String, Value> {
+fn settings(report: &RunReport) -> BTreeMap<String, Value> {
     let conditions = &report.conditions;
     let per_node = |mut values: Vec<Value>| {
         values.truncate(if values.iter().all(|value| *value == values[0]) { 1 } else { usize::MAX });
@@ -99,7 +117,8 @@ fn settings(report: &LoadTestReport) -> BTreeMap<String, Value> {
         // No delay is the default.
         "delay_ms": Some(per_node(conditions.nodes.iter().map(|node| json!(node.delay_ms)).collect())).filter(|delay| *delay != 0),
     });
-    let objects = [json!(report.run), json!(report.tool), json!(report.host), conditions];
+    let objects =
+        [json!(report.run), json!(report.tool), json!(report.host), conditions, json!(report.added.node_settings)];
     let fields = objects.iter().filter_map(Value::as_object).flatten();
     let is_comparable = |name: &str| !["id", "started_unix_ms", "seed"].contains(&name);
     let known = fields.filter(|(name, value)| is_comparable(name) && !value.is_null() && **value != "");
@@ -117,6 +136,15 @@ mod tests {
     fn run(p95: impl FnMut(u64) -> f64) -> LoadTestReport {
         let second = |(t, p95)| TimelineBucket { t, p95: Some(p95), ..TimelineBucket::default() };
         LoadTestReport { timeline: (0..).zip((0..21).map(p95)).map(second).collect(), ..LoadTestReport::default() }
+    }
+
+    #[test]
+    fn student_t_matches_the_tables() {
+        for (probability, freedom, t) in
+            [(0.05, 1.0, 12.706), (0.05, 4.0, 2.776), (0.001, 2.0, 31.6), (0.05, 1e6, 1.96)]
+        {
+            assert!((student_t(probability, freedom) / t - 1.0).abs() < 0.01, "{probability}, {freedom}");
+        }
     }
 
     #[test]

@@ -1,62 +1,52 @@
-//! Pure count of the messages that decided an election, derived from its record.
+//! Assigns the messages that the nodes have counted to the elections during which they were sent.
 
-use image_cloud_base::protocol::election::{CampaignKind, ElectionResult};
+use std::collections::BTreeMap;
 
-/// Explains the counts to a reader of the report.
-pub(crate) const MESSAGES_NOTE: &str = "Message counts are derived from each election's record and cover the deciding \
-    round. Concurrent rounds, retries, probes and heartbeats are not counted.";
+use image_cloud_base::protocol::node_counters::MessageCounts;
 
-/// The number of messages between nodes, by step of the election.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct ElectionMessageCounts {
-    /// `LoadQuery` and `LoadResponse`.
-    pub load: u64,
-    /// `Election` and `Ok`, or the notice and the request of a leadership transfer.
-    pub nomination: u64,
-    /// Raft's vote requests and granted votes, including pre-votes.
-    pub votes: u64,
-    /// `Coordinator`.
-    pub announcement: u64,
-}
+use super::leadership::Election;
+use super::report::LoadTestReport;
+use crate::cluster::usage::ClusterUsage;
+use crate::format::seconds_since;
 
-impl ElectionMessageCounts {
-    pub(crate) fn from_result(result: &ElectionResult) -> ElectionMessageCounts {
-        let peers = u64::from(result.voters.saturating_sub(1));
-        let (winner, caller) = (result.coordinator.node, result.caller);
-        // Only a Bully round chooses a campaign. A transfer takes its loads from heartbeats.
-        let responses = result.standings.iter().filter(|standing| Some(standing.member.node) != caller).count() as u64;
-        // The winner needed a majority, even if the record does not list the votes.
-        let granted = (result.votes.len() as u64).saturating_sub(1).max(u64::from(result.voters / 2));
-        let ballots = if result.campaign == Some(CampaignKind::PreVote) { 2 } else { 1 };
-        ElectionMessageCounts {
-            load: if result.campaign.is_some() { peers + responses } else { 0 },
-            nomination: if caller.is_some_and(|caller| caller != winner) { 2 } else { 0 },
-            votes: ballots * (peers + granted),
-            announcement: peers,
+/// Allows for the errors of the clocks, the announcement and late responses, in seconds.
+const MARGIN_S: f64 = 0.3;
+
+/// Returns the counts by term, or none if a node does not count. Messages that fit two elections go to the first.
+pub(super) fn count_messages(report: &LoadTestReport, usage: &ClusterUsage) -> BTreeMap<u64, MessageCounts> {
+    let failovers = report.failures.iter().filter_map(|failure| Some((failure.failover?.coordinator, failure.from_s)));
+    let failed_at: BTreeMap<_, _> = failovers.collect();
+    let start_s = |Election { at_s, result }: &Election| {
+        (at_s - result.took_micros as f64 / 1e6).min(*failed_at.get(&result.coordinator).unwrap_or(at_s))
+    };
+    let mut by_term = BTreeMap::<u64, MessageCounts>::new();
+    for sample in usage.messages.iter().filter(|_| usage.workers.len() == usage.processors.len()) {
+        let [from_s, until_s] = sample.period_ms.map(|at_ms| seconds_since(report.run.started_unix_ms, at_ms));
+        let next = report.elections.get(report.elections.partition_point(|election| election.at_s + MARGIN_S < from_s));
+        let Some(election) = next.filter(|election| start_s(election) - MARGIN_S <= until_s) else { continue };
+        for (name, count) in &sample.counts {
+            let sum = by_term.entry(election.result.coordinator.term.0).or_default().entry(name.clone()).or_default();
+            *sum = sum.saturating_add(*count).min(u32::MAX.into());
         }
     }
-
-    pub(crate) fn total(&self) -> u64 {
-        self.load + self.nomination + self.votes + self.announcement
-    }
+    by_term
 }
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
-
     use super::*;
-    use crate::test_fixtures::sample_report;
+    use crate::cluster::usage::MessageSample;
+    use crate::test_fixtures::{START_UNIX_MS, sample_report};
 
     #[test]
-    fn messages_to_the_sender_itself_are_not_counted() {
-        let mut result = sample_report().elections.remove(1).result;
-        result.standings.retain(|standing| standing.member.node != NodeId(1));
-        let expected = ElectionMessageCounts { load: 3, nomination: 2, votes: 3, announcement: 2 };
-        assert_eq!(ElectionMessageCounts::from_result(&result), expected);
-        result.caller = Some(result.coordinator.node);
-        assert_eq!(ElectionMessageCounts::from_result(&result).total(), 8);
-        (result.caller, result.campaign) = (None, None);
-        assert_eq!(ElectionMessageCounts::from_result(&result).total(), 5, "Raft's own election has no Bully round");
+    fn only_messages_from_the_failure_to_the_announcement_count() {
+        let mut usage = ClusterUsage::default();
+        for (from_ms, count) in [(1000, 1), (1900, 10), (2200, 100), (4000, 1000)] {
+            let period_ms = [from_ms, from_ms + 200].map(|ms| START_UNIX_MS + ms);
+            usage.messages.push(MessageSample { period_ms, counts: [("ok".to_owned(), count)].into() });
+        }
+        assert_eq!(count_messages(&sample_report(), &usage), [(2, [("ok".to_owned(), 110)].into())].into());
+        usage.processors.entry(Default::default()).or_default();
+        assert!(count_messages(&sample_report(), &usage).is_empty(), "a node of an older release does not count");
     }
 }

@@ -68,6 +68,11 @@ pub struct NodeFailureReport {
 pub(super) const NO_REASON: &str = "stopped responding";
 
 impl NodeFailureReport {
+    /// Whether the node was cut off only from its peers, and could still run jobs.
+    pub(super) fn is_partition(&self) -> bool {
+        self.loss == NodeUnavailabilityKind::CutOff
+    }
+
     /// Returns the verb phrase for a sentence such as "node 1 failed".
     pub(crate) fn verb(&self) -> &'static str {
         let was_stopped = self.loss == NodeUnavailabilityKind::Silent && self.why != NO_REASON;

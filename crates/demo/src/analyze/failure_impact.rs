@@ -60,6 +60,11 @@ pub(super) fn measure_impact(
         let is_successful = record.successful_node().is_some();
         if is_successful {
             periods.count_response(finished_s);
+        }
+        if record.is_warm_up {
+            continue;
+        }
+        if is_successful {
             periods.for_each((record.intended.as_secs_f64(), finished_s), |meter| {
                 meter.latencies.record(record.latency());
             });

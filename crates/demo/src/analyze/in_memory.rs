@@ -168,7 +168,7 @@ impl LoadTestReport {
             failures,
             periods,
             files,
-            ..summarize_requests(&manifest, statistics, &thresholds)
+            ..summarize_requests(&manifest, statistics, statistics.metrics(), &thresholds)
         };
         LoadTestReport { story: narrative::summarize(&report), ..report }
     }

@@ -1,12 +1,13 @@
 //! Turns a recorded run into a report. Everything here is pure.
 
 pub(crate) mod balance;
-mod bottleneck;
+pub(crate) mod bottleneck;
 pub(crate) mod comparison;
-pub(crate) mod election_messages;
+mod election_messages;
 pub mod failure;
 pub mod failure_impact;
 pub mod in_memory;
+mod job_time;
 pub mod leadership;
 pub mod narrative;
 mod outages;
@@ -14,7 +15,13 @@ pub mod report;
 pub(crate) mod run_analysis;
 pub mod silences;
 pub mod statistics;
+pub(crate) mod target_rate;
 pub mod threshold;
+mod timeline;
+pub(crate) mod utilization;
+mod utilization_meter;
 
 #[cfg(test)]
 mod ground_truth_tests;
+#[cfg(test)]
+mod known_answer_tests;

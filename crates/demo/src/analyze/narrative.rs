@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::units::format::format_rate as format_bit_rate;
 use image_cloud_client::observe::describe_events::{describe_election_reason, describe_win};
 
-use super::balance::describe_balance;
-use super::bottleneck::is_rate_sustained;
+use super::balance::{describe_balance, format_share};
 use super::failure::{Failover, NodeFailureReport, NodeRole};
 use super::failure_impact::{FailurePeriodMetrics, ProbeWriteStats};
 use super::leadership::Election;
 use super::report::{Concurrency, LoadTestReport};
 use super::silences::ConnectionLoss;
+use super::target_rate::is_rate_sustained;
+use super::utilization::{NodeUtilization, Utilization};
 use crate::format::{format_count, format_ms, format_rate, format_thousands};
 
 /// Maximum number of failures, connection losses and other elections that are described, each. The rest are counted.
@@ -29,6 +31,7 @@ pub fn summarize(report: &LoadTestReport) -> Vec<String> {
     let throughput = format!("Throughput: {rate:.*} req/s ({}).", usize::from(rate < 10.0), describe_load(report));
     let mut story = vec![outcome_sentence(report), throughput];
     story.extend(report.concurrency.as_ref().map(concurrency_sentence));
+    story.extend(report.utilization().and_then(utilization_sentence));
     story.extend(report.generator_limits.iter().map(|limit| limit.message.clone()));
     story.extend(no_failure_sentence(report));
     story.extend(history_sentences(report));
@@ -63,11 +66,16 @@ pub(crate) fn describe_load(report: &LoadTestReport) -> String {
     let verdict = match is_rate_sustained(report) {
         Some(true) => " sustained",
         Some(false) => " not sustained",
+        None if report.conditions.ramp_end_s() > report.conditions.duration_s.unwrap_or(report.totals.duration_s) => {
+            " not reached"
+        }
         None => "",
     };
     let ramp = if report.conditions.ramp_s > report.conditions.warm_up_s { "; includes the ramp" } else { "" };
+    let peak = report.concurrency.as_ref().and_then(|run| run.peak_clients).filter(|peak| *peak < report.run.clients);
+    let peak = peak.map(|peak| format!("at most {peak} of ")).unwrap_or_default();
     match report.run.rate {
-        None => format!("{}, closed loop{ramp}", format_count(report.run.clients.into(), "client")),
+        None => format!("{peak}{}, closed loop{ramp}", format_count(report.run.clients.into(), "client")),
         Some(rate) => format!("open loop, target of {} req/s{verdict}{ramp}", format_rate(rate)),
     }
 }
@@ -75,6 +83,17 @@ pub(crate) fn describe_load(report: &LoadTestReport) -> String {
 fn concurrency_sentence(concurrency: &Concurrency) -> String {
     let target = concurrency.target_in_flight.map(|target| format!(" of {target}")).unwrap_or_default();
     format!("In flight: {:.1}{target} requests on average. {}", concurrency.mean_in_flight, concurrency.explanation)
+}
+
+pub(crate) fn format_workers(node: &NodeUtilization) -> String {
+    if node.was_down { "down".to_owned() } else { node.workers_busy.map_or("unknown".to_owned(), format_share) }
+}
+
+fn utilization_sentence(usage: &Utilization) -> Option<String> {
+    let processors = format_share(usage.processors?.total());
+    let workers = usage.nodes.iter().map(format_workers).reduce(|list, busy| format!("{list}, {busy}"))?;
+    let rate = usage.nodes.iter().map(|node| node.upload_bytes_per_s.max(node.download_bytes_per_s)).sum();
+    Some(format!("Utilization: workers {workers}; processors {processors}; links {}.", format_bit_rate(rate)))
 }
 
 fn no_failure_sentence(report: &LoadTestReport) -> Option<String> {

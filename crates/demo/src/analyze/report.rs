@@ -1,12 +1,15 @@
 //! The report model. Every output format is rendered from the one [`LoadTestReport`] struct.
 //!
-//! `report.json` is this struct serialized. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
+//! `report.json` is this struct serialized, with the fields of `ReportAdditions`.
+//! `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
 //! checks that the two agree. Fields are only ever added, so a missing one has its default value.
 
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::node_counters::MessageCounts;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::failure::NodeFailureReport;
 use super::failure_impact::FailurePeriodMetrics;
@@ -14,6 +17,7 @@ use super::leadership::Election;
 use super::silences::ConnectionLoss;
 use super::statistics::{LatencyDistribution, LatencySummary, PlacementCounts, TimelineBucket};
 use super::threshold::MetricThreshold;
+use super::utilization::Utilization;
 use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::node_load::NodeLoadHistory;
 use crate::cluster::node_stats::{NodeReportRow, ResourceUsage};
@@ -94,6 +98,38 @@ pub struct LoadTestReport {
     /// Latency histogram of successful requests, for the charts. `latency.hgrm` stores it.
     #[serde(skip)]
     pub latencies: LatencyDistribution,
+}
+
+/// A report with the fields that [`LoadTestReport`] cannot gain, because it is public.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct RunReport {
+    #[serde(flatten)]
+    pub base: LoadTestReport,
+    #[serde(flatten)]
+    pub added: ReportAdditions,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ReportAdditions {
+    /// The settings of the demo's own nodes that differ from the defaults.
+    pub node_settings: BTreeMap<String, Value>,
+    /// The messages of each term's election, if they were counted.
+    pub election_messages: BTreeMap<u64, MessageCounts>,
+}
+
+impl std::ops::Deref for RunReport {
+    type Target = LoadTestReport;
+
+    fn deref(&self) -> &LoadTestReport {
+        &self.base
+    }
+}
+
+impl From<&LoadTestReport> for RunReport {
+    fn from(base: &LoadTestReport) -> RunReport {
+        RunReport { base: base.clone(), added: ReportAdditions::default() }
+    }
 }
 
 /// Totals for the whole run.
@@ -180,6 +216,10 @@ pub struct Concurrency {
     pub explanation: String,
     /// How the jobs' service time divides. `None` if the nodes did not report it.
     pub job_time: Option<JobTimeParts>,
+    /// The largest number of clients that ran together, in a closed loop with a ramp.
+    pub(crate) peak_clients: Option<u32>,
+    #[serde(default)]
+    pub(crate) utilization: Utilization,
 }
 
 /// Mean times of the successful jobs, in milliseconds. They add up to the mean service time of those jobs.
@@ -208,12 +248,20 @@ pub enum Bottleneck {
     TargetRate,
     #[default]
     Unknown,
+    /// Nothing was saturated in a closed loop.
+    Clients,
+    /// Other programs took the largest share of this computer's saturated processors.
+    OtherPrograms,
 }
 
 impl LoadTestReport {
     /// Returns the count and latency of all successful requests.
     pub fn all_latencies(&self) -> LatencySummary {
         LatencySummary { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
+    }
+
+    pub(crate) fn utilization(&self) -> Option<&Utilization> {
+        self.concurrency.as_ref().map(|run| &run.utilization)
     }
 
     /// Returns whether the run's directory has a log of each node.

@@ -4,42 +4,59 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::event::NodeEvent;
 
-use super::bottleneck::TimeShares;
+use super::bottleneck::find_bottleneck;
+use super::election_messages::count_messages;
 use super::failure_impact::{Span, measure_impact};
+use super::job_time::JobTimeSums;
 use super::leadership::extract_elections;
 use super::narrative;
 use super::outages::find_failures;
-use super::report::{AttemptStats, LoadBalancingStats, LoadTestReport, LoadTestTotals, ThresholdResult};
+use super::report::{
+    AttemptStats, Concurrency, LoadBalancingStats, LoadTestReport, LoadTestTotals, ReportAdditions, RunReport,
+    ThresholdResult,
+};
 use super::silences::SilenceNarrower;
 use super::statistics::{RequestStatistics, StatisticsBuilder};
 use super::threshold::MetricThreshold;
+use super::timeline::{OfferedLoad, ends_in_run, timeline};
+use super::utilization_meter::UtilizationMeter;
 use crate::cluster::node_stats::NodeReportRow;
 use crate::record::manifest::RunManifest;
+use crate::record::metrics::LoadTestMetrics;
 use crate::record::request_csv::{self, RequestSource};
-use crate::record::run_directory::REPORT_FILES;
+use crate::record::run_directory::{REPORT_FILES, TAGGED_LOG_FILE};
 use crate::record::run_record::{MANIFEST_FILE, MAX_DURATION, RunRecord, SCHEMA_VERSION};
 
 /// A timed run gets a note if its last responses extend it beyond this multiple of its duration.
 const MAX_UNNOTED_OVERRUN: f64 = 1.1;
 
 /// Returns the report of a run directory.
-pub(crate) fn report_of(record: &RunRecord) -> LoadTestReport {
+pub(crate) fn report_of(record: &RunRecord) -> RunReport {
     let mut report = analyze(&record.manifest, &record.events, record.requests.as_ref());
-    let files = REPORT_FILES.into_iter().chain([request_csv::FILE_NAME, MANIFEST_FILE]);
+    let files = REPORT_FILES.into_iter().chain([request_csv::FILE_NAME, MANIFEST_FILE, TAGGED_LOG_FILE]);
     report.files = files.map(|name| record.directory.join(name).display().to_string()).collect();
     report.notes.extend(record.warnings.iter().cloned());
-    report
+    let election_messages = count_messages(&report, &record.manifest.cluster.usage);
+    RunReport {
+        base: report,
+        added: ReportAdditions { node_settings: record.manifest.node_settings.clone(), election_messages },
+    }
 }
 
 pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &dyn RequestSource) -> LoadTestReport {
     let start_ms = manifest.run.started_unix_ms;
-    let (mut builder, mut shares) = (StatisticsBuilder::default(), TimeShares::default());
+    let (mut builder, mut job_times, mut load) =
+        (StatisticsBuilder::default(), JobTimeSums::default(), OfferedLoad::default());
+    let timeline = || timeline(requests, manifest.conditions.warm_up());
     let mut narrower = SilenceNarrower::new(&manifest.cluster.silences, start_ms);
     let mut whole_run = Span::new((0.0, f64::INFINITY), 0);
-    for record in requests.records() {
+    for record in timeline().filter(ends_in_run) {
         record.successful_node().inspect(|_| whole_run.record_response(record.finished.as_secs_f64()));
         builder.add(&record);
-        shares.add(&record);
+        load.add(&record);
+        if !record.is_warm_up {
+            job_times.add(&record);
+        }
         narrower.add(&record);
     }
     let (end, mut statistics) = (builder.end(), builder.finish());
@@ -50,7 +67,12 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
 
     let end_ms = manifest.cluster.until_ms.max(start_ms.saturating_add(end.as_millis() as u64));
     let (mut failures, connection_losses) = find_failures(manifest, events, &narrower.finish(end_ms), end_ms);
-    let periods = measure_impact(&mut failures, requests.records(), end.as_secs_f64(), &manifest.writes);
+    let mut meter = UtilizationMeter::new(manifest, load.full_load(manifest, end.as_secs_f64()));
+    let records = timeline().inspect(|record| meter.add(record)).filter(ends_in_run);
+    let periods = measure_impact(&mut failures, records, end.as_secs_f64(), &manifest.writes);
+    let duration_s = Some(statistics.duration.as_secs_f64()).filter(|seconds| *seconds > 0.0);
+    let requests_per_sec = duration_s.map_or(0.0, |seconds| load.responses as f64 / seconds);
+    let metrics = LoadTestMetrics { requests_per_sec, ..statistics.metrics() };
     let thresholds: Vec<MetricThreshold> = manifest.thresholds.iter().filter_map(|text| text.parse().ok()).collect();
     let mut report = LoadTestReport {
         elections: extract_elections(events, start_ms),
@@ -58,9 +80,21 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
         connection_losses,
         periods,
         longest_gap_ms: whole_run.ending_at(end.as_secs_f64()).longest_gap_ms(),
-        ..summarize_requests(manifest, &statistics, &thresholds)
+        ..summarize_requests(manifest, &statistics, metrics, &thresholds)
     };
-    report.concurrency = shares.concurrency(&report, manifest.target_in_flight);
+    let utilization = meter.finish(&report);
+    let (limited_by, explanation) = find_bottleneck(&report, &utilization);
+    report.concurrency = duration_s.map(|seconds| Concurrency {
+        mean_in_flight: load.in_flight.as_secs_f64() / seconds,
+        target_in_flight: manifest.target_in_flight,
+        // Views do not report their time on the node, and most requests of that workload are views.
+        on_node_fraction: job_times.on_node_fraction().filter(|_| manifest.run.operation != "share"),
+        job_time: job_times.means(),
+        peak_clients: manifest.conditions.ramp_s.and(manifest.target_in_flight).map(|_| load.peak_clients()),
+        limited_by,
+        explanation,
+        utilization,
+    });
     report.notes.extend(notes(manifest, end.as_secs_f64()));
     report.story = narrative::summarize(&report);
     report
@@ -70,6 +104,7 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
 pub(super) fn summarize_requests(
     manifest: &RunManifest,
     statistics: &RequestStatistics,
+    metrics: LoadTestMetrics,
     thresholds: &[MetricThreshold],
 ) -> LoadTestReport {
     let RunManifest { tool, host, run, conditions, mut images, cluster, demo_process, verification, .. } =
@@ -85,7 +120,7 @@ pub(super) fn summarize_requests(
     for row in &mut nodes {
         row.answers = statistics.by_node.get(&row.node).map_or(0, |latencies| latencies.count());
     }
-    let (metrics, by_operation) = (statistics.metrics(), statistics.by_operation.iter());
+    let by_operation = statistics.by_operation.iter();
     LoadTestReport {
         schema_version: SCHEMA_VERSION,
         totals: LoadTestTotals {

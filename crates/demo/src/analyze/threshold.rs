@@ -9,7 +9,8 @@ use image_cloud_base::units::parse::parse_duration;
 use crate::record::metrics::LoadTestMetrics;
 
 /// The metric that a threshold applies to: a field of the report's `metrics` block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ThresholdMetric {
     /// Fraction of all requests that got a correct response, from 0 to 1.
     SuccessRate,
@@ -19,7 +20,8 @@ pub enum ThresholdMetric {
 }
 
 /// A field of `latency_ms` in the report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum LatencyStatistic {
     Min,
     Mean,
@@ -32,7 +34,8 @@ pub enum LatencyStatistic {
 }
 
 /// A comparison operator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ComparisonOperator {
     Less,
     LessOrEqual,
@@ -40,7 +43,7 @@ pub enum ComparisonOperator {
     GreaterOrEqual,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct MetricThreshold {
     /// The expression as entered by the user.
     pub expression: String,

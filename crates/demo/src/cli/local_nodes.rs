@@ -1,19 +1,15 @@
 //! The nodes of this directory's configuration, or else the cluster that `client join` has joined: the default for
 //! `--attach`, and a notice when a run does not use local nodes.
 
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use image_cloud_base::config::secrets::{
-    ADMIN_TOKEN_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE, cluster_name_from_ca, read_certificates,
-};
+use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE};
 use image_cloud_base::config::{ConfiguredNode, expand_tilde};
 use image_cloud_client::api::credentials_directory;
 use image_cloud_client::keystore::{AdministeredCluster, KeyStore, require_single_cluster};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, is_listening};
 
-use super::flags::flag;
-use crate::run::options::DemoRunOptions;
+use crate::run::options::DemoArguments;
 use crate::run::setup::SetupError;
 
 fn path_from_env(name: &str) -> Option<PathBuf> {
@@ -39,21 +35,27 @@ pub fn running_notice() -> Option<String> {
     ))
 }
 
-/// Returns the flags that `--attach` implies: the cluster's addresses if `urls` is empty, and each secret for which
-/// `is_set` returns `false`.
-pub fn attach_flags(urls: &[String], is_set: impl Fn(&str) -> bool) -> Result<Vec<OsString>, SetupError> {
-    let secret_flags = |directory: &Path| {
-        let files = [("cluster_key", CLUSTER_KEY_FILE), ("admin_token_file", ADMIN_TOKEN_FILE), ("ca", CA_CERT_FILE)];
-        let files = files.into_iter().filter(|(id, file)| !is_set(id) && directory.join(file).exists());
-        files.map(|(id, file)| flag(&id.replace('_', "-"), directory.join(file))).collect::<Vec<_>>()
-    };
+/// Fills in what `--attach` implies: the cluster's addresses and its secrets, unless they are given.
+pub fn complete_attach(arguments: &mut DemoArguments) -> Result<(), SetupError> {
+    let urls: Vec<String> = arguments.attach.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
+    let Some((nodes, directory)) = find_cluster(&urls, arguments.ca.is_some())? else { return Ok(()) };
+    let DemoArguments { attach, cluster_key, admin_token_file, ca, .. } = arguments;
+    *attach = nodes;
+    for (path, file) in [(cluster_key, CLUSTER_KEY_FILE), (admin_token_file, ADMIN_TOKEN_FILE), (ca, CA_CERT_FILE)] {
+        *path = path.take().or(Some(directory.join(file)).filter(|path| path.exists()));
+    }
+    Ok(())
+}
+
+/// Returns the addresses and the directory of secrets, or `None` if the given `urls` need none.
+fn find_cluster(urls: &[String], has_ca: bool) -> Result<Option<(Vec<String>, PathBuf)>, SetupError> {
     let usage_error = |error: NodeRunnerError| SetupError::Usage(error.to_string());
     if !urls.is_empty() {
-        if is_set("ca") || !urls.iter().any(|url| url.starts_with("https:")) {
-            return Ok(Vec::new());
+        if has_ca || !urls.iter().any(|url| url.starts_with("https:")) {
+            return Ok(None);
         }
         let local = || select_cluster().map(|selected| credentials_directory(&selected.config)).map_err(usage_error);
-        return Ok(secret_flags(&find_joined(urls).map_or_else(local, |joined| Ok(joined.directory))?));
+        return Ok(Some((urls.to_vec(), find_joined(urls).map_or_else(local, |joined| Ok(joined.directory))?)));
     }
     let selected = select_cluster().map_err(usage_error)?;
     let config = &selected.config;
@@ -72,7 +74,7 @@ pub fn attach_flags(urls: &[String], is_set: impl Fn(&str) -> bool) -> Result<Ve
         };
         (nodes, directory) = (joined.nodes, joined.directory);
     }
-    Ok([vec![flag("attach", nodes.join(","))], secret_flags(&directory)].concat())
+    Ok(Some((nodes, directory)))
 }
 
 /// Finds the joined cluster at `urls`, or the only one if `urls` is empty.
@@ -82,14 +84,4 @@ fn find_joined(urls: &[String]) -> Option<AdministeredCluster> {
     let clusters = store.clusters().ok()?;
     let clusters = if urls.is_empty() { require_single_cluster(clusters).ok()? } else { clusters };
     store.find_administered(&clusters, urls)
-}
-
-/// Whether the default cluster key exists, and does not belong to another cluster than the CA certificate `ca`.
-pub fn has_key_for(ca: Option<&Path>) -> bool {
-    let key = Path::new(DemoRunOptions::DEFAULT_KEY);
-    let read = |path: &Path| {
-        read_certificates(path).ok().filter(|found| found.iter().any(|ca| cluster_name_from_ca(ca).is_some()))
-    };
-    let authorities = ca.and_then(read).zip(read(&key.with_file_name(CA_CERT_FILE)));
-    key.exists() && authorities.is_none_or(|(attached, local)| local.iter().any(|ca| attached.contains(ca)))
 }

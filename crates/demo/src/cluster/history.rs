@@ -11,13 +11,14 @@ use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus, PeerStatus};
-use image_cloud_client::api::confirmed_coordinator;
 use image_cloud_client::api::node_poll::ClockedStatus;
+use image_cloud_client::api::{NodeStatusResult, confirmed_coordinator};
 use serde::{Deserialize, Serialize};
 
 use super::clock_offset::{Exchange, NodeClock, OffsetBounds};
 use super::node_load::{NodeLoadHistory, NodeLoadRecorder};
 use super::node_stats::{NodeConditions, NodeMeter, NodeReportRow};
+use super::usage::ClusterUsage;
 
 /// Maximum number of events, and of silences, that are retained.
 const MAX_RECORDS: usize = 50_000;
@@ -36,6 +37,7 @@ pub struct ClusterObservations {
     /// One row per node, with the response counts left at zero.
     pub nodes: Vec<NodeReportRow>,
     pub node_load: NodeLoadHistory,
+    pub usage: ClusterUsage,
     pub clocks: Vec<NodeClock>,
     pub silences: Vec<Silence>,
     /// When the observation ended.
@@ -180,6 +182,7 @@ pub(crate) struct ClusterHistory {
     has_gaps: bool,
     load_start_ms: Option<u64>,
     node_load: NodeLoadRecorder,
+    usage: ClusterUsage,
 }
 
 impl ClusterHistory {
@@ -202,7 +205,7 @@ impl ClusterHistory {
     }
 
     pub fn status_received(&mut self, address: &str, response: ClockedStatus, exchange: Exchange) {
-        let (ClockedStatus { status, clock }, Exchange { sent_ms, received_ms }) = (response, exchange);
+        let (ClockedStatus { status, clock, counters }, Exchange { sent_ms, received_ms }) = (response, exchange);
         // A node that has just come back has no heartbeats from its peers yet.
         for peer in status.peers.iter().filter(|_| status.state == NodeState::Active) {
             self.nodes.entry(peer.node).or_default().record_heartbeat(sent_ms, peer.last_seen_ms, &status);
@@ -231,6 +234,7 @@ impl ClusterHistory {
         if let Some(clock) = clock {
             history.offset = Some(OffsetBounds::narrow(history.offset, exchange, &clock));
         }
+        self.usage.record(received_ms, &status, counters, has_restarted);
         let previous = history.last.as_ref().map_or(&status, |(last, _)| last);
         history.meter.add((!has_restarted).then_some(previous), &status);
         address.clone_into(&mut history.address);
@@ -359,6 +363,16 @@ impl ClusterHistory {
         self.nodes.values().filter_map(|history| history.last.as_ref()).map(|(status, _)| status)
     }
 
+    /// Returns the result of each node's last query.
+    pub fn status_results(&self) -> Vec<NodeStatusResult> {
+        let result = |(node, history): (&NodeId, &NodeHistory)| NodeStatusResult {
+            address: history.address.clone(),
+            node: Some(*node),
+            result: history.reachable_status().cloned().ok_or_else(|| "no response".to_owned()),
+        };
+        self.nodes.iter().map(result).collect()
+    }
+
     pub fn node_conditions(&self) -> Vec<NodeConditions> {
         let conditions =
             |status: &NodeStatus| NodeConditions { node: status.node, workers: status.workers, delay_ms: None };
@@ -380,6 +394,7 @@ impl ClusterHistory {
             cluster_id: self.statuses().find_map(|status| status.cluster_id.clone()),
             nodes: queried().map(row).collect(),
             node_load: self.node_load.history(),
+            usage: self.usage.clone(),
             clocks: queried().filter_map(|(node, history)| Some(history.offset?.estimate(*node))).collect(),
             silences: self.silences.iter().copied().chain(ongoing).collect(),
             until_ms: now_ms,

@@ -24,6 +24,8 @@ use image_cloud_node::daemon::{self, NodeOptions};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 
+use super::node_settings::NodeSettings;
+
 /// Hidden first argument that runs this binary as a node.
 pub const NODE_ARGUMENT: &str = "__node";
 const DIRECTORY_PREFIX: &str = "image-cloud-demo-";
@@ -152,6 +154,14 @@ impl LocalCluster {
         plan: &LocalClusterSettings,
         node_jobs: &[JobsConfig],
     ) -> Result<LocalCluster, LocalClusterError> {
+        Self::start_configured(plan, node_jobs, NodeSettings::default())
+    }
+
+    pub(crate) fn start_configured(
+        plan: &LocalClusterSettings,
+        node_jobs: &[JobsConfig],
+        settings: NodeSettings,
+    ) -> Result<LocalCluster, LocalClusterError> {
         let node = |id: u16| {
             let addresses = find_free_addresses().ok_or(LocalClusterError::NoPorts)?;
             Ok(ConfiguredNode { id: NodeId(id), http: addresses.http, peer: Some(addresses.peer) })
@@ -170,7 +180,7 @@ impl LocalCluster {
             nodes,
             jobs: JobsConfig { workers: plan.workers, ..JobsConfig::default() },
             failures: plan.failures.clone(),
-            ..ClusterConfig::default()
+            ..settings.into_config()
         };
         let secrets = match config.node_secrets(NodeId(1)) {
             Ok(secrets) => secrets,

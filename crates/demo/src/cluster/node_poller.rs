@@ -50,6 +50,8 @@ pub(super) struct PollState {
     pub history: ClusterHistory,
     /// The events that have not been displayed yet.
     pub new_events: Vec<NodeEvent>,
+    /// When the last poll started.
+    pub polled_ms: u64,
     targets: BTreeMap<String, Target>,
 }
 
@@ -101,6 +103,7 @@ impl NodePoller {
     /// Queries every address that has no open query. Waits for the nodes that responded last time, until they are
     /// overdue.
     pub async fn poll(self: &Arc<Self>) {
+        self.state.lock().polled_ms = self.now_ms();
         let mut awaited = Vec::new();
         for (address, target) in self.state.lock().targets.iter_mut().filter(|(_, target)| !target.is_busy) {
             target.is_busy = true;

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::{self, BoxStream, StreamExt};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_client::observe::{ClusterOverview, ClusterPollResult};
 use image_cloud_client::{ClientError, ClientSettings};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
@@ -21,6 +23,7 @@ use crate::format::{format_offset, seconds_since};
 /// Time allowed for the nodes to start and elect a coordinator.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_SHARED_AGE_MS: u64 = 1000;
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cluster's state at the last poll.
@@ -94,6 +97,21 @@ impl DemoClusterObserver {
         let mut events = std::mem::take(&mut self.poller.state.lock().new_events);
         events.sort_by_key(|event| event.at_unix_ms);
         events
+    }
+
+    /// Yields the latest observations for the live page. It polls the nodes only if nothing else has done so recently.
+    pub(crate) fn shared_polls(self: Arc<Self>) -> BoxStream<'static, ClusterPollResult> {
+        let next = |(observer, seen): (Arc<Self>, usize)| async move {
+            if observer.poller.state.lock().polled_ms + MAX_SHARED_AGE_MS < observer.now_ms() {
+                let _turn = observer.turn.lock().await;
+                observer.poller.poll().await;
+            }
+            let reports = observer.history().status_results();
+            let events = observer.history().events()[seen..].to_vec();
+            let (overview, seen) = (ClusterOverview::from_reports(&reports), seen + events.len());
+            Some((ClusterPollResult { reports, overview, events }, (observer, seen)))
+        };
+        stream::unfold((self, 0), next).boxed()
     }
 
     /// Polls all nodes once and returns the lines to print, in chronological order. Times are relative to

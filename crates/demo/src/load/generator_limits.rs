@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use image_cloud_base::platform::process::{OPEN_FILE_LIMIT_SETTING, is_out_of_files, open_file_limit};
 use image_cloud_base::task::spawn;
-use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use sysinfo::System;
 use tokio::task::JoinHandle;
 
 use crate::static_text;
@@ -82,8 +83,8 @@ impl GeneratorLimitHit {
 
     fn paused(total: Duration) -> GeneratorLimitHit {
         let message = format!(
-            "The load generator did not run for {:.1} s: it was suspended, its computer slept or was overloaded, or \
-             its clock was set. The results include the effects. Repeat the run.",
+            "The load generator did not run for {:.1} s: it was suspended, or its computer slept or was overloaded. \
+             The results include the effects. Repeat the run.",
             total.as_secs_f64()
         );
         GeneratorLimitHit { name: "paused", limit: MIN_PAUSE.as_millis() as u64, requests: None, message }
@@ -112,7 +113,7 @@ pub fn open_loop_in_flight(clients: u32, nodes: usize, open_files: u64) -> u32 {
 /// What the probes of a [`GeneratorMonitor`] have found.
 #[derive(Default)]
 struct ProbeResults {
-    /// The last probe's time on the monotonic and the wall clock.
+    /// The last probe's time on the monotonic clock, and the system's uptime in seconds.
     last: (MonotonicTime, u64),
     pauses: Vec<(MonotonicTime, MonotonicTime)>,
     paused_for: Duration,
@@ -120,10 +121,12 @@ struct ProbeResults {
 }
 
 impl ProbeResults {
-    fn record(&mut self, at: MonotonicTime, unix_ms: u64) {
-        let (previous, previous_unix_ms) = std::mem::replace(&mut self.last, (at, unix_ms));
-        // The monotonic clock may stand still while the computer sleeps.
-        let elapsed = at.since(previous).max(Duration::from_millis(unix_ms.saturating_sub(previous_unix_ms)));
+    fn record(&mut self, at: MonotonicTime, uptime_s: u64) {
+        let (previous, previous_uptime_s) = std::mem::replace(&mut self.last, (at, uptime_s));
+        // The monotonic clock may stand still while the computer sleeps, and the wall clock can be set. The uptime is
+        // rounded down, or zero if it cannot be read.
+        let asleep_s = if previous_uptime_s > 0 { uptime_s.saturating_sub(previous_uptime_s + 1) } else { 0 };
+        let elapsed = at.since(previous).max(Duration::from_secs(asleep_s));
         if elapsed >= PROBE_INTERVAL + MIN_PAUSE {
             self.paused_for += elapsed - PROBE_INTERVAL / 2;
             self.pauses.extend((self.pauses.len() < MAX_PAUSES).then_some((previous, at)));
@@ -142,13 +145,13 @@ pub(crate) struct GeneratorMonitor {
 impl GeneratorMonitor {
     pub fn start() -> GeneratorMonitor {
         let reserve = (0..REPORT_RESERVE_FILES / 2).filter_map(|_| io::pipe().ok()).collect();
-        let results = Arc::new(Mutex::new(ProbeResults { last: (now(), unix_millis()), ..ProbeResults::default() }));
+        let results = Arc::new(Mutex::new(ProbeResults { last: (now(), System::uptime()), ..ProbeResults::default() }));
         let shared = results.clone();
         let probe = spawn(async move {
             loop {
                 tokio::time::sleep(PROBE_INTERVAL).await;
                 let mut results = shared.lock();
-                results.record(now(), unix_millis());
+                results.record(now(), System::uptime());
                 results.is_out_of_files |= io::pipe().is_err_and(|error| is_out_of_files(&error));
             }
         });
@@ -159,7 +162,7 @@ impl GeneratorMonitor {
     pub fn finish(self) -> (Vec<GeneratorLimitHit>, Vec<(MonotonicTime, MonotonicTime)>) {
         self.probe.abort();
         let mut results = self.results.lock();
-        results.record(now(), unix_millis());
+        results.record(now(), System::uptime());
         let files = results.is_out_of_files.then(|| GeneratorLimitHit::open_files(open_file_limit()));
         let paused = (!results.pauses.is_empty()).then(|| GeneratorLimitHit::paused(results.paused_for));
         (files.into_iter().chain(paused).collect(), std::mem::take(&mut results.pauses))
@@ -173,10 +176,10 @@ mod tests {
     #[test]
     fn late_probe_is_a_pause_on_either_clock() {
         let mut results = ProbeResults::default();
-        for (monotonic_ms, unix_ms) in [(200, 200), (900, 900), (6000, 6000), (6200, 0), (6400, 60_100)] {
-            results.record(MonotonicTime::from_millis(monotonic_ms), unix_ms);
+        for (monotonic_ms, uptime_s) in [(200, 7), (900, 8), (6000, 13), (6200, 0), (6400, 13), (6600, 74)] {
+            results.record(MonotonicTime::from_millis(monotonic_ms), uptime_s);
         }
-        assert_eq!((results.pauses.len(), results.paused_for), (2, Duration::from_secs(65)));
+        assert_eq!((results.pauses.len(), results.paused_for), (2, Duration::from_millis(64_900)));
     }
 
     #[test]

@@ -6,6 +6,7 @@ pub mod generator_limits;
 pub mod host_info;
 pub mod input_images;
 pub(crate) mod load_shape;
+pub(crate) mod processor_meter;
 pub mod request_plan;
 pub mod request_record;
 pub(crate) mod request_recorder;

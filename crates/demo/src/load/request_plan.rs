@@ -6,7 +6,7 @@ use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_client::JobSpec;
 
 /// The operations that the clients request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationMix {
     /// Encrypt images

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
+use image_cloud_client::web::dashboard::request_stats::{SharedRequestStats, record_warm_up};
 use tokio::sync::mpsc;
 
 use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord};
@@ -36,12 +36,15 @@ impl<S: RecordSink> RequestRecorder<S> {
         sink: S,
         verdicts: VerdictBoard,
         live_stats: SharedRequestStats,
+        warm_up: Duration,
     ) -> std::io::Result<(mpsc::Sender<LoadRequestRecord>, RequestRecorder<S>)> {
         let (sender, mut receiver) = mpsc::channel::<LoadRequestRecord>(CHANNEL_CAPACITY);
         let thread = std::thread::Builder::new().name("recorder".to_owned()).spawn(move || {
             let mut buffer = ReorderBuffer { sink, verdicts, held: BTreeMap::new() };
             while let Some(record) = receiver.blocking_recv() {
                 if record.is_warm_up {
+                    let latency = record.successful_node().map(|_| record.latency());
+                    record_warm_up(&live_stats, latency, record.finished.checked_sub(warm_up));
                     buffer.sink.accept(record);
                 } else {
                     live_stats.record(record.successful_node().map(|node| (node, record.latency())));

@@ -66,7 +66,7 @@ impl<'a> Part<'a> {
             singles: manifest.merged_from.clone(),
         };
         if part.singles.is_empty() {
-            let report = report_of(record);
+            let report = report_of(record).base;
             part.has_lost_contact = !report.connection_losses.is_empty();
             part.singles.push(MergedRunSummary {
                 id: report.run.id,
@@ -179,10 +179,21 @@ impl<'a> MergedRun<'a> {
         let mut images: Vec<InputImageStats> = manifests().flat_map(|manifest| manifest.images.clone()).collect();
         let mut names = BTreeSet::new();
         images.retain(|image| names.insert(image.name.clone()));
-        let utilization = |manifest: &&RunManifest| manifest.demo_process.cpu_cores / manifest.host.cores.max(1) as f64;
-        let busiest = manifests()
-            .max_by(|left, right| utilization(left).total_cmp(&utilization(right)))
-            .unwrap_or(&first.manifest);
+        let utilization = |part: &&Part<'_>| {
+            let manifest = &part.record.manifest;
+            let (cores, (idle, covered)) =
+                (manifest.host.cores.max(1) as f64, manifest.processors.idle.during(0.0, f64::MAX));
+            (manifest.demo_process.cpu_cores / cores).max(if covered > 0.0 {
+                1.0 - idle / covered / cores
+            } else {
+                0.0
+            })
+        };
+        let busiest =
+            parts.iter().max_by(|left, right| utilization(left).total_cmp(&utilization(right))).unwrap_or(&parts[0]);
+        let mut processors = busiest.record.manifest.processors.clone();
+        [&mut processors.generator, &mut processors.idle].into_iter().for_each(|time| time.shift(busiest.shift_ms));
+        let busiest = &busiest.record.manifest;
         let pauses = parts.iter().flat_map(|part| {
             part.record.manifest.pauses_ms.iter().map(|(from, until)| (part.shift(*from), part.shift(*until)))
         });
@@ -205,6 +216,8 @@ impl<'a> MergedRun<'a> {
                 .fold(VerificationStats::default(), add_verification),
             generator_limits: limits.collect(),
             pauses_ms: pauses.collect::<BTreeSet<_>>().into_iter().collect(),
+            node_settings: first.manifest.node_settings.clone(),
+            processors,
             run,
             images,
             cluster,
@@ -216,6 +229,7 @@ impl<'a> MergedRun<'a> {
         if manifests().any(|other| amount(other) != amount(&first.manifest)) {
             (manifest.run.requests_each, manifest.conditions.duration_s) = (0, None);
         }
+        manifest.conditions.warm_up_s = manifests().filter_map(|part| part.conditions.warm_up_s).reduce(f64::max);
         manifest.conditions.fail_for_s = injector.conditions.fail_for_s;
         manifest.conditions.nodes.retain(|_| is_one_cluster);
         MergedRun { parts, warnings, manifest, events }
@@ -224,25 +238,30 @@ impl<'a> MergedRun<'a> {
     /// Writes the merged record to `directory`, like [`RunRecord::write`].
     pub fn write(self, directory: &Path) -> anyhow::Result<(RunRecord, anyhow::Result<()>)> {
         let mut csv = run_directory::start_recording(directory, &self.manifest.images)?;
-        self.requests().for_each(|record| csv.accept(record));
+        for is_warm_up in [true, false] {
+            self.requests(is_warm_up).for_each(|record| csv.accept(record));
+        }
         if let Some(problem) = self.parts.iter().find_map(|part| part.record.requests.problem()) {
             anyhow::bail!("{problem}; hint: merge the runs again with `demo merge`");
         }
         Ok(RunRecord::write(directory, self.manifest, self.events, csv))
     }
 
-    /// Returns all requests in order of completion. Each run's requests and clients are numbered after those of the
-    /// runs before it.
-    pub fn requests(&self) -> impl Iterator<Item = LoadRequestRecord> {
+    /// Returns the requests of the warm-up or the others, in order of completion. Each run's requests and clients are
+    /// numbered after those of the runs before it.
+    pub fn requests(&self, is_warm_up: bool) -> impl Iterator<Item = LoadRequestRecord> {
         let (mut first_index, mut first_client) = (0_u64, 0_u32);
         let mut streams = Vec::new();
         for part in &self.parts {
             let RunRecord { manifest, requests, .. } = part.record;
-            let delay = Duration::from_millis(part.start_ms() - self.manifest.run.started_unix_ms);
+            let shorter_by = self.manifest.conditions.warm_up().saturating_sub(manifest.conditions.warm_up());
+            let delay = Duration::from_millis(part.start_ms() - self.manifest.run.started_unix_ms)
+                + shorter_by * is_warm_up.into();
+            let rows = || requests.rows().filter(move |record| record.is_warm_up == is_warm_up);
             let position =
                 |image: &InputImageStats| self.manifest.images.iter().position(|other| other.name == image.name);
             let pictures: Vec<Option<usize>> = manifest.images.iter().map(position).collect();
-            let index_count = requests.records().map(|record| record.index + 1).max().unwrap_or(0);
+            let index_count = rows().map(|record| record.index + 1).max().unwrap_or(0);
             let convert = move |record: LoadRequestRecord| LoadRequestRecord {
                 index: record.index.saturating_add(first_index).min(u64::MAX - 1),
                 client: record.client.saturating_add(first_client).min(u32::MAX - 1),
@@ -252,7 +271,7 @@ impl<'a> MergedRun<'a> {
                 finished: record.finished + delay,
                 ..record
             };
-            streams.push(requests.records().map(convert).peekable());
+            streams.push(rows().map(convert).peekable());
             (first_index, first_client) =
                 (first_index.saturating_add(index_count), first_client.saturating_add(manifest.run.clients));
         }
@@ -322,6 +341,7 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
     for loads in merged.node_load.by_node.values_mut() {
         *loads = std::iter::repeat_n(None, delay as usize).chain(loads.clone()).take(MAX_POINTS).collect();
     }
+    merged.usage.shift(longest.shift_ms);
     merged.clocks.iter_mut().for_each(|clock| clock.offset_ms = clock.offset_ms.saturating_sub(longest.shift_ms));
     for part in parts {
         let cluster = &part.record.manifest.cluster;

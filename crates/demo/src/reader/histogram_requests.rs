@@ -116,7 +116,7 @@ fn expand<T: Copy>(latencies: &Latencies<T>) -> Vec<(u64, T)> {
 }
 
 impl RequestSource for HistogramRequests {
-    fn records(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
+    fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
         let mut reasons =
             self.errors.iter().flat_map(|(reason, count)| iter::repeat_n(reason.as_str(), *count as usize));
         let requests = self.seconds.iter().flat_map(|(t, second)| {

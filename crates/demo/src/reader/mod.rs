@@ -6,7 +6,7 @@ mod report_file;
 use std::path::Path;
 
 use self::report_file::REPORT_FILE;
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::RunReport;
 use crate::analyze::run_analysis::report_of;
 use crate::record::request_csv;
 use crate::record::run_record::{MANIFEST_FILE, RecordedRunError, RunRecord, without_hint};
@@ -25,7 +25,7 @@ pub(crate) fn read_run(path: &Path) -> Result<RunRecord, RecordedRunError> {
 
 /// Returns a run's report and any warnings. The report is computed from the run's records if they are intact, and is
 /// otherwise read from `report.json`.
-pub(crate) fn read_report(path: &Path) -> Result<(LoadTestReport, Vec<String>), RecordedRunError> {
+pub(crate) fn read_report(path: &Path) -> Result<(RunReport, Vec<String>), RecordedRunError> {
     if !path.join(MANIFEST_FILE).exists() {
         let report = report_file::read(path)?;
         let warnings = Vec::from_iter(report_file::missing_manifest_warning(path, &report));

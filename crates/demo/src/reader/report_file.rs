@@ -13,11 +13,12 @@ use serde_json::Value;
 use super::histogram_requests::HistogramRequests;
 use crate::analyze::failure::NodeUnavailabilityKind;
 use crate::analyze::in_memory::UnresponsivePeriod;
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::{LoadTestReport, ReportAdditions, RunReport};
 use crate::analyze::statistics::LatencyDistribution;
 use crate::cluster::history::{ClusterObservations, Silence, confirmed_by};
 use crate::record::manifest::RunManifest;
 use crate::record::request_csv::{self, RequestCsv, RequestSource};
+use crate::record::run_directory::TAGGED_LOG_FILE;
 use crate::record::run_record::{
     EVENTS_FILE, MANIFEST_FILE, MAX_DURATION, RecordedRunError, RunRecord, describe_damaged_events, read_events,
     read_json,
@@ -28,7 +29,7 @@ pub(super) const REPORT_FILE: &str = "report.json";
 const MAX_START_UNIX_MS: u64 = 253_402_300_800_000;
 
 /// Reads a report, given its run directory or the file itself.
-pub(super) fn read(run: &Path) -> Result<LoadTestReport, RecordedRunError> {
+pub(super) fn read(run: &Path) -> Result<RunReport, RecordedRunError> {
     let is_report = run.extension().is_some_and(|extension| extension == "json") && run.is_file();
     let path = if is_report { run.to_owned() } else { run.join(REPORT_FILE) };
     if matches!(path.try_exists(), Ok(false)) || run.is_file() != is_report {
@@ -37,7 +38,7 @@ pub(super) fn read(run: &Path) -> Result<LoadTestReport, RecordedRunError> {
     parse_report(read_json(&path)?).map_err(|error| RecordedRunError::damaged(&path, error))
 }
 
-pub(crate) fn parse_report(mut json: Value) -> Result<LoadTestReport, serde_json::Error> {
+pub(crate) fn parse_report(mut json: Value) -> Result<RunReport, serde_json::Error> {
     // Every release wrote these. Other fields have defaults.
     let required = ["/run/id", "/metrics/success_rate", "/metrics/requests_per_sec", "/totals/requests", "/timeline"];
     if let Some(missing) = required.into_iter().find(|field| json.pointer(field).is_none()) {
@@ -50,17 +51,18 @@ pub(crate) fn parse_report(mut json: Value) -> Result<LoadTestReport, serde_json
             .into_iter()
             .for_each(|fields| fields.retain(|_, value| !value.is_null()));
     }
-    let report = LoadTestReport::deserialize(json)?;
+    let (added, report) = (ReportAdditions::deserialize(&json)?, LoadTestReport::deserialize(json)?);
     let parts = report.merged_from.iter().map(|part| (part.started_unix_ms, part.duration_s));
     let mut spans = parts.chain([(report.run.started_unix_ms, report.totals.duration_s)]);
     let is_plausible = spans.all(|(start_ms, seconds)| {
         start_ms < MAX_START_UNIX_MS && (0.0..=MAX_DURATION.as_secs_f64()).contains(&seconds)
     }) && report.timeline.iter().all(|second| second.t <= MAX_DURATION.as_secs());
-    if is_plausible { Ok(report) } else { Err(Error::custom("a time is out of range")) }
+    if is_plausible { Ok(RunReport { base: report, added }) } else { Err(Error::custom("a time is out of range")) }
 }
 
 /// Reconstructs the record of a run from its report and its other files.
-pub(super) fn to_record(directory: &Path, report: LoadTestReport) -> Result<RunRecord, RecordedRunError> {
+pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord, RecordedRunError> {
+    let RunReport { base: report, added } = report;
     let (mut events, damage) = read_events(directory, None);
     let (silences, is_event_missing) = silences(&report, &events);
     let incomplete =
@@ -92,6 +94,7 @@ pub(super) fn to_record(directory: &Path, report: LoadTestReport) -> Result<RunR
         planned: Some(report.totals.planned).filter(|_| conditions.duration_s.is_none()),
         target_in_flight: Some(run.clients).filter(|_| run.rate.is_none() && run.operation != "share"),
         images: report.pictures,
+        node_settings: added.node_settings,
         cluster: ClusterObservations { nodes, node_load, clocks, silences, has_gaps, ..ClusterObservations::default() },
         rights: report.rights,
         merged_from: report.merged_from,
@@ -152,13 +155,17 @@ fn read_requests(
     let path = directory.join(request_csv::FILE_NAME);
     if !path.exists() {
         warnings.push(format!(
-            "{} is missing, so its rows were estimated from run.hlog: latencies and nodes are accurate, but times and \
+            "{} is missing, so its rows were estimated from histograms: latencies and nodes are accurate, but times and \
              gaps only to a second, and attempts and placements are not counted",
             path.display()
         ));
-        return Ok(Box::new(HistogramRequests::read(&directory.join("run.hlog"), report)?));
+        // Before 0.5.0, run.hlog had the tags.
+        let log =
+            if report.files.iter().any(|file| file.ends_with(TAGGED_LOG_FILE)) { TAGGED_LOG_FILE } else { "run.hlog" };
+        return Ok(Box::new(HistogramRequests::read(&directory.join(log), report)?));
     }
-    let csv = RequestCsv::open(directory, &report.pictures, Duration::from_secs(report.timeline.len() as u64));
+    let max_end = Duration::from_secs(report.timeline.len() as u64) + report.conditions.warm_up();
+    let csv = RequestCsv::open(directory, &report.pictures, max_end);
     let csv = csv.map_err(|error| RecordedRunError::from_io(&path, error))?;
     let (mut requests, mut latencies) = (0, LatencyDistribution::default());
     for record in csv.records() {

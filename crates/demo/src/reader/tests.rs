@@ -3,6 +3,7 @@ use std::fs;
 use serde_json::json;
 
 use super::*;
+use crate::analyze::report::LoadTestReport;
 use crate::record::run_record::EVENTS_FILE;
 use crate::test_fixtures::{events, manifest, sample_records, write_run};
 
@@ -31,7 +32,7 @@ fn report_is_a_function_of_the_three_source_files() {
         edit(directory.path(), name, |text| text.replace('\n', "\r\n"));
     }
     let (recomputed, warnings) = read_report(directory.path()).unwrap();
-    assert_eq!((json!(recomputed), warnings), (json!(report), vec![]));
+    assert_eq!((json!(recomputed.base), warnings), (json!(report), vec![]));
 }
 
 #[test]
@@ -66,10 +67,10 @@ fn run_without_a_manifest_is_read_from_its_report_and_checked_against_it() {
     fs::remove_file(directory.path().join(MANIFEST_FILE)).unwrap();
     let report = report_of(&read_run(directory.path()).unwrap());
     assert_eq!(
-        (report.metrics, report.failures, report.elections),
+        (report.base.metrics, report.base.failures, report.base.elections),
         (original.metrics, original.failures, original.elections)
     );
-    assert!(report.notes.last().unwrap().contains("run.json is missing"), "{:?}", report.notes);
+    assert!(report.base.notes.last().unwrap().contains("run.json is missing"), "{:?}", report.base.notes);
     edit(directory.path(), EVENTS_FILE, |_| String::new());
     let report = report_of(&read_run(directory.path()).unwrap());
     assert!(
@@ -99,9 +100,9 @@ fn run_without_requests_is_estimated_from_its_histograms() {
         report.totals
     );
 
-    let log = fs::read_to_string(directory.path().join("run.hlog")).unwrap();
+    let log = fs::read_to_string(directory.path().join("tagged.hlog")).unwrap();
     for damaged in ["", &log[..log.len() / 2], &log.replace("HIST", "MIST")] {
-        edit(directory.path(), "run.hlog", |_| damaged.to_owned());
-        assert!(read_run(directory.path()).err().unwrap().to_string().contains("run.hlog is corrupt"));
+        edit(directory.path(), "tagged.hlog", |_| damaged.to_owned());
+        assert!(read_run(directory.path()).err().unwrap().to_string().contains("tagged.hlog is corrupt"));
     }
 }

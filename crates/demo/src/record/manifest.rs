@@ -1,6 +1,9 @@
 //! `run.json`: everything that a report needs besides the requests and the events.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::metrics::LoadTestMetrics;
 use super::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
@@ -8,6 +11,7 @@ use crate::cluster::history::ClusterObservations;
 use crate::cluster::node_stats::ResourceUsage;
 use crate::load::generator_limits::GeneratorLimitHit;
 use crate::load::host_info::HostMachineSpecs;
+use crate::load::processor_meter::ProcessorUsage;
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::load::verification_workers::VerificationStats;
 use crate::load::write_probe::WriteProbeGroup;
@@ -18,6 +22,10 @@ use crate::load::write_probe::WriteProbeGroup;
 pub(crate) struct RunManifest {
     pub tool: ToolVersion,
     pub host: HostMachineSpecs,
+    /// The run as it was requested. `run` and `conditions` say what that meant for its cluster.
+    pub spec: Value,
+    /// The settings of the demo's own nodes that differ from the defaults.
+    pub node_settings: BTreeMap<String, Value>,
     pub run: LoadTestSettings,
     pub conditions: RunConditions,
     /// `None` for a timed run.
@@ -29,6 +37,7 @@ pub(crate) struct RunManifest {
     pub thresholds: Vec<String>,
     pub cluster: ClusterObservations,
     pub demo_process: ResourceUsage,
+    pub processors: ProcessorUsage,
     pub verification: VerificationStats,
     pub generator_limits: Vec<GeneratorLimitHit>,
     /// The start and end of each period in which the load generator did not run.

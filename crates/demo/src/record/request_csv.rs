@@ -21,8 +21,13 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The requests of a run, which can be read several times.
 pub(crate) trait RequestSource: Send {
-    /// Returns the measured records in order of completion. Only one iterator may be in use at a time.
-    fn records(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_>;
+    /// Returns all records as they are stored. Only one iterator may be in use at a time.
+    fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_>;
+
+    /// Returns the records without the warm-up, in order of completion.
+    fn records(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
+        Box::new(self.rows().filter(|record| !record.is_warm_up))
+    }
 
     /// Describes why the records are not completely stored, or could not be read, if so.
     fn problem(&self) -> Option<String> {
@@ -31,7 +36,7 @@ pub(crate) trait RequestSource: Send {
 }
 
 impl RequestSource for Vec<LoadRequestRecord> {
-    fn records(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
+    fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
         Box::new(self.iter().cloned())
     }
 }
@@ -139,13 +144,13 @@ impl RecordSink for RequestCsv {
 }
 
 impl RequestSource for RequestCsv {
-    fn records(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
+    fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
         let records = checksum::lines(self.contents()).skip(1).map_while(|row| {
             let record = row.ok().and_then(|row| self.format.parse(&row));
             self.is_damaged.set(self.is_damaged.get() || record.is_none());
             record
         });
-        Box::new(records.filter(|record| !record.is_warm_up))
+        Box::new(records)
     }
 
     fn problem(&self) -> Option<String> {

@@ -20,6 +20,9 @@ const COPY_MARKER_FILE: &str = ".copy";
 pub const REPORT_FILES: [&str; 7] =
     ["report.html", "report.txt", "report.json", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl"];
 
+/// Like `run.hlog`, with further histograms by operation and node. Some readers ignore their tags, and add them all up.
+pub(crate) const TAGGED_LOG_FILE: &str = "tagged.hlog";
+
 /// Returns a run ID: the UTC start time plus four hex digits that distinguish runs started in the same second.
 pub fn run_id(unix_ms: u64, pid: u32) -> String {
     let digest = blake3::hash(format!("{unix_ms} {pid}").as_bytes()).to_hex();

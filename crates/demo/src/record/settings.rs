@@ -1,5 +1,7 @@
 //! The settings of a run, as recorded.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::node_stats::NodeConditions;
@@ -111,6 +113,15 @@ impl RunConditions {
         self.nodes.iter().all(|node| node.workers == workers).then_some(workers as usize)
     }
 
+    pub(crate) fn warm_up(&self) -> Duration {
+        Duration::try_from_secs_f64(self.warm_up_s.unwrap_or(0.0).min(86_400.0)).unwrap_or_default()
+    }
+
+    /// Returns when the load reaches its full size, in seconds after the warm-up.
+    pub(crate) fn ramp_end_s(&self) -> f64 {
+        (self.ramp_s.unwrap_or(0.0) - self.warm_up_s.unwrap_or(0.0)).max(0.0)
+    }
+
     /// Returns the seconds over which an open loop scheduled its `requests`, if that is known.
     pub(crate) fn schedule_s(&self, run: &LoadTestSettings, requests: u64) -> Option<f64> {
         let rate = run.rate?;
@@ -119,6 +130,11 @@ impl RunConditions {
             false => Some(requests as f64 / rate),
         }
     }
+}
+
+/// Returns a node's value from a list that has no value, one for all nodes, or one per node.
+pub(crate) fn value_for_node<T: Copy>(values: &[T], index: usize) -> Option<T> {
+    values.get(index).or(values.first()).copied()
 }
 
 impl Default for RunConditions {

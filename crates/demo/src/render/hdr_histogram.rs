@@ -54,7 +54,7 @@ pub fn write_hlog(
     let start = UNIX_EPOCH + Duration::from_millis(start_unix_ms);
     let mut serializer = V2DeflateSerializer::new();
     let mut log = IntervalLogWriterBuilder::new()
-        .add_comment("latency of successful requests in microseconds, per second; tags: operation and node")
+        .add_comment("latency of successful requests in microseconds, per second")
         .with_start_time(start)
         .with_base_time(start)
         .with_max_value_divisor(1000.0)

@@ -49,8 +49,7 @@ pub(crate) fn format_headline(metrics: &LoadTestMetrics) -> String {
 
 /// Returns the numbers for the live page.
 pub(crate) fn run_totals(metrics: &LoadTestMetrics) -> RunTotals {
-    let latency_ms =
-        metrics.latency_ms.as_ref().map(|ms| RunLatencyMs { mean: ms.mean, p50: ms.p50, p95: ms.p95, p99: ms.p99 });
+    let latency_ms = metrics.latency_ms.clone().map(RunLatencyMs::from);
     RunTotals { requests_per_sec: metrics.requests_per_sec, success_rate: metrics.success_rate, latency_ms }
 }
 

@@ -4,28 +4,35 @@
 use image_cloud_base::units::format::format_size;
 
 use crate::analyze::narrative::HEADLINE_SENTENCES;
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::format_count;
 pub use crate::render::chart::escape;
 use crate::render::distribution::distribution_section;
 use crate::render::headline::headline_tiles;
 use crate::render::page;
 use crate::render::run_conditions::{
-    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_workers,
+    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_settings,
+    describe_workers,
 };
 use crate::render::sections;
 use crate::render::svg::RunTimeline;
+use crate::render::utilization::utilization;
 
 /// The page embeds a copy of `report.json` unless the copy would be larger than this.
 const MAX_EMBEDDED_BYTES: usize = 700_000;
 
 /// Renders the full page.
 pub fn render_html(report: &LoadTestReport) -> String {
+    html_report(&report.into())
+}
+
+pub(super) fn html_report(report: &RunReport) -> String {
     let timeline = RunTimeline::new(report);
     let (nodes, notes) = (sections::nodes(report), sections::notes(report));
     let html = [
         page::tiles(&headline_tiles(&report.metrics)),
         overview(report, &timeline),
+        utilization(report).to_html(),
         sections::merged_runs(report).to_html(),
         sections::permissions(report).to_html(),
         distribution_section(&report.latencies),
@@ -44,7 +51,7 @@ pub fn render_html(report: &LoadTestReport) -> String {
 }
 
 /// Lists the conditions that matter most when comparing runs.
-fn subtitle(report: &LoadTestReport) -> String {
+fn subtitle(report: &RunReport) -> String {
     let (run, conditions) = (&report.run, &report.conditions);
     let parts = [
         Some(describe_amount(run, conditions)),
@@ -55,6 +62,7 @@ fn subtitle(report: &LoadTestReport) -> String {
         describe_delays(conditions).map(|delays| format!("delay: {delays}")),
         describe_links(conditions).map(|links| format!("links: {links}")),
         Some(format!("failures: {}", describe_failures(run, conditions))),
+        describe_settings(&report.added.node_settings),
         Some(format!("took {:.1} s", report.totals.duration_s)),
         Some(report.tool.profile.to_owned()),
     ];
@@ -65,8 +73,9 @@ fn subtitle(report: &LoadTestReport) -> String {
 fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
     let caveats: String = timeline.caveats().iter().map(|caveat| page::note(caveat)).collect();
     let outcome = report.story.first().map_or("Summary", String::as_str);
-    // The tile already shows the throughput. Only an open loop has a target to compare it with.
-    let sentences = report.story.iter().skip(HEADLINE_SENTENCES - usize::from(report.run.rate.is_some()));
+    // The tile already shows the throughput. Only a target rate or a ramp adds something to it.
+    let has_detail = report.run.rate.or(report.conditions.ramp_s).is_some();
+    let sentences = report.story.iter().skip(HEADLINE_SENTENCES - usize::from(has_detail));
     let summary = sections::thresholds(report).content_html()
         + &page::list(sentences.map(|text| text.replace(" ms", "\u{a0}ms")));
     let sections =
@@ -115,7 +124,7 @@ fn related_files(report: &LoadTestReport) -> String {
     )
 }
 
-fn embedded_json(report: &LoadTestReport) -> String {
+fn embedded_json(report: &RunReport) -> String {
     // Escape "<", so that no text in the data can close the element.
     let data = serde_json::to_string(report).unwrap_or_default().replace('<', "\\u003c");
     if data.len() > MAX_EMBEDDED_BYTES {

@@ -1,9 +1,13 @@
 //! `report.json`: the machine-readable report.
 
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::{LoadTestReport, RunReport};
 
 /// Serializes the report as indented JSON.
 pub fn render_json(report: &LoadTestReport) -> String {
+    json_report(&report.into())
+}
+
+pub(super) fn json_report(report: &RunReport) -> String {
     // Cannot fail: all map keys are string-like and every field is serializable. A failure would show up as an empty
     // file.
     serde_json::to_string_pretty(report).unwrap_or_default() + "\n"

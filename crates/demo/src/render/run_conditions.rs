@@ -1,5 +1,9 @@
 //! Pure descriptions of the conditions of a run, shared by the text and HTML reports.
 
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
 use crate::format::{format_count, format_rate, format_thousands};
 use crate::record::settings::LoadTestSettings;
 use crate::record::settings::RunConditions;
@@ -57,4 +61,9 @@ fn format_per_node<T: PartialEq + ToString>(values: Vec<T>) -> Option<String> {
     let first = values.first()?;
     let distinct = if values.iter().all(|value| value == first) { &values[..1] } else { &values[..] };
     Some(distinct.iter().map(T::to_string).collect::<Vec<_>>().join(", "))
+}
+
+/// Lists the settings that differ from the defaults, e.g. `election.strategy="raft"`.
+pub(crate) fn describe_settings(settings: &BTreeMap<String, Value>) -> Option<String> {
+    settings.iter().map(|(key, value)| format!("{key}={value}")).reduce(|list, setting| format!("{list}, {setting}"))
 }

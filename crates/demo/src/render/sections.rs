@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 
 use image_cloud_base::protocol::election::CandidateStatus;
+use image_cloud_base::protocol::node_counters::ELECTION_STEPS;
 use image_cloud_base::units::format::{format_size, pluralize};
 
 use super::headline::headline_tiles;
 use super::table::{Block, Cell, Section, Table};
 use crate::analyze::balance::{NodeShare, format_share, node_shares};
-use crate::analyze::election_messages::{ElectionMessageCounts, MESSAGES_NOTE};
+
 use crate::analyze::failure::{NodeFailureReport, NodeRole};
 use crate::analyze::leadership::Election;
 use crate::analyze::narrative::{PERIOD_METRIC_NAMES, format_failover, period_metrics, period_name};
-use crate::analyze::report::{LoadTestReport, ThresholdResult};
+use crate::analyze::report::{LoadTestReport, RunReport, ThresholdResult};
 use crate::analyze::silences::ConnectionLoss;
 use crate::analyze::statistics::LatencySummary;
 use crate::cluster::clock_offset::NodeClock;
@@ -217,7 +218,9 @@ pub(super) fn errors(report: &LoadTestReport) -> Section {
         let [attempts, requests] = by_reason.map(|counts| format_thousands(counts.get(reason).copied().unwrap_or(0)));
         [reason.clone(), attempts, requests]
     };
-    let reasons: BTreeSet<&String> = by_reason.iter().flat_map(|counts| counts.keys()).collect();
+    // An attempt that lost to a faster node is no error.
+    let reasons: BTreeSet<&String> =
+        by_reason.iter().flat_map(|counts| counts.keys()).filter(|reason| *reason != "cancelled").collect();
     let table = Table::new(["Reason", "Failed attempts", "Failed requests"]).with_rows(reasons.into_iter().map(row));
     Section {
         title: "Errors",
@@ -242,12 +245,14 @@ pub(super) fn images(report: &LoadTestReport) -> Section {
     Section { title: "Images", blocks: Vec::from_iter(table.with_rows(report.pictures.iter().map(row))) }
 }
 
-pub(super) fn elections(report: &LoadTestReport) -> Section {
+pub(super) fn elections(report: &RunReport) -> Section {
     let row = |Election { at_s, result }: &Election| {
         let load = |standing: &CandidateStatus| format!("node\u{a0}{}:\u{a0}{}", standing.member.node, standing.load);
         let successor = result.handed_over_to.map(|node| format!(", then node {node}")).unwrap_or_default();
         let voters = result.votes.iter().map(ToString::to_string).reduce(|list, node| format!("{list}, {node}"));
-        let messages = ElectionMessageCounts::from_result(result);
+        let steps = report.added.election_messages.get(&result.coordinator.term.0).map(|counts| {
+            ELECTION_STEPS.map(|(_, types)| types.iter().filter_map(|name| counts.get(*name)).sum::<u64>())
+        });
         let cells = [
             format_time(*at_s),
             result.coordinator.term.to_string(),
@@ -258,16 +263,15 @@ pub(super) fn elections(report: &LoadTestReport) -> Section {
             result.caller.map_or_else(|| "Raft".to_owned(), |node| format!("node\u{a0}{node}")),
             or_dash(voters.map(|nodes| format!("nodes {nodes} ({} of {})", result.votes.len(), result.voters))),
         ];
-        let counts = [messages.total(), messages.load, messages.nomination, messages.votes, messages.announcement];
-        cells.into_iter().chain(counts.map(format_thousands))
+        let counts =
+            [0..4, 0..1, 1..2, 2..3, 3..4].map(|range| steps.map(|steps| format_thousands(steps[range].iter().sum())));
+        cells.into_iter().chain(counts.map(or_dash))
     };
     let headers = ["Time", "Term", "Winner", "Duration", "Loads, in rank order", "Cause", "Started by", "Votes"];
-    let counts = ["Messages", "Load queries", "Nomination", "Raft votes", "Announcement"];
+    let counts = ["Messages"].into_iter().chain(ELECTION_STEPS.map(|(name, _)| name));
     let table = Table::new(headers.into_iter().chain(counts)).text_columns([0, 2, 4, 5, 6, 7]);
-    let note = format!(
-        "Duration: from suspicion to confirmation by Raft. Messages: the sum of the last four columns, including \
-         responses. {MESSAGES_NOTE}"
-    );
+    let note = "Duration: from suspicion to confirmation by Raft. Messages: what all nodes sent during the election, \
+                without heartbeats and probes. A dash means that they were not counted, or with the previous election.";
     let table = table.with_rows(report.elections.iter().map(row));
     let mut section = explained("Elections", table, note);
     section.blocks.extend(report.elections.is_empty().then(|| Block::Note("No elections were recorded.".to_owned())));

@@ -75,11 +75,17 @@ pub(crate) struct Cell {
     link: Option<String>,
     /// Whether the cell is highlighted as a failure.
     is_bad: bool,
+    /// The filled fraction of a bar before the text.
+    bar: Option<f64>,
 }
 
 impl Cell {
     pub fn link(href: &str, text: &str) -> Cell {
         Cell { link: Some(href.to_owned()), ..text.into() }
+    }
+
+    pub fn bar(fraction: Option<f64>, text: &str) -> Cell {
+        Cell { bar: fraction, ..text.into() }
     }
 
     pub fn bad(text: &str) -> Cell {
@@ -90,7 +96,12 @@ impl Cell {
         match &self.link {
             Some(href) => page::link(href, &self.text),
             None if self.is_bad => format!("<strong class=\"bad\">{}</strong>", escape(&self.text)),
-            None => escape(&self.text),
+            None => {
+                let bar = |fraction: f64| {
+                    format!("<span class=\"meter\"><i style=\"width: {:.0}%\"></i></span>", fraction * 100.0)
+                };
+                self.bar.map(bar).unwrap_or_default() + &escape(&self.text)
+            }
         }
     }
 }

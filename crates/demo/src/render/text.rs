@@ -1,20 +1,26 @@
 //! The full report as plain text, at most 80 columns wide.
 
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
 use super::headline::format_headline;
 use super::run_conditions::{
-    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_workers,
+    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_settings,
+    describe_workers,
 };
 use super::sections;
 use super::table::{Block, Section};
+use super::utilization::utilization;
 use crate::analyze::leadership::Election;
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::{format_count, format_offset, format_thousands, printable, wrap_text};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::{LoadTestSettings, RunConditions, ToolVersion};
 
 /// Renders the run settings and seed for a run with the default conditions.
 pub fn render_header(tool: &ToolVersion, host: &HostMachineSpecs, run: &LoadTestSettings) -> String {
-    render_header_with_conditions(tool, host, run, &RunConditions::default())
+    render_header_with_conditions(tool, host, run, &RunConditions::default(), &BTreeMap::new())
 }
 
 /// Renders the run settings and seed, which the demo also prints before the load starts.
@@ -23,6 +29,7 @@ pub(crate) fn render_header_with_conditions(
     host: &HostMachineSpecs,
     run: &LoadTestSettings,
     conditions: &RunConditions,
+    node_settings: &BTreeMap<String, Value>,
 ) -> String {
     let (nodes, placement) = (format_count(run.nodes as u64, "node"), format!("placement: {}", conditions.placement));
     let cluster = if run.attached.is_empty() {
@@ -40,16 +47,26 @@ pub(crate) fn render_header_with_conditions(
         format!("{}   {}   op: {}", describe_amount(run, conditions), describe_model(run, conditions), run.operation),
         format!("failures: {}   verify: {}   {build}   {cores}", describe_failures(run, conditions), run.verify),
     ];
-    lines.map(|line| wrap_text("", &printable(&line), 80) + "\n").concat()
+    let settings = describe_settings(node_settings).map(|list| format!("node settings: {list}"));
+    lines.into_iter().chain(settings).map(|line| wrap_text("", &printable(&line), 80) + "\n").collect()
 }
 
 /// Renders the contents of `report.txt`.
 pub fn render_text(report: &LoadTestReport) -> String {
-    render_header_with_conditions(&report.tool, &report.host, &report.run, &report.conditions) + &render_body(report)
+    text_report(&report.into())
+}
+
+pub(super) fn text_report(report: &RunReport) -> String {
+    let LoadTestReport { tool, host, run, conditions, .. } = &report.base;
+    render_header_with_conditions(tool, host, run, conditions, &report.added.node_settings) + &text_body(report)
 }
 
 /// Renders the report without its header.
 pub fn render_body(report: &LoadTestReport) -> String {
+    text_body(&report.into())
+}
+
+pub(crate) fn text_body(report: &RunReport) -> String {
     let mut text = format!("\n{}\n", format_headline(&report.metrics));
     if report.run.partial {
         let (requests, planned) = (report.totals.requests, report.totals.planned);
@@ -58,20 +75,21 @@ pub fn render_body(report: &LoadTestReport) -> String {
     }
     text += &Section { title: "Summary", blocks: vec![Block::List(report.story.clone())] }.to_text();
     let details = [
-        sections::results,
-        sections::merged_runs,
-        sections::permissions,
-        sections::thresholds,
-        sections::latencies,
-        sections::job_time,
-        sections::errors,
-        sections::images,
-        sections::elections,
-        sections::failures,
-        sections::nodes,
-        sections::notes,
+        sections::results(report),
+        sections::merged_runs(report),
+        sections::permissions(report),
+        sections::thresholds(report),
+        sections::latencies(report),
+        sections::job_time(report),
+        utilization(report),
+        sections::errors(report),
+        sections::images(report),
+        sections::elections(report),
+        sections::failures(report),
+        sections::nodes(report),
+        sections::notes(report),
     ];
-    text.extend(details.map(|section| section(report).to_text()));
+    text.extend(details.map(|section| section.to_text()));
     text + &footer(report)
 }
 

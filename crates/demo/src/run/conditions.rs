@@ -13,18 +13,20 @@ use image_cloud_client::jobs::PlacementPolicy;
 
 use crate::cluster::link_emulator::LinkShape;
 use crate::cluster::node_stats::NodeConditions;
-use crate::record::settings::RunConditions;
+use crate::record::settings::{RunConditions, value_for_node};
 use crate::run::shape_arguments::{Arrivals, ShapeArguments};
 use crate::run::team_arguments::TeamArguments;
 
 /// Clients abandon a request after 30 s, so no job with a longer delay could succeed.
 const MAX_DELAY_MS: u64 = 29_999;
 
-/// How long `--down` outlasts the load: for a new election, the common start of several machines and the last responses.
+/// How long `--down` outlasts the load: for a new election and the common start of several machines.
 const DOWN_MARGIN: Duration = Duration::from_secs(6);
 
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The flags that set an experiment's conditions.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
 #[command(about = None, long_about = None)]
 pub struct ConditionArguments {
     /// Send requests for this long, e.g. 10s or 5m, instead of a fixed number
@@ -33,7 +35,7 @@ pub struct ConditionArguments {
     /// Duration of each injected failure, e.g. 3s [default: 20% of the run, at most 5s]
     #[arg(long, value_name = "TIME", value_parser = parse_failure_duration)]
     pub fail_for: Option<Duration>,
-    /// Keep N nodes failed for the whole run, the coordinator first; implies --failures none
+    /// Keep N nodes failed for the whole run, the coordinator first (in a sweep, the lowest IDs); implies --failures none
     #[arg(long, value_name = "N", value_parser = integer_parser(0..=MAX_MEMBERS as u16 - 1))]
     pub down: Option<u16>,
     /// Minimum duration of every job in milliseconds: one value, or one per node, e.g. 50,50,500 [default: 0]
@@ -52,8 +54,10 @@ pub struct ConditionArguments {
     #[arg(long, value_enum, default_value_t = Placement::Load)]
     pub placement: Placement,
     #[command(flatten)]
+    #[serde(flatten)]
     pub shape: ShapeArguments,
     #[command(flatten)]
+    #[serde(flatten)]
     pub team: TeamArguments,
 }
 
@@ -92,10 +96,19 @@ impl ConditionArguments {
         (latency.is_some() || mbit_per_s.is_some()).then_some(LinkShape { round_trip, mbit_per_s })
     }
 
-    /// Returns the length of a failure that covers a timed run, unless that exceeds the limit of a simulated failure.
+    /// Returns the length of a failure that covers a timed run's sending, unless no simulated failure is that long.
     pub(super) fn down_duration(&self) -> Option<Duration> {
         let duration = self.duration? + self.shape.warm_up.unwrap_or_default() + DOWN_MARGIN;
         (duration <= SimulateFailureRequest::MAX_DURATION).then_some(duration)
+    }
+
+    /// Returns how long an injected failure may outlast the sending. Nodes stay down until the last request times out.
+    pub(crate) fn failure_overhang(&self) -> Duration {
+        if self.down > Some(0) {
+            self.shape.timeout.unwrap_or(DEFAULT_TIMEOUT)
+        } else {
+            self.fail_for.unwrap_or_default()
+        }
     }
 
     /// An emulated link has two sockets of its own for each connection.
@@ -108,28 +121,36 @@ impl ConditionArguments {
     /// Every node can queue all `concurrent_requests`. With shorter queues, a run with many clients would measure their
     /// backoff after rejections instead of the cluster.
     pub fn node_jobs(&self, nodes: u16, cores: usize, concurrent_requests: u32) -> Vec<JobsConfig> {
-        let defaults = JobsConfig::default();
-        let default_workers = (cores / usize::from(nodes)).max(1) as u32;
+        self.jobs_from(&JobsConfig::default(), nodes, cores, concurrent_requests)
+    }
+
+    pub(super) fn jobs_from(
+        &self,
+        configured: &JobsConfig,
+        nodes: u16,
+        cores: usize,
+        concurrent_requests: u32,
+    ) -> Vec<JobsConfig> {
+        let default_workers =
+            if configured.workers > 0 { configured.workers } else { (cores / usize::from(nodes)).max(1) as u32 };
+        let is_queue_set = configured.waiting_per_worker != JobsConfig::default().waiting_per_worker;
+        let min_queue = if is_queue_set { 0 } else { concurrent_requests };
         let jobs = |index: usize| {
             let workers = value_for_node(&self.workers, index).unwrap_or(default_workers);
             JobsConfig {
                 workers,
-                waiting_per_worker: defaults.waiting_per_worker.max(concurrent_requests.div_ceil(workers)),
-                simulated_delay_ms: value_for_node(&self.delay, index).unwrap_or(0),
-                ..defaults.clone()
+                waiting_per_worker: configured.waiting_per_worker.max(min_queue.div_ceil(workers)),
+                simulated_delay_ms: value_for_node(&self.delay, index).unwrap_or(configured.simulated_delay_ms),
+                ..configured.clone()
             }
         };
         (0..usize::from(nodes)).map(jobs).collect()
     }
 }
 
-/// Returns a node's value from a list that has no value, one for all nodes, or one per node.
-fn value_for_node<T: Copy>(values: &[T], index: usize) -> Option<T> {
-    values.get(index).or(values.first()).copied()
-}
-
 /// How jobs are assigned to nodes. All policies share one retry policy.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Placement {
     /// The coordinator assigns each job by load
     #[default]

@@ -1,5 +1,4 @@
-//! The live page for a run. It has almost no overhead while no browser is connected, and the run continues if it cannot
-//! be served.
+//! The live page for a run. It shows what the run's observer sees, and the run continues if it cannot be served.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +39,7 @@ pub fn open(
     });
     // Non-interactive demos may run concurrently, so use any free port.
     let port = if terminal::is_terminal() { dashboard::DEFAULT_PORT } else { 0 };
-    match dashboard::open(port, settings, Some(live_stats.clone()), buttons) {
+    match dashboard::open_for_run(port, settings, live_stats.clone(), buttons, observer.clone().shared_polls()) {
         Ok(page) => {
             progress.println(&format!("live page: {}", page.address));
             Some(page)

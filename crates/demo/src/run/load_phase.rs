@@ -2,14 +2,14 @@
 //! and verifies the users' rights.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+
 use std::time::Duration;
 
 use actix::Actor;
 use anyhow::{Context, Result};
-use futures::future::maybe_done;
+use futures::future::{OptionFuture, maybe_done};
 use image_cloud_base::task::{spawn, spawn_blocking};
-use image_cloud_base::time::now;
+use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::Cluster;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
 use tokio::sync::watch;
@@ -19,8 +19,7 @@ use crate::cluster::node_stats::ResourceUsage;
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::load::client_limits::SharedClientLimits;
 use crate::load::clients::{LoadTestClient, SendAllRequests};
-use crate::load::generator_limits::{GeneratorLimitHit, GeneratorMonitor};
-use crate::load::host_info::ProcessUsageMeter;
+use crate::load::generator_limits::GeneratorMonitor;
 use crate::load::request_plan::{LoadTestPlan, OperationMix};
 use crate::load::request_record::LoadRequestRecord;
 use crate::load::request_recorder::{RecordSink, RequestRecorder};
@@ -30,16 +29,15 @@ use crate::load::share_workload;
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::load::verification_workers;
 use crate::load::verification_workers::{ResponseVerifyMode, VerificationStats};
-use crate::load::write_probe::{WriteProbe, WriteProbeGroup, WriteProbeSample};
+use crate::load::write_probe::WriteProbeSample;
+use crate::run::instruments::{Instruments, Measurements};
 use crate::run::nodes_down::NodesDown;
 use crate::run::options::FailureInjectionMode;
 use crate::run::scenario_driver::{FailureScenarioDriver, watch_nodes};
 use crate::run::setup::PreparedLoadTest;
 
-/// How long to wait after the load for every node to become Active again, in addition to any `--fail-for`.
+/// How long to wait after the load for every node to become Active again, after their failures have ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Verification counts as a limit if the clients spend this fraction of their time waiting for it.
-const MIN_WAITING_FRACTION: f64 = 0.01;
 
 /// The results of the load phase.
 pub struct LoadTestResult {
@@ -67,10 +65,7 @@ pub(crate) struct RecordedLoad<S> {
     /// Its `records` and `writes` are empty.
     pub result: LoadTestResult,
     pub sink: S,
-    pub writes: Vec<WriteProbeGroup>,
-    pub generator_limits: Vec<GeneratorLimitHit>,
-    /// When the load generator did not run, on the run's clock.
-    pub pauses_ms: Vec<(u64, u64)>,
+    pub measured: Measurements,
 }
 
 /// Sends the planned requests until all complete or the user interrupts, keeping every record in memory.
@@ -79,11 +74,11 @@ pub(crate) struct RecordedLoad<S> {
 /// Fails if a thread cannot be spawned or a task panics.
 pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalWatcher) -> Result<LoadTestResult> {
     let down = NodesDown::begin(prepared).await?;
-    let RecordedLoad { mut result, sink, writes, .. } = run_load_into(prepared, signals, down, Vec::new()).await?;
+    let RecordedLoad { mut result, sink, measured } = run_load_into(prepared, signals, down, Vec::new()).await?;
     result.records = sink;
     result.records.retain(|record| !record.is_warm_up);
     result.records.sort_by_key(|record| record.index);
-    result.writes = writes.iter().map(|group| group.slowest).collect();
+    result.writes = measured.writes.iter().map(|group| group.slowest).collect();
     Ok(result)
 }
 
@@ -94,35 +89,22 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     mut down: NodesDown,
     sink: S,
 ) -> Result<RecordedLoad<S>> {
-    let PreparedLoadTest { options, run, host, pictures, progress, cluster, observer, share, answers, own, .. } =
-        &*prepared;
+    let PreparedLoadTest { options, run, host, pictures, progress, cluster, observer, share, answers, .. } = &*prepared;
     let conditions = &options.arguments.conditions;
-    let (duration, fail_for) = (conditions.duration, conditions.fail_for);
-    let plan = LoadTestPlan {
-        seed: options.seed,
-        // Two machines can have the same run ID.
-        run_id: conditions.team.share.map_or_else(|| run.id.clone(), |share| format!("{} {}", run.id, share.index)),
-        clients: run.clients,
-        // A timed run ends before its plan does.
-        requests_each: if duration.is_some() { u32::MAX } else { run.requests_each },
-        mix: options.arguments.op,
-        pictures: pictures.len(),
-        labelled: (0..pictures.len()).filter(|&index| pictures[index].takes_label).collect(),
-    };
+    let (plan, shape) = (request_plan(prepared), conditions.shape.shape(options.seed, conditions.team.share));
     let total = plan.total();
-    let local_key = own.as_ref().map(|local_cluster| ClusterKey::new(local_cluster.lock().key().0));
-    let cluster_key = local_key.or_else(|| options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)));
+
     let verify_workers = verification_workers::worker_count(host.cores);
-    let checker = Arc::new(ImageChecker { cluster_key, limits: ImageSizeLimits::default() });
-    let (queue, workers) = verification_workers::spawn_workers(checker, verify_workers)?;
+
+    let (queue, workers) = verification_workers::spawn_workers(Arc::new(image_checker(prepared)), verify_workers)?;
     let verdicts = queue.verdicts.clone();
-    let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), answers.clone())?;
-    let shape = conditions.shape.shape(options.seed, conditions.team.share);
-    let limits = SharedClientLimits::with_shape(duration, prepared.max_in_flight as usize, shape);
+    let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), answers.clone(), shape.head_start)?;
+
+    let limits = SharedClientLimits::with_shape(conditions.duration, prepared.max_in_flight as usize, shape);
     let (stop_sender, stop) = watch::channel(false);
     let counters = Arc::new(LoadTestCounters::default());
 
-    let (mut usage_meter, monitor) = (ProcessUsageMeter::start(), GeneratorMonitor::start());
+    let monitor = GeneratorMonitor::start();
     let start = now() + shape.head_start;
     let start_unix_ms = observer.run_time_ms(start);
     let context = LoadTestContext {
@@ -144,28 +126,12 @@ pub(crate) async fn run_load_into<S: RecordSink>(
         progress.println(&format!("warming up for {} s", warm_up.as_secs_f64()));
         // The load phase below handles an interrupt.
         let _ = signals.run_until_interrupted(tokio::time::timeout(start.since(now()), &mut clients_done)).await;
-        usage_meter = ProcessUsageMeter::start();
     }
-    observer.start_measuring();
+    let instruments = Instruments::start(prepared, start, monitor)?;
     progress.start_clock();
 
-    // Never write keys to an attached cluster.
-    let writer = own.as_ref().map(|_| WriteProbe::start(cluster.clone(), start));
-    let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
-    let ending = if inputs.is_some() { FailureEndTrigger::OnCommand } else { FailureEndTrigger::Estimated };
-    let scenario = (options.failures == FailureInjectionMode::Scenario)
-        .then(|| FailureScenario::new(FailureScenarioSettings { total, ending }).with_timing(duration, fail_for));
-    let mut driver = FailureScenarioDriver {
-        cluster: cluster.clone(),
-        inputs,
-        observer: observer.clone(),
-        counters: counters.clone(),
-        progress: progress.clone(),
-        scenario,
-        start,
-        troubles: Vec::new(),
-        commanded: 0,
-    };
+    let mut driver = scenario_driver(prepared, counters.clone(), start, total);
+
     let load_phase = signals.run_until_interrupted(async {
         tokio::select! {
             () = &mut clients_done => {}
@@ -179,32 +145,10 @@ pub(crate) async fn run_load_into<S: RecordSink>(
         let _ = stop_sender.send(true);
         clients_done.await;
     }
-    let (mut generator_limits, pauses) = monitor.finish();
-    let pauses_ms =
-        pauses.iter().map(|(from, until)| (observer.run_time_ms(*from), observer.run_time_ms(*until))).collect();
-    let delayed = limits.delayed_requests();
-    generator_limits.extend((delayed > 0).then(|| GeneratorLimitHit::in_flight(prepared.max_in_flight, delayed)));
-    let clients_waited = Duration::from_micros(counters.waited_for_checks_micros.load(Ordering::Relaxed));
-    let waiting = clients_waited.div_duration_f64(now().since(start)) / f64::from(prepared.max_in_flight);
-    generator_limits
-        .extend((waiting >= MIN_WAITING_FRACTION).then(|| GeneratorLimitHit::verification(verify_workers, waiting)));
-    let demo_process = usage_meter.usage();
-    let writes = writer.map(WriteProbe::finish_grouped).unwrap_or_default();
-
-    let remote_failures = conditions.team.remote_failures;
-    let recovery_timeout = RECOVERY_TIMEOUT + fail_for.or(remote_failures).unwrap_or_default();
-    let has_failures = options.failures != FailureInjectionMode::None || !down.is_empty() || remote_failures.is_some();
+    let measured = instruments.finish(prepared, &limits, &counters);
     down.end(&mut driver).await;
     // After an interrupt, `run_until_interrupted` skips this work entirely.
-    let recovery_phase = signals.run_until_interrupted(async {
-        let all_back = !has_failures || wait_for_recovery(&mut driver, total, recovery_timeout).await;
-        let rights = match share {
-            Some(share) => Some(share.prove().await),
-            None => None,
-        };
-        (all_back, rights)
-    });
-    let recovery_phase = recovery_phase.await;
+    let recovery_phase = signals.run_until_interrupted(recover(prepared, &mut driver, total, !down.is_empty())).await;
     observer.complete_history().await;
     watcher.abort();
     observer.flush_lines(start_unix_ms).iter().for_each(|line| progress.println(line));
@@ -214,18 +158,12 @@ pub(crate) async fn run_load_into<S: RecordSink>(
 
     let cut_short_by = recovery_phase.as_ref().err().copied();
     let (all_back, rights) = recovery_phase.unwrap_or_default();
-    let mut notes = report_notes(&driver, prepared, cut_short_by.is_some());
-    if !all_back && cut_short_by.is_none() {
-        notes.push(format!(
-            "not all nodes became Active within {} s of the end of the load test",
-            recovery_timeout.as_secs()
-        ));
-    }
+    let notes = report_notes(&driver, prepared, cut_short_by.is_some());
     let verification = VerificationStats {
         checked: findings.checked,
         wrong: verdicts.wrong_count(),
         work_s: findings.work.as_secs_f64(),
-        clients_waited_s: clients_waited.as_secs_f64(),
+        clients_waited_s: measured.clients_waited.as_secs_f64(),
         workers: verify_workers,
     };
     let result = LoadTestResult {
@@ -233,13 +171,77 @@ pub(crate) async fn run_load_into<S: RecordSink>(
         verification,
         start_unix_ms,
         writes: Vec::new(),
-        demo_process,
+        demo_process: measured.demo_process.clone(),
         notes,
         cut_short_by,
         all_back,
         rights,
     };
-    Ok(RecordedLoad { result, sink, writes, generator_limits, pauses_ms })
+    Ok(RecordedLoad { result, sink, measured })
+}
+
+fn request_plan(PreparedLoadTest { options, run, pictures, .. }: &PreparedLoadTest) -> LoadTestPlan {
+    let conditions = &options.arguments.conditions;
+    LoadTestPlan {
+        seed: options.seed,
+        // Two machines can have the same run ID.
+        run_id: conditions.team.share.map_or_else(|| run.id.clone(), |share| format!("{} {}", run.id, share.index)),
+        clients: run.clients,
+        // A timed run ends before its plan does.
+        requests_each: if conditions.duration.is_some() { u32::MAX } else { run.requests_each },
+        mix: options.arguments.op,
+        pictures: pictures.len(),
+        labelled: (0..pictures.len()).filter(|&index| pictures[index].takes_label).collect(),
+    }
+}
+
+fn image_checker(PreparedLoadTest { options, own, .. }: &PreparedLoadTest) -> ImageChecker {
+    let local_key = own.as_ref().map(|local_cluster| ClusterKey::new(local_cluster.lock().key().0));
+    let cluster_key = local_key.or_else(|| options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)));
+    ImageChecker { cluster_key, limits: ImageSizeLimits::default() }
+}
+
+fn scenario_driver(
+    prepared: &PreparedLoadTest,
+    counters: Arc<LoadTestCounters>,
+    start: MonotonicTime,
+    total: u64,
+) -> FailureScenarioDriver {
+    let PreparedLoadTest { options, cluster, observer, progress, own, .. } = prepared;
+    let conditions = &options.arguments.conditions;
+    let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
+    let ending = if inputs.is_some() { FailureEndTrigger::OnCommand } else { FailureEndTrigger::Estimated };
+    let scenario = (options.failures == FailureInjectionMode::Scenario).then(|| {
+        FailureScenario::new(FailureScenarioSettings { total, ending })
+            .with_timing(conditions.duration, conditions.fail_for)
+    });
+    FailureScenarioDriver {
+        cluster: cluster.clone(),
+        inputs,
+        observer: observer.clone(),
+        counters,
+        progress: progress.clone(),
+        scenario,
+        start,
+        troubles: Vec::new(),
+        commanded: 0,
+    }
+}
+
+/// Waits for the failed nodes, and then checks the users' rights. Returns whether all nodes are back.
+async fn recover(
+    prepared: &PreparedLoadTest,
+    driver: &mut FailureScenarioDriver,
+    total: u64,
+    has_down_nodes: bool,
+) -> (bool, Option<ViewReconciliationTotals>) {
+    let conditions = &prepared.options.arguments.conditions;
+    let remote_failures = conditions.team.remote_failures;
+    let timeout = RECOVERY_TIMEOUT + remote_failures.unwrap_or(conditions.failure_overhang());
+    let has_failures =
+        prepared.options.failures != FailureInjectionMode::None || has_down_nodes || remote_failures.is_some();
+    let all_back = !has_failures || wait_for_recovery(driver, total, timeout).await;
+    (all_back, OptionFuture::from(prepared.share.as_ref().map(|share| share.prove())).await)
 }
 
 /// Runs the client actors until all their requests have an outcome. A warm-up has its own actors, which end when those
@@ -290,6 +292,8 @@ async fn wait_for_recovery(driver: &mut FailureScenarioDriver, total: u64, timeo
             return true;
         }
         if now() >= deadline {
+            let seconds = timeout.as_secs();
+            driver.troubles.push(format!("not all nodes became Active within {seconds} s of the end of the load test"));
             return false;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -3,23 +3,28 @@
 pub mod conditions;
 pub mod dashboard;
 pub mod idle_after_report;
+mod instruments;
 pub mod load_phase;
 pub(crate) mod nodes_down;
 pub mod options;
 pub mod scenario_driver;
 pub mod setup;
+mod setup_error;
 pub mod shape_arguments;
+pub(crate) mod spec;
 pub mod team_arguments;
 
 use anyhow::Result;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_client::web::dashboard::with_report_path;
 
+use self::instruments::Measurements;
 use self::load_phase::{RecordedLoad, run_load_into};
 use self::nodes_down::NodesDown;
-use self::options::{DemoArguments, DemoRunOptions};
-use self::setup::{PreparedLoadTest, prepare};
-use crate::analyze::report::LoadTestReport;
+use self::options::DemoArguments;
+use self::setup::{PreparedLoadTest, prepare_run};
+use self::spec::RunSpec;
+use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::analyze::run_analysis::report_of;
 use crate::analyze::threshold::ThresholdMetric;
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
@@ -48,6 +53,7 @@ pub(crate) struct FinishedRun {
 impl FinishedRun {
     /// Sends the load at once, and records it.
     pub async fn record(
+        spec: &RunSpec,
         prepared: &mut PreparedLoadTest,
         signals: &ShutdownSignalWatcher,
         down: NodesDown,
@@ -56,16 +62,16 @@ impl FinishedRun {
         let csv = run_directory::start_recording(&prepared.directory, &images)?;
         let load = run_load_into(prepared, signals, down, csv).await?;
         let (interrupted_by, all_recovered) = (load.result.cut_short_by, load.result.all_back);
-        let (record, written) = record_run(prepared, images, load);
+        let (record, written) = record_run(spec, prepared, images, load);
         Ok(FinishedRun { record, written, interrupted_by, all_recovered })
     }
 
     /// Prints the report and writes its files. Returns its summary.
-    pub fn publish(self, report: &LoadTestReport, arguments: &DemoArguments) -> Result<String> {
+    pub fn publish(self, report: &RunReport, arguments: &DemoArguments) -> Result<String> {
         let is_settled = self.all_recovered || self.interrupted_by.is_some();
         // Show a short summary on a terminal and the full report when output is redirected.
         let summary = summary::render_summary(report, is_settled, terminal::detect_color_mode());
-        let body = (!terminal::is_terminal()).then(|| text::render_body(report));
+        let body = (!terminal::is_terminal()).then(|| text::text_body(report));
         terminal::print(body.as_ref().unwrap_or(&summary));
         // Print before reporting errors, so that the user still gets the results if the disk is full.
         let rendered = write_report_files(&self.record.directory, report, self.record.requests.records());
@@ -77,16 +83,16 @@ impl FinishedRun {
 }
 
 /// Performs the run and returns its exit code.
-pub(crate) async fn run(options: DemoRunOptions, signals: &ShutdownSignalWatcher) -> Result<u8> {
+pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
     let start = async {
-        let prepared = prepare(options).await?;
+        let prepared = prepare_run(spec, spec.resolve()?).await?;
         anyhow::Ok((NodesDown::begin(&prepared).await?, prepared))
     };
     let (down, mut prepared) = match signals.run_until_interrupted(start).await {
         Ok(started) => started?,
         Err(signal) => return Ok(signal.exit_code()),
     };
-    let finished = FinishedRun::record(&mut prepared, signals, down).await?;
+    let finished = FinishedRun::record(spec, &mut prepared, signals, down).await?;
     let (interrupted_by, all_recovered) = (finished.interrupted_by, finished.all_recovered);
     let report = report_of(&finished.record);
     prepared.progress.end();
@@ -109,17 +115,22 @@ pub(crate) async fn run(options: DemoRunOptions, signals: &ShutdownSignalWatcher
 
 /// Writes the settings, the observations and the events next to the requests.
 fn record_run(
+    spec: &RunSpec,
     prepared: &PreparedLoadTest,
     images: Vec<InputImageStats>,
     load: RecordedLoad<RequestCsv>,
 ) -> (RunRecord, Result<()>) {
     let PreparedLoadTest { options, run, conditions, host, directory, observer, own, .. } = prepared;
-    let RecordedLoad { result, sink, writes, generator_limits, pauses_ms } = load;
+    let RecordedLoad { result, sink, measured: Measurements { writes, generator_limits, pauses_ms, processors, .. } } =
+        load;
     let (arguments, start_ms, cluster) = (&options.arguments, result.start_unix_ms, observer.observations());
     let nodes = if own.is_some() { conditions.nodes.clone() } else { observer.node_conditions() };
     let manifest = RunManifest {
         tool: ToolVersion::current(),
         host: host.clone(),
+        spec: spec.shared().into(),
+        node_settings: spec.node_settings().changed(),
+        processors,
         run: LoadTestSettings { started_unix_ms: start_ms, partial: result.cut_short_by.is_some(), ..run.clone() },
         conditions: RunConditions { nodes, ..conditions.clone() },
         planned: conditions.duration_s.is_none().then(|| arguments.total()),

@@ -16,8 +16,16 @@ const MAX_FAILURE: Duration = SimulateFailureRequest::MAX_DURATION;
 /// Lets the remaining nodes elect a coordinator before the load starts.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// The nodes that are down, and when each was failed.
-pub(crate) struct NodesDown(BTreeMap<NodeId, MonotonicTime>);
+pub(crate) struct NodesDown {
+    /// When each node was last failed.
+    failed_at: BTreeMap<NodeId, MonotonicTime>,
+    /// When the nodes of an attached cluster may return. Only the demo's own nodes can be told to recover early.
+    until: Option<MonotonicTime>,
+}
+
+fn failure_length(until: Option<MonotonicTime>) -> Duration {
+    until.map_or(MAX_FAILURE, |until| until.since(now()).clamp(POLL_INTERVAL, MAX_FAILURE))
+}
 
 impl NodesDown {
     /// Fails the nodes, if any, and brings the observer up to date, so that the load can start at once.
@@ -31,10 +39,16 @@ impl NodesDown {
         }
         let snapshot = observer.snapshot();
         let mut nodes: Vec<NodeId> = snapshot.nodes.keys().copied().collect();
-        nodes.sort_by_key(|node| snapshot.coordinator.is_none_or(|elected| elected.node != *node));
+        // The coordinator changes between the runs of a sweep, and nodes differ in speed.
+        if conditions.team.sweep_id.is_none() {
+            nodes.sort_by_key(|node| snapshot.coordinator.is_none_or(|elected| elected.node != *node));
+        }
         nodes.truncate(conditions.down.unwrap_or(0).into());
-        // Only the demo's own nodes can be told to recover early.
-        let duration = conditions.down_duration().filter(|_| own.is_none()).unwrap_or(MAX_FAILURE);
+        let until = conditions
+            .down_duration()
+            .filter(|_| own.is_none())
+            .map(|time| now() + time + conditions.failure_overhang());
+        let duration = failure_length(until);
         let fail = async |node: &NodeId| {
             let line = execute_command(cluster, None, &FailureCommand::Fail { node: *node, duration }).await;
             progress.println(&line.map_err(SetupError::Unavailable)?);
@@ -47,20 +61,18 @@ impl NodesDown {
             tokio::time::sleep(POLL_INTERVAL).await;
             observer.poll().await;
         }
-        Ok(NodesDown(down.into_iter().collect()))
+        Ok(NodesDown { failed_at: down.into_iter().collect(), until })
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.failed_at.is_empty()
     }
 
     /// Fails each node again whenever a run outlasts the longest simulated failure. Never returns.
     pub(super) async fn renew(&mut self, prepared: &PreparedLoadTest) {
-        while let Some((node, since)) =
-            self.0.iter_mut().min_by_key(|(_, since)| **since).filter(|_| prepared.own.is_some())
-        {
+        while let Some((node, since)) = self.failed_at.iter_mut().min_by_key(|(_, since)| **since) {
             tokio::time::sleep((*since + MAX_FAILURE).since(now()).max(POLL_INTERVAL)).await;
-            let command = FailureCommand::Fail { node: *node, duration: MAX_FAILURE };
+            let command = FailureCommand::Fail { node: *node, duration: failure_length(self.until) };
             if execute_command(&prepared.cluster, None, &command).await.is_ok() {
                 prepared.observer.record_injection(*node);
                 *since = now();
@@ -71,7 +83,13 @@ impl NodesDown {
 
     /// Ends the failures of the demo's own nodes. Those of an attached cluster end by themselves.
     pub(super) async fn end(&self, driver: &mut FailureScenarioDriver) {
-        for node in self.0.keys().filter(|_| driver.inputs.is_some()) {
+        if let Some(until) = self.until.filter(|_| !self.is_empty()) {
+            let seconds = until.since(now()).as_secs();
+            driver
+                .progress
+                .println(&format!("the failed nodes return in {seconds} s; a lower --timeout shortens this"));
+        }
+        for node in self.failed_at.keys().filter(|_| driver.inputs.is_some()) {
             let command = FailureCommand::Recover { node: *node };
             driver.troubles.extend(execute_command(&driver.cluster, driver.inputs.as_ref(), &command).await.err());
         }

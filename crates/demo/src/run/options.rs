@@ -1,4 +1,5 @@
 //! The demo's command line: [`DemoArguments`] holds the parsed flags and [`DemoRunOptions`] the validated settings.
+//! Both are public, so new options go into `RunSpec`.
 
 use std::path::{Path, PathBuf};
 
@@ -17,6 +18,8 @@ use crate::load::verification_workers::ResponseVerifyMode;
 use crate::load::{generator_limits, share_workload};
 use crate::run::conditions::{ConditionArguments, Placement};
 use crate::{compare_runs, lesson, tour};
+
+pub(crate) const MAX_CLIENTS: u32 = 10_000;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -62,15 +65,16 @@ Exit codes:
   130, 143  interrupted by Ctrl-C, or by SIGTERM or SIGHUP; the report is partial";
 
 /// Start a cluster, send it images while injecting failures, verify every response and print a report
-#[derive(Clone, Debug, Parser)]
+#[derive(Clone, Debug, Parser, serde::Serialize, serde::Deserialize)]
 #[command(name = "demo", bin_name = "demo", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct DemoArguments {
     /// Subcommand to run instead of a load test.
     #[command(subcommand)]
+    #[serde(skip)]
     pub command: Option<DemoSubcommand>,
     /// Number of concurrent clients
-    #[arg(long, short = 'c', default_value_t = 50, value_name = "N", value_parser = integer_parser::<u32>(1..=10_000))]
+    #[arg(long, short = 'c', default_value_t = 50, value_name = "N", value_parser = integer_parser(1..=MAX_CLIENTS))]
     pub clients: u32,
     /// Number of requests per client
     #[arg(long, short = 'n', default_value_t = 200, value_name = "N", value_parser = integer_parser::<u32>(1..=1_000_000))]
@@ -83,6 +87,7 @@ pub struct DemoArguments {
     pub op: OperationMix,
     /// Use the image files in this directory (not recursive) [default: eight images generated from the seed]
     #[arg(long, value_name = "DIR")]
+    #[serde(skip)]
     pub images: Option<PathBuf>,
     /// Total request rate in req/s (open loop); latency is measured from the scheduled send time
     #[arg(long, short = 'r', value_name = "R")]
@@ -91,6 +96,7 @@ pub struct DemoArguments {
     #[arg(long, value_enum)]
     pub failures: Option<FailureInjectionMode>,
     #[command(flatten)]
+    #[serde(flatten)]
     pub conditions: ConditionArguments,
     /// Random seed, printed at the start of the run [default: generated]
     #[arg(long, value_name = "SEED")]
@@ -103,30 +109,38 @@ pub struct DemoArguments {
     pub threshold: Vec<MetricThreshold>,
     /// Use a running cluster instead of starting one: the HTTP address of one or more of its nodes
     #[arg(long, value_name = "URL,...", value_delimiter = ',')]
+    #[serde(skip)]
     pub attach: Vec<String>,
     /// With --attach: cluster key for verifying encrypted images [default: data/cluster/cluster.key]
     #[arg(long, value_name = "PATH", requires = "attach")]
+    #[serde(skip)]
     pub cluster_key: Option<PathBuf>,
     /// With --attach: CA certificate for https addresses
     #[arg(long, env = "CLOUD_CA", value_name = "FILE")]
+    #[serde(skip)]
     pub ca: Option<PathBuf>,
     /// With --attach: admin token file [default: data/cluster/admin.token, if it exists]
     #[arg(long, env = "CLOUD_ADMIN_TOKEN_FILE", value_name = "FILE")]
+    #[serde(skip)]
     pub admin_token_file: Option<PathBuf>,
     /// Output directory for the report [default: runs/TIME-ID]
     #[arg(long, value_name = "DIR")]
+    #[serde(skip)]
     pub out: Option<PathBuf>,
     /// After the report, keep the cluster running with random failures until Ctrl-C (the default in a terminal)
     #[arg(long, conflicts_with = "exit")]
     pub keep_running: bool,
     /// Exit after the report, even in a terminal
     #[arg(long)]
+    #[serde(skip)]
     pub exit: bool,
     /// Hide the progress bar
     #[arg(long)]
+    #[serde(skip)]
     pub no_progress: bool,
     /// Do not serve the live page
     #[arg(long)]
+    #[serde(skip)]
     pub no_page: bool,
 }
 
@@ -147,14 +161,14 @@ pub enum DemoSubcommand {
 }
 
 /// How failures are injected during the load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureInjectionMode {
     /// No failures
     None,
     /// The coordinator fails at 25% of the run, and another node at 65%
     Scenario,
-    /// Every 30 s, each node has a 20% chance of failing for 10 to 20 s
+    /// By default, every 30 s, each node has a 20% chance of failing for 10 to 20 s
     Random,
 }
 
@@ -532,7 +546,6 @@ mod tests {
             "--arrivals poisson",
             "--timeout 0s",
             "--machines 2",
-            "--assist --attach h:1 --clients 5",
             "--team red",
             "--team ../red --assist --attach h:1",
         ] {

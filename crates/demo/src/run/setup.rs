@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use image_cloud_base::config::FailureConfig;
+
 use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
@@ -16,8 +16,8 @@ use image_cloud_client::api::NodeAddress;
 use image_cloud_client::web::dashboard::DashboardServer;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{ClientSettings, Cluster};
-use thiserror::Error;
 
+pub use super::setup_error::SetupError;
 use crate::cluster::link_emulator::EmulatedLink;
 use crate::cluster::local_cluster::{
     LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho, SharedLocalCluster,
@@ -40,32 +40,12 @@ use crate::record::settings::{LoadTestSettings, ToolVersion};
 use crate::render::text;
 use crate::run::conditions::ConditionArguments;
 use crate::run::dashboard;
-use crate::run::options::{ClusterTarget, DemoRunOptions, FailureInjectionMode};
+use crate::run::options::{ClusterTarget, DemoRunOptions};
 use crate::run::scenario_driver::POLL_INTERVAL;
+use crate::run::spec::RunSpec;
 
 /// Leaves time for a TLS handshake on a slow link.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// An error that prevents a run from starting. Each variant has its own exit code.
-#[derive(Debug, Error)]
-pub enum SetupError {
-    /// The arguments are invalid.
-    #[error("{0}")]
-    Usage(String),
-    /// No cluster is available.
-    #[error("{0}")]
-    Unavailable(String),
-}
-
-impl SetupError {
-    /// Returns the exit code documented in `demo --help`.
-    pub const fn exit_code(&self) -> u8 {
-        match self {
-            SetupError::Usage(_) => 2,
-            SetupError::Unavailable(_) => 4,
-        }
-    }
-}
 
 /// The state of a run that is ready to start its load.
 pub struct PreparedLoadTest {
@@ -112,6 +92,16 @@ pub(crate) const NO_TOKEN: &str = "the cluster requires the admin token; hint: r
 /// # Errors
 /// Returns a [`SetupError`] or a system error.
 pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
+    let mut spec = RunSpec::from(options.arguments.clone());
+    spec.arguments.failures = Some(options.failures);
+    if let ClusterTarget::Own { nodes } = options.target {
+        spec.arguments.nodes = nodes;
+    }
+    prepare_run(&spec, options).await
+}
+
+/// Like [`prepare`]. `options` is the result of [`RunSpec::resolve`].
+pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Result<PreparedLoadTest> {
     let arguments = &options.arguments;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let host = host_info();
@@ -138,17 +128,17 @@ pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
 
     let (local_cluster, settings, node_jobs) = match &options.target {
         ClusterTarget::Own { nodes } => {
-            let node_jobs = arguments.conditions.node_jobs(*nodes, host.cores, arguments.concurrent_requests());
+            let (node_jobs, settings) = (spec.node_jobs(host.cores), spec.node_settings());
             let plan = LocalClusterSettings {
                 nodes: *nodes,
                 workers: node_jobs.first().map_or(1, |jobs| jobs.workers),
-                failures: random_failure_config(&options),
+                failures: settings.failures.clone(),
                 seed: options.seed,
                 run_id: run_id.clone(),
                 logs: directory.clone(),
                 echo,
             };
-            let local_cluster = LocalCluster::start_with_jobs(&plan, &node_jobs)
+            let local_cluster = LocalCluster::start_configured(&plan, &node_jobs, settings)
                 .map_err(|error| SetupError::Unavailable(error.to_string()))?;
             let settings = local_cluster.client_settings(options.seed);
             (Some(SharedLocalCluster::from(local_cluster)), settings, node_jobs)
@@ -162,7 +152,8 @@ pub async fn prepare(options: DemoRunOptions) -> Result<PreparedLoadTest> {
     }
     let conditions = RunConditions::new(&arguments.conditions, &node_jobs);
     let run = run_settings(&options, run_id, &settings, conditions.uniform_workers());
-    terminal::print(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions));
+    let changed = spec.node_settings().changed();
+    terminal::print(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions, &changed));
 
     let max_in_flight = match arguments.rate {
         Some(_) => generator_limits::open_loop_in_flight(
@@ -228,15 +219,6 @@ fn emulate_links(conditions: &ConditionArguments, nodes: &mut [NodeAddress]) -> 
         links.push(link);
     }
     Ok(links)
-}
-
-/// Returns the settings for the failures that the demo's nodes simulate by themselves, with `--failures random`.
-fn random_failure_config(options: &DemoRunOptions) -> FailureConfig {
-    let config = FailureConfig { random: options.failures == FailureInjectionMode::Random, ..FailureConfig::default() };
-    match options.arguments.conditions.fail_for.map(|duration| duration.as_secs_f64()) {
-        Some(seconds) => FailureConfig { min_s: seconds, max_s: seconds, ..config },
-        None => config,
-    }
 }
 
 /// Loads images from the user's directory, or generates them. Also returns a note if non-image files were skipped.
@@ -318,7 +300,7 @@ fn run_settings(
     }
 }
 
-pub(crate) fn value_name(value: &impl clap::ValueEnum) -> String {
+fn value_name(value: &impl clap::ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 

@@ -7,7 +7,7 @@ use image_cloud_base::units::parse::parse_duration;
 
 use crate::load::load_shape::{LoadShape, MachineShare};
 
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
 pub struct ShapeArguments {
@@ -25,7 +25,8 @@ pub struct ShapeArguments {
     pub timeout: Option<Duration>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Arrivals {
     /// Equal intervals

@@ -7,29 +7,7 @@ use image_cloud_base::units::parse::integer_parser;
 use super::shape_arguments::parse_time;
 use crate::load::load_shape::MachineShare;
 
-/// The options that only the first machine can set.
-const LEAD_OPTIONS: [&str; 18] = [
-    "machines",
-    "wait",
-    "clients",
-    "requests",
-    "op",
-    "rate",
-    "failures",
-    "duration",
-    "fail_for",
-    "placement",
-    "down",
-    "warm_up",
-    "ramp",
-    "timeout",
-    "seed",
-    "verify",
-    "threshold",
-    "keep_running",
-];
-
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
 #[command(about = None, long_about = None, group = clap::ArgGroup::new("team_role").args(["machines", "assist"]))]
 #[non_exhaustive]
 pub struct TeamArguments {
@@ -37,24 +15,28 @@ pub struct TeamArguments {
     #[arg(long, value_name = "N", requires = "attach", conflicts_with = "keep_running", value_parser = integer_parser::<u32>(1..=64))]
     pub machines: Option<u32>,
     /// With --attach: send a share of the load for the machine that runs --machines
-    #[arg(long, requires = "attach", conflicts_with_all = LEAD_OPTIONS)]
+    #[arg(long, requires = "attach")]
+    #[serde(skip)]
     pub assist: bool,
     /// With --machines or --assist: a name that tells your machines from others that test the same cluster
     #[arg(long, value_name = "NAME", requires = "team_role", value_parser = parse_team)]
+    #[serde(skip)]
     pub team: Option<String>,
     /// With --machines: how long to wait for the other machines [default: 2m]
     #[arg(long, value_name = "TIME", requires = "machines", value_parser = parse_time)]
     pub wait: Option<Duration>,
     /// The ID of the sweep to which the run belongs.
-    #[arg(long, hide = true)]
+    #[arg(skip)]
     pub(crate) sweep_id: Option<String>,
     /// Tells the other machines to stay for the sweep's next run.
-    #[arg(long, hide = true)]
+    #[arg(skip)]
     pub(crate) more_runs: bool,
     #[arg(skip)]
+    #[serde(skip)]
     pub(crate) share: Option<MachineShare>,
-    /// If another machine injects failures, how long they may outlast the load.
+    /// If another machine or the nodes themselves inject failures, how long they may outlast the load.
     #[arg(skip)]
+    #[serde(skip)]
     pub(crate) remote_failures: Option<Duration>,
 }
 

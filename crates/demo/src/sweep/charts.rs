@@ -1,9 +1,11 @@
 //! A sweep's charts: throughput and P95 against the numeric axis with the most values, with one series for each
 //! combination of the other axes. A dot is a median, and its whisker is the range of the repeats.
 
-use super::plan::{Axis, Combination};
+use super::axis::Axis;
+use super::plan::Combination;
 use super::results::{CombinationSummary, Spread, SweepResults};
-use super::text::{format_range, format_value};
+use super::text::format_range;
+use crate::format::format_value;
 use crate::render::chart::{self, Canvas, Panel, Scale, Stroke};
 use crate::render::page::{columns, section};
 use crate::render::svg::node_color;
@@ -54,11 +56,10 @@ struct XAxis {
 
 impl XAxis {
     fn choose(axes: &[(Axis, Vec<String>)]) -> XAxis {
-        let Some((axis, values)) = axes.iter().max_by_key(|(axis, values)| (*axis != Axis::Placement, values.len()))
-        else {
+        let Some((axis, values)) = axes.iter().max_by_key(|(axis, values)| (axis.is_numeric(), values.len())) else {
             return XAxis { axis: None, title: String::new(), ticks: vec![(0.5, "all repeats".to_owned())] };
         };
-        let mut title = axis.title().to_owned();
+        let mut title = axis.title.to_owned();
         let Ok(numbers) = values.iter().map(|value| value.parse()).collect::<Result<Vec<f64>, _>>() else {
             let center = |(index, value): (usize, &String)| ((index as f64 + 0.5) / values.len() as f64, value.clone());
             return XAxis { axis: Some(*axis), title, ticks: values.iter().enumerate().map(center).collect() };
@@ -139,7 +140,7 @@ fn draw(
     for (series, color) in series.iter().zip(COLORS.map(node_color)) {
         let stroke = Stroke::Color(color);
         let points = || series.points.iter().filter_map(|(x, summary)| Some((*x, summary, metric.of(summary)?)));
-        if x_axis.axis != Some(Axis::Placement) {
+        if x_axis.axis.is_some_and(Axis::is_numeric) {
             canvas.curve(&points().map(|(x, _, spread)| (x, panel.y(spread.median))).collect::<Vec<_>>(), stroke);
         }
         for (x, summary, spread) in points() {
@@ -212,9 +213,9 @@ mod tests {
             let labels: Vec<_> = x_axis.labels().into_iter().map(|(_, label)| label).collect();
             format!("{}: {}", x_axis.title, labels.join(" "))
         };
-        assert_eq!(choose(&[(Axis::Clients, "50,1"), (Axis::Placement, "a,b,c")]), "Clients: 1 50");
-        assert_eq!(choose(&[(Axis::Nodes, "1,3,5"), (Axis::Rate, "10,20")]), "Nodes: 1 3 5");
-        assert_eq!(choose(&[(Axis::Clients, "1,10,100,1000")]), "Clients, log scale: 1 10 100 1000");
-        assert_eq!(choose(&[(Axis::Placement, "single,load")]), "Placement: single load");
+        assert_eq!(choose(&[(Axis::CLIENTS, "50,1"), (Axis::PLACEMENT, "a,b,c")]), "Clients: 1 50");
+        assert_eq!(choose(&[(Axis::NODES, "1,3,5"), (Axis::RATE, "10,20")]), "Nodes: 1 3 5");
+        assert_eq!(choose(&[(Axis::CLIENTS, "1,10,100,1000")]), "Clients, log scale: 1 10 100 1000");
+        assert_eq!(choose(&[(Axis::PLACEMENT, "single,load")]), "Placement: single load");
     }
 }

@@ -4,7 +4,7 @@
 //! interrupted or killed.
 
 use std::convert::Infallible;
-use std::ffi::OsString;
+
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
@@ -17,14 +17,23 @@ use tokio::process::Command;
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::console::progress::ProgressDisplay;
 
-/// Hidden option that marks a `demo` process as the child of a sweep.
-pub const WITH_PARENT: &str = "with-parent";
+use crate::run::spec::RunSpec;
+
+/// The variable that marks the child of a sweep. It holds the run's description.
+const SPEC_VARIABLE: &str = "IMAGE_CLOUD_SWEEP_RUN";
 /// The child's stdout and stderr, in its run directory.
 pub const LOG_FILE: &str = "demo.log";
 
-/// Runs `demo` with `flags` until it exits. Returns its exit code, and the signal for which it was stopped, if any.
+/// Returns the run that this process is to perform for a sweep, if any.
+pub fn inherited_spec() -> anyhow::Result<Option<RunSpec>> {
+    let Ok(json) = std::env::var(SPEC_VARIABLE) else { return Ok(None) };
+    let (shared, local) = serde_json::from_str(&json)?;
+    Ok(Some(RunSpec::from_parts(shared, local)?))
+}
+
+/// Runs `demo` until it exits. Returns its exit code, and the signal for which it was stopped, if any.
 pub async fn run(
-    flags: &[OsString],
+    spec: &RunSpec,
     directory: &Path,
     signals: &ShutdownSignalWatcher,
 ) -> io::Result<(u8, Option<ShutdownSignal>)> {
@@ -35,10 +44,11 @@ pub async fn run(
         _ => {}
     }
     let log = File::create(directory.join(LOG_FILE))?;
-    let mut out = OsString::from("--out=");
-    out.push(directory);
+
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(flags).arg(out).arg(format!("--{WITH_PARENT}")).args(["--exit", "--no-progress", "--no-page"]);
+    let mut spec = spec.clone();
+    (spec.arguments.out, spec.arguments.no_progress) = (Some(directory.to_owned()), true);
+    command.env(SPEC_VARIABLE, serde_json::to_string(&(spec.shared(), spec.local()))?);
     // In a separate process group, the child does not receive the terminal's Ctrl-C as well.
     set_own_process_group(command.as_std_mut());
     let mut child = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?;

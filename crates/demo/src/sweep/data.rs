@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::plan::{Axis, Combination};
-use super::results::{RunMeasurements, RunOutcome, SweepResults};
+use super::plan::Combination;
+use super::results::{RunOutcome, SweepResults};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::ToolVersion;
 
@@ -44,14 +44,9 @@ pub fn render_csv(results: &SweepResults) -> String {
     lines.map(|cells| cells.join(",") + "\n").collect()
 }
 
-fn setting_value(text: &str) -> Value {
-    serde_json::from_str(text).unwrap_or_else(|_| text.into())
-}
-
 /// Returns the combination's values followed by the fields of `object`.
 fn with_settings(combination: &Combination, object: Value) -> Map<String, Value> {
-    let settings = combination.0.iter().map(|(axis, value)| (axis.name().to_owned(), setting_value(value)));
-    settings.chain(into_fields(object)).collect()
+    combination.fields().chain(into_fields(object)).collect()
 }
 
 fn into_fields(object: Value) -> Map<String, Value> {
@@ -60,27 +55,17 @@ fn into_fields(object: Value) -> Map<String, Value> {
 
 fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Map<String, Value> {
     let (planned, finished) = (&outcome.planned, outcome.finished());
-    let setting = |axis: Axis| {
-        let swept = results.plan.combinations[planned.combination].value(axis).map(setting_value);
-        let reported = |report: &RunMeasurements| match axis {
-            Axis::Nodes => json!(report.run.nodes),
-            Axis::Down => json!(report.down),
-            Axis::Clients => json!(report.run.clients),
-            Axis::Rate => json!(report.run.rate),
-            Axis::Placement => json!(report.placement),
-        };
-        swept.or_else(|| outcome.measurements.as_ref().map(reported))
-    };
+    let reported = outcome.measurements.as_ref();
     let (totals, metrics) = (finished.map(|run| &run.totals), finished.map(|run| &run.metrics));
     let latency = metrics.and_then(|metrics| metrics.latency_ms.as_ref());
     let round = |value: f64| (value * 1000.0).round() / 1000.0;
-    into_fields(json!({
+    let mut row = into_fields(json!({
         "run": planned.number,
         "repeat": planned.repeat,
-        "nodes": setting(Axis::Nodes),
-        "clients": setting(Axis::Clients),
-        "rate": setting(Axis::Rate),
-        "placement": setting(Axis::Placement),
+        "nodes": reported.map(|report| report.run.nodes),
+        "clients": reported.map(|report| report.run.clients),
+        "rate": reported.map(|report| report.run.rate),
+        "placement": reported.map(|report| &report.placement),
         "seed": planned.seed,
         "status": outcome.status(),
         "exit_code": outcome.exit_code,
@@ -96,8 +81,12 @@ fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Map<String, Value> {
         "p99_ms": latency.map(|ms| ms.p99),
         "max_ms": latency.map(|ms| ms.max),
         "directory": planned.directory,
-        "down": setting(Axis::Down),
-    }))
+        "down": reported.map(|report| report.down),
+        "limited_by": finished.map(|run| run.limited_by),
+        "sustained": finished.map(|run| run.sustained),
+    }));
+    row.extend(results.plan.combinations[planned.combination].fields());
+    row
 }
 
 #[cfg(test)]
@@ -111,6 +100,6 @@ mod tests {
         let lines: Vec<&str> = csv.lines().collect();
         assert!(lines[0].starts_with("run,repeat,nodes,clients,rate,placement,seed,status,exit_code,"), "{csv}");
         assert!(lines[4].starts_with("4,2,3,50,,single,8,failed requests,1,10.0,100,50,50,0.5,20.0,"), "{csv}");
-        assert_eq!(lines[6..], ["6,3,3,50,,single,9,interrupted,0,,,,,,,,,,,,run-6-placement-single,0"]);
+        assert_eq!(lines[6..], ["6,3,3,50,,single,9,interrupted,0,,,,,,,,,,,,run-6-placement-single,0,,"]);
     }
 }

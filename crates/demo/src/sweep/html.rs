@@ -1,10 +1,12 @@
 //! A sweep's `report.html`: charts and a table of all combinations, with links to the reports of the runs.
 
-use super::plan::{Axis, MAX_RUNS};
+use super::axis::Axis;
+use super::findings::findings;
+use super::plan::MAX_RUNS;
 use super::results::SweepResults;
-use super::text::{self, MISSING, format_value};
+use super::text::{self, MISSING};
 use super::{SUMMARY_FILE, charts, child};
-use crate::format::{format_count, format_thousands};
+use crate::format::{format_count, format_thousands, format_value};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::ToolVersion;
 use crate::render::chart::escape;
@@ -12,12 +14,12 @@ use crate::render::page::{facts, link, list, note, render_page, section};
 use crate::render::table::{Cell, Table};
 
 pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
-    let names: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.name()).collect();
+    let names: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.name).collect();
     let title = match names.is_empty() {
         true => format!("Sweep of {}", format_count(results.plan.repeats.into(), "repeat")),
         false => format!("Sweep over {}", image_cloud_base::units::format::format_list(names)),
     };
-    let subtitle: Vec<String> = text::finding(results).into_iter().chain([text::describe_runs(results)]).collect();
+    let subtitle: Vec<String> = findings(results).into_iter().chain([text::describe_runs(results)]).collect();
     let mut html = charts::render_sections(results);
     html += &section("Results", &(summary_table(results) + &list(text::problems(results))));
     html += &section("Conditions", &conditions(results, host));
@@ -56,7 +58,7 @@ fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
 
 fn runs_table(results: &SweepResults) -> String {
     let axes: Vec<Axis> = results.plan.axes.iter().map(|(axis, _)| *axis).collect();
-    let titles = axes.iter().map(|axis| axis.title());
+    let titles = axes.iter().map(|axis| axis.title);
     let header =
         ["Report"].into_iter().chain(titles).chain(["Repeat", "Status", "Throughput (req/s)", "P95 (ms)", "Failed"]);
     let mut table = Table::new(header).text_columns(0..axes.len() + 3).max_rows(MAX_RUNS as usize);

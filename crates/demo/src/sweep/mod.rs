@@ -1,29 +1,30 @@
-//! Sweeps: a list in `--clients`, `--rate`, `--nodes`, `--down` or `--placement`, or `--repeat`, runs every
-//! combination.
+//! Sweeps: a list in an option that is an [`axis`], or `--repeat`, runs every combination.
 //!
 //! [`plan`] orders the runs. Each is an ordinary run in a [`child`] process, with its own run directory. [`results`]
 //! aggregates their reports, and `text`, `html`, `charts` and `data` render the result. Only this module and [`child`]
 //! perform I/O.
 
+pub mod axis;
 mod charts;
 pub mod child;
 mod data;
+mod findings;
 mod html;
 pub mod plan;
 mod results;
+mod setup;
 mod text;
 
-use std::ffi::OsString;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::time::{now, unix_millis};
 
-use self::plan::{PlannedRun, SweepPlan};
 use self::results::{RunOutcome, SweepResults};
+pub use self::setup::Sweep;
 use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
 use crate::console::{interrupt, terminal};
 use crate::format::{format_count, wrap_text};
@@ -37,50 +38,24 @@ const SUMMARY_FILE: &str = "sweep.json";
 /// Typical time to start and stop a run's cluster, for the first estimate of the remaining time.
 const RUN_OVERHEAD: Duration = Duration::from_secs(2);
 
-/// A validated sweep.
-#[derive(Debug)]
-pub struct Sweep {
-    pub plan: SweepPlan,
-    /// The flags that all runs have in common.
-    pub flags: Vec<OsString>,
-    /// The command line that reproduces the sweep.
-    pub command: String,
-    /// Notes on the conditions, for the terminal and the report.
-    pub notes: Vec<String>,
-    /// The duration of each run's load, if it is fixed.
-    pub duration: Option<Duration>,
-    /// Whether other machines assist.
-    pub has_team: bool,
-    pub out: Option<PathBuf>,
-    pub bar: ProgressBarVisibility,
-}
-
-impl Sweep {
-    /// Returns the flags of a single run.
-    pub fn flags_for(&self, run: &PlannedRun) -> Vec<OsString> {
-        let values = self.plan.combinations[run.combination].0.iter();
-        let own =
-            values.map(|(axis, value)| format!("--{}={value}", axis.name())).chain([format!("--seed={}", run.seed)]);
-        self.flags.iter().cloned().chain(own.map(OsString::from)).collect()
-    }
-}
-
 /// Runs the sweep and returns its exit code. The reports are rewritten after every run, so that they survive a crash.
 pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> Result<u8> {
-    let (plan, host) = (&sweep.plan, host_info());
+    let (plan, arguments, host) = (&sweep.plan, &sweep.spec.arguments, host_info());
+    let has_team = arguments.conditions.team.machines > Some(1);
+    let bar = if arguments.no_progress { ProgressBarVisibility::Hidden } else { ProgressBarVisibility::Shown };
     let id = run_directory::run_id(unix_millis(), std::process::id());
-    if let Some(out) = sweep.out.as_ref().filter(|out| out.join("report.json").exists()) {
+    if let Some(out) = arguments.out.as_ref().filter(|out| out.join("report.json").exists()) {
         let message = format!("{} already contains a single run; hint: choose another --out DIR", out.display());
         return Err(SetupError::Usage(message).into());
     }
-    let directory = run_directory::create(sweep.out.as_deref(), &id)?;
+    let directory = run_directory::create(arguments.out.as_deref(), &id)?;
     let (command, notes) = (sweep.command.clone(), sweep.notes.clone());
     let mut results = SweepResults { id, command, notes, plan: plan.clone(), outcomes: Vec::new() };
     let (total, mut took) = (plan.runs.len(), Vec::new());
-    let expected = sweep.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
+    let expected = arguments.conditions.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
     terminal::print(&render_header(sweep, plan.remaining_time(&took, expected), &directory));
 
-    let progress = ProgressDisplay::new(total as u64, sweep.bar);
+    let progress = ProgressDisplay::new(total as u64, bar);
     let mut interrupted_by = None;
     for planned in &plan.runs {
         let left = plan.remaining_time(&took, expected).map(|time| format!(" ({} left)", text::format_estimate(time)));
@@ -89,11 +64,10 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
         progress.show(took.len() as u64, "press Ctrl-C to stop and keep the finished runs".to_owned());
 
         let (started, run_directory) = (now(), directory.join(&planned.directory));
-        let mut flags = sweep.flags_for(planned);
-        flags.push(format!("--sweep-id={}", results.id).into());
-        flags.extend((planned.number < total).then(|| "--more-runs".into()));
+        let mut spec = sweep.spec_for(planned)?;
+        spec.arguments.conditions.team.sweep_id = Some(results.id.clone());
         let exit = tokio::select! {
-            exit = child::run(&flags, &run_directory, signals) => exit,
+            exit = child::run(&spec, &run_directory, signals) => exit,
             never = child::relay_waits(&run_directory, &progress) => match never {},
         };
         let (code, signal) = exit.with_context(|| format!("cannot start a run in {}", run_directory.display()))?;
@@ -107,7 +81,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
         let exit_code = if measurements.is_some() { code } else { code.max(1) };
         let outcome = RunOutcome { planned: planned.clone(), exit_code, measurements, was_stopped: signal.is_some() };
         progress.println(&format!("{:1$} {2}", "", position.len(), text::describe_outcome(&outcome)));
-        let has_lost_machine = sweep.has_team && outcome.finished().is_none();
+        let has_lost_machine = has_team && outcome.finished().is_none();
         let has_error = (outcome.measurements.is_none() || has_lost_machine) && signal.is_none();
         if has_error {
             let error =
@@ -119,7 +93,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
         write_reports(&directory, &results, &host)?;
         interrupted_by = signal;
         // If even the first run cannot start, the cause is almost always common to all. Assistants leave after an error.
-        if signal.is_some() || (has_error && (results.finished_runs() == 0 || sweep.has_team)) {
+        if signal.is_some() || (has_error && (results.finished_runs() == 0 || has_team)) {
             break;
         }
     }
@@ -129,7 +103,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
         let (report, csv) = (directory.join("report.html"), directory.join("runs.csv"));
         let summary = text::render_summary(&results);
         terminal::print(&format!("{summary}\nHTML report: {}\nCSV: {}\n", report.display(), csv.display()));
-        if sweep.out.is_none() {
+        if arguments.out.is_none() {
             run_directory::update_latest_link(&results.id);
         }
     }

@@ -7,57 +7,10 @@ use std::time::Duration;
 
 use thiserror::Error;
 
+use super::axis::Axis;
+
 /// Maximum number of runs in a sweep.
 pub const MAX_RUNS: u32 = 1000;
-
-/// An option that accepts a list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Axis {
-    Nodes,
-    Down,
-    Clients,
-    Rate,
-    Placement,
-}
-
-impl Axis {
-    /// All axes, from the one that changes least often during a sweep.
-    pub const ALL: [Axis; 5] = [Axis::Nodes, Axis::Down, Axis::Clients, Axis::Rate, Axis::Placement];
-
-    /// The name of the option, the JSON field and the CSV column.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Axis::Nodes => "nodes",
-            Axis::Down => "down",
-            Axis::Clients => "clients",
-            Axis::Rate => "rate",
-            Axis::Placement => "placement",
-        }
-    }
-
-    /// The heading in tables and charts.
-    pub const fn title(self) -> &'static str {
-        match self {
-            Axis::Nodes => "Nodes",
-            Axis::Down => "Nodes down",
-            Axis::Clients => "Clients",
-            Axis::Rate => "Rate (req/s)",
-            Axis::Placement => "Placement",
-        }
-    }
-
-    /// Describes a value, e.g. `10 clients`.
-    pub fn describe(self, value: &str) -> String {
-        match (self, value) {
-            (Axis::Nodes, "1") => "1 node".to_owned(),
-            (Axis::Clients, "1") => "1 client".to_owned(),
-            (Axis::Down, "1") => "1 node down".to_owned(),
-            (Axis::Down, _) => format!("{value} nodes down"),
-            (Axis::Rate, _) => format!("rate {value}"),
-            _ => format!("{value} {}", self.name()),
-        }
-    }
-}
 
 /// One value for each swept axis.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,6 +19,11 @@ pub struct Combination(pub Vec<(Axis, String)>);
 impl Combination {
     pub fn value(&self, axis: Axis) -> Option<&str> {
         self.0.iter().find(|(other, _)| *other == axis).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the values by the names of their options.
+    pub fn fields(&self) -> impl Iterator<Item = (String, serde_json::Value)> {
+        self.0.iter().map(|(axis, text)| (axis.name.to_owned(), text.parse().unwrap_or_else(|_| text.as_str().into())))
     }
 
     pub fn without(&self, axis: Axis) -> Combination {
@@ -93,7 +51,7 @@ pub struct PlannedRun {
 
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum PlanError {
-    #[error("--{} lists {value} twice; hint: list each value once, and use --repeat N for repeats", .axis.name())]
+    #[error("--{} lists {value} twice; hint: list each value once, and use --repeat N for repeats", .axis.name)]
     Duplicate { axis: Axis, value: String },
     #[error("the sweep has {0} runs, but the limit is {MAX_RUNS}; hint: shorten the lists or lower --repeat")]
     TooManyRuns(u64),
@@ -135,7 +93,7 @@ impl SweepPlan {
             for (index, combination) in combinations.iter().enumerate() {
                 let number = runs.len() + 1;
                 let values: String =
-                    combination.0.iter().map(|(axis, value)| format!("-{}-{value}", axis.name())).collect();
+                    combination.0.iter().map(|(axis, value)| format!("-{}-{value}", axis.name)).collect();
                 let (directory, seed) =
                     (format!("run-{number:0digits$}{values}"), seed.wrapping_add(u64::from(repeat - 1)));
                 runs.push(PlannedRun { number, combination: index, repeat, seed, directory });
@@ -178,7 +136,7 @@ pub(super) mod tests {
 
     #[test]
     fn repeats_are_interleaved_and_share_their_seed() {
-        let plan = plan(&[(Axis::Clients, "1,10"), (Axis::Placement, "load,single")], 3).unwrap();
+        let plan = plan(&[(Axis::CLIENTS, "1,10"), (Axis::PLACEMENT, "load,single")], 3).unwrap();
         let order: Vec<_> = plan.runs.iter().map(|run| (run.combination, run.seed)).collect();
         assert_eq!(order.len(), 12);
         assert_eq!(order[..6], [(0, 7), (1, 7), (2, 7), (3, 7), (0, 8), (1, 8)]);
@@ -188,15 +146,15 @@ pub(super) mod tests {
 
     #[test]
     fn duplicates_and_huge_sweeps_are_rejected() {
-        let duplicate = PlanError::Duplicate { axis: Axis::Rate, value: "5".to_owned() };
-        assert_eq!(plan(&[(Axis::Rate, "5,9,5")], 1).unwrap_err(), duplicate);
-        assert_eq!(plan(&[(Axis::Rate, "5,9")], 501).unwrap_err(), PlanError::TooManyRuns(1002));
+        let duplicate = PlanError::Duplicate { axis: Axis::RATE, value: "5".to_owned() };
+        assert_eq!(plan(&[(Axis::RATE, "5,9,5")], 1).unwrap_err(), duplicate);
+        assert_eq!(plan(&[(Axis::RATE, "5,9")], 501).unwrap_err(), PlanError::TooManyRuns(1002));
         assert_eq!(plan(&[], MAX_RUNS).unwrap().runs.len(), 1000);
     }
 
     #[test]
     fn remaining_time_follows_each_combination() {
-        let plan = plan(&[(Axis::Clients, "1,50")], 2).unwrap();
+        let plan = plan(&[(Axis::CLIENTS, "1,50")], 2).unwrap();
         let remaining = |took: &[u64], expected: Option<u64>| {
             let took: Vec<_> = took.iter().copied().map(Duration::from_secs).collect();
             plan.remaining_time(&took, expected.map(Duration::from_secs)).map(|time| time.as_secs())

@@ -6,7 +6,9 @@
 use serde::Serialize;
 
 use super::plan::{Combination, PlannedRun, SweepPlan};
-use crate::analyze::report::{LoadTestReport, LoadTestTotals};
+use crate::analyze::comparison::noise;
+use crate::analyze::report::{Bottleneck, LoadTestReport, LoadTestTotals, RunReport};
+use crate::analyze::target_rate::is_rate_sustained;
 use crate::record::metrics::LoadTestMetrics;
 use crate::record::settings::LoadTestSettings;
 
@@ -18,11 +20,24 @@ pub struct RunMeasurements {
     pub down: u16,
     pub metrics: LoadTestMetrics,
     pub totals: LoadTestTotals,
+    pub limited_by: Bottleneck,
+    pub sustained: Option<bool>,
 }
 
-impl From<LoadTestReport> for RunMeasurements {
-    fn from(LoadTestReport { run, conditions, metrics, totals, .. }: LoadTestReport) -> RunMeasurements {
-        RunMeasurements { run, placement: conditions.placement, down: conditions.down, metrics, totals }
+impl From<RunReport> for RunMeasurements {
+    fn from(report: RunReport) -> RunMeasurements {
+        let sustained = is_rate_sustained(&report);
+        let LoadTestReport { run, conditions, metrics, totals, concurrency, .. } = report.base;
+        let limited_by = concurrency.map(|run| run.limited_by).unwrap_or_default();
+        RunMeasurements {
+            run,
+            placement: conditions.placement,
+            down: conditions.down,
+            metrics,
+            totals,
+            limited_by,
+            sustained,
+        }
     }
 }
 
@@ -60,14 +75,31 @@ pub struct Spread {
     pub median: f64,
     pub min: f64,
     pub max: f64,
+    /// The mean and its standard error, and the degrees of freedom.
+    #[serde(skip)]
+    estimate: (f64, f64, f64),
 }
 
 impl Spread {
-    fn of(values: impl Iterator<Item = f64>) -> Option<Spread> {
+    pub fn of(values: impl Iterator<Item = f64>) -> Option<Spread> {
         let mut sorted: Vec<f64> = values.collect();
         sorted.sort_by(f64::total_cmp);
         let (min, max) = (*sorted.first()?, *sorted.last()?);
-        Some(Spread { median: f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]), min, max })
+        let (count, mean) = (sorted.len() as f64, sorted.iter().sum::<f64>() / sorted.len() as f64);
+        let variance = sorted.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0).max(1.0);
+        let median = f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]);
+        Some(Spread { median, min, max, estimate: (mean, (variance / count).sqrt(), count - 1.0) })
+    }
+
+    pub fn has_repeats(self) -> bool {
+        self.estimate.2 > 0.0
+    }
+
+    /// Whether this is higher than `other` beyond noise, in one of several `comparisons`.
+    pub fn exceeds(self, other: Spread, comparisons: usize) -> bool {
+        let scale = other.estimate.0.max(1e-9);
+        let errors = [self, other].map(|Spread { estimate: (_, error, freedom), .. }| (error / scale, freedom));
+        self.has_repeats() && other.has_repeats() && self.estimate.0 / scale - 1.0 > noise(errors, comparisons)
     }
 }
 
@@ -83,6 +115,8 @@ pub struct CombinationSummary {
     /// The fraction of successful requests in all runs together.
     pub success_rate: Option<f64>,
     pub failed: u64,
+    /// Whether all runs sustained their target rate. `None` if there is none, or if a run does not show it.
+    pub sustained: Option<bool>,
 }
 
 /// A sweep and its runs so far.
@@ -116,6 +150,11 @@ impl SweepResults {
                 p95_ms: Spread::of(runs.iter().filter_map(|run| Some(run.metrics.latency_ms.as_ref()?.p95))),
                 success_rate: (requests > 0).then(|| successful as f64 / requests as f64),
                 failed: runs.iter().map(|run| run.totals.failed).sum(),
+                sustained: runs
+                    .iter()
+                    .map(|run| run.sustained)
+                    .min_by_key(|verdict| (*verdict != Some(false), *verdict))
+                    .flatten(),
             }
         };
         self.plan.combinations.iter().enumerate().map(summarize).collect()
@@ -132,12 +171,12 @@ pub(super) mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::sweep::plan::Axis;
+    use crate::sweep::axis::Axis;
     use crate::sweep::plan::tests::plan;
 
     /// Returns a sweep of two placements and three repeats, whose last run was interrupted.
     pub fn sample_results() -> SweepResults {
-        let plan = plan(&[(Axis::Placement, "load,single")], 3).unwrap();
+        let plan = plan(&[(Axis::PLACEMENT, "load,single")], 3).unwrap();
         let runs =
             [(60.0, 100.0, 0), (10.0, 900.0, 0), (90.0, 300.0, 0), (20.0, 700.0, 50), (70.0, 110.0, 0), (1.0, 1.0, 0)];
         let outcome = |(planned, (rate, ms, failed)): (&PlannedRun, (f64, f64, u64))| {
@@ -149,7 +188,7 @@ pub(super) mod tests {
                 "metrics": {"success_rate": 1.0 - failed as f64 / 100.0, "requests_per_sec": rate, "latency_ms": latency},
                 "totals": {"duration_s": 10, "requests": 100, "successful": 100 - failed, "failed": failed},
             });
-            let measurements = Some(serde_json::from_value::<LoadTestReport>(report).unwrap().into());
+            let measurements = Some(RunReport::from(&serde_json::from_value::<LoadTestReport>(report).unwrap()).into());
             RunOutcome { planned: planned.clone(), exit_code: u8::from(failed > 0), measurements, was_stopped: is_last }
         };
         let outcomes = plan.runs.iter().zip(runs).map(outcome).collect();
@@ -160,9 +199,11 @@ pub(super) mod tests {
     fn summary_has_median_and_range_of_finished_runs() {
         let results = sample_results();
         let [load, single] = &results.summaries()[..] else { panic!("expected two combinations") };
-        assert_eq!(load.requests_per_sec, Some(Spread { median: 70.0, min: 60.0, max: 90.0 }));
-        assert_eq!(load.p95_ms, Some(Spread { median: 110.0, min: 100.0, max: 300.0 }));
-        assert_eq!((single.runs, single.requests_per_sec), (2, Some(Spread { median: 15.0, min: 10.0, max: 20.0 })));
+        let spreads = [load.requests_per_sec, load.p95_ms, single.requests_per_sec].map(Option::unwrap);
+        assert_eq!(
+            spreads.map(|spread| [spread.median, spread.min, spread.max].map(|value| value as u32)),
+            [[70, 60, 90], [110, 100, 300], [15, 10, 20]]
+        );
         assert_eq!((single.failed, single.success_rate), (50, Some(0.75)));
         let statuses: Vec<_> = results.outcomes.iter().map(RunOutcome::status).collect();
         assert_eq!(statuses[2..], ["ok", "failed requests", "ok", "interrupted"]);

@@ -2,17 +2,13 @@
 
 use std::time::Duration;
 
-use super::plan::Axis;
+use super::axis::Axis;
+use super::findings::findings;
 use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
-use crate::format::{format_count, format_percent, format_significant, format_thousands, wrap_text};
+use crate::format::{format_count, format_percent, format_value, wrap_text};
 
 /// Placeholder for a value that was not measured.
 pub const MISSING: &str = "-";
-
-/// Formats a measurement with three significant digits, or as a whole number if it has more.
-pub fn format_value(value: f64) -> String {
-    if value < 1000.0 { format_significant(value) } else { format_thousands(value.round() as u64) }
-}
 
 /// Formats an estimate, e.g. `about 45 s` or `about 3 min`.
 pub fn format_estimate(time: Duration) -> String {
@@ -40,7 +36,7 @@ pub fn describe_outcome(outcome: &RunOutcome) -> String {
 /// Returns the header and one row per combination.
 pub fn summary_table(results: &SweepResults) -> (Vec<&'static str>, Vec<Vec<String>>) {
     let has_range = results.plan.repeats > 1;
-    let mut header: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.title()).collect();
+    let mut header: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.title).collect();
     header.extend(["Throughput (req/s)", "P95 (ms)"]);
     if has_range {
         header.extend(["Range (req/s)", "Range (ms)"]);
@@ -77,27 +73,6 @@ pub fn describe_runs(results: &SweepResults) -> String {
     }
 }
 
-/// Names the combination with the highest throughput, and compares the other placements with it.
-pub fn finding(results: &SweepResults) -> Option<String> {
-    let summaries = results.summaries();
-    let measured =
-        summaries.iter().filter_map(|summary| Some((&summary.combination, summary.requests_per_sec?.median)));
-    let measured: Vec<_> = measured.filter(|(_, throughput)| *throughput > 0.0).collect();
-    let best = measured.iter().max_by(|left, right| left.1.total_cmp(&right.1)).filter(|_| measured.len() > 1);
-    let (best, highest) = best?;
-    let mut sentence = format!("Highest throughput: {} req/s with {}", format_value(*highest), best.describe());
-    let rivals = measured.iter().filter(|(other, _)| other != best);
-    let rivals = rivals.filter(|(other, _)| other.without(Axis::Placement) == best.without(Axis::Placement));
-    let ratios = rivals.filter_map(|(other, throughput)| {
-        Some(format!("{:.1}× that of {}", highest / throughput, other.value(Axis::Placement)?))
-    });
-    let ratios: Vec<String> = ratios.collect();
-    if !ratios.is_empty() {
-        sentence += &format!(" ({})", ratios.join(", "));
-    }
-    Some(sentence + ".")
-}
-
 /// Describes the first few runs that had failed requests or did not end well.
 pub fn problems(results: &SweepResults) -> Vec<String> {
     const MAX_LISTED: usize = 5;
@@ -127,14 +102,14 @@ pub fn render_summary(results: &SweepResults) -> String {
     let widths: Vec<usize> = (0..header.len()).map(width).collect();
     let mut text = String::from("\n");
     for row in &rows {
-        let align = |((cell, &width), &title): ((&String, &usize), &&str)| match title == Axis::Placement.title() {
+        let align = |((cell, &width), &title): ((&String, &usize), &&str)| match title == Axis::PLACEMENT.title {
             true => format!("{cell:<width$}"),
             false => format!("{cell:>width$}"),
         };
         text += row.iter().zip(&widths).zip(&header).map(align).collect::<Vec<_>>().join("  ").trim_end();
         text += "\n";
     }
-    for sentence in [describe_runs(results)].into_iter().chain(finding(results)).chain(problems(results)) {
+    for sentence in [describe_runs(results)].into_iter().chain(findings(results)).chain(problems(results)) {
         text += &format!("\n{}", wrap_text("", &sentence, 80));
     }
     text + "\n"
@@ -154,7 +129,7 @@ load             70.0   110  60.0–90.0  100–300  100.00%
 single           15.0   800  10.0–20.0  700–900   75.00%
 
 5 of 6 runs finished. Values are medians of the finished repeats.
-Highest throughput: 70.0 req/s with load placement (4.7× that of single).
+Highest throughput: 70.0 req/s with load placement.
 Run 4 (single placement, repeat 2): 20.0 req/s, P95 700 ms, 50 failed requests.
 Run 6 (single placement, repeat 3): interrupted.
 ";

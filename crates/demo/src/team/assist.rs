@@ -1,6 +1,5 @@
 //! `--assist`: sends a share of the load for each run of one lead, and delivers the records.
 
-use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,19 +16,16 @@ use crate::format::printable;
 use crate::record::run_directory;
 use crate::run::FinishedRun;
 use crate::run::nodes_down::NodesDown;
-use crate::run::options::DemoRunOptions;
-use crate::run::setup::{PreparedLoadTest, SetupError, prepare};
+use crate::run::setup::{PreparedLoadTest, SetupError, prepare_run};
+use crate::run::spec::RunSpec;
 
 /// How long to wait for the next run of a sweep.
 const NEXT_RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Assists in one run or sweep, and returns the exit code. `resolve` adds a plan's flags to those of this machine.
-pub async fn assist(
-    resolve: impl Fn(Vec<OsString>) -> Result<DemoRunOptions>,
-    team: Option<&String>,
-    signals: &ShutdownSignalWatcher,
-) -> Result<u8> {
-    let board = match signals.run_until_interrupted(Board::connect(&resolve(Vec::new())?, team)).await {
+/// Assists in one run or sweep, and returns the exit code. `own` has this machine's options.
+pub async fn assist(own: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
+    let team = own.arguments.conditions.team.team.as_ref();
+    let board = match signals.run_until_interrupted(Board::connect(&own.resolve()?, team)).await {
         Ok(board) => board?,
         Err(signal) => return Ok(signal.exit_code()),
     };
@@ -42,8 +38,7 @@ pub async fn assist(
             return Ok(signals.received().unwrap_or(ShutdownSignal::Interrupted).exit_code());
         };
         let assistant = Assistant { board: board.clone(), lead };
-        let options = resolve(plan.flags()).map(|options| plan.share(options, index));
-        let result = async { assistant.run(options?, signals).await }.await;
+        let result = async { assistant.run(plan.share(own, index)?, signals).await }.await;
         let failure = match &result {
             Ok(None) => None,
             Ok(Some(_)) => Some("it was interrupted".to_owned()),
@@ -127,20 +122,16 @@ impl Assistant {
     }
 
     /// Runs this machine's share. Returns the signal that interrupted this machine or the lead, if any.
-    async fn run(
-        &self,
-        mut options: DemoRunOptions,
-        signals: &ShutdownSignalWatcher,
-    ) -> Result<Option<ShutdownSignal>> {
-        let out = &mut options.arguments.out;
+    async fn run(&self, mut spec: RunSpec, signals: &ShutdownSignalWatcher) -> Result<Option<ShutdownSignal>> {
+        let out = &mut spec.arguments.out;
         *out = out.as_ref().map(|out| out.join(run_directory::run_id(unix_millis(), std::process::id())));
         let stop = signals.or(self.clone().wait_for_stop());
-        let (mut prepared, down) = match stop.run_until_interrupted(self.wait_for_start(options)).await {
+        let (mut prepared, down) = match stop.run_until_interrupted(self.wait_for_start(&spec)).await {
             Ok(started) => started?,
             Err(signal) => return self.explain_stop(signals).map(|()| Some(signal)),
         };
         let parts = printable(&self.lead_state().unwrap_or_default().parts);
-        let finished = FinishedRun::record(&mut prepared, &stop, down).await?;
+        let finished = FinishedRun::record(&spec, &mut prepared, &stop, down).await?;
         prepared.progress.end();
         finished.written?;
         self.post(AssistantState::Finished);
@@ -165,8 +156,8 @@ impl Assistant {
         Ok(signals.received().or(by_lead))
     }
 
-    async fn wait_for_start(&self, options: DemoRunOptions) -> Result<(PreparedLoadTest, NodesDown)> {
-        let prepared = prepare(options).await?;
+    async fn wait_for_start(&self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
+        let prepared = prepare_run(spec, spec.resolve()?).await?;
         let down = NodesDown::begin(&prepared).await?;
         self.post(AssistantState::Ready { images_checksum: images_checksum(&prepared.pictures) });
         while self.board.find(self.lead).and_then(|heard| heard.start).is_none_or(|start| now() < start) {

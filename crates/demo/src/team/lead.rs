@@ -21,8 +21,9 @@ use crate::merge::combine::MergedRun;
 use crate::record::run_record::RunRecord;
 use crate::record::{request_csv, run_directory};
 use crate::run::nodes_down::NodesDown;
-use crate::run::options::{DemoArguments, DemoRunOptions};
-use crate::run::setup::{PreparedLoadTest, SetupError, prepare};
+use crate::run::options::DemoArguments;
+use crate::run::setup::{PreparedLoadTest, SetupError, prepare_run};
+use crate::run::spec::RunSpec;
 use crate::run::{FinishedRun, exit_code};
 
 const DEFAULT_WAIT: Duration = Duration::from_secs(120);
@@ -32,12 +33,12 @@ const COUNTDOWN: Duration = Duration::from_millis(1500);
 const PARTS: &str = "machines";
 
 /// Leads one run, and returns its exit code.
-pub async fn lead(options: DemoRunOptions, signals: &ShutdownSignalWatcher) -> Result<u8> {
-    let board = match signals.run_until_interrupted(claim_board(&options)).await {
+pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
+    let board = match signals.run_until_interrupted(claim_board(spec)).await {
         Ok(board) => board?,
         Err(signal) => return Ok(signal.exit_code()),
     };
-    let (id, arguments) = (run_directory::run_id(unix_millis(), std::process::id()), options.arguments.clone());
+    let (id, arguments) = (run_directory::run_id(unix_millis(), std::process::id()), spec.arguments.clone());
     let mut lead =
         Lead { directory: run_directory::create(arguments.out.as_deref(), &id)?, board, assistants: Vec::new() };
     let board = lead.board.clone();
@@ -50,7 +51,7 @@ pub async fn lead(options: DemoRunOptions, signals: &ShutdownSignalWatcher) -> R
     let result = tokio::select! {
         biased;
         never = pass_on_interrupt => never,
-        result = lead.run(options, signals) => result,
+        result = lead.run(spec, signals) => result,
     };
     board.state.lock().is_transferring = false;
     let code = result.and_then(|run| run.map(|(own, parts)| lead.report(own, parts, &id, &arguments)).transpose());
@@ -62,8 +63,8 @@ pub async fn lead(options: DemoRunOptions, signals: &ShutdownSignalWatcher) -> R
 }
 
 /// Posts the plan, unless another run of the team is in progress.
-async fn claim_board(options: &DemoRunOptions) -> Result<Arc<Board>> {
-    let board = Board::connect(options, options.arguments.conditions.team.team.as_ref()).await?;
+async fn claim_board(spec: &RunSpec) -> Result<Arc<Board>> {
+    let board = Board::connect(&spec.resolve()?, spec.arguments.conditions.team.team.as_ref()).await?;
     // The post of a lead that was just killed still looks live.
     let deadline = now() + LIVE_AGE + Duration::from_secs(1);
     while let Some(other) = board.live().into_iter().find(|heard| heard.post.is_lead) {
@@ -76,7 +77,7 @@ async fn claim_board(options: &DemoRunOptions) -> Result<Arc<Board>> {
         }
         tick().await;
     }
-    board.state.lock().role = Role::Lead(LeadState { plan: Plan::new(options), ..LeadState::default() });
+    board.state.lock().role = Role::Lead(LeadState { plan: Plan::new(spec), ..LeadState::default() });
     Ok(board)
 }
 
@@ -97,12 +98,12 @@ impl Lead {
     /// Returns this machine's run and the assistants' records, or `None` after an interrupt before the start.
     async fn run(
         &mut self,
-        options: DemoRunOptions,
+        spec: &RunSpec,
         signals: &ShutdownSignalWatcher,
     ) -> Result<Option<(FinishedRun, Vec<Result<RunRecord>>)>> {
-        let Ok(started) = signals.run_until_interrupted(self.start(options)).await else { return Ok(None) };
+        let Ok(started) = signals.run_until_interrupted(self.start(spec)).await else { return Ok(None) };
         let (mut prepared, down) = started?;
-        let own = FinishedRun::record(&mut prepared, signals, down).await?;
+        let own = FinishedRun::record(spec, &mut prepared, signals, down).await?;
         prepared.progress.end();
         self.board.renew_patience();
         say("collecting the records of the other machines");
@@ -115,12 +116,12 @@ impl Lead {
     }
 
     /// Returns at the moment when all machines start.
-    async fn start(&mut self, options: DemoRunOptions) -> Result<(PreparedLoadTest, NodesDown)> {
-        let (plan, team) = (Plan::new(&options), options.arguments.conditions.team.clone());
-        let mut options = plan.share(options, 0);
-        options.arguments.out = Some(self.directory.join(part_path(&format!("1-{}", self.board.name))));
+    async fn start(&mut self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
+        let (plan, team) = (Plan::new(spec), spec.arguments.conditions.team.clone());
+        let mut spec = plan.share(spec, 0)?;
+        spec.arguments.out = Some(self.directory.join(part_path(&format!("1-{}", self.board.name))));
         say(&format!("this is machine 1 of {}; its share of the load follows", plan.machines));
-        let prepared = prepare(options).await?;
+        let prepared = prepare_run(&spec, spec.resolve()?).await?;
         let team_flag = team.team.map(|team| format!(" --team {team}")).unwrap_or_default();
         let hint = format!("run `demo --attach --assist{team_flag}` on each other machine");
         self.gather(plan.machines as usize, team.wait.unwrap_or(DEFAULT_WAIT), &hint).await?;
@@ -225,6 +226,7 @@ impl Lead {
             .for_each(|record| record.directory = record.directory.file_name().unwrap_or_default().into());
         let mut merged = MergedRun::started_together(&records[0], &records[1..], id);
         let manifest = &mut merged.manifest;
+        manifest.spec = records[0].manifest.spec.clone();
         manifest.thresholds = arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect();
         (manifest.run.verify, manifest.run.partial) =
             (arguments.verify.to_string(), manifest.run.partial || !lost.is_empty());

@@ -42,6 +42,14 @@ impl NodeHost for ActorHost<'_> {
     fn send(&self, to: NodeId, message: ElectionMessage) {
         let node = self.node.shared.node();
         verbose!("node {node}: sending to node {to}: {message:?}");
+        self.raft().votes().count_sent(match message {
+            ElectionMessage::LoadQuery { .. } => "load_query",
+            ElectionMessage::LoadResponse { .. } => "load_response",
+            ElectionMessage::Election { .. } => "election",
+            ElectionMessage::Ok { .. } => "ok",
+            ElectionMessage::Coordinator { .. } => "coordinator",
+            ElectionMessage::HandingOver { .. } => "handing_over",
+        });
         if let Err(error) = self.node.links.election(to, message) {
             verbose!("node {node}: dropped a message to node {to}: {error}");
         }

@@ -89,8 +89,8 @@ impl NodeActor {
         self.components.links.last_dial_error(node).or_else(entry_loss)
     }
 
-    /// Chooses the node for one job, unless its client has `chosen` one, and logs and counts the decision. Called only
-    /// on the coordinator.
+    /// Chooses the node for one job, unless its client has `chosen` one, and logs the decision. Called only on the
+    /// coordinator.
     fn place_job(
         &mut self,
         now: MonotonicTime,
@@ -102,7 +102,7 @@ impl NodeActor {
         // A job that has been sent is not pending: the node's next heartbeat includes it, if the last one did not.
         let size = JobSize::new(*operation, *size_bytes);
         let node = chosen.or_else(|| self.components.cores.placement.place(now, size, hints))?;
-        self.placements += 1;
+        self.placements += u64::from(chosen.is_none());
         let decider = if chosen.is_some() { "the client " } else { "" };
         verbose!(
             "node {}: {decider}assigned {operation} {request_id} ({size_bytes} bytes) to node {node}",

@@ -3,10 +3,11 @@
 use actix_web::{HttpResponse, web};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::load::LoadParts;
+use image_cloud_base::protocol::node_counters::{ELECTION_STEPS, NodeCounters};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::{NodeResources, NodeState, NodeStatus, RaftRole, ResourceWarningKind};
 use prometheus::core::Collector;
-use prometheus::{Counter, Gauge, GaugeVec, Opts, Registry, TEXT_FORMAT, TextEncoder};
+use prometheus::{Counter, Gauge, GaugeVec, IntCounterVec, Opts, Registry, TEXT_FORMAT, TextEncoder};
 
 use super::error::ApiError;
 use super::openapi_errors::CommonErrors;
@@ -81,6 +82,16 @@ fn encode_metrics(status: &NodeStatus, request_metrics: &RequestMetrics, node: &
         "Image jobs assigned by this node as coordinator.",
         status.placements as f64,
     )?;
+    let NodeCounters { worker_busy_ms, election_messages } = node.counters();
+    gauge("image_cloud_workers", "Number of image workers.", status.workers.into())?;
+    counter("image_cloud_worker_busy_seconds_total", "Time that all workers spent on jobs.", seconds(worker_busy_ms))?;
+    let sent =
+        IntCounterVec::new(Opts::new("image_cloud_election_messages_total", "Election messages sent."), &["type"])?;
+    for name in ELECTION_STEPS.iter().flat_map(|(_, types)| *types) {
+        sent.with_label_values(&[name]).inc_by(election_messages.get(*name).copied().unwrap_or(0));
+    }
+    register(Box::new(sent))?;
+
     let heartbeat_ages = GaugeVec::new(
         Opts::new("image_cloud_peer_silence_seconds", "Time since the last heartbeat from a peer."),
         &["peer"],

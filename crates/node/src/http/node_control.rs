@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use actix_web::http::header::{ACCEPT, USER_AGENT};
-use actix_web::{HttpRequest, HttpResponse, web};
+use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, web};
 use image_cloud_base::protocol::election::ElectionDetails;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::load::AddLoadRequest;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::node_counters::NODE_COUNTERS;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{NodeControlResponse, NodeState, NodeStatus};
@@ -30,6 +31,7 @@ use crate::state::SharedNodeState;
 #[utoipa::path(get, path = route::STATUS, operation_id = "status", tag = "node",
     responses((status = 200, description = "State, load, log position and peers, as seen by this node", body = NodeStatus, headers(
         ("x-unix-ms" = u64, description = "The node's wall-clock time, in Unix milliseconds"),
+        ("x-node-counters" = Option<String>, description = "JSON with `worker_busy_ms` and `election_messages`, as in the metrics"),
     )), CommonErrors))]
 pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut status = node.status().await?;
@@ -38,12 +40,13 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
             *address = lan_address.to_string();
         }
     }
-    Ok(status_response(&status))
+    let counters = serde_json::to_string(&node.counters()).unwrap_or_default();
+    Ok(status_response().insert_header((NODE_COUNTERS, counters)).json(status))
 }
 
 /// The time lets a client convert the node's event times to its own clock.
-pub(super) fn status_response(status: &NodeStatus) -> HttpResponse {
-    HttpResponse::Ok().insert_header((route::UNIX_MS, image_cloud_base::time::unix_millis())).json(status)
+pub(super) fn status_response() -> HttpResponseBuilder {
+    HttpResponse::Ok().insert_header((route::UNIX_MS, image_cloud_base::time::unix_millis())).take()
 }
 
 #[derive(Deserialize, IntoParams)]

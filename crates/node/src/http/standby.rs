@@ -74,7 +74,7 @@ async fn require_known_host(
 }
 
 async fn status(standby: web::Data<StandbyState>) -> HttpResponse {
-    node_control::status_response(&standby.status)
+    node_control::status_response().json(&standby.status)
 }
 
 async fn events(

@@ -114,6 +114,11 @@ impl JobQueue {
         self.state().sample_load(time::now())
     }
 
+    /// Returns the time that all workers have spent on jobs.
+    pub(crate) fn busy_time(&self) -> Duration {
+        self.state().busy_time(time::now())
+    }
+
     /// Returns the load as one client process needs it.
     pub(crate) fn report_to(&self, process: u64, is_active: bool) -> NodeReport {
         self.state().report_to(time::now(), process, is_active)

@@ -67,6 +67,8 @@ pub(super) struct JobQueueState {
     jobs: BTreeMap<Ticket, OpenJob>,
     workers: u32,
     simulated_load: NodeLoad,
+    /// The workers' time on the jobs that have ended.
+    worked: Duration,
 }
 
 impl JobQueueState {
@@ -79,6 +81,7 @@ impl JobQueueState {
             external_load: ExternalLoad::default(),
             service_time: ServiceTimeEstimator::default(),
             jobs: BTreeMap::new(),
+            worked: Duration::ZERO,
         }
     }
 
@@ -149,6 +152,10 @@ impl JobQueueState {
         }
     }
 
+    pub fn busy_time(&self, now: MonotonicTime) -> Duration {
+        self.worked + self.jobs.values().filter_map(|job| Some(now.since(job.started_at?))).sum::<Duration>()
+    }
+
     pub fn report_to(&self, now: MonotonicTime, process: u64, is_active: bool) -> NodeReport {
         NodeReport {
             is_active,
@@ -203,6 +210,7 @@ impl JobQueueState {
     fn release(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<CachedJobResponse>) -> Option<OpenJob> {
         self.scheduler.remove(ticket);
         let job = self.jobs.remove(&ticket)?;
+        self.worked += now.since(job.started_at.unwrap_or(now));
         // A failed job would make a broken node seem the fastest, and a paused job would make a healthy node seem slow.
         let was_paused = job.started_at.is_some_and(|start| self.external_load.was_paused_since(now, start));
         self.service_time.finish(now, ticket, response.is_some() && !was_paused);

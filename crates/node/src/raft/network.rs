@@ -233,6 +233,7 @@ impl RaftPeerClient {
     ) -> BoxFuture<'static, Result<RequestVoteResponse, RaftRpcError>> {
         let (transport, ballot, from, to) = (self.transport.clone(), self.ballot.clone(), self.local_id, self.target);
         let (vote, request) = (request.vote, RaftRpcRequest::Vote(request));
+        ballot.count_sent("vote_request");
         Box::pin(async move {
             let response = call(transport.as_ref(), from, to, RaftConnectionKind::Vote, request, LATE_VOTE_TIMEOUT);
             let RaftRpcResponse::Vote(response) = response.await? else {
@@ -420,6 +421,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let timeout = option.soft_ttl();
+        self.ballot.count_sent("vote_request");
         match self.call(RaftConnectionKind::Vote, RaftRpcRequest::PreVote(request.into()), timeout).await {
             Ok(RaftRpcResponse::Vote(response)) => Ok(response.into()),
             Ok(_) => Err(self.to_rpc_error(self.unexpected_response(), RPCTypes::Vote, timeout)),
@@ -478,6 +480,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let timeout = option.soft_ttl();
+        self.ballot.count_sent("transfer");
         match self.call(RaftConnectionKind::Vote, RaftRpcRequest::Transfer(request.into()), timeout).await {
             Ok(RaftRpcResponse::Transfer(response)) => Ok(response.map_err(TransferLeaderError::from)),
             Ok(_) => Err(self.to_rpc_error(self.unexpected_response(), RPCTypes::TransferLeader, timeout)),

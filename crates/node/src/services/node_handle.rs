@@ -11,6 +11,7 @@ use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::kv::MAX_REQUEST_OVERHEAD_BYTES;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::node_counters::NodeCounters;
 use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::share_links::CreateShareLinkResponse;
@@ -117,6 +118,11 @@ impl RequestLimits {
 }
 
 impl Node {
+    pub(crate) fn counters(&self) -> NodeCounters {
+        let election_messages = self.ledger.raft.group().votes().sent_messages();
+        NodeCounters { worker_busy_ms: self.desk.busy_time().as_millis() as u64, election_messages }
+    }
+
     /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `Host` header.
     pub fn has_host_name(&self, host: &str) -> bool {
         let has_name = |addresses: &MemberAddresses| matches!(&addresses.http, HostAndPort::Name(name, _) if name.eq_ignore_ascii_case(host));

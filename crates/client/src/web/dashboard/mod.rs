@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::{HttpResponse, web};
+use futures::stream::BoxStream;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time::unix_millis;
 use parking_lot::RwLock;
@@ -47,7 +48,7 @@ use self::replay::Replay;
 use self::request_stats::SharedRequestStats;
 use self::run_totals::RunTotals;
 use super::{PageAssets, WebPageServer};
-use crate::observe::RaftLogComparison;
+use crate::observe::{ClusterPollResult, RaftLogComparison};
 use crate::{ClientError, ClientSettings, Cluster};
 
 /// The preferred port of the page.
@@ -191,6 +192,24 @@ pub fn open(
 ) -> Result<DashboardServer, DashboardError> {
     let live = LiveClusterSource::new(settings, stats.clone(), buttons)?;
     let poll_loop = live.watch.clone().run(live.cluster.clone(), stats);
+    let mut page = serve(port, DashboardSource::Running(live))?;
+    page.poll_task = Some(spawn(poll_loop));
+    Ok(page)
+}
+
+/// Like [`open`], for a load test that already observes the cluster.
+///
+/// # Errors
+/// Fails if no port is free or the client settings are invalid.
+pub fn open_for_run(
+    port: u16,
+    settings: ClientSettings,
+    stats: SharedRequestStats,
+    buttons: DashboardButtonSet,
+    polls: BoxStream<'static, ClusterPollResult>,
+) -> Result<DashboardServer, DashboardError> {
+    let live = LiveClusterSource::new(settings, Some(stats.clone()), buttons)?;
+    let poll_loop = live.watch.clone().follow(polls, true, live.cluster.clone(), Some(stats));
     let mut page = serve(port, DashboardSource::Running(live))?;
     page.poll_task = Some(spawn(poll_loop));
     Ok(page)

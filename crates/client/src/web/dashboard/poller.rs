@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::{self, BoxStream, StreamExt};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::NodeEventKind;
@@ -65,19 +66,31 @@ impl ClusterMonitor {
 
     /// Polls the cluster while a page is open. Never returns; drop the future to stop it.
     pub async fn run(self: Arc<Self>, cluster: Cluster, stats: Option<SharedRequestStats>) {
-        let mut poller = DashboardPoller {
-            observer: ClusterObserver::new(cluster.clone()),
-            cluster,
-            stats,
-            state: DashboardPollState::default(),
-        };
+        let polls = stream::unfold(ClusterObserver::new(cluster.clone()), |mut observer| async {
+            Some((observer.poll().await, observer))
+        });
+        self.follow(polls.boxed(), false, cluster, stats).await;
+    }
+
+    /// Turns polls into frames. If the polls are shared with a load test, that continues while no page is open.
+    pub(super) async fn follow(
+        self: Arc<Self>,
+        mut polls: BoxStream<'static, ClusterPollResult>,
+        is_shared: bool,
+        cluster: Cluster,
+        stats: Option<SharedRequestStats>,
+    ) {
+        let mut poller = DashboardPoller { cluster, stats, state: DashboardPollState::default() };
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            self.wake.notified().await;
-            while now().since(*self.last_request.lock()) < PAGE_IDLE_TIMEOUT {
+            if !is_shared {
+                self.wake.notified().await;
+            }
+            while is_shared || now().since(*self.last_request.lock()) < PAGE_IDLE_TIMEOUT {
                 ticks.tick().await;
-                let (frame, events) = poller.poll().await;
+                let Some(poll) = polls.next().await else { return };
+                let (frame, events) = poller.frame(poll).await;
                 let mut history = self.history();
                 history.add_events(events, MAX_EVENTS);
                 history.push(frame, MAX_FRAMES);
@@ -87,7 +100,6 @@ impl ClusterMonitor {
 }
 
 struct DashboardPoller {
-    observer: ClusterObserver,
     cluster: Cluster,
     stats: Option<SharedRequestStats>,
     state: DashboardPollState,
@@ -105,8 +117,8 @@ struct DashboardPollState {
 }
 
 impl DashboardPoller {
-    async fn poll(&mut self) -> (DashboardFrame, Vec<TimelineEvent>) {
-        let ClusterPollResult { overview, events, .. } = self.observer.poll().await;
+    async fn frame(&mut self, poll: ClusterPollResult) -> (DashboardFrame, Vec<TimelineEvent>) {
+        let ClusterPollResult { overview, events, .. } = poll;
         let (timestamp, poll_time) = (unix_millis(), now());
         let mut timeline: Vec<TimelineEvent> = events
             .iter()

@@ -26,6 +26,17 @@ pub struct RecordedRunReport {
     run: RecordedRunHeader,
     nodes: Vec<RecordedNodeId>,
     timeline: Vec<RecordedTimelineSample>,
+    #[serde(default)]
+    failures: Vec<RecordedFailure>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct RecordedFailure {
+    node: NodeId,
+    loss: String,
+    from_s: f64,
+    until_s: Option<f64>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -64,8 +75,6 @@ pub struct Replay {
 /// A node's state, reconstructed from its events so far.
 #[derive(Default)]
 struct ReplayedNodeState {
-    /// The sequence number of its last event.
-    last_seq: u64,
     state: Option<NodeState>,
     observation: NodeObservation,
     faults: Vec<NetworkLinkFault>,
@@ -83,11 +92,23 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
     let step = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
     let describe =
         |event: &NodeEvent| Some(TimelineEvent { at: event.at_unix_ms, text: describe_events::describe_event(event)? });
+    let time = |at_s: f64| load_start.saturating_add_signed((at_s * 1000.0).round() as i64);
+    // A partitioned node keeps running, and its events show the cut links.
+    let outages = report.failures.iter().filter(|failure| failure.loss != "cut_off").take(MAX_FRAMES as usize);
+    let outages: Vec<_> =
+        outages.map(|failure| (failure, time(failure.from_s)..failure.until_s.map_or(u64::MAX, time))).collect();
     let mut history = DashboardHistory::default();
     let shown = &events[events.partition_point(|event| event.at_unix_ms < start)..];
     history.add_events(shown.iter().filter_map(describe), MAX_FRAMES as usize);
+    let silent = outages.iter().filter(|(failure, _)| failure.loss == "silent");
+    let silent = silent.map(|(failure, period)| TimelineEvent {
+        at: period.start.clamp(start, end),
+        text: format!("Node {} is unreachable.", failure.node),
+    });
+    history.add_events(silent.clone(), MAX_FRAMES as usize);
     // Give each event its own frame, so that the user can step to it.
     let event_times = shown.iter().filter(|event| describe(event).is_some()).map(|event| event.at_unix_ms);
+    let event_times = event_times.chain(silent.map(|event| event.at));
     let frame_times: BTreeSet<u64> =
         (start..=end).step_by(step as usize).chain(event_times.take(MAX_FRAMES as usize)).chain([end]).collect();
 
@@ -101,26 +122,18 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
             if let NodeEventKind::Elected(result) = &event.what
                 && result.coordinator.is_later_than(coordinator)
             {
-                // A killed coordinator emits no event, so infer its failure from its successor's election.
-                if let Some(vacancy) = result
-                    .vacancy
-                    .filter(|vacancy| !result.cause.is_leadership_transfer() && vacancy.node != event.node)
-                    && let Some(replay) = nodes.get_mut(&vacancy.node)
-                {
-                    // Sequence numbers reset on restart. If the node's next event does not have a higher number, the
-                    // node was killed and is down until that event.
-                    let next = rest.iter().find(|event| event.node == vacancy.node);
-                    if next.is_none_or(|next| next.seq <= replay.last_seq) {
-                        *replay = ReplayedNodeState::default();
-                    }
-                }
                 (coordinator, election) = (Some(result.coordinator), Some(result.clone()));
             }
             nodes.entry(event.node).or_default().apply(event);
         }
         let elapsed_s = timestamp.checked_sub(load_start).map(|elapsed_ms| elapsed_ms / 1000);
         let sample = elapsed_s.and_then(|sample| report.timeline.iter().find(|row| row.t == sample));
-        let observe = |(node, replay): (&NodeId, &ReplayedNodeState)| replay.observe(*node, coordinator, sample);
+        let observe = |(node, replay): (&NodeId, &ReplayedNodeState)| {
+            let outage = outages.iter().find(|(failure, period)| failure.node == *node && period.contains(&timestamp));
+            let state =
+                outage.map_or(replay.state, |(failure, _)| (failure.loss != "silent").then_some(NodeState::Failed));
+            NodeObservation { state, ..replay.observe(*node, coordinator, sample) }
+        };
         history.push(
             DashboardFrame::from_observation(ClusterObservation {
                 at: timestamp,
@@ -141,7 +154,6 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
 
 impl ReplayedNodeState {
     fn apply(&mut self, event: &NodeEvent) {
-        self.last_seq = event.seq;
         self.state = Some(event.state);
         self.observation.term = Some(event.term);
         match &event.what {
@@ -165,7 +177,7 @@ impl ReplayedNodeState {
         };
         NodeObservation {
             node: Some(node),
-            state: self.state,
+
             leads: self.observation.leads && coordinator.is_some(),
             jobs_per_s: sample.map(|sample| sample.by_node.get(&node).copied().unwrap_or_default() as f64),
             cut: peers(|fault| fault.is_cut()),
@@ -215,7 +227,7 @@ mod tests {
 
     /// Node 1 is killed and restarted. Node 2 keeps running but is falsely suspected because the machine is busy.
     #[test]
-    fn killed_node_is_unreachable_until_next_event() {
+    fn node_is_unreachable_when_the_report_says_so() {
         let active =
             || NodeEventKind::StateChanged { from: NodeState::Recovering, to: NodeState::Active, why: String::new() };
         let vacated = |node, term| Some(ElectedCoordinator { term: Term(term), node: NodeId(node) });
@@ -228,13 +240,16 @@ mod tests {
             event(2, 9000, 3, elected(3, 3, vacated(2, 2))),
             event(3, 9500, 2, active()),
         ];
-        let history = build_frames(&RecordedRunReport::default(), events);
+        let failures =
+            vec![RecordedFailure { node: NodeId(1), loss: "silent".into(), from_s: 4.8, until_s: Some(8.0) }];
+        let history = build_frames(&RecordedRunReport { failures, ..RecordedRunReport::default() }, events);
         let frames = history.after(0).frames;
         let labels = |timestamp: u64| -> Vec<&str> {
             let frame = frames.iter().rev().find(|frame| frame.at <= timestamp).unwrap();
             frame.nodes.iter().map(|node| node.word).collect()
         };
         assert_eq!(labels(4000), ["coordinator", "active", "active"]);
+        assert_eq!(labels(4800), ["unreachable", "active", "active"]);
         assert_eq!(labels(5000), ["unreachable", "coordinator", "active"]);
         assert_eq!(labels(8000), ["active", "coordinator", "active"]);
         assert_eq!(labels(9000), ["active", "active", "coordinator"]);

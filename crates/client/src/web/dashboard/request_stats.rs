@@ -8,8 +8,9 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::time::{MonotonicTime, now};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::run_totals::{LatencyCounts, RunTotals};
+use super::run_totals::RunTotals;
 use super::view_model::LiveMetrics;
+use crate::latency::LatencyDistribution;
 
 /// The sliding window for live metrics.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
@@ -25,7 +26,9 @@ pub struct SharedRequestStats(Arc<Mutex<RequestStatsInner>>);
 #[derive(Debug, Default)]
 struct RequestStatsInner {
     recent: LatencySamples,
-    latencies: LatencyCounts,
+    latencies: LatencyDistribution,
+    /// Responses to warm-up requests after the end of the warm-up.
+    carried_over: u64,
     /// When the first completed request was recorded, and its latency.
     first: Option<(MonotonicTime, Duration)>,
     failed: u64,
@@ -37,6 +40,26 @@ struct RequestStatsInner {
     summary: Vec<String>,
     /// The report's numbers, set when the run ends.
     final_totals: Option<RunTotals>,
+}
+
+impl RequestStatsInner {
+    fn record_gap(&mut self, response_at: MonotonicTime) {
+        let previous = self.last_response.replace(response_at).unwrap_or(response_at);
+        self.longest_gap = self.longest_gap.max(response_at.since(previous));
+    }
+}
+
+/// Records a request of the warm-up, with its latency if it succeeded. As in the report, a response that arrives
+/// `after_warm_up` counts toward the throughput.
+pub fn record_warm_up(stats: &SharedRequestStats, latency: Option<Duration>, after_warm_up: Option<Duration>) {
+    let timestamp = now();
+    let mut counters = stats.lock_and_prune(timestamp);
+    counters.recent.push_back((timestamp, latency));
+    if let Some(elapsed) = latency.and(after_warm_up) {
+        counters.first.get_or_insert((timestamp, elapsed));
+        counters.carried_over += 1;
+        counters.record_gap(timestamp);
+    }
 }
 
 impl SharedRequestStats {
@@ -53,14 +76,13 @@ impl SharedRequestStats {
         };
         counters.latencies.record(latency);
         *counters.by_node.entry(node).or_default() += 1;
-        let previous = counters.last_response.replace(timestamp).unwrap_or(timestamp);
-        counters.longest_gap = counters.longest_gap.max(timestamp.since(previous));
+        counters.record_gap(timestamp);
     }
 
     /// Returns the metrics for the last second.
     pub fn metrics(&self) -> LiveMetrics {
         let recent = self.lock_and_prune(now()).recent.clone();
-        let mut latencies = LatencyCounts::default();
+        let mut latencies = LatencyDistribution::compact();
         recent.iter().filter_map(|(_, latency)| *latency).for_each(|latency| latencies.record(latency));
         let failed = recent.iter().filter(|(_, latency)| latency.is_none()).count();
         let (per_s, summary) = (|count: usize| count as f64 / SAMPLE_WINDOW.as_secs_f64(), latencies.summary());
@@ -79,7 +101,13 @@ impl SharedRequestStats {
         let counters = self.lock_and_prune(timestamp);
         counters.final_totals.clone().or_else(|| {
             let (first_at, first_latency) = counters.first?;
-            counters.latencies.totals(counters.failed, timestamp.since(first_at) + first_latency)
+            let (successful, elapsed) = (counters.latencies.count(), timestamp.since(first_at) + first_latency);
+            let requests = Some(successful + counters.failed).filter(|requests| *requests > 0)?;
+            Some(RunTotals {
+                requests_per_sec: (successful + counters.carried_over) as f64 / elapsed.as_secs_f64().max(1e-6),
+                success_rate: successful as f64 / requests as f64,
+                latency_ms: counters.latencies.summary().map(Into::into),
+            })
         })
     }
 

@@ -243,7 +243,7 @@ impl World {
             ..IDLE.clone()
         };
         let clock = at.saturating_add_signed(self.skews[usize::from(node) - 1]);
-        ClockedStatus { status, clock: Some(clock..=clock) }
+        ClockedStatus { status, clock: Some(clock..=clock), counters: None }
     }
 
     /// Polls the nodes and sends requests as the demo does, and returns what it would record.

@@ -32,7 +32,7 @@ fn run(id: &str, late_ms: u64, skew_ms: u64, records: &[LoadRequestRecord]) -> R
 
 fn merge(runs: &[RunRecord]) -> Result<RunRecord, MergeError> {
     let merged = MergedRun::new(&runs[0], &runs[1..], "merged")?;
-    let requests = Box::new(merged.requests().collect::<Vec<_>>());
+    let requests = Box::new(merged.requests(false).collect::<Vec<_>>());
     Ok(RunRecord {
         directory: "merged".into(),
         manifest: merged.manifest,
@@ -43,7 +43,7 @@ fn merge(runs: &[RunRecord]) -> Result<RunRecord, MergeError> {
 }
 
 fn merged_report(runs: &[RunRecord]) -> LoadTestReport {
-    report_of(&merge(runs).unwrap())
+    report_of(&merge(runs).unwrap()).base
 }
 
 #[test]

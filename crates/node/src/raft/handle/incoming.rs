@@ -117,9 +117,11 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 RaftRpcResponse::Append(appended)
             }
             RaftRpcRequest::Vote(request) => {
+                self.votes().count_sent("vote_response");
                 RaftRpcResponse::Vote(self.raft.vote(request.into()).await.map_err(into_fatal)?.into())
             }
             RaftRpcRequest::PreVote(request) => {
+                self.votes().count_sent("vote_response");
                 RaftRpcResponse::Vote(self.raft.pre_vote(request.into()).await.map_err(into_fatal)?.into())
             }
             RaftRpcRequest::Transfer(request) => {

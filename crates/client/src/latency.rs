@@ -1,0 +1,103 @@
+//! Latencies in an HdrHistogram, in microseconds with three significant digits, for reports and the live page.
+//!
+//! Percentiles use the nearest rank ⌈p·n⌉, so the p95 of 100 samples is the 95th. The reported value is the upper bound
+//! of that sample's bucket, less than 0.1% above the true value. The minimum, mean and maximum are exact. Percentiles
+//! are never averaged: to combine groups, merge their samples first.
+
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+use serde::{Deserialize, Serialize};
+
+/// Upper bound of the histogram. Larger samples saturate, but the reported maximum stays exact.
+const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
+
+/// A latency histogram with an exact minimum, mean and maximum.
+#[derive(Clone, Debug)]
+pub struct LatencyDistribution {
+    histogram: Histogram<u64>,
+    sum_micros: u128,
+    min_micros: u64,
+    max_micros: u64,
+}
+
+impl Default for LatencyDistribution {
+    fn default() -> Self {
+        let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
+            .expect("1 µs to 1 h with three significant digits is a valid histogram range");
+        LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
+    }
+}
+
+impl LatencyDistribution {
+    /// Creates a distribution whose memory grows with its largest sample, for callers that need many.
+    pub fn compact() -> LatencyDistribution {
+        let histogram = Histogram::new(3).expect("three significant digits are a valid precision");
+        LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
+    }
+
+    pub fn record(&mut self, latency: Duration) {
+        let micros = latency.as_micros() as u64;
+        if self.histogram.record(micros).is_err() {
+            self.histogram.saturating_record(micros);
+        }
+        self.sum_micros += u128::from(micros);
+        self.min_micros = self.min_micros.min(micros);
+        self.max_micros = self.max_micros.max(micros);
+    }
+
+    pub fn count(&self) -> u64 {
+        self.histogram.len()
+    }
+
+    /// The underlying histogram, for export to HdrHistogram files.
+    pub fn histogram(&self) -> &Histogram<u64> {
+        &self.histogram
+    }
+
+    /// Returns the latency in microseconds at quantile `per_100_000` / 100,000, or `None` if there are no samples.
+    pub fn percentile_micros(&self, per_100_000: u64) -> Option<u64> {
+        let count = self.count();
+        if count == 0 {
+            return None;
+        }
+        let rank = (u128::from(count) * u128::from(per_100_000)).div_ceil(100_000).max(1);
+        // Query the midpoint of the rank so that floating-point rounding cannot select the next one.
+        let quantile = (rank as f64 - 0.5) / count as f64;
+        Some(self.histogram.value_at_quantile(quantile).clamp(self.min_micros, self.max_micros))
+    }
+
+    /// Returns the summary statistics, or `None` if there are no samples.
+    pub fn summary(&self) -> Option<LatencyPercentilesMs> {
+        let count = self.count();
+        let percentile = |per_100_000| self.percentile_micros(per_100_000).map(micros_to_millis);
+        Some(LatencyPercentilesMs {
+            min: micros_to_millis(self.min_micros),
+            mean: if count == 0 { return None } else { self.sum_micros as f64 / count as f64 / 1000.0 },
+            p50: percentile(50_000)?,
+            p90: percentile(90_000)?,
+            p95: percentile(95_000)?,
+            p99: percentile(99_000)?,
+            p999: percentile(99_900)?,
+            max: micros_to_millis(self.max_micros),
+        })
+    }
+}
+
+fn micros_to_millis(micros: u64) -> f64 {
+    micros as f64 / 1000.0
+}
+
+/// Latencies in milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LatencyPercentilesMs {
+    pub min: f64,
+    pub mean: f64,
+    pub p50: f64,
+    pub p90: f64,
+    pub p95: f64,
+    pub p99: f64,
+    pub p999: f64,
+    pub max: f64,
+}

@@ -1,0 +1,177 @@
+//! Generates runs from a queueing network with a known bottleneck, and compares their reports with the theory.
+//!
+//! Each job passes this computer's processors, its node's link and its node's workers. `RUNS=2000` tries more seeds.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::time::Duration;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_client::JobTimes;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use super::report::Bottleneck::{self, *};
+use super::run_analysis::analyze;
+use crate::cluster::node_stats::NodeConditions;
+use crate::cluster::usage::BusyTime;
+use crate::load::load_shape::LoadShape;
+use crate::load::request_record::LoadRequestRecord;
+use crate::record::manifest::RunManifest;
+use crate::test_fixtures::{START_UNIX_MS, manifest, success_record};
+
+const DURATION_S: f64 = 20.0;
+
+/// Equal servers with one queue.
+#[derive(Clone)]
+struct Station {
+    service_s: f64,
+    free_at: Vec<f64>,
+    starts: Vec<f64>,
+}
+
+impl Station {
+    fn new(servers: usize, jobs_per_s: f64) -> Station {
+        Station { service_s: servers as f64 / jobs_per_s, free_at: vec![f64::MIN; servers], starts: Vec::new() }
+    }
+
+    /// Returns when the job leaves.
+    fn serve(&mut self, arrival: f64) -> f64 {
+        self.free_at.rotate_left(1);
+        self.starts.push(arrival.max(self.free_at[0]));
+        self.free_at[0] = arrival.max(self.free_at[0]) + self.service_s;
+        self.free_at[0]
+    }
+
+    /// Samples a function of the number of busy servers, once per second.
+    fn sample(&self, convert: impl Fn(f64) -> f64) -> BusyTime {
+        let mut time = BusyTime::default();
+        for second in 0..=DURATION_S as u64 {
+            let overlap =
+                |start: &f64| ((start + self.service_s).min(second as f64) - start.max(second as f64 - 1.0)).max(0.0);
+            time.add(START_UNIX_MS + second * 1000, (convert(self.starts.iter().map(overlap).sum()) * 1000.0) as u64);
+        }
+        time
+    }
+}
+
+/// Returns a run, its throughput under full load, and the workers' capacity.
+fn generate(rng: &mut SmallRng, limit: Bottleneck) -> (RunManifest, Vec<LoadRequestRecord>, f64, f64) {
+    let (capacity, workers) = (rng.random_range(20.0..40.0), rng.random_range(1..=4));
+    let is_cpu_bound = matches!(limit, LoadGenerator | OtherPrograms) || (limit == Nodes && rng.random());
+    let [cpu_rate, link_rate, work_rate] = [is_cpu_bound, limit == Link, limit != Link && !is_cpu_bound]
+        .map(|is_slowest| capacity * if is_slowest { 1.0 } else { rng.random_range(3.0..9.0) });
+    let (mut cpu, mut links) = (Station::new(2, cpu_rate), vec![Station::new(1, link_rate / 3.0); 3]);
+    let mut nodes = vec![Station::new(workers, work_rate / 3.0); 3];
+    let clients = if limit == Clients { rng.random_range(1..=workers as u32) } else { rng.random_range(40..60) };
+    let rate = match limit {
+        TargetRate => Some(capacity * rng.random_range(0.3..0.6)),
+        _ => (limit != Clients && rng.random()).then_some(2.0 * capacity),
+    };
+    let (warm_up_s, ramp_s) = (*[0.0, 4.0].choose(rng).unwrap(), *[0.0, 4.0, 9.0].choose(rng).unwrap());
+    let seconds = |time: f64| Duration::from_secs_f64(time.max(0.0));
+    let poisson_seed = rng.random::<bool>().then(|| rng.random());
+    let shape = LoadShape { ramp: seconds(ramp_s), poisson_seed, ..LoadShape::default() };
+    let mut schedules: Vec<_> = (0..clients).map(|client| shape.schedule(client, clients)).collect();
+    let mut next = |client: u32, after: Duration| {
+        let schedule = &mut schedules[client as usize];
+        Reverse((rate.map_or(after.max(schedule.start()), |rate| schedule.next_arrival(rate)), client))
+    };
+    let mut due: BinaryHeap<_> = (0..clients).map(|client| next(client, Duration::ZERO)).collect();
+    let mut records = Vec::new();
+    while let Some(Reverse((at, client))) = due.pop().filter(|due| due.0.0 < seconds(warm_up_s + DURATION_S)) {
+        let (sent, node, mut times) = (at.as_secs_f64() - warm_up_s, records.len() % 3, JobTimes::default());
+        let arrived = links[node].serve(cpu.serve(sent));
+        let (done, work) = (nodes[node].serve(arrived), nodes[node].service_s);
+        [times.transfer, times.queue, times.work] = [arrived - sent, done - arrived - work, work].map(seconds);
+        due.push(next(client, seconds(done + warm_up_s)));
+        let mut record = success_record(records.len() as u64, node as u16 + 1, 0, 0);
+        (record.client, record.times, record.is_warm_up) = (client, Some(times), sent < 0.0);
+        let origin = if record.is_warm_up { warm_up_s } else { 0.0 };
+        [record.intended, record.sent, record.finished] = [sent, sent, done].map(|time| seconds(time + origin));
+        records.push(record);
+    }
+    records.sort_by_key(|record| (!record.is_warm_up, record.finished));
+
+    let mut manifest = RunManifest { target_in_flight: rate.is_none().then_some(clients), ..manifest() };
+    let RunManifest { run, conditions, cluster, processors, .. } = &mut manifest;
+    (run.clients, run.rate) = (clients, rate);
+    [conditions.duration_s, conditions.warm_up_s, conditions.ramp_s] = [DURATION_S, warm_up_s, ramp_s].map(Some);
+    conditions.arrivals = poisson_seed.map_or("uniform", |_| "poisson").to_owned();
+    if !is_cpu_bound && limit != Clients && rng.random() {
+        run.attached.push("https://10.0.0.1:8001".to_owned());
+    } else {
+        conditions.bandwidth_mbit.push(link_rate / 3.0 * 110_000.0 / 125_000.0);
+        processors.local_nodes = (1..=3).map(NodeId).collect();
+    }
+    let share = |user| if user == limit { 0.6 } else { 0.2 };
+    (processors.generator, processors.idle) =
+        (cpu.sample(|busy| busy * share(LoadGenerator)), cpu.sample(|busy| 2.0 - busy));
+    for (node, station) in (1..).map(NodeId).zip(&nodes) {
+        conditions.nodes.push(NodeConditions { node, workers: workers as u32, delay_ms: None });
+        cluster.usage.workers.insert(node, station.sample(|busy| busy));
+        cluster.usage.processors.insert(node, cpu.sample(|busy| busy * share(Nodes) / 3.0));
+    }
+    let unhindered = f64::from(clients) / (cpu.service_s + links[0].service_s + nodes[0].service_s);
+    (manifest, records, rate.unwrap_or(unhindered).min(capacity), work_rate)
+}
+
+#[test]
+fn reports_match_queueing_theory() {
+    for seed in 0..std::env::var("RUNS").map_or(60, |count| count.parse().unwrap()) {
+        let limit = [Nodes, Link, LoadGenerator, OtherPrograms, Clients, TargetRate][seed % 6];
+        let (mut manifest, records, throughput, capacity) = generate(&mut SmallRng::seed_from_u64(seed as u64), limit);
+        let report = analyze(&manifest, &[], &records);
+        let (run, conditions) = (report.concurrency.as_ref().unwrap(), &report.conditions);
+        let assert_near = |law: &str, reported: f64, expected: f64| {
+            assert!((reported / expected - 1.0).abs() < 0.07, "seed {seed}, {law}: {reported} instead of {expected}");
+        };
+        assert_eq!(run.limited_by, limit, "seed {seed}: {run:#?}");
+        let mean = |value: fn(&_) -> f64| run.utilization.nodes.iter().map(value).sum::<f64>() / 3.0;
+        let jobs_per_s = 3.0 * mean(|node| node.download_bytes_per_s) / 110_000.0;
+        assert_near("utilization law", mean(|node| node.workers_busy.unwrap()), jobs_per_s / capacity);
+        if conditions.ramp_end_s() == 0.0 && (limit != TargetRate || conditions.arrivals == "uniform") {
+            assert_near("throughput", report.metrics.requests_per_sec, throughput);
+            assert!(report.longest_gap_ms < Some(1000.0), "seed {seed}: {:?}", report.longest_gap_ms);
+        }
+        // The law needs a steady state, or a system that starts and ends empty.
+        if report.run.rate.is_none() || limit == TargetRate || conditions.warm_up().is_zero() {
+            let latency_s = report.metrics.latency_ms.as_ref().unwrap().mean / 1000.0;
+            assert_near(
+                "Little's law",
+                run.mean_in_flight,
+                report.totals.successful as f64 / report.totals.duration_s * latency_s,
+            );
+        }
+        (manifest.processors, manifest.cluster.usage) = Default::default();
+        let old = analyze(&manifest, &[], &records).concurrency.unwrap().limited_by;
+        assert!(old == Unknown || (old == limit && matches!(limit, Link | TargetRate)), "seed {seed}: guessed {old:?}");
+    }
+}
+
+#[test]
+fn rate_is_sustained_unless_requests_waited_during_a_gap() {
+    for (is_outage, limit) in [(true, Unknown), (false, TargetRate)] {
+        let record = |index: u64| match index {
+            30..90 => success_record(index, 1, if is_outage { index * 100 } else { 8994 }, 9000),
+            _ => success_record(index, 1, index * 100, index * 100 + 6),
+        };
+        let report = crate::test_fixtures::build_report(&[], &[], &Vec::from_iter((0..120).map(record)), Some(10.0));
+        assert_eq!(report.concurrency.unwrap().limited_by, limit);
+    }
+}
+
+#[test]
+fn jitter_is_not_a_saturated_link() {
+    for seed in 0..10 {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let (mut manifest, mut records, ..) = generate(&mut rng, Clients);
+        (manifest.conditions.bandwidth_mbit, manifest.processors.local_nodes) = Default::default();
+        manifest.run.attached.push("https://10.0.0.1:8001".to_owned());
+        for times in records.iter_mut().flat_map(|record| &mut record.times) {
+            (times.transfer, times.work) = (times.work.mul_f64(rng.random_range(0.1..1.0)), times.work / 10);
+        }
+        assert_ne!(analyze(&manifest, &[], &records).concurrency.unwrap().limited_by, Link, "seed {seed}");
+    }
+}

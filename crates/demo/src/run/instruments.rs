@@ -1,0 +1,94 @@
+//! What the load generator measures during the load, besides the requests.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::time::{MonotonicTime, now};
+
+use super::setup::PreparedLoadTest;
+use crate::cluster::node_stats::{NodeReportRow, ResourceUsage};
+use crate::load::client_limits::SharedClientLimits;
+use crate::load::generator_limits::{GeneratorLimitHit, GeneratorMonitor};
+use crate::load::host_info::ProcessUsageMeter;
+use crate::load::processor_meter::{ProcessorMeter, ProcessorUsage};
+use crate::load::request_task::LoadTestCounters;
+use crate::load::verification_workers::worker_count;
+use crate::load::write_probe::{WriteProbe, WriteProbeGroup};
+
+/// Verification counts as a limit if the clients spend this fraction of their time waiting for it.
+const MIN_WAITING_FRACTION: f64 = 0.01;
+
+pub(crate) struct Measurements {
+    pub demo_process: ResourceUsage,
+    pub processors: ProcessorUsage,
+    pub writes: Vec<WriteProbeGroup>,
+    pub generator_limits: Vec<GeneratorLimitHit>,
+    /// When the load generator did not run, on the run's clock.
+    pub pauses_ms: Vec<(u64, u64)>,
+    /// How long the clients waited for verification.
+    pub clients_waited: Duration,
+}
+
+pub(super) struct Instruments {
+    start: MonotonicTime,
+    monitor: GeneratorMonitor,
+    process: ProcessUsageMeter,
+    processors: ProcessorMeter,
+    writer: Option<WriteProbe>,
+}
+
+impl Instruments {
+    /// Starts measuring. The `monitor` has also watched the warm-up.
+    pub fn start(
+        prepared: &PreparedLoadTest,
+        start: MonotonicTime,
+        monitor: GeneratorMonitor,
+    ) -> std::io::Result<Self> {
+        let observer = prepared.observer.clone();
+        observer.start_measuring();
+        // Never write keys to an attached cluster.
+        let writer = prepared.own.as_ref().map(|_| WriteProbe::start(prepared.cluster.clone(), start));
+        let processors = ProcessorMeter::start(move || observer.now_ms())?;
+        Ok(Instruments { start, monitor, process: ProcessUsageMeter::start(), processors, writer })
+    }
+
+    pub fn finish(
+        self,
+        prepared: &PreparedLoadTest,
+        limits: &SharedClientLimits,
+        counters: &LoadTestCounters,
+    ) -> Measurements {
+        let PreparedLoadTest { observer, host, max_in_flight, .. } = prepared;
+        let ((mut generator_limits, pauses), delayed) = (self.monitor.finish(), limits.delayed_requests());
+        generator_limits.extend((delayed > 0).then(|| GeneratorLimitHit::in_flight(*max_in_flight, delayed)));
+        let clients_waited = Duration::from_micros(counters.waited_for_checks_micros.load(Ordering::Relaxed));
+        let waiting = clients_waited.div_duration_f64(now().since(self.start)) / f64::from(*max_in_flight);
+        if waiting >= MIN_WAITING_FRACTION {
+            generator_limits.push(GeneratorLimitHit::verification(worker_count(host.cores), waiting));
+        }
+        Measurements {
+            demo_process: self.process.usage(),
+            processors: ProcessorUsage { local_nodes: local_nodes(&observer.rows()), ..self.processors.finish() },
+            writes: self.writer.map(WriteProbe::finish_grouped).unwrap_or_default(),
+            pauses_ms: pauses
+                .iter()
+                .map(|(from, until)| (observer.run_time_ms(*from), observer.run_time_ms(*until)))
+                .collect(),
+            generator_limits,
+            clients_waited,
+        }
+    }
+}
+
+fn local_nodes(rows: &[NodeReportRow]) -> BTreeSet<NodeId> {
+    let networks = sysinfo::Networks::new_with_refreshed_list();
+    let is_own = |ip| networks.values().flat_map(|network| network.ip_networks()).any(|network| network.addr == ip);
+    let if_local = |row: &NodeReportRow| {
+        let address: HostAndPort = row.address.trim_start_matches("https://").parse().ok()?;
+        (address.is_loopback() || is_own(address.to_socket_addr()?.ip())).then_some(row.node)
+    };
+    rows.iter().filter_map(if_local).collect()
+}

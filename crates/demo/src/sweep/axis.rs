@@ -1,0 +1,73 @@
+//! The options that a sweep can vary.
+
+use clap::ArgMatches;
+use image_cloud_base::units::parse::integer_parser;
+
+use crate::run::options::MAX_CLIENTS;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Axis {
+    /// The name of the option, the JSON field and the CSV column.
+    pub name: &'static str,
+    /// The heading in tables and charts.
+    pub title: &'static str,
+    /// Describes the value `#`. `(s)` marks a plural.
+    phrase: &'static str,
+    /// Reads the listed numbers. `None` if the values are names.
+    numbers: Option<fn(&ArgMatches, &str) -> Vec<String>>,
+}
+
+impl PartialEq for Axis {
+    fn eq(&self, other: &Axis) -> bool {
+        self.name == other.name
+    }
+}
+
+impl Eq for Axis {}
+
+impl Axis {
+    pub const NODES: Axis = Axis { name: "nodes", title: "Nodes", phrase: "# node(s)", numbers: Some(listed::<u16>) };
+    pub const DOWN: Axis =
+        Axis { name: "down", title: "Nodes down", phrase: "# node(s) down", numbers: Some(listed::<u16>) };
+    pub const CLIENTS: Axis = Axis { name: "clients", title: "Clients", phrase: "# client(s)", numbers: Some(clients) };
+    pub const RATE: Axis = Axis { name: "rate", title: "Rate (req/s)", phrase: "rate #", numbers: Some(listed::<f64>) };
+    pub const PLACEMENT: Axis = Axis { name: "placement", title: "Placement", phrase: "# placement", numbers: None };
+
+    /// All axes, from the one that changes least often during a sweep.
+    pub const ALL: [Axis; 5] = [Axis::NODES, Axis::DOWN, Axis::CLIENTS, Axis::RATE, Axis::PLACEMENT];
+
+    pub fn is_numeric(self) -> bool {
+        self.numbers.is_some()
+    }
+
+    /// Returns the values on the command line, in canonical form.
+    pub fn values(self, matches: &ArgMatches) -> Vec<String> {
+        self.numbers.unwrap_or(raw)(matches, self.name)
+    }
+
+    /// Describes a value, e.g. `10 clients`.
+    pub fn describe(self, value: &str) -> String {
+        self.phrase.replace("(s)", if value == "1" { "" } else { "s" }).replace('#', value)
+    }
+}
+
+fn raw(matches: &ArgMatches, id: &str) -> Vec<String> {
+    matches.get_raw(id).into_iter().flatten().map(|text| text.to_string_lossy().into()).collect()
+}
+
+fn listed<T: ToString + Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Vec<String> {
+    matches.get_many::<T>(id).into_iter().flatten().map(T::to_string).collect()
+}
+
+fn clients(matches: &ArgMatches, id: &str) -> Vec<String> {
+    raw(matches, id).iter().flat_map(|text| parse_clients(text)).flatten().map(|count| count.to_string()).collect()
+}
+
+/// Parses one value of `--clients`. A single number may contain a thousands separator, so `1,500` is not a list.
+pub fn parse_clients(text: &str) -> Result<Vec<u32>, String> {
+    integer_parser(1..=MAX_CLIENTS)(text).map(|clients| vec![clients]).or_else(|_| parse_client_list(text))
+}
+
+pub fn parse_client_list(text: &str) -> Result<Vec<u32>, String> {
+    text.split(',').map(integer_parser(1..=MAX_CLIENTS)).collect()
+}

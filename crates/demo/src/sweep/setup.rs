@@ -1,0 +1,65 @@
+//! Derives the description of each run from that of the sweep, so that only the swept options vary.
+
+use super::axis::Axis;
+use super::plan::{PlannedRun, SweepPlan};
+use crate::format::format_count;
+use crate::render::run_conditions::describe_settings;
+use crate::run::options::FailureInjectionMode;
+use crate::run::setup::SetupError;
+use crate::run::spec::RunSpec;
+
+/// A validated sweep.
+#[derive(Debug)]
+pub struct Sweep {
+    pub plan: SweepPlan,
+    /// What all runs have in common.
+    pub spec: RunSpec,
+    /// The command line that reproduces the sweep.
+    pub command: String,
+    /// Notes on the conditions, for the terminal and the report.
+    pub notes: Vec<String>,
+}
+
+impl Sweep {
+    pub fn new(mut spec: RunSpec, plan: SweepPlan, command: String, cores: usize) -> Result<Sweep, SetupError> {
+        let usage_error = |message: &str| Err(SetupError::Usage(message.to_owned()));
+        let (arguments, mut notes) = (&mut spec.arguments, Vec::new());
+        let conditions = &mut arguments.conditions;
+        if arguments.keep_running {
+            return usage_error("--keep-running cannot be used in a sweep; hint: omit it, or start a single run");
+        }
+        if let Some(machines @ 2..) = conditions.team.machines {
+            notes.push(format!("The load comes from {machines} machines."));
+        }
+        if arguments.failures.is_none() && conditions.down.is_none() {
+            if conditions.fail_for.is_some() {
+                return usage_error("--fail-for requires --failures in a sweep; hint: add --failures scenario");
+            }
+            arguments.failures = Some(FailureInjectionMode::None);
+            notes.push("Failure injection is off in a sweep; turn it on with --failures scenario.".to_owned());
+        }
+        let sizes = plan.combinations.iter().filter_map(|values| values.value(Axis::NODES)?.parse::<usize>().ok());
+        if let Some(largest) =
+            sizes.max().filter(|_| conditions.workers.is_empty() && spec.configured.jobs.workers == 0)
+        {
+            conditions.workers = vec![(cores / largest).max(1) as u32];
+            notes.push(format!("Every node has {}.", format_count(conditions.workers[0].into(), "worker")));
+        }
+        let mut sweep = Sweep { plan, spec, command, notes };
+        for run in sweep.plan.runs.iter().filter(|run| run.repeat == 1) {
+            sweep.spec_for(run)?.resolve()?;
+        }
+        let settings = describe_settings(&sweep.spec.node_settings().changed());
+        sweep.notes.extend(settings.map(|list| format!("Node settings: {list}.")));
+        Ok(sweep)
+    }
+
+    pub fn spec_for(&self, run: &PlannedRun) -> Result<RunSpec, SetupError> {
+        let mut shared = self.spec.shared();
+        shared.extend(self.plan.combinations[run.combination].fields());
+        let mut spec = RunSpec::from_parts(shared, self.spec.local())?;
+        spec.arguments.seed = Some(run.seed);
+        spec.arguments.conditions.team.more_runs = run.number < self.plan.runs.len();
+        Ok(spec)
+    }
+}
