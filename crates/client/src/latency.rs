@@ -101,3 +101,18 @@ pub struct LatencyPercentilesMs {
     pub p999: f64,
     pub max: f64,
 }
+
+/// Latency statistics and their sample count.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LatencySummary {
+    pub count: u64,
+    /// `None` if there are no samples.
+    pub latency_ms: Option<LatencyPercentilesMs>,
+}
+
+impl From<&LatencyDistribution> for LatencySummary {
+    fn from(distribution: &LatencyDistribution) -> Self {
+        LatencySummary { count: distribution.count(), latency_ms: distribution.summary() }
+    }
+}

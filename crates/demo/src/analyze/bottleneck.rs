@@ -41,6 +41,12 @@ pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> V
     }
 }
 
+/// Whether the verdict names this computer's processors.
+pub(crate) fn is_limited_by_processors(report: &LoadTestReport) -> bool {
+    let run = report.concurrency.as_ref().filter(|run| run.limited_by != Bottleneck::TargetRate);
+    run.is_some_and(|run| Evidence { report, usage: &run.utilization }.processors().is_some())
+}
+
 struct Evidence<'a> {
     report: &'a LoadTestReport,
     usage: &'a Utilization,
@@ -76,17 +82,22 @@ impl Evidence<'_> {
 
     fn links(&self) -> Option<Verdict> {
         // Transfers also wait for busy processors, which is all that they can wait for on loopback.
-        let congested = self.nodes().filter(|node| {
+        let mut links = self.nodes().filter(|node| {
             node.link_busy.map_or(!node.is_local && self.usage.processors.is_some(), |busy| busy >= SATURATED_LINK_WAIT)
-                && node.waiting_for_link > SATURATED_LINK_WAIT * node.transferring
         });
+        let sum = |value: fn(&NodeUtilization) -> f64| links.clone().map(value).sum::<f64>();
+        let waiting = sum(|node| node.waiting_for_link);
         // Jitter also delays transfers. On a full link, even the fastest ones would leave no time unused.
-        let is_full = self.sum(|node| node.sending) >= SATURATED;
-        let nodes = match is_full && self.is_significant(congested.clone().map(|node| node.waiting_for_link).sum()) {
-            true => congested.map(|node| node.node).collect(),
-            false => self.limiting(|node| (node.link_busy, node.waiting_for_link))?,
+        let is_full =
+            sum(|node| node.sending) >= SATURATED && waiting > SATURATED_LINK_WAIT * sum(|node| node.transferring);
+        let target = if is_full && self.is_significant(waiting) {
+            // Waits on several paths do not show whose link is full.
+            let only = links.find(|node| node.waiting_for_link >= SATURATED * waiting);
+            only.map_or("the nodes".to_owned(), |node| format_nodes(&[node.node]))
+        } else {
+            format_nodes(&self.limiting(|node| (node.link_busy, node.waiting_for_link))?)
         };
-        Some((Bottleneck::Link, format!("Limited by the link to {}.", format_nodes(&nodes))))
+        Some((Bottleneck::Link, format!("Limited by the link to {target}.")))
     }
 
     /// Busy processors make local workers and links seem saturated too, so they come first. They cannot explain a
@@ -120,11 +131,14 @@ impl Evidence<'_> {
 
     /// Returns why a run without a saturated resource may still have had no room for more load.
     fn doubt(&self) -> Option<&'static str> {
-        let is_measured = self.usage.processors.is_some() && self.nodes().all(|node| node.workers_busy.is_some());
         let remote_transfers = self.sum(|node| if node.is_local { 0.0 } else { node.sending });
         let doubts = [
             (self.report.totals.successful == 0, "no request succeeded"),
-            (!is_measured, "utilization was not measured"),
+            (self.usage.processors.is_none(), "utilization was not measured"),
+            (
+                self.nodes().any(|node| node.workers_busy.is_none()),
+                "a node was unreachable, or too old to report its workers",
+            ),
             (self.report.run.operation == "share", "the utilization of the ledger is not measured"),
             (self.usage.retrying >= SIGNIFICANT_WAIT.0 * self.usage.in_flight, "many requests failed or were retried"),
             (

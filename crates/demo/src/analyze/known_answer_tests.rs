@@ -163,14 +163,22 @@ fn rate_is_sustained_unless_requests_waited_during_a_gap() {
 }
 
 #[test]
-fn jitter_is_not_a_saturated_link() {
-    for seed in 0..10 {
+fn neither_jitter_nor_slow_start_is_a_saturated_link() {
+    for seed in 0..20 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mut manifest, mut records, ..) = generate(&mut rng, Clients);
         (manifest.conditions.bandwidth_mbit, manifest.processors.local_nodes) = Default::default();
         manifest.run.attached.push("https://10.0.0.1:8001".to_owned());
-        for times in records.iter_mut().flat_map(|record| &mut record.times) {
-            (times.transfer, times.work) = (times.work.mul_f64(rng.random_range(0.1..1.0)), times.work / 10);
+        for record in &mut records {
+            let (is_early, times) = (record.sent.as_secs() < 13, record.times.as_mut().unwrap());
+            let factor = if seed % 2 == 0 {
+                rng.random_range(0.1..1.0)
+            } else if is_early {
+                20.0
+            } else {
+                1.0
+            };
+            (times.transfer, times.work) = (times.work.mul_f64(factor), times.work / 10);
         }
         assert_ne!(analyze(&manifest, &[], &records).concurrency.unwrap().limited_by, Link, "seed {seed}");
     }

@@ -5,26 +5,11 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_client::JobPlacementSource;
-pub use image_cloud_client::latency::LatencyDistribution;
+pub use image_cloud_client::latency::{LatencyDistribution, LatencySummary};
 use serde::{Deserialize, Serialize};
 
 use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord, in_completion_order};
-use crate::record::metrics::{LatencyPercentilesMs, LoadTestMetrics};
-
-/// Latency statistics and their sample count.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LatencySummary {
-    pub count: u64,
-    /// `None` if there are no samples.
-    pub latency_ms: Option<LatencyPercentilesMs>,
-}
-
-impl From<&LatencyDistribution> for LatencySummary {
-    fn from(distribution: &LatencyDistribution) -> Self {
-        LatencySummary { count: distribution.count(), latency_ms: distribution.summary() }
-    }
-}
+use crate::record::metrics::LoadTestMetrics;
 
 /// Counts of job placement decisions, by decision maker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,9 +19,12 @@ const MIN_MEASURED_MS: f64 = 450.0;
 const SIZE_STEP: f64 = 1.1;
 
 /// The transfers of one size on one link.
+#[derive(Default)]
 struct Transfers {
     fastest_s: f64,
     per_s: f64,
+    /// The number and the total time of those that started in the last third of the period.
+    late: (f64, f64),
 }
 
 pub(super) struct UtilizationMeter<'a> {
@@ -44,6 +47,7 @@ impl<'a> UtilizationMeter<'a> {
         let (Utilization { from_s, until_s, .. }, finished_s) = (&self.sums, record.finished.as_secs_f64());
         let (length_s, is_inside) = ((until_s - from_s).max(1e-6), *from_s < finished_s && finished_s <= *until_s);
         let in_flight = (finished_s.min(*until_s) - record.sent.as_secs_f64().max(*from_s)).max(0.0) / length_s;
+        let is_late = (until_s - length_s / 3.0..=*until_s).contains(&record.sent.as_secs_f64());
         self.sums.in_flight += in_flight;
         let LoadRequestOutcome::Answered { node, bytes_out, .. } = record.outcome else {
             let longest = record.attempts.iter().filter_map(|attempt| Some((attempt.took, attempt.node?))).max();
@@ -70,8 +74,11 @@ impl<'a> UtilizationMeter<'a> {
         let machine = self.manifest.merged_from.iter().map(|run| run.clients).scan(record.client, clients_left).count();
         let size = ((record.bytes_in + bytes_out + 1) as f64).log(SIZE_STEP) as i32;
         let link = self.transfers.entry((node, machine)).or_default();
-        let transfers = link.entry(size).or_insert(Transfers { fastest_s: transfer, per_s: 0.0 });
-        *transfers = Transfers { fastest_s: transfers.fastest_s.min(transfer), per_s: transfers.per_s + per_s };
+        let transfers = link.entry(size).or_insert(Transfers { fastest_s: transfer, ..Transfers::default() });
+        (transfers.fastest_s, transfers.per_s) = (transfers.fastest_s.min(transfer), transfers.per_s + per_s);
+        if is_late {
+            transfers.late = (transfers.late.0 + 1.0, transfers.late.1 + transfer);
+        }
     }
 
     pub fn finish(self, report: &LoadTestReport) -> Utilization {
@@ -93,14 +100,18 @@ impl<'a> UtilizationMeter<'a> {
         let busy = cluster.usage.workers.get(&node).and_then(|time| self.mean(time, &outages));
 
         // On an idle link, a transfer takes no longer than a larger one, or than a smaller one in proportion.
-        let (mut per_s, mut unhindered) = (0.0, 0.0);
+        let (mut per_s, mut unhindered, mut late) = (0.0, 0.0, (0.0, 0.0));
         for (_, link) in self.transfers.range((node, 0)..=(node, usize::MAX)) {
             for (size, transfers) in link {
                 let bounds = link.iter().map(|(other, known)| known.fastest_s * SIZE_STEP.powi(size - other).max(1.0));
-                unhindered += transfers.per_s * bounds.fold(f64::INFINITY, f64::min);
+                let idle_s = bounds.fold(f64::INFINITY, f64::min);
+                unhindered += transfers.per_s * idle_s;
+                late = (late.0 + transfers.late.0 * idle_s, late.1 + transfers.late.1);
                 per_s += transfers.per_s;
             }
         }
+        // Handshakes and slow start delay the first transfers on any link, so a wait counts only as far as it lasts.
+        let waiting = sums.transferring - unhindered.max(sums.transferring * late.0 / late.1.max(1e-9));
         let simulated_ms =
             [capacity.and_then(|capacity| capacity.delay_ms), value_for_node(&conditions.latency_ms, index)];
         let rate = sums.upload_bytes_per_s.max(sums.download_bytes_per_s) * (until_s - from_s) / up_s.max(1e-6);
@@ -119,7 +130,7 @@ impl<'a> UtilizationMeter<'a> {
             simulated: simulated_ms.iter().map(|ms| per_s * ms.unwrap_or(0) as f64 / 1000.0).sum(),
             link_busy: value_for_node(&conditions.bandwidth_mbit, index).map(|mbit| (rate / mbit / 125_000.0).min(1.0)),
             transferring: sums.transferring + unsent,
-            waiting_for_link: (sums.transferring - unhindered).max(0.0) + unsent,
+            waiting_for_link: waiting.max(0.0) + unsent,
             ..sums
         }
     }

@@ -45,6 +45,12 @@ impl NodeSettings {
             }
         }
         config.validate()?;
+        if let Some(cover) = config.jobs.cover.as_ref().filter(|path| !path.is_file()) {
+            return Err(ConfigError::Contradiction(format!(
+                "jobs.cover: {} does not exist; hint: name an image file",
+                cover.display()
+            )));
+        }
         let unused = |config: &ClusterConfig| json!({"http": config.http, "log": config.log});
         let unused = differences(&unused(&config), &unused(&ClusterConfig::default())).into_keys();
         let warnings = unused

@@ -11,7 +11,7 @@ pub(super) fn utilization(report: &LoadTestReport) -> Section {
     let blocks = |Concurrency { utilization: usage, job_time, .. }: &Concurrency| {
         let mut table = Table::new(["Resource", "Busy", "Waiting", "Traffic"]).text_columns([0, 1]);
         let mut row = |name: String, busy: Cell, waiting: Option<f64>, traffic: &str| {
-            let waiting = waiting.filter(|_| job_time.is_some()).map(|count| format!("{count:.1}"));
+            let waiting = waiting.filter(|count| job_time.is_some() || *count > 0.0).map(|count| format!("{count:.1}"));
             table.row([name.into(), busy, waiting.unwrap_or_default().into(), traffic.into()]);
         };
         let bar =
@@ -32,9 +32,10 @@ pub(super) fn utilization(report: &LoadTestReport) -> Section {
         for (name, share) in ["nodes", "load generator", "other programs"].into_iter().zip(shares) {
             row(format!("– {name}"), bar(Some(share), ""), None, "");
         }
+        let computer = if report.merged_from.is_empty() { "this computer" } else { "the busiest client machine" };
         let note = format!(
             "Measured under full load, from {:.1} s to {:.1} s. Workers count the jobs of all clients while their node \
-             was up. Processors are those of this computer. Waiting: the mean number of requests that waited for the \
+             was up. Processors are those of {computer}. Waiting: the mean number of requests that waited for the \
              resource. A transfer waits for as long as it exceeds the fastest one of its size.",
             usage.from_s, usage.until_s
         );
