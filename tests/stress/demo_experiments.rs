@@ -115,3 +115,37 @@ fn timeout_fails_slow_requests() {
     let output = demo(&sandbox, "--images pictures --nodes 1 -c 2 -n 1 --delay 5000 --timeout 200ms --down 0 --exit");
     assert_exit(&output, 1, "0 of 2 requests succeeded");
 }
+
+/// Runs each command of the manual briefly and once.
+#[test]
+fn documented_experiments_show_their_figures() {
+    // Seven nodes would starve the clusters of other tests.
+    let _exclusive = testkit::HOST_LOCK.blocking_write();
+    let manual = include_str!("../../docs/experiments.md");
+    let commands: Vec<_> =
+        manual.lines().filter_map(|line| line.strip_prefix("demo ")?.split(" --duration").next()).collect();
+    let expected = [
+        ("failover", "election_messages"),
+        ("utilization", "node_3_busy_percent"),
+        ("p95", "offered_requests_per_sec"),
+        ("throughput", "linear_requests_per_sec"),
+        ("sync-time", "sync_ms"),
+    ];
+    assert_eq!(commands.len(), expected.len());
+    for (command, (chart, figure)) in commands.into_iter().zip(expected) {
+        let sandbox = DemoSandbox::new();
+        let length = if chart == "failover" { "4s --fail-for 2s" } else { "2s" };
+        assert_exit(
+            &demo(&sandbox, &format!("{command} --duration {length} --images pictures --out out")),
+            0,
+            "noise is unknown",
+        );
+        let (summary, out) = (read_json(&sandbox.output_dir().join("sweep.json")), sandbox.output_dir());
+        assert!(
+            summary["combinations"].as_array().unwrap().iter().any(|row| row[figure]["median"].is_number()),
+            "{summary:#}"
+        );
+        assert!(fs::read_to_string(out.join("runs.csv")).unwrap().contains(figure));
+        assert!(fs::read_to_string(out.join(format!("{chart}.svg"))).unwrap().contains("<title>"));
+    }
+}

@@ -142,7 +142,8 @@ fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
         local_nodes::complete_attach(&mut spec.arguments)?;
         return Ok(spec);
     }
-    let (configured, mut warnings) = NodeSettings::load(|name| std::env::var(name).ok()).map_err(usage_error)?;
+    let (configured, mut warnings) = NodeSettings::load(|name| std::env::var(name).ok())
+        .map_err(|error| usage_error(error.to_string().replace("--config", "CLOUD_CONFIG")))?;
     if !is_given("failures") && !is_given("down") {
         spec.arguments.failures = configured.failures.random.then_some(FailureInjectionMode::Random);
         if !configured.failures.random && configured.failures != Default::default() {
@@ -226,6 +227,22 @@ mod tests {
     }
 
     #[test]
+    fn election_rules_become_settings_unless_the_timings_are_configured() {
+        let Ok(LoadTest::Sweep(sweep)) = plan("--election load,highest-id,raft --simulated-load 2,0,1") else {
+            panic!()
+        };
+        let [load, highest, mut raft] = [0, 1, 2].map(|index| sweep.spec_for(&sweep.plan.runs[index]).unwrap());
+        assert_eq!(
+            (load.resolve().unwrap().failures, load.node_jobs(2)[2].simulated_load),
+            (FailureInjectionMode::Scenario, 1.0)
+        );
+        assert_eq!(highest.changed_settings()["election.prefer"], serde_json::json!([3, 2, 1]));
+        assert!(raft.election_note().unwrap().contains("35 ms heartbeat and timeouts of 150 to 300 ms"));
+        raft.configured.election.raft_heartbeat_ms = 90;
+        assert!(raft.election_note().unwrap().contains("90 ms heartbeat and timeouts of 1600 to 2400 ms"));
+    }
+
+    #[test]
     fn thousands_separator_in_clients_is_not_a_list() {
         let clients = |line| runs(line).iter().map(|run| run.arguments.clients).collect::<Vec<_>>();
         assert_eq!(clients("-c 10,100"), [10, 100]);
@@ -249,6 +266,10 @@ mod tests {
             ("--nodes 1,3 --attach h:1", "--attach"),
             ("--repeat 2 --fail-for 1s", "add --failures scenario"),
             ("--repeat 0", "--repeat"),
+            ("--election raft --attach h:1", "--election cannot be used with --attach; hint"),
+            ("--simulated-load 1 --attach h:1", "client load"),
+            ("--simulated-load 1,2", "has 2 values"),
+            ("--simulated-load nan", "0 to 1000"),
             ("--attach h:1 --assist --warm-up 1s", "cannot be used with --warm-up"),
             ("--down 0,1,3", "lower --down"),
             ("--attach h:1 --assist --repeat 2", "--repeat"),

@@ -103,6 +103,20 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
         let latencies = runs.map(|run| run.by_operation.get(name)?.latency_ms.as_ref());
         rows.push(latency_row(&format!("  {} p50", printable(name)), latencies, |ms| ms.p50, |second| second.p50));
     }
+    let failovers = runs.map(|run| {
+        let times = run.failures.iter().filter_map(|failure| Some(failure.timed_failover()?.took_ms));
+        Some(times.clone().reduce(|sum, ms| sum + ms)? / times.count() as f64)
+    });
+    if failovers != [None; 2] {
+        let change = failovers[0].zip(failovers[1]).map_or(f64::NAN, |(a, b)| b / a - 1.0);
+        rows.push(format_row(
+            "failover time",
+            failovers.map(|ms| ms.map_or("–".to_owned(), format_ms)),
+            change,
+            None,
+            ("%", 0),
+        ));
+    }
     let differences = printable(&differing_settings([&before.0, &after.0]).join(", "));
     if !differences.is_empty() {
         rows.push(format!("\n{}\n", wrap_text("", &format!("Settings differ: {differences}"), 80)));

@@ -68,6 +68,13 @@ pub struct NodeFailureReport {
 pub(super) const NO_REASON: &str = "stopped responding";
 
 impl NodeFailureReport {
+    /// Returns the failover if its time is known, and if it did not have to wait for the failure to end.
+    pub(crate) fn timed_failover(&self) -> Option<Failover> {
+        let is_timely =
+            |failover: &Failover| self.until_s.is_none_or(|until_s| self.from_s + failover.took_ms / 1000.0 < until_s);
+        self.failover.filter(|failover| failover.is_known() && !self.has_unknown_start).filter(is_timely)
+    }
+
     /// Whether the node was cut off only from its peers, and could still run jobs.
     pub(super) fn is_partition(&self) -> bool {
         self.loss == NodeUnavailabilityKind::CutOff
@@ -101,6 +108,15 @@ pub struct Failover {
     pub took_ms: f64,
     /// The largest possible error of `took_ms`.
     pub error_ms: f64,
+}
+
+/// A failover time with a larger error than this, and than its own value, is unknown.
+const MAX_FAILOVER_ERROR_MS: f64 = 300.0;
+
+impl Failover {
+    pub(super) fn is_known(self) -> bool {
+        self.error_ms <= self.took_ms.max(MAX_FAILOVER_ERROR_MS)
+    }
 }
 
 /// How a node caught up after a failure.

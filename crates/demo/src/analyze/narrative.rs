@@ -18,8 +18,6 @@ use crate::format::{format_count, format_ms, format_rate, format_thousands};
 
 /// Maximum number of failures, connection losses and other elections that are described, each. The rest are counted.
 const MAX_SENTENCES: usize = 3;
-/// A failover time with a larger error than this, and than its own value, is unknown.
-const MAX_FAILOVER_ERROR_MS: f64 = 300.0;
 
 /// Number of sentences at the start of the summary that state the outcome and the throughput.
 pub(crate) const HEADLINE_SENTENCES: usize = 2;
@@ -166,9 +164,9 @@ fn loss_sentence(loss: &ConnectionLoss) -> String {
 }
 
 /// Formats a failover time with its error if that matters, or returns `None` if the time is unknown.
-pub(crate) fn format_failover(Failover { took_ms, error_ms, .. }: Failover) -> Option<String> {
+pub(crate) fn format_failover(failover @ Failover { took_ms, error_ms, .. }: Failover) -> Option<String> {
     let error = if error_ms > took_ms / 10.0 { format!(" (±{})", format_ms(error_ms)) } else { String::new() };
-    (error_ms <= took_ms.max(MAX_FAILOVER_ERROR_MS)).then(|| format!("{}{error}", format_ms(took_ms)))
+    failover.is_known().then(|| format!("{}{error}", format_ms(took_ms)))
 }
 
 fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> String {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use image_cloud_base::config::FailureConfig;
+use image_cloud_base::config::{FailureConfig, JobsConfig};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::now;
@@ -30,9 +30,9 @@ pub struct ScriptedCluster {
 }
 
 impl ScriptedCluster {
-    /// Starts the nodes, but does not wait for them.
-    pub fn start(nodes: u16, seed: u64, run_id: &str, logs: &Path) -> Result<ScriptedCluster> {
-        let local = LocalCluster::start(&LocalClusterSettings {
+    /// Starts the nodes, but does not wait for them. The first ones get the simulated `loads`.
+    pub fn start(nodes: u16, loads: &[f64], seed: u64, run_id: &str, logs: &Path) -> Result<ScriptedCluster> {
+        let plan = LocalClusterSettings {
             nodes,
             workers: 1,
             failures: FailureConfig { random: false, ..FailureConfig::default() },
@@ -40,7 +40,10 @@ impl ScriptedCluster {
             run_id: run_id.to_owned(),
             logs: logs.to_owned(),
             echo: NodeLogEcho::Off,
-        })?;
+        };
+        let jobs =
+            loads.iter().map(|&simulated_load| JobsConfig { workers: 1, simulated_load, ..JobsConfig::default() });
+        let local = LocalCluster::start_with_jobs(&plan, &jobs.collect::<Vec<_>>())?;
         let settings = local.client_settings(seed);
         let connect = |settings| Cluster::new(settings).context("cannot set up the client");
         let status_client = connect(ClientSettings { query_timeout: STATUS_TIMEOUT, ..settings.clone() })?;

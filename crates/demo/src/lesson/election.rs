@@ -16,6 +16,9 @@ use image_cloud_client::SimulatedFailureTarget;
 use super::lesson_cluster::{LessonCluster, all_nodes, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};
 
+/// Simulated loads, with which neither the lowest nor the highest ID wins. The two lowest are too close for a
+/// leadership transfer.
+pub const LOADS: [f64; 5] = [3.0, 0.8, 2.0, 0.2, 4.0];
 /// Use the maximum duration because learners may read slowly. The next step ends the failure early.
 const FAILURE_DURATION: Duration = SimulateFailureRequest::MAX_DURATION;
 /// Attempts to fetch an election record, which is replicated through the log shortly after the new coordinator is
@@ -34,14 +37,15 @@ async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonTranscr
     notes
         .start_step(LessonStep {
             title: "The first election",
-            done: "The nodes have just started and elected a coordinator. They first exchanged their loads (LoadQuery \
+            done: "The nodes have just started and elected a coordinator. Each has a different simulated load \
+                   (jobs.simulated_load). They first exchanged their loads (LoadQuery \
                    and LoadResponse) and nominated the least-loaded node; the lowest node ID breaks ties. This is a \
                    variant of the Bully algorithm. (In plain Raft, the first follower whose randomized election \
                    timeout expires starts the election.) The nominee becomes a candidate: it starts a new numbered \
                    period, called a term, votes for itself and sends RequestVote to the other nodes. With a majority \
                    of the votes, it becomes the coordinator."
                 .to_owned(),
-            watch_for: "all nodes report the same coordinator and term",
+            watch_for: "the lowest load wins, and all nodes report the same coordinator and term",
             by_hand: vec!["client status".to_owned(), "client explain-election".to_owned()],
             ..LessonStep::default()
         })
@@ -90,7 +94,11 @@ async fn fail_coordinator(
                 first.node
             ),
             watch_for: "the other nodes report a new coordinator in a later term",
-            by_hand: vec!["client fail coordinator --for 5s".to_owned(), "sleep 1; client explain-election".to_owned()],
+            by_hand: vec![
+                "client load 2 --add 3 --for 1m".to_owned(),
+                "client fail coordinator --for 5s".to_owned(),
+                "sleep 1; client explain-election".to_owned(),
+            ],
             ..LessonStep::default()
         })
         .await;

@@ -42,8 +42,8 @@ impl DerefMut for LessonCluster {
 
 impl LessonCluster {
     /// Starts the nodes and waits until they are ready.
-    pub async fn start(run_id: &str, logs: &Path) -> Result<LessonCluster> {
-        let mut nodes = ScriptedCluster::start(NODE_COUNT, SEED, run_id, logs)?;
+    pub async fn start(run_id: &str, logs: &Path, loads: &[f64]) -> Result<LessonCluster> {
+        let mut nodes = ScriptedCluster::start(NODE_COUNT, loads, SEED, run_id, logs)?;
         Ok(LessonCluster { initial_leader: nodes.wait_until_ready().await?, nodes })
     }
 

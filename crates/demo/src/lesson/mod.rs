@@ -129,7 +129,8 @@ async fn run_sequence(lessons: &[DemoLesson], arguments: &LessonArguments) -> Re
     for (index, lesson) in lessons.iter().enumerate() {
         let logs = directory.join(lesson.name());
         std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
-        let mut lab = match LessonCluster::start(&run_id, &logs).await {
+        let loads: &[f64] = if matches!(lesson, DemoLesson::Election) { &election::LOADS } else { &[] };
+        let mut lab = match LessonCluster::start(&run_id, &logs, loads).await {
             Err(error) if !completed.is_empty() => {
                 print::print_summary(&completed);
                 return Err(error);

@@ -155,6 +155,11 @@ impl Canvas {
         ));
     }
 
+    pub(crate) fn marker(&mut self, (x, y): Point, symbol: char, color: &str, tooltip: &str) {
+        let (x, tooltip) = (percent(x), escape(tooltip));
+        self.add(format_args!("<text x=\"{x}\" y=\"{y:.1}\" dy=\"4\" class=\"middle\" style=\"fill: {color}\">{symbol}<title>{tooltip}</title></text>"));
+    }
+
     /// Connects the points. A single point is drawn as a dot.
     pub(crate) fn curve(&mut self, points: &[Point], stroke: Stroke<'_>) {
         let Some((x, y)) = points.first() else { return };

@@ -2,6 +2,7 @@
 
 pub mod conditions;
 pub mod dashboard;
+mod election_rule;
 pub mod idle_after_report;
 mod instruments;
 pub mod load_phase;
@@ -129,7 +130,7 @@ fn record_run(
         tool: ToolVersion::current(),
         host: host.clone(),
         spec: spec.shared().into(),
-        node_settings: spec.node_settings().changed(),
+        node_settings: spec.changed_settings(),
         processors,
         run: LoadTestSettings { started_unix_ms: start_ms, partial: result.cut_short_by.is_some(), ..run.clone() },
         conditions: RunConditions { nodes, ..conditions.clone() },

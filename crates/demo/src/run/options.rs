@@ -41,6 +41,8 @@ Examples:
                                    run every combination, and chart the results
   demo --down 0,1,2 --duration 10s --warm-up 2s
                                    compare runs with 0, 1 and 2 nodes down
+  demo --election load,raft --nodes 5 --simulated-load 2,0,1,3,4 -d 10s
+                                   compare election rules while nodes fail
   demo merge runs/A runs/B         combine runs from two client machines
   demo --op mix --images DIR       encrypt and label your own images
   demo --op share                  race recipients for views while nodes fail

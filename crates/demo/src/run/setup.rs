@@ -121,6 +121,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     if verifies_seals && !arguments.attach.is_empty() && options.cluster_key.is_none() {
         notes.push(NO_KEY_NOTE.to_owned());
     }
+    notes.extend(spec.election_note());
     for note in &notes {
         progress.println(note);
     }
@@ -152,7 +153,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     }
     let conditions = RunConditions::new(&arguments.conditions, &node_jobs);
     let run = run_settings(&options, run_id, &settings, conditions.uniform_workers());
-    let changed = spec.node_settings().changed();
+    let changed = spec.changed_settings();
     terminal::print(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions, &changed));
 
     let max_in_flight = match arguments.rate {

@@ -3,6 +3,7 @@
 //! A new option is a field of [`RunSpec`], because the option types that it contains are public and cannot grow. An
 //! option that concerns only this machine, such as a path, is `#[serde(skip)]`, so no other machine can set it.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,10 +13,12 @@ use image_cloud_base::config::{FailureConfig, JobsConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::options::{DemoArguments, DemoRunOptions, FailureInjectionMode};
+use super::election_rule::ElectionRule;
+use super::options::{CliUsageError, DemoArguments, DemoRunOptions, FailureInjectionMode};
 use super::setup_error::SetupError;
 use crate::cluster::node_settings::NodeSettings;
 use crate::load::verification_workers::ResponseVerifyMode;
+use crate::record::settings::value_for_node;
 
 #[derive(Clone, Debug, clap::Args, Serialize, Deserialize)]
 #[command(about = None, long_about = None)]
@@ -23,6 +26,12 @@ pub(crate) struct RunSpec {
     #[command(flatten)]
     #[serde(flatten)]
     pub arguments: DemoArguments,
+    /// Election rule [default: load, or as configured]
+    #[arg(long, value_enum, value_name = "RULE")]
+    pub election: Option<ElectionRule>,
+    /// Load to add to a node's own, in jobs per worker: one value, or one per node, e.g. 2,0,1 [default: 0]
+    #[arg(long, value_name = "LOAD,...", value_delimiter = ',', value_parser = parse_load, allow_negative_numbers = true)]
+    pub simulated_load: Vec<f64>,
     /// The configuration of the demo's own nodes, before the options apply.
     #[arg(skip)]
     #[serde(default)]
@@ -30,6 +39,10 @@ pub(crate) struct RunSpec {
     /// Whether a machine without the cluster key checks what it can, because verification was not requested.
     #[arg(skip)]
     pub is_key_optional: bool,
+}
+
+fn parse_load(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|load| (0.0..=1000.0).contains(load)).ok_or("expected a number from 0 to 1000")
 }
 
 /// The options that concern only this machine. Paths need not be UTF-8.
@@ -43,7 +56,13 @@ pub(crate) struct LocalOptions {
 
 impl From<DemoArguments> for RunSpec {
     fn from(arguments: DemoArguments) -> RunSpec {
-        RunSpec { arguments, configured: NodeSettings::default(), is_key_optional: false }
+        RunSpec {
+            arguments,
+            election: None,
+            simulated_load: Vec::new(),
+            configured: NodeSettings::default(),
+            is_key_optional: false,
+        }
     }
 }
 
@@ -83,8 +102,10 @@ impl RunSpec {
         if self.is_key_optional && !has_key {
             arguments.verify = ResponseVerifyMode::None;
         }
-        let mut options =
-            DemoRunOptions::resolve(arguments, 0).map_err(|error| SetupError::Usage(error.to_string()))?;
+        let mut options = self
+            .check()
+            .and_then(|()| DemoRunOptions::resolve(arguments, 0))
+            .map_err(|error| SetupError::Usage(error.to_string()))?;
         let arguments = &mut options.arguments;
         arguments.verify = self.arguments.verify;
         if options.failures == FailureInjectionMode::Random && arguments.attach.is_empty() {
@@ -102,12 +123,41 @@ impl RunSpec {
         Ok(options)
     }
 
+    fn check(&self) -> Result<(), CliUsageError> {
+        let (is_attached, values, nodes) =
+            (!self.arguments.attach.is_empty(), self.simulated_load.len(), self.arguments.nodes);
+        let conflict = |flag, hint| Err(CliUsageError::Conflict { flag, other: "--attach", hint });
+        if is_attached && self.election.is_some() {
+            conflict("--election", "omit --attach, or set election.strategy or election.prefer on each node")
+        } else if is_attached && values > 0 {
+            conflict("--simulated-load", "run `client load NODE --add LOAD --for TIME` instead")
+        } else if values > 1 && values != usize::from(nodes) {
+            Err(CliUsageError::ListLength { flag: "--simulated-load", values, nodes })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the nodes' settings that differ from the defaults, for the report.
+    pub fn changed_settings(&self) -> BTreeMap<String, Value> {
+        let mut changed = self.node_settings().changed();
+        if !self.simulated_load.is_empty() {
+            changed.insert("jobs.simulated_load".to_owned(), self.simulated_load.clone().into());
+        }
+        changed
+    }
+
+    pub fn election_note(&self) -> Option<String> {
+        self.election?.note(&self.node_settings().election)
+    }
+
     /// Returns the settings that the demo's own nodes have in common. Options win over the configuration.
     pub fn node_settings(&self) -> NodeSettings {
         let DemoArguments { nodes, failures: mode, attach, conditions, .. } = &self.arguments;
         let mut settings = self.configured.clone();
         let NodeSettings { election, jobs, failures, .. } = &mut settings;
         election.prefer.retain(|node| node.0 <= *nodes);
+        self.election.inspect(|rule| rule.apply(election, *nodes));
         jobs.workers *= u32::from(conditions.workers.is_empty());
         jobs.simulated_delay_ms *= u64::from(conditions.delay.is_empty());
         failures.random = *mode == Some(FailureInjectionMode::Random) && attach.is_empty();
@@ -122,7 +172,16 @@ impl RunSpec {
     /// Returns the job settings of each of the demo's own nodes.
     pub fn node_jobs(&self, cores: usize) -> Vec<JobsConfig> {
         let arguments = &self.arguments;
-        arguments.conditions.jobs_from(&self.configured.jobs, arguments.nodes, cores, arguments.concurrent_requests())
+        let mut all = arguments.conditions.jobs_from(
+            &self.configured.jobs,
+            arguments.nodes,
+            cores,
+            arguments.concurrent_requests(),
+        );
+        for (index, jobs) in all.iter_mut().enumerate() {
+            jobs.simulated_load = value_for_node(&self.simulated_load, index).unwrap_or(jobs.simulated_load);
+        }
+        all
     }
 }
 

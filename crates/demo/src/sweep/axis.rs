@@ -33,8 +33,10 @@ impl Axis {
     pub const RATE: Axis = Axis { name: "rate", title: "Rate (req/s)", phrase: "rate #", numbers: Some(listed::<f64>) };
     pub const PLACEMENT: Axis = Axis { name: "placement", title: "Placement", phrase: "# placement", numbers: None };
 
+    pub const ELECTION: Axis = Axis { name: "election", title: "Election", phrase: "# election", numbers: None };
+
     /// All axes, from the one that changes least often during a sweep.
-    pub const ALL: [Axis; 5] = [Axis::NODES, Axis::DOWN, Axis::CLIENTS, Axis::RATE, Axis::PLACEMENT];
+    pub const ALL: [Axis; 6] = [Axis::NODES, Axis::DOWN, Axis::CLIENTS, Axis::RATE, Axis::PLACEMENT, Axis::ELECTION];
 
     pub fn is_numeric(self) -> bool {
         self.numbers.is_some()

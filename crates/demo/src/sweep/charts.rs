@@ -1,17 +1,18 @@
-//! A sweep's charts: throughput and P95 against the numeric axis with the most values, with one series for each
-//! combination of the other axes. A dot is a median, and its whisker is the range of the repeats.
+//! A sweep's charts: each group of figures against the numeric axis with the most values, with one series for each
+//! combination of the other axes. A marker or a bar is a median, and its whisker is the range of the repeats.
 
 use super::axis::Axis;
+use super::figures::FigureGroup;
+use super::measurements::{LINEAR, OFFERED};
 use super::plan::Combination;
-use super::results::{CombinationSummary, Spread, SweepResults};
+use super::results::{Spread, SweepResults, along};
 use super::text::format_range;
-use crate::format::format_value;
 use crate::render::chart::{self, Canvas, Panel, Scale, Stroke};
-use crate::render::page::{columns, section};
+use crate::render::page::columns;
 use crate::render::svg::node_color;
 
-/// Positions in the node palette, ordered so that the first few differ most. Further series get another chart.
-const COLORS: [usize; 6] = [0, 3, 2, 4, 1, 5];
+/// Positions in the node palette, ordered so that the first few differ most, and markers for print in grayscale.
+const STYLES: [(usize, char); 6] = [(0, '●'), (3, '□'), (2, '▲'), (4, '◇'), (1, '▼'), (5, '○')];
 /// The space between the outer points and the ends of the x axis, as a fraction of its length.
 const X_PADDING: f64 = 0.06;
 /// The distance that two labels on the x axis need, as a fraction of its length.
@@ -21,30 +22,6 @@ const MAX_LINEAR_RATIO: f64 = 20.0;
 const PANEL_HEIGHT: f64 = 190.0;
 /// A panel with its title and x axis.
 const PLOT_HEIGHT: f64 = PANEL_HEIGHT + 76.0;
-
-#[derive(Clone, Copy, PartialEq)]
-enum Metric {
-    Throughput,
-    P95,
-}
-
-impl Metric {
-    const ALL: [Metric; 2] = [Metric::Throughput, Metric::P95];
-
-    fn of(self, summary: &CombinationSummary) -> Option<Spread> {
-        match self {
-            Metric::Throughput => summary.requests_per_sec,
-            Metric::P95 => summary.p95_ms,
-        }
-    }
-
-    fn name_and_unit(self) -> (&'static str, &'static str) {
-        match self {
-            Metric::Throughput => ("Throughput", "req/s"),
-            Metric::P95 => ("P95 latency", "ms"),
-        }
-    }
-}
 
 struct XAxis {
     /// `None` if the sweep only repeats one combination.
@@ -94,111 +71,140 @@ impl XAxis {
 
 struct Series {
     name: String,
+    /// Whether it is a line to compare with, and not a measurement.
+    is_reference: bool,
     /// From left to right.
-    points: Vec<(f64, CombinationSummary)>,
+    points: Vec<(f64, Spread)>,
 }
 
-fn build_series(results: &SweepResults, x_axis: &XAxis) -> Vec<Series> {
-    let mut all: Vec<Series> = Vec::new();
-    for summary in results.summaries() {
-        let name = x_axis.axis.map(|axis| summary.combination.without(axis).describe()).unwrap_or_default();
-        let point = (x_axis.position(&summary.combination), summary);
-        match all.iter_mut().find(|series| series.name == name) {
-            Some(series) => series.points.push(point),
-            None => all.push(Series { name, points: vec![point] }),
+/// One panel, with at most as many series as there are [`STYLES`].
+struct Plot<'a> {
+    group: &'a FigureGroup,
+    x_axis: &'a XAxis,
+    series: &'a [Series],
+    /// The series of all panels of the group, which share a scale.
+    all_series: &'a [Series],
+}
+
+/// Converts each plot of the groups.
+fn map_plots<T>(results: &SweepResults, groups: &[FigureGroup], mut convert: impl FnMut(Plot<'_>) -> T) -> Vec<T> {
+    let (summaries, x_axis, mut plots) = (results.summaries(), &XAxis::choose(&results.plan.axes), Vec::new());
+    for group in groups {
+        let mut series = Vec::new();
+        for (name, members) in along(&summaries, x_axis.axis) {
+            for (key, label) in &group.figures {
+                let label = if group.figures.len() > 1 { label } else { "" };
+                let name = format!("{label}, {name}").trim_matches([',', ' ']).to_owned();
+                let points = members
+                    .iter()
+                    .filter_map(|summary| Some((x_axis.position(&summary.combination), summary.get(key)?)));
+                series.push(Series { name, is_reference: key == LINEAR || key == OFFERED, points: points.collect() });
+            }
         }
+        let per_plot =
+            (STYLES.len() - STYLES.len() % group.figures.len().max(1)).max(group.figures.len().min(STYLES.len()));
+        let all_series = &series[..];
+        plots.extend(series.chunks(per_plot).map(|series| convert(Plot { group, x_axis, series, all_series })));
     }
-    all.iter_mut().for_each(|series| series.points.sort_by(|left, right| left.0.total_cmp(&right.0)));
-    all
+    plots
 }
 
-fn legend_entries(series: &[Series]) -> Vec<(Stroke<'static>, &str)> {
-    let named = series.iter().zip(COLORS).filter(|(series, _)| !series.name.is_empty());
-    named.map(|(series, color)| (Stroke::Color(node_color(color)), series.name.as_str())).collect()
-}
+impl Plot<'_> {
+    fn styled(&self) -> impl Iterator<Item = (&Series, Stroke<'static>, &'static str, char)> {
+        self.series.iter().zip(STYLES).map(|(series, (color, marker))| {
+            let color = node_color(color);
+            (series, if series.is_reference { Stroke::Class("p99") } else { Stroke::Color(color) }, color, marker)
+        })
+    }
 
-/// Draws a metric's panel in the [`PLOT_HEIGHT`] pixels below `top`. `title` receives the unit and scale.
-fn draw(
-    canvas: &mut Canvas,
-    top: f64,
-    metric: Metric,
-    x_axis: &XAxis,
-    series: &[Series],
-    title: impl Fn(&str) -> String,
-) {
-    let spreads = || series.iter().flat_map(|series| &series.points).filter_map(|(_, summary)| metric.of(summary));
-    let min = spreads().map(|spread| spread.min).fold(f64::INFINITY, f64::min);
-    let max = spreads().map(|spread| spread.max).fold(0.0, f64::max);
-    let (_, unit) = metric.name_and_unit();
-    let (scale, scale_name) = match metric == Metric::P95 && max > MAX_LINEAR_RATIO * min {
-        true => (Scale::log(min, max), format!("{unit}, log scale")),
-        false => (Scale::linear(max), unit.to_owned()),
-    };
-    let panel = Panel { top: top + 34.0, bottom: top + 34.0 + PANEL_HEIGHT, scale };
-    canvas.grid(&panel, &title(&scale_name));
-    canvas.x_axis(panel.bottom, x_axis.labels(), &x_axis.title);
-    for (series, color) in series.iter().zip(COLORS.map(node_color)) {
-        let stroke = Stroke::Color(color);
-        let points = || series.points.iter().filter_map(|(x, summary)| Some((*x, summary, metric.of(summary)?)));
-        if x_axis.axis.is_some_and(Axis::is_numeric) {
-            canvas.curve(&points().map(|(x, _, spread)| (x, panel.y(spread.median))).collect::<Vec<_>>(), stroke);
-        }
-        for (x, summary, spread) in points() {
-            let mut tooltip = format!("{} {unit}", format_value(spread.median));
-            if summary.runs > 1 {
-                tooltip += &format!(" ({})", format_range(spread));
-                canvas.line((x, panel.y(spread.min)), (x, panel.y(spread.max)), stroke);
-                for y in [panel.y(spread.min), panel.y(spread.max)] {
-                    canvas.line((x - 0.006, y), (x + 0.006, y), stroke);
+    fn legend(&self) -> Vec<(Stroke<'static>, String)> {
+        let named = self.styled().filter(|(series, ..)| !series.name.is_empty());
+        // The padding makes up for the width of the marker.
+        named.map(|(series, stroke, _, marker)| (stroke, format!("{marker} {}    ", series.name))).collect()
+    }
+
+    /// Draws the plot in the [`PLOT_HEIGHT`] pixels below `top`: lines over numbers, or else bars.
+    fn draw(&self, canvas: &mut Canvas, top: f64) {
+        let Plot { group, x_axis, series: all, all_series } = *self;
+        let (has_lines, spreads) =
+            (x_axis.axis.is_some_and(Axis::is_numeric), all_series.iter().flat_map(|series| &series.points));
+        let (min, max) =
+            spreads.fold((f64::INFINITY, 0.0), |(min, max), (_, spread)| (spread.min.min(min), spread.max.max(max)));
+        let (scale, scale_name) = match has_lines && group.file == "p95" && max > MAX_LINEAR_RATIO * min {
+            true => (Scale::log(min, max), ", log scale"),
+            false => (Scale::linear(max), ""),
+        };
+        let panel = Panel { top: top + 34.0, bottom: top + 34.0 + PANEL_HEIGHT, scale };
+        canvas.grid(&panel, &format!("{} ({}{scale_name})", group.title, group.unit));
+        let width = (0.8 / (x_axis.ticks.len() * all.len()) as f64).min(0.12);
+        for (index, (series, stroke, color, marker)) in self.styled().enumerate() {
+            let shift = if has_lines { 0.0 } else { (index as f64 - (all.len() - 1) as f64 / 2.0) * width };
+            let points = series.points.iter().map(|(x, spread)| ((x + shift, panel.y(spread.median)), *spread));
+            if has_lines {
+                canvas.curve(&points.clone().map(|(point, _)| point).collect::<Vec<_>>(), stroke);
+            }
+            for ((x, y), spread) in points {
+                let (value, [low, high]) =
+                    (group.format(spread.median), [spread.min, spread.max].map(|value| panel.y(value)));
+                let tooltip = format!("{value} {} ({})", group.unit, format_range(spread));
+                if has_lines {
+                    canvas.marker((x, y), marker, if series.is_reference { "var(--ink)" } else { color }, &tooltip);
+                } else {
+                    canvas.rect(
+                        [x - width / 2.0, y, x + width / 2.0, panel.bottom],
+                        &format!("fill=\"{color}\" class=\"bar\""),
+                        &tooltip,
+                    );
+                    canvas.text(
+                        (x, high - 3.0),
+                        "middle",
+                        &if all.len() > 1 { format!("{marker} {value}") } else { value },
+                    );
+                }
+                if low - high >= 1.0 {
+                    canvas.line((x, low), (x, high), Stroke::Class("whisker"));
+                    [low, high]
+                        .into_iter()
+                        .for_each(|y| canvas.line((x - 0.006, y), (x + 0.006, y), Stroke::Class("whisker")));
                 }
             }
-            canvas.dot(
-                (x, panel.y(spread.median)),
-                color,
-                format!("{tooltip}\n{}", summary.combination.describe()).trim(),
-            );
         }
+        canvas.x_axis(panel.bottom, x_axis.labels(), &x_axis.title);
     }
 }
 
 /// Renders the charts as cards of the HTML report.
 pub fn render_sections(results: &SweepResults) -> String {
-    let x_axis = XAxis::choose(&results.plan.axes);
-    let render_row = |series: &[Series]| {
-        let render = |metric: Metric| {
-            let (name, _) = metric.name_and_unit();
-            let mut canvas = Canvas::new(PLOT_HEIGHT, name);
-            draw(&mut canvas, 0.0, metric, &x_axis, series, str::to_owned);
-            section(name, &(chart::legend(legend_entries(series)) + &canvas.into_figure()))
-        };
-        columns(&Metric::ALL.map(render))
-    };
-    build_series(results, &x_axis).chunks(COLORS.len()).map(render_row).collect()
+    columns(&map_plots(results, &results.groups(), |plot| {
+        let mut canvas = Canvas::new(PLOT_HEIGHT, plot.group.title);
+        plot.draw(&mut canvas, 0.0);
+        format!("<section>\n{}{}</section>\n", canvas.into_figure(), chart::legend(plot.legend()))
+    }))
 }
 
-/// Renders the charts as a standalone file.
-pub fn render_svg_file(results: &SweepResults) -> String {
+/// Returns the name and contents of each chart's file. `sweep.svg` has both the throughput and P95.
+pub fn render_files(results: &SweepResults) -> Vec<(String, String)> {
     const LEGEND_LINE_HEIGHT: f64 = 18.0;
-    const LEGEND_ENTRIES_PER_LINE: usize = 2;
-    let x_axis = XAxis::choose(&results.plan.axes);
-    let all_series = build_series(results, &x_axis);
-    let groups = all_series.chunks(COLORS.len());
-    // The last line of the legend is level with the first panel's title.
-    let legend_height = |series: &[Series]| ((series.len() - 1) / LEGEND_ENTRIES_PER_LINE) as f64 * LEGEND_LINE_HEIGHT;
-    let height = groups.clone().map(|series| legend_height(series) + 2.0 * PLOT_HEIGHT).sum();
-    let mut canvas = Canvas::new(height, "Throughput and P95 latency of each combination");
-    let mut top = 0.0;
-    for series in groups {
-        for (line, entries) in legend_entries(series).chunks(LEGEND_ENTRIES_PER_LINE).enumerate() {
-            canvas.legend(top + 20.0 + line as f64 * LEGEND_LINE_HEIGHT, entries);
-        }
-        top += legend_height(series);
-        for metric in Metric::ALL {
-            draw(&mut canvas, top, metric, &x_axis, series, |scale| format!("{} ({scale})", metric.name_and_unit().0));
+    const LEGEND_ENTRIES_PER_LINE: usize = 3;
+    let height = |plot: Plot<'_>| {
+        PLOT_HEIGHT + plot.legend().len().div_ceil(LEGEND_ENTRIES_PER_LINE) as f64 * LEGEND_LINE_HEIGHT
+    };
+    let render = |name: &str, groups: &[FigureGroup]| {
+        let (mut canvas, mut top) =
+            (Canvas::new(map_plots(results, groups, height).iter().sum(), groups[0].title), 0.0);
+        map_plots(results, groups, |plot| {
+            plot.draw(&mut canvas, top);
             top += PLOT_HEIGHT;
-        }
-    }
-    canvas.into_file()
+            for entries in plot.legend().chunks(LEGEND_ENTRIES_PER_LINE) {
+                canvas
+                    .legend(top + 12.0, &Vec::from_iter(entries.iter().map(|(stroke, name)| (*stroke, name.as_str()))));
+                top += LEGEND_LINE_HEIGHT;
+            }
+        });
+        (format!("{name}.svg"), canvas.into_file())
+    };
+    let groups = results.groups();
+    groups.chunks(1).map(|group| render(group[0].file, group)).chain([render("sweep", &groups[..2])]).collect()
 }
 
 #[cfg(test)]

@@ -2,8 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
+use super::axis::Axis;
+use super::findings::findings;
+use super::measurements::LINEAR;
 use super::plan::Combination;
-use super::results::{RunOutcome, SweepResults};
+use super::results::{CombinationSummary, RunOutcome, SweepResults};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::ToolVersion;
 
@@ -24,8 +27,9 @@ pub fn render_json(results: &SweepResults, host: &HostMachineSpecs) -> String {
         "planned_runs": results.plan.runs.len(),
         "finished_runs": results.finished_runs(),
         "notes": results.notes,
+        "conclusions": findings(results),
         "combinations": combinations.collect::<Vec<_>>(),
-        "runs": results.outcomes.iter().map(|outcome| run_row(results, outcome)).collect::<Vec<_>>(),
+        "runs": results.outcomes.iter().map(|outcome| run_row(&summaries, outcome)).collect::<Vec<_>>(),
     });
     format!("{document:#}\n")
 }
@@ -33,7 +37,8 @@ pub fn render_json(results: &SweepResults, host: &HostMachineSpecs) -> String {
 /// Renders one row per run. Cells hold only numbers and fixed words, never user text, so none needs quoting or can be
 /// mistaken for a formula.
 pub fn render_csv(results: &SweepResults) -> String {
-    let rows: Vec<_> = results.outcomes.iter().map(|outcome| run_row(results, outcome)).collect();
+    let summaries = results.summaries();
+    let rows: Vec<_> = results.outcomes.iter().map(|outcome| run_row(&summaries, outcome)).collect();
     let cell = |value: &Value| match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
@@ -53,7 +58,7 @@ fn into_fields(object: Value) -> Map<String, Value> {
     if let Value::Object(fields) = object { fields } else { Map::new() }
 }
 
-fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Map<String, Value> {
+fn run_row(summaries: &[CombinationSummary], outcome: &RunOutcome) -> Map<String, Value> {
     let (planned, finished) = (&outcome.planned, outcome.finished());
     let reported = outcome.measurements.as_ref();
     let (totals, metrics) = (finished.map(|run| &run.totals), finished.map(|run| &run.metrics));
@@ -84,8 +89,20 @@ fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Map<String, Value> {
         "down": reported.map(|report| report.down),
         "limited_by": finished.map(|run| run.limited_by),
         "sustained": finished.map(|run| run.sustained),
+        "processor_limited": finished.map(|run| run.is_processor_limited),
     }));
-    row.extend(results.plan.combinations[planned.combination].fields());
+    let summary = &summaries[planned.combination];
+    row.extend(summary.combination.fields());
+    for key in summary.figures.keys() {
+        let linear = summary.get(LINEAR).filter(|_| key == LINEAR).map(|spread| spread.median);
+        row.entry(key).or_insert(json!(finished.and_then(|run| run.figures.get(key).copied().or(linear)).map(round)));
+    }
+    if summary.combination.value(Axis::ELECTION).is_some() {
+        let winners = finished.map_or(&[][..], |run| &run.winners);
+        let wins = winners.iter().filter(|winner| winner.was_least_loaded).count();
+        let winner = winners.first().map(|winner| winner.node);
+        row.extend(into_fields(json!({"winner": winner, "elections": winners.len(), "least_loaded_wins": wins})));
+    }
     row
 }
 
@@ -100,6 +117,6 @@ mod tests {
         let lines: Vec<&str> = csv.lines().collect();
         assert!(lines[0].starts_with("run,repeat,nodes,clients,rate,placement,seed,status,exit_code,"), "{csv}");
         assert!(lines[4].starts_with("4,2,3,50,,single,8,failed requests,1,10.0,100,50,50,0.5,20.0,"), "{csv}");
-        assert_eq!(lines[6..], ["6,3,3,50,,single,9,interrupted,0,,,,,,,,,,,,run-6-placement-single,0,,"]);
+        assert_eq!(lines[6..], ["6,3,3,50,,single,9,interrupted,0,,,,,,,,,,,,run-6-placement-single,0,,,"]);
     }
 }

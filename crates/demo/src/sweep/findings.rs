@@ -1,27 +1,197 @@
 //! The conclusions of a sweep. A difference counts only if it exceeds the noise between repeats.
 
 use super::axis::Axis;
-use super::results::SweepResults;
-use crate::format::format_value;
+use super::measurements::{FAILOVER, LINEAR, P95, THROUGHPUT};
+use super::results::{CombinationSummary, Spread, SweepResults, along};
+use crate::analyze::balance::format_share;
+use crate::format::{format_count, format_value};
+
+/// A figure in which combinations compete: its key, name and unit. Only the throughput should be high.
+type Contest = (&'static str, &'static str, &'static str);
+
+const CONTESTS: [Contest; 3] =
+    [(THROUGHPUT, "throughput", " req/s"), (P95, "P95", " ms"), (FAILOVER, "failover time", " ms")];
+
+/// Describes the combinations along one axis, which are in ascending order.
+type Trend = fn(&[&CombinationSummary]) -> Option<String>;
 
 pub fn findings(results: &SweepResults) -> Vec<String> {
-    let summaries = results.summaries();
-    let mut measured: Vec<_> =
-        summaries.iter().filter_map(|summary| Some((&summary.combination, summary.requests_per_sec?))).collect();
-    measured.sort_by(|left, right| right.1.median.total_cmp(&left.1.median));
-    let overloaded = summaries.iter().filter(|summary| summary.sustained == Some(false));
-    let overloaded = overloaded.filter(|summary| summary.combination.value(Axis::RATE).is_some());
-    let mut sentences: Vec<_> =
-        overloaded.map(|summary| format!("Not sustained: {}.", summary.combination.describe())).collect();
-    if let [(name, best), rivals @ ..] = &measured[..]
-        && !rivals.is_empty()
-    {
-        let is_clear = rivals.iter().all(|(_, rival)| best.exceeds(*rival, measured.len() * rivals.len() / 2));
-        sentences.push(match is_clear {
-            true => format!("Highest throughput: {} req/s with {}.", format_value(best.median), name.describe()),
-            false if best.has_repeats() => "No combination has the highest throughput beyond noise.".to_owned(),
-            false => "With one repeat, the noise is unknown; add --repeat 3.".to_owned(),
-        });
+    let (summaries, plan, mut sentences) = (results.summaries(), &results.plan, Vec::new());
+    let mut add = |group: &str, text: Option<String>| {
+        sentences.extend(text.map(|text| if group.is_empty() { text + "." } else { format!("{text} ({group}).") }));
+    };
+    let trends: [(Axis, Trend); 4] = [
+        (Axis::ELECTION, least_loaded_wins),
+        (Axis::RATE, capacity),
+        (Axis::NODES, scaling),
+        (Axis::DOWN, failure_cost),
+    ];
+    for (axis, describe) in trends.into_iter().filter(|(axis, _)| plan.varies(*axis)) {
+        along(&summaries, Some(axis)).iter().for_each(|(name, group)| add(name, describe(group)));
     }
+
+    // Values compete under otherwise equal conditions, in this many contests.
+    let axes = [(Axis::ELECTION, 3), (Axis::PLACEMENT, 2), (Axis::CLIENTS, 1)];
+    let axes = axes
+        .into_iter()
+        .filter(|(axis, _)| plan.varies(*axis))
+        .map(|(axis, count)| (axis, count, along(&summaries, Some(axis))));
+    let comparisons =
+        axes.clone().map(|(_, contests, groups)| contests * summaries.len() * (groups[0].1.len() - 1) / 2).sum();
+    for (axis, contests, groups) in axes {
+        for contest in &CONTESTS[..contests] {
+            groups.iter().for_each(|(name, group)| add(name, judge(group, axis, *contest, comparisons)));
+        }
+    }
+    let unelected: usize = summaries.iter().map(|summary| summary.runs.saturating_sub(summary.elections)).sum();
+    let needs = "the coordinator must fail for long enough, while a majority remains";
+    add(
+        "",
+        (unelected > 0 && plan.varies(Axis::ELECTION))
+            .then(|| format!("No failover was measured in {unelected} of the runs: {needs}")),
+    );
+    let is_unrepeated = summaries.iter().any(|summary| summary.runs == 1);
+    add(
+        "",
+        is_unrepeated
+            .then(|| "With one repeat, the noise is unknown, so there is no winner; use --repeat 3".to_owned()),
+    );
+    let limited: usize = summaries.iter().map(|summary| summary.processor_limited_runs).sum();
+    let advice = "use --delay or less load to measure the cluster instead";
+    add("", (limited > 0).then(|| format!("This computer's processors limited {limited} of the runs; {advice}")));
     sentences
+}
+
+fn judge(group: &[&CombinationSummary], axis: Axis, (key, name, unit): Contest, comparisons: usize) -> Option<String> {
+    let entries = group.iter().map(|summary| Some((summary.get(key).filter(|spread| spread.has_repeats())?, summary)));
+    let mut ranked: Vec<_> = entries.collect::<Option<_>>()?;
+    let (sign, best) = if key == THROUGHPUT { (-1.0, "Highest") } else { (1.0, "Lowest") };
+    ranked.sort_by(|left, right| (sign * left.0.median).total_cmp(&(sign * right.0.median)));
+    let beats = |a: Spread, b: Spread| if sign < 0.0 { a.exceeds(b, comparisons) } else { b.exceeds(a, comparisons) };
+    let [(first, summary), rest @ ..] = &ranked[..] else { return None };
+    let subject = if axis.is_numeric() { format!("number of {}", axis.name) } else { format!("{} rule", axis.name) };
+    Some(if rest.iter().all(|(other, _)| beats(*first, *other)) {
+        let [own, next] = [first.median, rest.first()?.0.median].map(format_value);
+        format!(
+            "{best} {name}: {}, {own}{unit} against {next} for the next",
+            axis.describe(summary.combination.value(axis)?)
+        )
+    } else if key == THROUGHPUT && !ranked.iter().any(|(a, _)| ranked.iter().any(|(b, _)| beats(*a, *b))) {
+        format!("The {subject} does not change the {name} beyond noise")
+    } else {
+        let ([from, to], best) = ([first.median, rest.last()?.0.median].map(format_value), best.to_lowercase());
+        format!(
+            "No single {subject} has the {best} {name} beyond the noise of these repeats; medians run from {from} to {to}{unit}"
+        )
+    })
+}
+
+fn least_loaded_wins(group: &[&CombinationSummary]) -> Option<String> {
+    let counts = group.iter().filter(|summary| summary.elections > 0).filter_map(|summary| {
+        Some(format!(
+            "{} of {} with {}",
+            summary.least_loaded_wins,
+            summary.elections,
+            summary.combination.value(Axis::ELECTION)?
+        ))
+    });
+    Some(format!("Elections that the least-loaded node won: {}", counts.reduce(|list, count| list + ", " + &count)?))
+}
+
+fn capacity(group: &[&CombinationSummary]) -> Option<String> {
+    let peak = group.iter().filter_map(|summary| Some(summary.get(THROUGHPUT)?.median)).reduce(f64::max)?;
+    let overloaded = group.iter().position(|summary| summary.sustained == Some(false));
+    let sustained =
+        match group[..overloaded.unwrap_or(group.len())].iter().rfind(|summary| summary.sustained == Some(true)) {
+            Some(summary) => format!("Highest sustained rate: {} req/s", summary.number(Axis::RATE)?),
+            None => "No rate was clearly sustained".to_owned(),
+        };
+    Some(match overloaded.and_then(|index| group[index].number(Axis::RATE)) {
+        Some(rate) => {
+            format!("{sustained}; {rate} was too much, and the throughput peaked at {} req/s", format_value(peak))
+        }
+        None if group.last()?.sustained.is_none() => {
+            format!("{sustained}; higher rates are unclear, so try a longer --duration")
+        }
+        None => format!("{sustained}; add a higher rate to find the limit"),
+    })
+}
+
+fn scaling(group: &[&CombinationSummary]) -> Option<String> {
+    let largest = group[1..].iter().rfind(|summary| summary.runs > 0)?;
+    let share = largest.get(THROUGHPUT)?.median / largest.get(LINEAR).filter(|linear| linear.median > 0.0)?.median;
+    let [from, to] = [group[0].number(Axis::NODES)?, largest.number(Axis::NODES)?];
+    Some(match largest.has_spare_capacity {
+        true => format!("The load did not saturate {to} nodes, so the scaling is unknown; raise --clients or --rate"),
+        false => format!("From {from} to {to} nodes, the throughput reaches {} of linear scaling", format_share(share)),
+    })
+}
+
+fn failure_cost(group: &[&CombinationSummary]) -> Option<String> {
+    let name =
+        |summary: &CombinationSummary| summary.combination.value(Axis::DOWN).map(|count| Axis::DOWN.describe(count));
+    let baseline = group[0].get(THROUGHPUT).filter(|rate| rate.median > 0.0)?.median;
+    let shares = group[1..].iter().filter_map(|summary| {
+        Some(format!("{} with {}", format_share(summary.get(THROUGHPUT)?.median / baseline), name(summary)?))
+    });
+    let (shares, failed) =
+        (shares.reduce(|list, share| list + ", " + &share)?, group.iter().map(|summary| summary.failed).sum());
+    Some(format!(
+        "Compared with {}, the throughput is {shares}; {} failed",
+        name(group[0])?,
+        format_count(failed, "request")
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::sweep::measurements::RunMeasurements;
+    use crate::sweep::plan::PlannedRun;
+    use crate::sweep::plan::tests::plan;
+    use crate::sweep::results::RunOutcome;
+    use crate::sweep::results::tests::sample_results;
+
+    /// `value` returns a throughput or a P95 for the combination with this index.
+    fn conclude(lists: &[(Axis, &str)], repeats: u32, mut value: impl FnMut(usize) -> f64) -> String {
+        let plan = plan(lists, repeats).unwrap();
+        let outcome = |planned: &PlannedRun| {
+            let figures = [THROUGHPUT, P95].map(|key| (key.to_owned(), value(planned.combination))).into();
+            let run = RunMeasurements { figures, sustained: Some(planned.combination > 0), ..Default::default() };
+            RunOutcome { planned: planned.clone(), exit_code: 0, measurements: Some(run), was_stopped: false }
+        };
+        findings(&SweepResults { outcomes: plan.runs.iter().map(outcome).collect(), plan, ..sample_results() })
+            .join(" ")
+    }
+
+    #[test]
+    fn equal_distributions_rarely_get_a_winner_and_unequal_ones_do() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let lists = [(Axis::CLIENTS, "1,2,3"), (Axis::PLACEMENT, "a,b")];
+        for (lists, repeats) in [(&lists[1..], 2), (&lists[1..], 3), (&lists[..], 5), (&lists[..1], 3)] {
+            let mut normal = |_| (0..12).map(|_| rng.random::<f64>()).sum();
+            let winners = (0..300).filter(|_| conclude(lists, repeats, &mut normal).contains("against")).count();
+            assert!(winners <= 15, "{winners} of 300 sweeps with {repeats} repeats");
+        }
+        let mut with_gain =
+            |repeats, gain| conclude(&lists[1..], repeats, |index| 100.0 + gain * index as f64 + rng.random::<f64>());
+        assert!(with_gain(3, 10.0).starts_with("Highest throughput: b placement"));
+        assert!(with_gain(9, 4.0).starts_with("The placement rule does not change the throughput"));
+        assert!(with_gain(1, 900.0).starts_with("With one repeat, the noise is unknown"));
+    }
+
+    #[test]
+    fn trends_do_not_depend_on_the_order_of_the_list() {
+        for (axis, expected) in [
+            (Axis::RATE, "Highest sustained rate: 2 req/s; 4 was too much, and the throughput peaked at 3.00 req/s."),
+            (Axis::NODES, "From 1 to 4 nodes, the throughput reaches 75% of linear scaling."),
+            (Axis::DOWN, "Compared with 1 node down, the throughput is 200% with 2 nodes down, 300% with 4 nodes down"),
+        ] {
+            let text = conclude(&[(axis, "4,1,2")], 2, |index| [3.0, 1.0, 2.0][index]);
+            assert!(text.starts_with(expected), "{text}");
+        }
+    }
 }

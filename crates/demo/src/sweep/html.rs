@@ -19,12 +19,13 @@ pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
         true => format!("Sweep of {}", format_count(results.plan.repeats.into(), "repeat")),
         false => format!("Sweep over {}", image_cloud_base::units::format::format_list(names)),
     };
-    let subtitle: Vec<String> = findings(results).into_iter().chain([text::describe_runs(results)]).collect();
-    let mut html = charts::render_sections(results);
+    let findings = list(findings(results));
+    let mut html = if findings.is_empty() { findings } else { section("Conclusions", &findings) };
+    html += &charts::render_sections(results);
     html += &section("Results", &(summary_table(results) + &list(text::problems(results))));
     html += &section("Conditions", &conditions(results, host));
     html += &section("Runs", &runs_table(results));
-    render_page(&title, &subtitle.join(" "), &html)
+    render_page(&title, &text::describe_runs(results), &html)
 }
 
 fn summary_table(results: &SweepResults) -> String {
@@ -39,13 +40,17 @@ fn summary_table(results: &SweepResults) -> String {
         1 => "Each combination ran once. Add --repeat 3 to see how much the results vary.",
         _ => "The ranges, and the whiskers in the charts, span the lowest and the highest repeat.",
     };
-    table.to_html() + &note(explanation)
+    table.to_html()
+        + &text::details_table(results).map(|table| table.to_html()).unwrap_or_default()
+        + &note(explanation)
 }
 
 fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
     let tool = ToolVersion::current();
     let machine = format!("{}, {} GiB, {}", format_count(host.cores as u64, "core"), host.memory_bytes >> 30, host.os);
-    let files = ["runs.csv", SUMMARY_FILE, "sweep.svg"].map(|name| link(name, name)).join(", ");
+    let charts = results.groups().into_iter().map(|group| format!("{}.svg", group.file));
+    let files = ["runs.csv", SUMMARY_FILE, "sweep.svg"].map(String::from).into_iter().chain(charts);
+    let files = files.map(|name| link(&name, &name)).collect::<Vec<_>>().join(", ");
     let build = format!("{}, {}", tool.version, tool.profile);
     [
         format!("<p style=\"overflow-wrap: anywhere\"><code>{}</code></p>\n", escape(&results.command)),
@@ -68,7 +73,9 @@ fn runs_table(results: &SweepResults) -> String {
         let mut row = vec![Cell::link(&format!("{}/{file}", planned.directory), &format!("Run {}", planned.number))];
         row.extend(results.plan.combinations[planned.combination].0.iter().map(|(_, value)| value.as_str().into()));
         row.push(planned.repeat.to_string().into());
-        row.push(if outcome.status() == "ok" { "ok".into() } else { Cell::bad(outcome.status()) });
+        let limit = if run.is_some_and(|run| run.is_processor_limited) { ", limited by the processors" } else { "" };
+        let status = format!("{}{limit}", outcome.status());
+        row.push(if outcome.status() == "ok" { status.into() } else { Cell::bad(&status) });
         let values = [
             run.map(|run| format_value(run.metrics.requests_per_sec)),
             run.and_then(|run| run.metrics.latency_ms.as_ref()).map(|ms| format_value(ms.p95)),
@@ -94,7 +101,7 @@ mod tests {
             assert!(page.contains(expected), "{expected} is missing in\n{page}");
         }
         results.outcomes.clear();
-        for text in [page, render_html(&results, &sample_report().host), charts::render_svg_file(&results)] {
+        for text in [page, render_html(&results, &sample_report().host), charts::render_files(&results).remove(0).1] {
             assert!(!text.contains("<b>") && !text.contains("NaN") && !text.contains("<script"), "{text}");
         }
     }

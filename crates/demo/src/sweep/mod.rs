@@ -8,8 +8,10 @@ pub mod axis;
 mod charts;
 pub mod child;
 mod data;
+mod figures;
 mod findings;
 mod html;
+mod measurements;
 pub mod plan;
 mod results;
 mod setup;
@@ -128,10 +130,10 @@ fn write_reports(directory: &Path, results: &SweepResults, host: &HostMachineSpe
     let files = [
         (SUMMARY_FILE, data::render_json(results, host)),
         ("runs.csv", data::render_csv(results)),
-        ("sweep.svg", charts::render_svg_file(results)),
         ("report.html", html::render_html(results, host)),
     ];
-    files.into_iter().try_for_each(|(name, content)| {
+    let files = files.map(|(name, content)| (name.to_owned(), content));
+    files.into_iter().chain(charts::render_files(results)).try_for_each(|(name, content)| {
         let path = directory.join(name);
         fs::write(&path, content).map_err(|error| {
             anyhow!(

@@ -102,6 +102,10 @@ impl SweepPlan {
         Ok(SweepPlan { axes, combinations, repeats, seed, runs })
     }
 
+    pub fn varies(&self, axis: Axis) -> bool {
+        self.axes.iter().any(|(swept, _)| *swept == axis)
+    }
+
     /// Describes a run, e.g. `10 clients, load placement, repeat 2`.
     pub fn describe(&self, run: &PlannedRun) -> String {
         match self.combinations[run.combination].describe() {

@@ -3,43 +3,17 @@
 //! A summary gives the median and range of the runs' own results, which shows how much repeats vary. It does not pool
 //! their requests, so a median P95 is the P95 of a typical run.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use image_cloud_base::id::NodeId;
 use serde::Serialize;
 
+use super::axis::Axis;
+use super::figures::{self, FigureGroup};
+use super::measurements::{LINEAR, RunMeasurements, THROUGHPUT};
 use super::plan::{Combination, PlannedRun, SweepPlan};
 use crate::analyze::comparison::noise;
-use crate::analyze::report::{Bottleneck, LoadTestReport, LoadTestTotals, RunReport};
-use crate::analyze::target_rate::is_rate_sustained;
-use crate::record::metrics::LoadTestMetrics;
-use crate::record::settings::LoadTestSettings;
-
-/// The part of a run's report that a sweep keeps.
-#[derive(Clone, Debug, Default)]
-pub struct RunMeasurements {
-    pub run: LoadTestSettings,
-    pub placement: String,
-    pub down: u16,
-    pub metrics: LoadTestMetrics,
-    pub totals: LoadTestTotals,
-    pub limited_by: Bottleneck,
-    pub sustained: Option<bool>,
-}
-
-impl From<RunReport> for RunMeasurements {
-    fn from(report: RunReport) -> RunMeasurements {
-        let sustained = is_rate_sustained(&report);
-        let LoadTestReport { run, conditions, metrics, totals, concurrency, .. } = report.base;
-        let limited_by = concurrency.map(|run| run.limited_by).unwrap_or_default();
-        RunMeasurements {
-            run,
-            placement: conditions.placement,
-            down: conditions.down,
-            metrics,
-            totals,
-            limited_by,
-            sustained,
-        }
-    }
-}
+use crate::analyze::report::Bottleneck;
 
 /// A run whose process has exited.
 #[derive(Clone, Debug)]
@@ -109,14 +83,46 @@ pub struct CombinationSummary {
     #[serde(skip)]
     pub combination: Combination,
     pub runs: usize,
-    pub requests_per_sec: Option<Spread>,
-    /// `None` if no request succeeded.
-    pub p95_ms: Option<Spread>,
+    /// The figures that the sweep shows. `None` if no run measured one.
+    #[serde(flatten)]
+    pub figures: BTreeMap<String, Option<Spread>>,
+    pub processor_limited_runs: usize,
+    /// Whether a run had too little load to saturate anything.
+    #[serde(skip)]
+    pub has_spare_capacity: bool,
+    pub winners: BTreeSet<NodeId>,
+    pub elections: usize,
+    pub least_loaded_wins: usize,
     /// The fraction of successful requests in all runs together.
     pub success_rate: Option<f64>,
     pub failed: u64,
     /// Whether all runs sustained their target rate. `None` if there is none, or if a run does not show it.
     pub sustained: Option<bool>,
+}
+
+impl CombinationSummary {
+    pub fn get(&self, key: &str) -> Option<Spread> {
+        *self.figures.get(key)?
+    }
+
+    pub fn number(&self, axis: Axis) -> Option<f64> {
+        self.combination.value(axis)?.parse().ok()
+    }
+}
+
+/// Groups the summaries that differ only along `axis`, each group in ascending order of its numbers.
+pub fn along(summaries: &[CombinationSummary], axis: Option<Axis>) -> Vec<(String, Vec<&CombinationSummary>)> {
+    let mut groups: Vec<(String, Vec<&CombinationSummary>)> = Vec::new();
+    for summary in summaries {
+        let name = axis.map(|axis| summary.combination.without(axis).describe()).unwrap_or_default();
+        match groups.iter_mut().find(|(other, _)| *other == name) {
+            Some((_, members)) => members.push(summary),
+            None => groups.push((name, vec![summary])),
+        }
+    }
+    let number = |summary: &CombinationSummary| axis.and_then(|axis| summary.number(axis)).unwrap_or(0.0);
+    groups.iter_mut().for_each(|(_, members)| members.sort_by(|left, right| number(left).total_cmp(&number(right))));
+    groups
 }
 
 /// A sweep and its runs so far.
@@ -136,18 +142,31 @@ impl SweepResults {
         self.outcomes.iter().filter_map(RunOutcome::finished).count()
     }
 
+    pub fn groups(&self) -> Vec<FigureGroup> {
+        figures::groups(&self.plan, &Vec::from_iter(self.outcomes.iter().filter_map(RunOutcome::finished)))
+    }
+
     /// Summarizes every combination, in plan order.
     pub fn summaries(&self) -> Vec<CombinationSummary> {
+        let keys: Vec<String> = self.groups().into_iter().flat_map(|group| group.figures).map(|(key, _)| key).collect();
         let summarize = |(index, combination): (usize, &Combination)| {
             let outcomes = self.outcomes.iter().filter(|outcome| outcome.planned.combination == index);
             let runs: Vec<&RunMeasurements> = outcomes.filter_map(RunOutcome::finished).collect();
             let requests: u64 = runs.iter().map(|run| run.totals.requests).sum();
             let successful: u64 = runs.iter().map(|run| run.totals.successful).sum();
+            let spread = |key| Spread::of(runs.iter().filter_map(|run| run.figures.get(key).copied()));
+            let winners = runs.iter().flat_map(|run| &run.winners);
             CombinationSummary {
                 combination: combination.clone(),
                 runs: runs.len(),
-                requests_per_sec: Spread::of(runs.iter().map(|run| run.metrics.requests_per_sec)),
-                p95_ms: Spread::of(runs.iter().filter_map(|run| Some(run.metrics.latency_ms.as_ref()?.p95))),
+                figures: keys.iter().map(|key| (key.clone(), spread(key))).collect(),
+                processor_limited_runs: runs.iter().filter(|run| run.is_processor_limited).count(),
+                has_spare_capacity: runs
+                    .iter()
+                    .any(|run| matches!(run.limited_by, Bottleneck::Clients | Bottleneck::TargetRate)),
+                winners: winners.clone().map(|winner| winner.node).collect(),
+                elections: winners.clone().count(),
+                least_loaded_wins: winners.filter(|winner| winner.was_least_loaded).count(),
                 success_rate: (requests > 0).then(|| successful as f64 / requests as f64),
                 failed: runs.iter().map(|run| run.totals.failed).sum(),
                 sustained: runs
@@ -157,7 +176,18 @@ impl SweepResults {
                     .flatten(),
             }
         };
-        self.plan.combinations.iter().enumerate().map(summarize).collect()
+        let mut summaries: Vec<CombinationSummary> = self.plan.combinations.iter().enumerate().map(summarize).collect();
+        let per_node = |(name, group): (String, Vec<&CombinationSummary>)| {
+            Some((name, group[0].get(THROUGHPUT)?.median / group[0].number(Axis::NODES)?))
+        };
+        let per_node: BTreeMap<String, f64> =
+            along(&summaries, Some(Axis::NODES)).into_iter().filter_map(per_node).collect();
+        for summary in &mut summaries {
+            let rate = per_node.get(&summary.combination.without(Axis::NODES).describe());
+            let linear = rate.zip(summary.number(Axis::NODES)).map(|(rate, nodes)| rate * nodes);
+            summary.figures.entry(LINEAR.to_owned()).and_modify(|figure| *figure = Spread::of(linear.into_iter()));
+        }
+        summaries
     }
 
     /// Returns the highest exit code of any run. As in a single run, a missed threshold outranks failed requests.
@@ -171,7 +201,8 @@ pub(super) mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::sweep::axis::Axis;
+    use crate::analyze::report::{LoadTestReport, RunReport};
+
     use crate::sweep::plan::tests::plan;
 
     /// Returns a sweep of two placements and three repeats, whose last run was interrupted.
@@ -199,7 +230,7 @@ pub(super) mod tests {
     fn summary_has_median_and_range_of_finished_runs() {
         let results = sample_results();
         let [load, single] = &results.summaries()[..] else { panic!("expected two combinations") };
-        let spreads = [load.requests_per_sec, load.p95_ms, single.requests_per_sec].map(Option::unwrap);
+        let spreads = [load.get(THROUGHPUT), load.get("p95_ms"), single.get(THROUGHPUT)].map(Option::unwrap);
         assert_eq!(
             spreads.map(|spread| [spread.median, spread.min, spread.max].map(|value| value as u32)),
             [[70, 60, 90], [110, 100, 300], [15, 10, 20]]

@@ -31,12 +31,15 @@ impl Sweep {
         if let Some(machines @ 2..) = conditions.team.machines {
             notes.push(format!("The load comes from {machines} machines."));
         }
-        if arguments.failures.is_none() && conditions.down.is_none() {
+        if arguments.failures.is_none() && conditions.down.is_none() && !plan.varies(Axis::ELECTION) {
             if conditions.fail_for.is_some() {
                 return usage_error("--fail-for requires --failures in a sweep; hint: add --failures scenario");
             }
             arguments.failures = Some(FailureInjectionMode::None);
             notes.push("Failure injection is off in a sweep; turn it on with --failures scenario.".to_owned());
+        }
+        if plan.varies(Axis::ELECTION) && spec.simulated_load.len() < 2 {
+            notes.push("Nodes may tie for the lowest load; give them unequal loads with --simulated-load.".to_owned());
         }
         let sizes = plan.combinations.iter().filter_map(|values| values.value(Axis::NODES)?.parse::<usize>().ok());
         if let Some(largest) =
@@ -47,9 +50,12 @@ impl Sweep {
         }
         let mut sweep = Sweep { plan, spec, command, notes };
         for run in sweep.plan.runs.iter().filter(|run| run.repeat == 1) {
-            sweep.spec_for(run)?.resolve()?;
+            let spec = sweep.spec_for(run)?;
+            spec.resolve()?;
+            let note = spec.election_note().filter(|note| !sweep.notes.contains(note));
+            sweep.notes.extend(note);
         }
-        let settings = describe_settings(&sweep.spec.node_settings().changed());
+        let settings = describe_settings(&RunSpec { election: None, ..sweep.spec.clone() }.changed_settings());
         sweep.notes.extend(settings.map(|list| format!("Node settings: {list}.")));
         Ok(sweep)
     }

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use super::axis::Axis;
 use super::findings::findings;
+use super::measurements::{P95, THROUGHPUT};
 use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
 use crate::format::{format_count, format_percent, format_value, wrap_text};
+use crate::render::table::Table;
 
 /// Placeholder for a value that was not measured.
 pub const MISSING: &str = "-";
@@ -27,6 +29,7 @@ pub fn describe_outcome(outcome: &RunOutcome) -> String {
     if run.totals.failed > 0 {
         parts.push(format_count(run.totals.failed, "failed request"));
     }
+    parts.extend(run.is_processor_limited.then(|| "limited by the processors".to_owned()));
     if outcome.exit_code > u8::from(run.totals.failed > 0) {
         parts.push(outcome.status().to_owned());
     }
@@ -45,7 +48,7 @@ pub fn summary_table(results: &SweepResults) -> (Vec<&'static str>, Vec<Vec<Stri
     let row = |summary: &CombinationSummary| {
         let mut cells: Vec<Option<String>> =
             summary.combination.0.iter().map(|(_, value)| Some(value.clone())).collect();
-        let spreads = [summary.requests_per_sec, summary.p95_ms];
+        let spreads = [THROUGHPUT, P95].map(|key| summary.get(key));
         cells.extend(spreads.map(|spread| spread.map(|spread| format_value(spread.median))));
         if has_range {
             cells.extend(spreads.map(|spread| spread.filter(|_| summary.runs > 1).map(format_range)));
@@ -54,6 +57,42 @@ pub fn summary_table(results: &SweepResults) -> (Vec<&'static str>, Vec<Vec<Stri
         cells.into_iter().map(|cell| cell.unwrap_or_else(|| MISSING.to_owned())).collect()
     };
     (header, results.summaries().iter().map(row).collect())
+}
+
+/// Returns the further figures that belong to what the sweep varies, if there are any.
+pub fn details_table(results: &SweepResults) -> Option<Table> {
+    let (summaries, mut columns) = (results.summaries(), Vec::<(String, Vec<String>)>::new());
+    let mut add = |title: &str, cell: &dyn Fn(&CombinationSummary) -> Option<String>| {
+        columns.push((
+            title.to_owned(),
+            summaries.iter().map(|summary| cell(summary).unwrap_or(MISSING.to_owned())).collect(),
+        ));
+    };
+    add("Combination", &|summary| {
+        Some(summary.combination.describe()).filter(|name| !name.is_empty()).or(Some("all runs".to_owned()))
+    });
+    if results.plan.varies(Axis::ELECTION) {
+        add("Winning nodes", &|summary| {
+            summary.winners.iter().map(ToString::to_string).reduce(|list, node| list + ", " + &node)
+        });
+        add("Least-loaded won", &|summary| Some(format!("{} of {}", summary.least_loaded_wins, summary.elections)));
+    }
+    for group in results.groups() {
+        for (key, label) in group.figures.iter().filter(|(key, _)| key != THROUGHPUT && key != P95) {
+            add(&format!("{label} ({})", group.unit), &|summary| Some(group.format(summary.get(key)?.median)));
+        }
+    }
+    if results.plan.varies(Axis::RATE) || summaries.iter().any(|summary| summary.sustained.is_some()) {
+        add("Sustained", &|summary| Some(if summary.sustained? { "yes" } else { "no" }.to_owned()));
+    }
+    if summaries.iter().any(|summary| summary.processor_limited_runs > 0) {
+        add("Processor-limited runs", &|summary| {
+            Some(format!("{} of {}", summary.processor_limited_runs, summary.runs))
+        });
+    }
+    let mut table = Table::new(columns.iter().map(|(title, _)| title)).max_rows(summaries.len());
+    (0..summaries.len()).for_each(|row| table.row(columns.iter().map(|(_, cells)| &cells[row])));
+    (columns.len() > 1).then_some(table)
 }
 
 pub fn format_range(spread: Spread) -> String {
@@ -102,12 +141,18 @@ pub fn render_summary(results: &SweepResults) -> String {
     let widths: Vec<usize> = (0..header.len()).map(width).collect();
     let mut text = String::from("\n");
     for row in &rows {
-        let align = |((cell, &width), &title): ((&String, &usize), &&str)| match title == Axis::PLACEMENT.title {
+        let align = |((cell, &width), &title): ((&String, &usize), &&str)| match Axis::ALL
+            .iter()
+            .any(|axis| axis.title == title && !axis.is_numeric())
+        {
             true => format!("{cell:<width$}"),
             false => format!("{cell:>width$}"),
         };
         text += row.iter().zip(&widths).zip(&header).map(align).collect::<Vec<_>>().join("  ").trim_end();
         text += "\n";
+    }
+    for table in details_table(results).iter().map(Table::to_text) {
+        text += &format!("\n{table}").replace("\n  ", "\n");
     }
     for sentence in [describe_runs(results)].into_iter().chain(findings(results)).chain(problems(results)) {
         text += &format!("\n{}", wrap_text("", &sentence, 80));
@@ -129,7 +174,9 @@ load             70.0   110  60.0–90.0  100–300  100.00%
 single           15.0   800  10.0–20.0  700–900   75.00%
 
 5 of 6 runs finished. Values are medians of the finished repeats.
-Highest throughput: 70.0 req/s with load placement.
+Highest throughput: load placement, 70.0 req/s against 15.0 for the next.
+No single placement rule has the lowest P95 beyond the noise of these repeats;
+medians run from 110 to 800 ms.
 Run 4 (single placement, repeat 2): 20.0 req/s, P95 700 ms, 50 failed requests.
 Run 6 (single placement, repeat 3): interrupted.
 ";

@@ -66,7 +66,7 @@ async fn run_tour(arguments: &TourArguments) -> Result<u8> {
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
     let mut narrator = TourNarrator::new(&directory);
     // Dropping the tour stops the cluster on every exit path.
-    let nodes = ScriptedCluster::start(NODES, arguments.seed, &run_id, &directory)?;
+    let nodes = ScriptedCluster::start(NODES, &[], arguments.seed, &run_id, &directory)?;
     let keys = KeyStore::open(&nodes.local.directory().join(KEYS_DIRECTORY))?;
     let mut tour = DemoTourContext { nodes, keys, narrator: &mut narrator };
     let result = match signals.run_until_interrupted(tour.run(arguments.seed)).await {

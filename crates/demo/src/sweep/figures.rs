@@ -1,0 +1,68 @@
+//! The figures that a sweep shows for what it varies.
+
+use std::collections::BTreeSet;
+
+use image_cloud_base::id::NodeId;
+
+use super::axis::Axis;
+use super::measurements::{FAILOVER, LINEAR, OFFERED, P95, RunMeasurements, THROUGHPUT, WINNER_LOAD, busy_key};
+use super::plan::SweepPlan;
+use crate::format::format_value;
+
+/// Related figures, which share a chart.
+pub struct FigureGroup {
+    /// The chart's file name, without its extension.
+    pub file: &'static str,
+    pub title: &'static str,
+    pub unit: &'static str,
+    /// The name of each figure in JSON and CSV, and its label.
+    pub figures: Vec<(String, String)>,
+}
+
+impl FigureGroup {
+    pub fn format(&self, value: f64) -> String {
+        if matches!(self.unit, "count" | "entries" | "%") { format!("{value:.0}") } else { format_value(value) }
+    }
+}
+
+/// Returns the groups to show. The first two are the throughput and P95.
+pub fn groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureGroup> {
+    let group = |file, title, unit, figures: &[(&str, &str)]| FigureGroup {
+        file,
+        title,
+        unit,
+        figures: figures.iter().map(|&(key, label)| (key.into(), label.into())).collect(),
+    };
+    let (varies, runs) = (|axis| plan.varies(axis), runs.iter());
+    let mut throughput = vec![(THROUGHPUT, "Achieved")];
+    throughput.extend(varies(Axis::RATE).then_some((OFFERED, "Offered")));
+    throughput.extend(varies(Axis::NODES).then_some((LINEAR, "Linear scaling")));
+    let mut groups = vec![
+        group("throughput", "Throughput", "req/s", &throughput),
+        group("p95", "P95 latency", "ms", &[(P95, "P95")]),
+    ];
+    if varies(Axis::PLACEMENT) {
+        let nodes: BTreeSet<NodeId> = runs.clone().flat_map(|run| run.nodes.iter().copied()).collect();
+        let figures = nodes.into_iter().map(|node| (busy_key(node), format!("Node {node} busy"))).collect();
+        groups.push(FigureGroup { figures, ..group("utilization", "Utilization of the workers", "%", &[]) });
+    }
+    if varies(Axis::ELECTION) {
+        groups.push(group(
+            "winner-load",
+            "Load of the new coordinator",
+            "jobs/worker",
+            &[(WINNER_LOAD, "Winner's load")],
+        ));
+    }
+    if runs.clone().any(|run| run.down > 0 || matches!(run.run.failures.as_str(), "scenario" | "random")) {
+        let parts = [(FAILOVER, "Failover"), ("detection_ms", "Detection"), ("election_ms", "Election")];
+        groups.push(group("failover", "Failover time", "ms", &parts));
+        groups.push(group("messages", "Messages per election", "count", &[("election_messages", "Messages")]));
+        if !varies(Axis::ELECTION) {
+            groups.push(group("failed", "Failed requests", "count", &[("failed_requests", "Failed requests")]));
+            groups.push(group("sync-entries", "State sync", "entries", &[("sync_entries", "State sync")]));
+            groups.push(group("sync-time", "State sync", "ms", &[("sync_ms", "State sync")]));
+        }
+    }
+    groups
+}
