@@ -214,13 +214,16 @@ fn reported_outages(events: &[&NodeEvent], node_count: usize) -> Vec<Outage> {
     outages
 }
 
-/// Returns how a node caught up, given when it became Active. It records both events together.
+/// Returns how a node caught up, given when it became Active. A slow sync ends later, but began before that.
 fn recovery_at(events: &[&NodeEvent], active_ms: u64) -> Option<NodeCatchUpStats> {
     let later = &events[events.partition_point(|event| event.at_unix_ms < active_ms)..];
-    later.iter().take_while(|event| event.at_unix_ms <= active_ms + 100).find_map(|event| match event.what {
-        NodeEventKind::Recovered { from, entries, took_ms } => Some(NodeCatchUpStats { from, entries, took_ms }),
+    let (at_ms, sync) = later.iter().find_map(|event| match event.what {
+        NodeEventKind::Recovered { from, entries, took_ms } => {
+            Some((event.at_unix_ms, NodeCatchUpStats { from, entries, took_ms }))
+        }
         _ => None,
-    })
+    })?;
+    (at_ms.saturating_sub(sync.took_ms) <= active_ms + 100).then_some(sync)
 }
 
 /// Completes the outage of a node that went down without an event.
@@ -335,6 +338,15 @@ mod tests {
 
     fn approx_eq(left: Option<f64>, right: f64) -> bool {
         left.is_some_and(|value| (value - right).abs() < 1e-6)
+    }
+
+    #[test]
+    fn sync_may_end_after_the_node_accepts_jobs() {
+        for (took_ms, is_same_recovery) in [(3000, true), (50, false)] {
+            let synced =
+                crate::test_fixtures::event(1, 1, 1000, NodeEventKind::Recovered { from: None, entries: 7, took_ms });
+            assert_eq!(recovery_at(&[&synced], synced.at_unix_ms - 1000).is_some(), is_same_recovery);
+        }
     }
 
     #[test]
