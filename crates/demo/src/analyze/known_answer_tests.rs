@@ -14,6 +14,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::report::Bottleneck::{self, *};
 use super::run_analysis::analyze;
+use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::node_stats::NodeConditions;
 use crate::cluster::usage::BusyTime;
 use crate::load::load_shape::LoadShape;
@@ -169,6 +170,9 @@ fn neither_jitter_nor_slow_start_is_a_saturated_link() {
         let (mut manifest, mut records, ..) = generate(&mut rng, Clients);
         (manifest.conditions.bandwidth_mbit, manifest.processors.local_nodes) = Default::default();
         manifest.run.attached.push("https://10.0.0.1:8001".to_owned());
+        // The lower end of the jitter is the fastest round trip, which a run measures.
+        let error_ms = records[0].times.unwrap().work.as_millis() as u64 / 20;
+        manifest.cluster.clocks = (1..=3).map(|id| NodeClock { node: NodeId(id), offset_ms: 0, error_ms }).collect();
         for record in &mut records {
             let (is_early, times) = (record.sent.as_secs() < 13, record.times.as_mut().unwrap());
             let factor = if seed % 2 == 0 {
