@@ -100,13 +100,15 @@ async fn cluster_recovers_when_all_addresses_change() {
     cluster.reassign_ports();
     let _guard = ClusterShutdownGuard(&cluster);
     let (code, output) = cloud_node(&cluster, "up --detach");
-    assert!(code == 0 && output.contains("the cluster will update its address"), "{output}");
-    assert_eq!(cluster.run_client("get color").await.1.trim(), "blue");
-    wait_for("the membership has the new addresses", async || {
+    let is_updated = async || {
         let (_, members, _) = cluster.run_client("members").await;
         (1..=3).all(|node| members.contains(&cluster.http_address(node).to_string())).then_some(())
-    })
-    .await;
+    };
+    // The update may finish before `up` looks for stale addresses.
+    let is_announced = output.contains("the cluster will update its address");
+    assert!(code == 0 && (is_announced || is_updated().await.is_some()), "{output}");
+    assert_eq!(cluster.run_client("get color").await.1.trim(), "blue");
+    wait_for("the membership has the new addresses", is_updated).await;
 }
 
 /// The runner exits with its last node, but not while that node is restarting. A running `client watch` resumes
