@@ -32,7 +32,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "platform",
             "cli id time fs logging task thread_scheduling terminal units",
-            "signals protocol",
+            "signals timer protocol",
             "completion_time identity config",
         ],
     ),
@@ -49,7 +49,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "daemon",
         ],
     ),
-    ("client", &["api latency", "jobs keystore observe", "sharing", "p2p node_runner", "joining web"]),
+    ("client", &["api latency", "jobs keystore observe", "sharing", "p2p node_runner", "selection", "joining web"]),
     (
         "demo",
         &[

@@ -20,6 +20,7 @@ mod demo_report;
 mod disk_faults;
 mod disk_use;
 mod invitations;
+mod join_hints;
 mod lan;
 mod leadership;
 mod ledger;

@@ -91,6 +91,41 @@ fn cluster_survives_swapped_addresses_a_new_network_and_a_lost_node() {
     });
 }
 
+/// The default route of each computer leads to a network that the others are not on, and all have the same bridge.
+#[test]
+fn cluster_finds_the_one_network_that_its_computers_share() {
+    run_test(module_path!(), "cluster_finds_the_one_network_that_its_computers_share", async || {
+        let hosts = ["10.77.0.11", "10.77.0.12", "10.77.0.13"];
+        let mut computers = Computer::on_lan([hosts[0], hosts[1], hosts[2], "10.77.0.21"]);
+        for (computer, number) in computers.iter_mut().zip(2..) {
+            computer.add_interface("docker0", "172.17.0.1");
+            computer.add_interface("eth1", "203.0.113.9");
+            computer.add_interface("vpn0", &format!("10.8.0.{number}"));
+            computer.ip("route add default dev vpn0");
+            computer.run("cloud-node up -n 1 --detach", "").expect_success();
+            computer.run("cloud-node down", "").expect_success();
+        }
+        let [mut one, mut two, mut three, laptop] = computers;
+        form_cluster([&mut one, &mut two, &mut three], &laptop);
+        wait_for_members(&laptop, &hosts);
+        assert_eq!((one.listeners(8001).len(), one.listeners(9001)), (3, vec![hosts[0].to_owned()]));
+        one.retry("cloud-node code --revoke");
+        eventually("the other listeners close", || (one.listeners(8001) == hosts[..1]).then_some(()));
+
+        // Each server moves to a hotspot, and keeps its old address on a dead cable.
+        let moved = ["192.168.43.5", "192.168.43.6", "192.168.43.7"];
+        for (index, server) in [&one, &two, &three].into_iter().enumerate() {
+            server.add_interface("eth2", hosts[index]);
+            server.set_address(moved[index]);
+        }
+        two.start("cloud-node 2 --via 192.168.43.5", "");
+        three.start("cloud-node 3 --via 192.168.43.5", "");
+        wait_for_members(&one, &moved);
+        one.start("cloud-node 1", "");
+        one.wait_for_log("listening on https://192.168.43.5:8001");
+    });
+}
+
 #[test]
 fn copied_and_removed_nodes_stay_out() {
     run_test(module_path!(), "copied_and_removed_nodes_stay_out", async || {

@@ -48,4 +48,5 @@ pub mod task;
 pub mod terminal;
 pub mod thread_scheduling;
 pub mod time;
+pub mod timer;
 pub mod units;

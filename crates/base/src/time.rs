@@ -1,7 +1,7 @@
 //! Clock access and timestamp formatting. This is the only module that reads the system clocks.
 
 use std::ops::{Add, Sub};
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
@@ -24,6 +24,15 @@ impl MonotonicTime {
     pub fn since(self, earlier: MonotonicTime) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
+
+    /// Returns the first later time that is a whole number of periods after the origin.
+    pub fn next_multiple_of(self, period: Duration) -> MonotonicTime {
+        MonotonicTime((self.0 + 1).next_multiple_of((period.as_micros() as u64).max(1)))
+    }
+
+    pub(crate) fn to_instant(self) -> Instant {
+        *ORIGIN + Duration::from_micros(self.0)
+    }
 }
 
 impl Add<Duration> for MonotonicTime {
@@ -42,11 +51,12 @@ impl Sub<Duration> for MonotonicTime {
     }
 }
 
-/// Returns the current monotonic time.
 #[expect(clippy::disallowed_methods, reason = "only this module may read the clock")]
+static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// Returns the current monotonic time.
 pub fn now() -> MonotonicTime {
-    static START: OnceLock<Instant> = OnceLock::new();
-    MonotonicTime(START.get_or_init(Instant::now).elapsed().as_micros() as u64)
+    MonotonicTime(ORIGIN.elapsed().as_micros() as u64)
 }
 
 /// Returns this machine's wall-clock time in Unix milliseconds, which may be wrong.

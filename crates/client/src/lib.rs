@@ -27,6 +27,7 @@ pub mod latency;
 pub mod node_runner;
 pub mod observe;
 pub mod p2p;
+pub mod selection;
 pub mod sharing;
 pub mod web;
 

@@ -77,6 +77,11 @@ impl FailureInjector {
         }
     }
 
+    /// Returns when the current failure ends, or the next trial is due.
+    pub fn deadline(&self) -> Option<MonotonicTime> {
+        self.failed_until.or(self.settings.random.then_some(self.next_trial))
+    }
+
     fn maybe_fail(&mut self, now: MonotonicTime) -> Vec<FailureInjectorEffect> {
         if !self.settings.random || now < self.next_trial {
             return Vec::new();

@@ -15,6 +15,7 @@ pub mod external_load;
 pub mod failure_detector;
 pub mod failure_injection;
 pub mod group_commit;
+pub mod heartbeat_filter;
 pub mod job_admission;
 pub mod job_placement;
 pub mod job_scheduler;

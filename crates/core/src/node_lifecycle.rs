@@ -196,6 +196,19 @@ impl NodeRecovery {
         self.log_at_start = self.log_at_start.or(self.log);
     }
 
+    /// Returns the end of the delay that the state sync is waiting for, if any.
+    pub fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let deadline = match &self.sync {
+            StateSyncProgress::Done => return None,
+            StateSyncProgress::Requesting { in_flight: Some((_, sent_at)), .. } => {
+                *sent_at + self.settings.answer_limit
+            }
+            StateSyncProgress::Requesting { not_before, .. } => *not_before,
+            StateSyncProgress::CatchingUp { .. } => self.started_at + self.settings.warm_up,
+        };
+        [deadline, self.jobs_deadline].into_iter().filter(|deadline| *deadline > now).min()
+    }
+
     /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: MonotonicTime, input: NodeRecoveryInput) -> Vec<NodeRecoveryEffect> {
         let mut effects = Vec::new();

@@ -3,7 +3,7 @@
 //! Large allocations come from fresh pages, and filling 36 MB of fresh pages takes ten times as long as filling reused
 //! ones. Callers should therefore return finished buffers with [`BufferPool::recycle`].
 
-/// A bounded pool of byte buffers. Each worker has its own pool.
+/// A bounded pool of byte buffers. Each running job needs its own pool.
 #[derive(Debug)]
 pub struct BufferPool {
     buffers: Vec<Vec<u8>>,

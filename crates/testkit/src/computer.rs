@@ -56,6 +56,26 @@ impl Computer {
         ip(&format!("-n machine{machine} link set eth0 up"));
     }
 
+    /// Adds an interface that leads nowhere, such as a container bridge or another network.
+    pub fn add_interface(&self, name: &str, address: &str) {
+        self.ip(&format!("link add {name} up type veth peer name {name}-end"));
+        self.ip(&format!("link set {name}-end up"));
+        self.ip(&format!("address add {address}/24 dev {name}"));
+    }
+
+    /// Runs `ip` on this computer.
+    pub fn ip(&self, arguments: &str) {
+        ip(&format!("-n machine{} {arguments}", self.machine.unwrap()));
+    }
+
+    /// Returns the addresses at which this computer listens on `port`.
+    pub fn listeners(&self, port: u16) -> Vec<String> {
+        let output =
+            command_on(self.machine.unwrap(), "ss").args(["-Hltn", &format!("sport = :{port}")]).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        text.lines().filter_map(|line| Some(line.split_whitespace().nth(3)?.split_once(':')?.0.to_owned())).collect()
+    }
+
     pub fn path(&self, name: impl AsRef<Path>) -> PathBuf {
         self.home.path().join(name)
     }

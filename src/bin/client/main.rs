@@ -58,7 +58,8 @@ fn run() -> ExitCode {
     }
 }
 
-async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
+async fn run_until_interrupted(mut cli: ClientCli) -> Result<(), CommandError> {
+    cli.target.is_json = cli.json;
     let reporter = Reporter { is_json: cli.json };
     if let ClientSubcommand::Shell(arguments) = &cli.command
         && shell::is_interactive()
@@ -88,7 +89,7 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
         }
     };
     tokio::select! {
-        result = command => result,
+        result = command => result.map_err(|error| cli.target.with_alternatives(error)),
         () = interrupt.recv(), if !handles_signals => match runs_until_interrupted {
             true => Ok(()),
             false => Err(CommandError::silent(CliExitCode::Interrupted)),

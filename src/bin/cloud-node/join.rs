@@ -5,18 +5,21 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::cli::format_error;
-use image_cloud_base::config::JoinedNode;
+use image_cloud_base::cli::{ShellSyntax, format_error};
+use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
+use image_cloud_base::platform::net::is_local;
 use image_cloud_base::protocol::join::PastedCode;
 use image_cloud_base::units::format::{format_duration, pluralize};
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::joining::read_code::read_code;
-use image_cloud_client::joining::{self, JoinError, NodeLocation};
+use image_cloud_client::joining::{self, JoinError, MakeRoom, NodeLocation};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_node::admin::NodeError;
+use image_cloud_node::admin::start_over::StoppedCluster;
 use image_cloud_node::daemon::print_error_line;
-use image_cloud_node::transport::lan_addresses::{address_toward, addresses};
+use image_cloud_node::transport::lan_addresses::plausible_addresses;
 
 use crate::local_cluster::ClusterPathArguments;
 
@@ -24,12 +27,15 @@ const DEFAULT_CODE_TTL: Duration = Duration::from_hours(1);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct NewNodeArguments {
-    /// This computer's IP address on the cluster's network [default: detected]
+    /// Use only this IP address [default: the one at which the other computers reach this one]
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
     /// Port for clients; other nodes use this port + 1000 [default: 8001, or the next free port]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=63_535))]
     port: Option<u16>,
+    /// Move another cluster's data to a subdirectory of the data directory; nothing is deleted
+    #[arg(long)]
+    start_over: bool,
     #[command(flatten)]
     pub paths: ClusterPathArguments,
 }
@@ -65,13 +71,31 @@ pub struct CodeArguments {
 }
 
 impl NewNodeArguments {
-    fn location(&self, peers: &[IpAddr]) -> Result<NodeLocation, JoinError> {
+    fn location(&self) -> Result<NodeLocation, JoinError> {
         let offline = "this computer has no network address; hint: connect it to a network, or pass --address";
         let host = self
             .address
-            .or_else(|| address_toward(peers).or(addresses().first().copied()))
+            .or_else(|| plausible_addresses().first().copied())
             .ok_or_else(|| JoinError::Network(offline.to_owned()))?;
-        Ok(NodeLocation { host, port: self.port })
+        Ok(NodeLocation { host, is_explicit: self.address.is_some(), port: self.port })
+    }
+
+    /// Returns how to move the previous cluster away, if the user asks for it or no other computer needs that cluster.
+    fn make_room<'a>(&self, config: &'a ClusterConfig) -> Result<Option<MakeRoom<'a>>, JoinError> {
+        let usage_error = |error: NodeError| JoinError::Usage(error.to_string());
+        let previous = match StoppedCluster::open(config) {
+            Ok(Some(previous)) if self.start_over || !previous.may_be_needed() => previous,
+            Err(error) if self.start_over => return Err(usage_error(error)),
+            _ => return Ok(None),
+        };
+        Ok(Some(Box::new(move || {
+            let path = previous.move_aside().map_err(usage_error)?.display().to_string();
+            let argument = ShellSyntax::NATIVE.quote(&path);
+            eprintln!(
+                "note: moved the previous cluster to {path}\nhint: to start it again, run `cloud-node up --data {argument}`"
+            );
+            Ok(())
+        })))
     }
 }
 
@@ -82,7 +106,7 @@ fn block_on<T>(task: impl Future<Output = Result<T, JoinError>>) -> Result<T, Jo
 /// Prepares the first node, and returns its ID.
 pub fn create(arguments: &NewNodeArguments) -> Result<NodeId, JoinError> {
     let config = arguments.paths.select_cluster()?.config;
-    Ok(joining::prepare_first_node(&config, arguments.location(&[])?)?.id())
+    Ok(joining::prepare_first_node(&config, arguments.location()?, arguments.make_room(&config)?)?.id())
 }
 
 /// Prepares a further node. Returns its ID, and the hosts at which a resumed node finds a cluster that has moved.
@@ -93,9 +117,21 @@ pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinErro
             let text = "this is a user's invitation code; hint: run `cloud-node code` on a server for a join code";
             return Err(JoinError::Usage(text.to_owned()));
         };
-        let hosts: Vec<IpAddr> = code.nodes.iter().filter_map(|node| Some(node.to_socket_addr()?.ip())).collect();
+        let hosts: Vec<IpAddr> = code
+            .nodes
+            .iter()
+            .filter_map(|node| Some(node.to_socket_addr()?.ip()))
+            .filter(|host| !is_local(*host))
+            .collect();
         let is_resumed = JoinedNode::exists(&config);
-        let node = joining::prepare_node(&config, &code, arguments.node.location(&hosts)?, arguments.replace).await?;
+        let node = joining::prepare_node(
+            &config,
+            &code,
+            arguments.node.location()?,
+            arguments.replace,
+            arguments.node.make_room(&config)?,
+        )
+        .await?;
         Ok((node.id(), if is_resumed { hosts } else { Vec::new() }))
     })
 }

@@ -7,6 +7,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_client::node_runner::{LinkAddress, SelectedCluster};
+use image_cloud_client::selection::record_start;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::{NodeOptions, RoamingOptions, init_logging};
@@ -40,6 +41,10 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> 
         JoinedNode::load(&options.config)?.filter(|joined| is_create || joined.stage != JoinStage::Done)
     {
         join::finish_in_background(SelectedCluster { config: options.config.clone(), file: None }, &joined, is_create);
+    }
+    // The parent records its own start, and a restart after a crash is not the user's choice.
+    if !options.exit_with_parent {
+        record_start(&options.config);
     }
     let mut roaming = RoamingOptions::default();
     roaming.follows_computer = arguments.listen.is_none() && arguments.peer_listen.is_none();

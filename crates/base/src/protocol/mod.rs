@@ -26,7 +26,7 @@ pub mod mailbox;
 pub mod membership;
 pub mod network_faults;
 pub mod node_counters;
-mod pasted_code;
+pub mod pasted_code;
 pub mod peer_frame;
 pub mod placement;
 pub mod problem_details;

@@ -1,12 +1,16 @@
 //! Client errors: [`NodeRequestError`] for a single attempt at one node, and [`ClientError`] for a whole call.
 
 use std::error::Error;
+use std::io;
+use std::iter::successors;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::time::{format_utc, unix_millis};
 use image_cloud_base::units::format::format_size;
+use rustls::CertificateError;
 use thiserror::Error;
 
 /// The failure of a single attempt at one node.
@@ -101,29 +105,56 @@ impl NodeRequestError {
         }
     }
 
+    /// Returns whether the node's computer is reachable, but nothing listens on the port.
+    pub fn is_connection_refused(&self) -> bool {
+        matches!(self, NodeRequestError::Connection(cause) if cause == CONNECTION_REFUSED)
+    }
+
     pub(crate) fn from_transport(error: &reqwest::Error) -> Self {
-        let cause = root_cause(error);
-        if cause.contains("invalid peer certificate") {
-            let hint = if cause.contains("UnknownIssuer") {
-                " (check that --ca is this cluster's ca.pem)"
-            } else if cause.contains("not valid for name") {
-                " (use a host name or address listed in the node's certificate)"
-            } else {
-                ""
-            };
-            return NodeRequestError::Certificate(format!("{cause}{hint}"));
+        NodeRequestError::from_cause(error, error.is_connect())
+    }
+
+    /// Classifies an error by the types and kinds of its causes, because the operating system's messages are localized.
+    fn from_cause(error: &(dyn Error + 'static), is_connect: bool) -> Self {
+        // The source of an `io::Error` skips the error that it wraps.
+        let causes = successors(Some(error), |&cause| match cause.downcast_ref::<io::Error>() {
+            Some(cause) => cause.get_ref().map(|inner| inner as _),
+            None => cause.source(),
+        });
+        let mut kinds = causes.clone().filter_map(|cause| cause.downcast_ref().map(io::Error::kind));
+        let root = causes.last().unwrap_or(error);
+        match root.downcast_ref() {
+            Some(rustls::Error::InvalidCertificate(defect)) => NodeRequestError::Certificate(describe_defect(defect)),
+            _ if !is_connect => NodeRequestError::Broken(root.to_string()),
+            _ if kinds.any(|kind| kind == io::ErrorKind::ConnectionRefused) => {
+                NodeRequestError::Connection(CONNECTION_REFUSED.to_owned())
+            }
+            _ => NodeRequestError::Connection(root.to_string()),
         }
-        if error.is_connect() { NodeRequestError::Connection(cause) } else { NodeRequestError::Broken(cause) }
     }
 }
 
-/// Returns the innermost error message, e.g. "Connection refused (os error 111)" instead of "error sending request".
-fn root_cause(error: &dyn Error) -> String {
-    let mut cause = error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
+/// Stands for [`io::ErrorKind::ConnectionRefused`] in a [`NodeRequestError::Connection`].
+const CONNECTION_REFUSED: &str = "Connection refused";
+
+fn describe_defect(defect: &CertificateError) -> String {
+    let clock = format!("by this computer's clock, which shows {}; hint: correct the clock", format_utc(unix_millis()));
+    match defect {
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            format!("the node's certificate is not valid yet {clock}")
+        }
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            format!("the node's certificate has expired {clock}, or renew the certificate")
+        }
+        CertificateError::UnknownIssuer => format!(
+            "invalid peer certificate: {defect}, so the node belongs to another cluster; hint: run `client join` with \
+             its code, or check that --ca is this cluster's ca.pem"
+        ),
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            format!("invalid peer certificate: {defect} (use a host name or address listed in the node's certificate)")
+        }
+        _ => format!("invalid peer certificate: {defect}"),
     }
-    cause.to_string()
 }
 
 /// The failure of a call to the cluster. Image jobs use [`JobError`](crate::JobError) instead.
@@ -203,5 +234,21 @@ impl ClientError {
             ClientError::Exchange { source: NodeRequestError::Refused(problem), .. } => problem.detail.clone(),
             other => other.to_string(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_are_recognized_by_kind() {
+        let classify = |error: io::Error| NodeRequestError::from_cause(&io::Error::other(error), true);
+        assert!(
+            classify(io::Error::new(io::ErrorKind::ConnectionRefused, "Verbindung verweigert")).is_connection_refused()
+        );
+        assert!(!classify(io::Error::other("the name server refused the query")).is_connection_refused());
+        let early = classify(io::Error::other(rustls::Error::from(CertificateError::NotValidYet)));
+        assert!(early.is_diagnostic() && early.to_string().contains("correct the clock"));
     }
 }

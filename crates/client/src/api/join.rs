@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::select_ok;
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::invitation::encode_secret;
 use image_cloud_base::protocol::join::{
     JoinCode, JoinCodeRequest, JoinCodeResponse, JoinRequest, JoinResponse, JoiningNode, route,
@@ -21,10 +22,20 @@ use super::settings::ClientSettings;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Cluster {
-    /// Connects to the cluster in a join code, after verifying its CA.
-    pub(crate) async fn from_join_code(code: &JoinCode) -> Result<Cluster, ClientError> {
-        let settings = ClientSettings::from_fingerprint(&code.nodes, code.authority).await?;
-        Cluster::new(ClientSettings { request_deadline: JOIN_TIMEOUT, ..settings })
+    /// Connects to the cluster of a join code at `addresses`, after verifying its CA. Also returns one that responds.
+    pub(crate) async fn for_join_code(
+        code: &JoinCode,
+        addresses: &[HostAndPort],
+    ) -> Result<(Cluster, HostAndPort), ClientError> {
+        let (settings, responding) = ClientSettings::from_fingerprint(addresses, code.authority).await?;
+        Ok((
+            Cluster::new(ClientSettings {
+                request_deadline: JOIN_TIMEOUT,
+                query_timeout: JOIN_TIMEOUT / 2,
+                ..settings
+            })?,
+            responding,
+        ))
     }
 
     /// Fetches the secrets for `node`, or for a client.

@@ -28,17 +28,18 @@ impl ClientSettings {
     /// # Errors
     /// Fails if no node responds or the responding nodes belong to another cluster.
     pub async fn from_invitation(invitation: &InvitationCode) -> Result<ClientSettings, ClientError> {
-        ClientSettings::from_fingerprint(&invitation.nodes, invitation.authority).await
+        Ok(ClientSettings::from_fingerprint(&invitation.nodes, invitation.authority).await?.0)
     }
 
+    /// Also returns the address that responded first.
     pub(crate) async fn from_fingerprint(
         nodes: &[HostAndPort],
         fingerprint: CertificateFingerprint,
-    ) -> Result<ClientSettings, ClientError> {
-        let ca_cert = find_ca(nodes, fingerprint).await?;
+    ) -> Result<(ClientSettings, HostAndPort), ClientError> {
+        let (ca_cert, responding) = find_ca(nodes, fingerprint).await?;
         let nodes = nodes.iter().map(|address| NodeAddress { node: None, url: https_url(address) }).collect();
         let credentials = ClientCredentials { authorities: vec![ca_cert], ..ClientCredentials::default() };
-        Ok(ClientSettings { credentials, ..ClientSettings::new(nodes, rand::random()) })
+        Ok((ClientSettings { credentials, ..ClientSettings::new(nodes, rand::random()) }, responding))
     }
 }
 
@@ -50,14 +51,14 @@ fn https_url(address: &HostAndPort) -> String {
 async fn find_ca(
     nodes: &[HostAndPort],
     fingerprint: CertificateFingerprint,
-) -> Result<CertificateDer<'static>, ClientError> {
-    let fetch = async |address: &HostAndPort| (https_url(address), fetch_ca(&https_url(address), fingerprint).await);
+) -> Result<(CertificateDer<'static>, HostAndPort), ClientError> {
+    let fetch = async |address: &HostAndPort| (address.clone(), fetch_ca(&https_url(address), fingerprint).await);
     let mut requests: FuturesUnordered<_> = nodes.iter().map(fetch).collect();
     let mut failures = Vec::new();
     while let Some((address, result)) = requests.next().await {
         match result {
-            Ok(ca_cert) => return Ok(ca_cert),
-            Err(source) => failures.push((address, source)),
+            Ok(ca_cert) => return Ok((ca_cert, address)),
+            Err(source) => failures.push((https_url(&address), source)),
         }
     }
     // A certificate error is more informative than a connection error.

@@ -4,6 +4,7 @@
 //! the node's record at once. [`finish_joining`] adds the running node to the membership. It needs no code, so any later
 //! start can complete it.
 
+mod contact;
 mod node;
 pub mod read_code;
 
@@ -15,10 +16,10 @@ use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::{ClusterConnectionDetails, SecretsError};
 use image_cloud_base::protocol::join::JoinCode;
 
-pub use self::node::{NodeLocation, finish_joining, prepare_first_node, prepare_node};
+pub use self::node::{MakeRoom, NodeLocation, finish_joining, prepare_first_node, prepare_node};
 use crate::keystore::KeyStore;
 use crate::node_runner::{NodeRunnerError, SelectedCluster};
-use crate::{ClientCredentials, ClientError, ClientSettings, Cluster};
+use crate::{ClientCredentials, ClientError, ClientSettings, Cluster, selection};
 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -59,10 +60,11 @@ impl JoinError {
 /// # Errors
 /// Fails if the cluster is unreachable or rejects the code.
 pub async fn join_as_administrator(code: &JoinCode, store: &KeyStore) -> Result<ClusterConnectionDetails, JoinError> {
-    let cluster = Cluster::from_join_code(code).await?;
+    let (cluster, _) = contact::contact(code).await?;
     let (response, identity) = (cluster.redeem(code, None).await?, cluster.identity().await?);
     store.save_admin_files(identity.cluster_id, &response.secrets)?;
     store.remember_cluster(&cluster, &identity)?;
+    selection::record_join(store, identity.cluster_id)?;
     let missing =
         || JoinError::Network("the cluster has no TLS address; hint: check `http.tls` on its nodes".to_owned());
     store.find_cluster(identity.cluster_id)?.ok_or_else(missing)

@@ -18,6 +18,7 @@ use image_cloud_base::protocol::membership::{
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+use super::contact::contact;
 use super::{JoinError, connect};
 use crate::node_runner::{NodeRunnerError, SelectedCluster};
 use crate::{ClientSettings, Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
@@ -38,32 +39,53 @@ const QUIET_ATTEMPTS: u32 = 15;
 #[derive(Clone, Copy, Debug)]
 pub struct NodeLocation {
     pub host: IpAddr,
+    /// Whether the user has chosen `host`. Otherwise it is a guess, which any evidence replaces.
+    pub is_explicit: bool,
     /// The HTTP port. `None` selects the first free one from 8001.
     pub port: Option<u16>,
 }
+
+impl NodeLocation {
+    fn corrected_by(self, evidence: Option<IpAddr>) -> NodeLocation {
+        NodeLocation { host: evidence.filter(|_| !self.is_explicit).unwrap_or(self.host), ..self }
+    }
+}
+
+/// Moves another cluster out of the data directory. It is called once all checks have passed.
+pub type MakeRoom<'a> = Box<dyn FnOnce() -> Result<(), JoinError> + 'a>;
 
 /// Prepares node 1 of a new cluster, or resumes it while no other node has joined.
 ///
 /// # Errors
 /// Fails if the data directory is in use or the ports are unavailable. Nothing is changed then.
-pub fn prepare_first_node(config: &ClusterConfig, location: NodeLocation) -> Result<JoinedNode, JoinError> {
-    match JoinedNode::load(config)? {
+pub fn prepare_first_node(
+    config: &ClusterConfig,
+    location: NodeLocation,
+    make_room: Option<MakeRoom<'_>>,
+) -> Result<JoinedNode, JoinError> {
+    match if make_room.is_some() { None } else { JoinedNode::load(config)? } {
         Some(joined) if joined.stage == JoinStage::Create || is_sole_member(config, &joined) => {
-            return resume(config, joined, location, &[]);
+            return resume(config, joined, location, None, &[]);
         }
         Some(joined) => {
             return Err(JoinError::Usage(format!(
                 "{} already holds node {id} of a cluster; hint: start it with `cloud-node {id}`, and print a new join \
-                 code with `cloud-node code`; for a new cluster, use another directory",
+                 code with `cloud-node code`; hint: for a new cluster, add --start-over, which keeps the old data",
                 config.data.display(),
                 id = joined.id()
             )));
         }
-        None => require_empty(config)?,
+        None => require_empty(config, make_room.is_some())?,
     }
     let (addresses, _sockets) = bind(config, location, &[])?;
     let node = configured_node(NodeId(1), addresses);
-    let joined = JoinedNode { stage: JoinStage::Create, preferred: node.clone(), nodes: vec![node] };
+    let joined = JoinedNode {
+        has_one_address: location.is_explicit,
+        stage: JoinStage::Create,
+        preferred: node.clone(),
+        nodes: vec![node],
+    };
+    make_room.map(|make_room| make_room()).transpose()?;
     shared_files::create_atomically(&config.secrets_directory(), |directory| joined.save(directory))?;
     Ok(joined)
 }
@@ -82,17 +104,32 @@ pub async fn prepare_node(
     code: &JoinCode,
     location: NodeLocation,
     replaces: Option<NodeId>,
+    make_room: Option<MakeRoom<'_>>,
 ) -> Result<JoinedNode, JoinError> {
-    let existing = JoinedNode::load(config)?;
+    let authorities = read_certificates(&config.secrets_directory().join(CA_CERT_FILE)).unwrap_or_default();
+    let is_same_cluster = authorities.iter().any(|ca| CertificateFingerprint::from_certificate(ca) == code.authority);
+    let existing = if is_same_cluster { JoinedNode::load(config)? } else { None };
     match &existing {
-        None => require_empty(config)?,
-        Some(joined) if can_resume(config, code, joined, replaces)? => {
-            return resume(config, joined.clone(), location, &code.nodes);
+        None => require_empty(config, make_room.is_some())?,
+        Some(joined) if can_resume(config, joined, replaces)? => {
+            // A voter finds its peers by itself, and they may be waiting for it.
+            let reached = if joined.stage == JoinStage::Done { None } else { contact(code).await.ok() };
+            return resume(config, joined.clone(), location, reached.and_then(|(_, host)| host), &code.nodes);
         }
         Some(_) => {}
     }
-    let cluster = Cluster::from_join_code(code).await?;
+    let (cluster, host) = contact(code).await?;
+    let location = location.corrected_by(host);
     let mut members = cluster.redeem(code, None).await?.members;
+    if let Some(id) = existing.as_ref().map(JoinedNode::id)
+        && replaces.is_none()
+        && members.iter().any(|member| member.node == id)
+    {
+        let data = config.data.display();
+        return Err(JoinError::Usage(format!(
+            "the data of node {id} is missing from {data}; hint: run `cloud-node join --replace {id}`"
+        )));
+    }
     members.retain(|member| Some(member.node) != replaces);
     let members: Vec<ConfiguredNode> = members.iter().filter_map(parse_member).collect();
     check_peer_ports(&members).await?;
@@ -105,38 +142,34 @@ pub async fn prepare_node(
     let no_id = || JoinError::Network("the cluster assigned no node ID; hint: install the same release".to_owned());
     let node = configured_node(response.node.ok_or_else(no_id)?, addresses);
     let stage = if replaces.is_some() { JoinStage::Replace } else { JoinStage::Add };
-    let joined = JoinedNode { stage, preferred: node.clone(), nodes: [vec![node], members].concat() };
+    let joined = JoinedNode {
+        stage,
+        has_one_address: location.is_explicit,
+        preferred: node.clone(),
+        nodes: [vec![node], members].concat(),
+    };
     let fill = |directory: &SecretDirectory| {
         shared_files::write(directory, NODE_FILES, &response.secrets).and_then(|()| joined.save(directory))
     };
     match existing {
-        None => shared_files::create_atomically(&config.secrets_directory(), fill)?,
+        None => {
+            make_room.map(|make_room| make_room()).transpose()?;
+            shared_files::create_atomically(&config.secrets_directory(), fill)?;
+        }
         Some(_) => fill(&SecretDirectory::open(&config.secrets_directory())?)?,
     }
     Ok(joined)
 }
 
-/// Whether `joined` continues as it is. Otherwise it has lost its data, and takes its own place again.
-fn can_resume(
-    config: &ClusterConfig,
-    code: &JoinCode,
-    joined: &JoinedNode,
-    replaces: Option<NodeId>,
-) -> Result<bool, JoinError> {
+/// Whether `joined` continues as it is. Otherwise it has lost its data, and joins again.
+fn can_resume(config: &ClusterConfig, joined: &JoinedNode, replaces: Option<NodeId>) -> Result<bool, JoinError> {
     let (data, id) = (config.data.display(), joined.id());
-    let authorities = read_certificates(&config.secrets_directory().join(CA_CERT_FILE)).unwrap_or_default();
-    if !authorities.iter().any(|ca| CertificateFingerprint::from_certificate(ca) == code.authority) {
-        return Err(occupied(config));
-    }
     let has_lost_data = joined.stage == JoinStage::Done && !config.node_directory(id).exists();
     match replaces {
         Some(other) if other != id => Err(JoinError::Usage(format!(
-            "{data} holds node {id}, not node {other}; hint: run this command in another directory"
+            "{data} holds node {id}, not node {other}; hint: omit --replace, or run this command in another directory"
         ))),
-        None if has_lost_data => Err(JoinError::Usage(format!(
-            "the data of node {id} is missing from {data}; hint: run `cloud-node join --replace {id}`"
-        ))),
-        None => Ok(true),
+        None => Ok(!has_lost_data),
         Some(_) => Ok(joined.stage != JoinStage::Done),
     }
 }
@@ -146,8 +179,13 @@ fn resume(
     config: &ClusterConfig,
     mut joined: JoinedNode,
     location: NodeLocation,
+    reached_from: Option<IpAddr>,
     addresses: &[HostAndPort],
 ) -> Result<JoinedNode, JoinError> {
+    let previous =
+        joined.preferred.http.to_socket_addr().map(|address| address.ip()).filter(|host| net::is_local(*host));
+    let location = location.corrected_by(reached_from.or(previous));
+    joined.has_one_address = location.is_explicit;
     let port = location.port.or(Some(joined.preferred.http.port()));
     joined.preferred = configured_node(joined.id(), bind(config, NodeLocation { port, ..location }, &[])?.0);
     joined.nodes.retain(|node| node.id != joined.preferred.id);
@@ -162,7 +200,7 @@ fn resume(
     Ok(joined)
 }
 
-fn require_empty(config: &ClusterConfig) -> Result<(), JoinError> {
+fn require_empty(config: &ClusterConfig, can_make_room: bool) -> Result<(), JoinError> {
     if let Some(bundle) = &config.secrets {
         return Err(JoinError::Usage(format!(
             "the configuration names the secrets bundle {}; hint: run this command in another directory",
@@ -171,13 +209,17 @@ fn require_empty(config: &ClusterConfig) -> Result<(), JoinError> {
     }
     let nodes =
         config.node_directories().map_err(|source| NodeRunnerError::File { path: config.data.clone(), source })?;
-    if nodes.is_empty() && !config.secrets_directory().exists() { Ok(()) } else { Err(occupied(config)) }
+    if can_make_room || (nodes.is_empty() && !config.secrets_directory().exists()) {
+        Ok(())
+    } else {
+        Err(occupied(config))
+    }
 }
 
 fn occupied(config: &ClusterConfig) -> JoinError {
     JoinError::Usage(format!(
-        "{} belongs to another cluster; hint: run this command in another directory, or delete that cluster's data with \
-         `cloud-node reset all`",
+        "{} belongs to another cluster; hint: stop its nodes and add --start-over, which keeps the old data, or run this \
+         command in another directory",
         config.data.display()
     ))
 }
@@ -185,7 +227,7 @@ fn occupied(config: &ClusterConfig) -> JoinError {
 /// Listens on the new node's ports, avoiding those that are recorded for `members`.
 fn bind(
     config: &ClusterConfig,
-    NodeLocation { host, port }: NodeLocation,
+    NodeLocation { host, port, .. }: NodeLocation,
     members: &[ConfiguredNode],
 ) -> Result<(MemberAddresses, [TcpListener; 2]), JoinError> {
     if host.is_unspecified() || !net::is_local(host) {

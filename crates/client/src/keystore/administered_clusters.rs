@@ -38,6 +38,11 @@ impl KeyStore {
         shared_files::write(&self.0.child(&directory_name(cluster))?, CLIENT_FILES, files)
     }
 
+    /// Returns the directory with the cluster's admin token, if this machine administers it.
+    pub(crate) fn admin_directory(&self, cluster: ClusterId) -> Option<PathBuf> {
+        Some(self.0.path(&directory_name(cluster))).filter(|directory| directory.join(ADMIN_TOKEN_FILE).exists())
+    }
+
     /// Returns the first of `clusters` that this machine administers and that responds, and updates its record. `urls`
     /// are tried instead of the recorded addresses, unless it is empty. Blocks for up to two seconds per cluster.
     ///
@@ -49,10 +54,7 @@ impl KeyStore {
     ) -> Option<AdministeredCluster> {
         let mut silent = None;
         for joined in clusters {
-            let directory = self.0.path(&directory_name(joined.cluster));
-            if !directory.join(ADMIN_TOKEN_FILE).exists() {
-                continue;
-            }
+            let Some(directory) = self.admin_directory(joined.cluster) else { continue };
             let urls = if urls.is_empty() { &joined.nodes } else { urls };
             if let Some(nodes) = self.refresh(joined, urls) {
                 return Some(AdministeredCluster { nodes, directory });
@@ -66,7 +68,7 @@ impl KeyStore {
     }
 
     /// Asks the nodes at `urls` for the members' addresses, and records them.
-    fn refresh(&self, joined: &ClusterConnectionDetails, urls: &[String]) -> Option<Vec<String>> {
+    pub(crate) fn refresh(&self, joined: &ClusterConnectionDetails, urls: &[String]) -> Option<Vec<String>> {
         let (responding, identity) = query_identity(joined, urls)?;
         let mut updated = joined.clone();
         updated.nodes = identity.nodes;

@@ -81,7 +81,7 @@ impl KeyStore {
     }
 
     /// Durably saves a cluster's connection details.
-    pub(super) fn save_cluster(&self, joined: &ClusterConnectionDetails) -> Result<(), SecretsError> {
+    pub(crate) fn save_cluster(&self, joined: &ClusterConnectionDetails) -> Result<(), SecretsError> {
         let json = serde_json::to_string(joined).expect("cluster record should serialize to JSON");
         let _lock = self.0.lock()?;
         self.0.write(&record_name(joined.cluster), &json)

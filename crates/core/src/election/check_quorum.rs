@@ -69,7 +69,7 @@ impl Election {
         self.loss_stage() == Some(LossStage::Silent)
     }
 
-    fn loss_stage(&self) -> Option<LossStage> {
+    pub(super) fn loss_stage(&self) -> Option<LossStage> {
         let QuorumContact::Lost { stage, .. } = self.leadership.as_ref()?.quorum else { return None };
         Some(stage)
     }

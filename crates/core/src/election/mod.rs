@@ -441,6 +441,16 @@ impl Election {
         })
     }
 
+    /// Whether a failover or a transfer is under way, whose timeouts are a few milliseconds long. A node that has been
+    /// without a coordinator for seconds is waiting for its peers instead.
+    pub fn is_changing_coordinator(&self, now: MonotonicTime) -> bool {
+        self.is_participating()
+            && match self.coordinator() {
+                Some(_) => self.phase() != ElectionPhase::Idle || self.loss_stage().is_some(),
+                None => !self.dead_man_switch.is_leaderless_for(now, self.settings.dead_man),
+            }
+    }
+
     /// Returns this node's current election phase.
     pub fn phase(&self) -> ElectionPhase {
         match (self.candidate.running(), &self.transfer, &self.round) {

@@ -142,6 +142,8 @@ pub struct FailureDetector {
     leader_state: Option<LeaderAppendTracker>,
     started_at: Option<MonotonicTime>,
     last_tick: Option<MonotonicTime>,
+    /// When the next tick is due, if that is later than one tick interval after the last.
+    tick_due: MonotonicTime,
     /// Whether the process was paused before the last tick.
     last_tick_was_late: bool,
 }
@@ -167,6 +169,7 @@ impl FailureDetector {
             leader_state: None,
             started_at: None,
             last_tick: None,
+            tick_due: MonotonicTime::default(),
             last_tick_was_late: false,
         }
     }
@@ -207,6 +210,19 @@ impl FailureDetector {
         if let Some(peer) = self.peers.get_mut(&coordinator) {
             peer.expected_since.get_or_insert(now);
         }
+    }
+
+    /// Returns the time after which a tick may have an effect, unless a message arrives first.
+    pub fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let is_trusted = |node| self.peers.get(&node).is_some_and(|peer| peer.suspicion.is_none());
+        let leader = self.leader_state.filter(|state| is_trusted(state.leader));
+        let peers = self.peers.values().filter_map(|peer| peer.deadline(now, &self.settings));
+        peers.chain(leader.map(|state| state.last_append + self.settings.lease)).min()
+    }
+
+    /// Announces that the caller sleeps until `due`, which must not be mistaken for a pause.
+    pub fn expect_tick(&mut self, due: MonotonicTime) {
+        self.tick_due = due;
     }
 
     /// Returns the currently suspected nodes.
@@ -399,7 +415,8 @@ impl FailureDetector {
 
     /// Whether the gap since the last tick is long enough to imply a process pause.
     fn is_tick_late(&self, now: MonotonicTime) -> bool {
-        self.last_tick.is_some_and(|last| now.since(last) > self.settings.tick + self.settings.suspicion / 3)
+        self.last_tick
+            .is_some_and(|last| now.since(self.tick_due.max(last + self.settings.tick)) > self.settings.suspicion / 3)
     }
 
     /// Whether the process was just paused, in which case incoming messages may still be unread.

@@ -103,13 +103,24 @@ impl PeerLivenessState {
         }
     }
 
+    /// Returns when a pending verdict is due, or else when the peer becomes overdue.
+    pub fn deadline(&self, now: MonotonicTime, settings: &FailureDetectorSettings) -> Option<MonotonicTime> {
+        let is_watched = self.suspicion.is_none_or(|cause| cause == ElectionCause::RaftSilence);
+        let verdicts = self.pending_rounds.values().map(|(_, since)| *since + settings.patience);
+        verdicts.chain(self.heartbeat_deadline(now, settings).filter(|_| is_watched)).min()
+    }
+
+    fn heartbeat_deadline(&self, now: MonotonicTime, settings: &FailureDetectorSettings) -> Option<MonotonicTime> {
+        match self.last_heartbeat {
+            Some(last_heartbeat) => Some(last_heartbeat + self.stalls.timeout(now, settings.suspicion)),
+            // The first heartbeat needs a new connection.
+            None => self.expected_since.map(|since| since + settings.lease.max(settings.suspicion)),
+        }
+    }
+
     /// Records a tick. Returns whether the heartbeat has been overdue for enough consecutive ticks.
     pub fn record_tick(&mut self, now: MonotonicTime, settings: &FailureDetectorSettings) -> bool {
-        let is_overdue = match self.last_heartbeat {
-            Some(last_heartbeat) => now.since(last_heartbeat) > self.stalls.timeout(now, settings.suspicion),
-            // The first heartbeat needs a new connection.
-            None => self.expected_since.is_some_and(|since| now.since(since) > settings.lease.max(settings.suspicion)),
-        };
+        let is_overdue = self.heartbeat_deadline(now, settings).is_some_and(|deadline| now > deadline);
         self.overdue_ticks =
             if is_overdue { self.overdue_ticks.saturating_add(1).min(OVERDUE_TICK_THRESHOLD) } else { 0 };
         self.overdue_ticks >= OVERDUE_TICK_THRESHOLD

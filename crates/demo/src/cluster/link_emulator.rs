@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::timer::sleep_precisely_until;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -21,8 +22,11 @@ const CHUNK_BYTES: (usize, usize) = (1500, 64 << 10);
 /// The number of chunks that one connection can have in flight in each direction, like a TCP window.
 const WINDOW_CHUNKS: usize = 256;
 
-/// Timers fire up to this late. The link makes up for that, and would otherwise stay below its bandwidth.
-const TIMER_SLACK: Duration = Duration::from_millis(2);
+/// A connection that had no data for this long was idle. Any other continues where its last chunk ended, however late
+/// its timer has fired.
+const MIN_IDLE_TIME: Duration = Duration::from_millis(1);
+/// Limits the burst after a late timer, e.g. after a suspend.
+const MAX_BACKLOG: Duration = Duration::from_millis(50);
 
 /// A small receive buffer lets a sender see the progress of its upload.
 const RECEIVE_BUFFER_BYTES: u32 = 128 << 10;
@@ -48,10 +52,16 @@ impl Link {
         (bytes as usize).clamp(CHUNK_BYTES.0, CHUNK_BYTES.1)
     }
 
-    /// Returns when a chunk has been sent, and when it arrives.
-    fn send(&mut self, now: MonotonicTime, direction: usize, bytes: usize) -> (MonotonicTime, MonotonicTime) {
+    /// Returns when a chunk that has been waiting since `ready_at` has been sent, and when it arrives.
+    fn send(
+        &mut self,
+        now: MonotonicTime,
+        ready_at: MonotonicTime,
+        direction: usize,
+        bytes: usize,
+    ) -> (MonotonicTime, MonotonicTime) {
         let seconds = self.shape.mbit_per_s.map_or(0.0, |mbit| bytes as f64 / (mbit * 125_000.0));
-        let sent_at = self.free_at[direction].max(now - TIMER_SLACK) + Duration::from_secs_f64(seconds);
+        let sent_at = self.free_at[direction].max(ready_at) + Duration::from_secs_f64(seconds);
         self.free_at[direction] = sent_at;
         (sent_at, sent_at.max(now) + self.shape.round_trip / 2)
     }
@@ -127,32 +137,28 @@ async fn forward(
 ) -> io::Result<()> {
     let (sender, mut in_flight) = mpsc::channel(WINDOW_CHUNKS);
     let send = async move {
+        let (mut last_sent_at, mut woken_at) = (now(), now());
         while from.readable().await.is_ok() {
             let mut chunk = Vec::with_capacity(link.lock().chunk_bytes());
             let Ok(bytes @ 1..) = from.read_buf(&mut chunk).await else { break };
-            let (sent_at, arrives_at) = link.lock().send(now(), direction, bytes);
+            let ready_at =
+                if now().since(woken_at) < MIN_IDLE_TIME { last_sent_at.max(now() - MAX_BACKLOG) } else { now() };
+            let (sent_at, arrives_at) = link.lock().send(now(), ready_at, direction, bytes);
             if sender.send((arrives_at, chunk)).await.is_err() {
                 break;
             }
-            sleep_until(sent_at).await;
+            sleep_precisely_until(sent_at).await;
+            (last_sent_at, woken_at) = (sent_at, now());
         }
     };
     let deliver = async move {
         while let Some((arrives_at, chunk)) = in_flight.recv().await {
-            sleep_until(arrives_at).await;
+            sleep_precisely_until(arrives_at).await;
             to.write_all(&chunk).await?;
         }
         Ok(())
     };
     tokio::join!(send, deliver).1
-}
-
-/// Even a sleep of zero would wait for the timer's next tick.
-async fn sleep_until(time: MonotonicTime) {
-    let delay = time.since(now());
-    if !delay.is_zero() {
-        sleep(delay).await;
-    }
 }
 
 #[cfg(test)]
@@ -166,7 +172,7 @@ mod tests {
     #[test]
     fn connections_share_each_direction() {
         let mut link = Link { shape: SHAPE, free_at: Default::default() };
-        let arrivals = [0, 0, 1].map(|direction| link.send(MonotonicTime(0), direction, 10_000).1);
+        let arrivals = [0, 0, 1].map(|direction| link.send(MonotonicTime(0), MonotonicTime(0), direction, 10_000).1);
         assert_eq!(arrivals, [30, 40, 30].map(MonotonicTime::from_millis));
     }
 

@@ -175,7 +175,7 @@ impl NodePoller {
             result = timeout(QUERY_TIMEOUT, send()) => result.ok()?,
             result = retry => result,
         };
-        let (response, sent) = result.inspect_err(|error| miss(is_refusal(error))).ok()?;
+        let (response, sent) = result.inspect_err(|error| miss(error.is_connection_refused())).ok()?;
         let mut state = self.state.lock();
         let target = state.targets.get_mut(address)?;
         // A response that a failed node held back says little about the link.
@@ -183,9 +183,4 @@ impl NodePoller {
         target.has_missed = false;
         Some((response, Exchange { sent_ms: self.run_time_ms(sent), received_ms: self.now_ms() }))
     }
-}
-
-/// Whether the node's computer is reachable, but nothing listens on the port.
-fn is_refusal(error: &NodeRequestError) -> bool {
-    matches!(error, NodeRequestError::Connection(cause) if cause.contains("refused"))
 }

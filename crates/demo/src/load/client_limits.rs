@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::timer::sleep_precisely_until;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::load_shape::LoadShape;
@@ -82,7 +83,7 @@ impl SharedClientLimits {
         // A timer for a time that has passed would limit a client to one request per millisecond.
         match intended.since(now()) {
             Duration::ZERO => tokio::task::yield_now().await,
-            remaining => tokio::time::sleep(remaining).await,
+            _ => sleep_precisely_until(intended).await,
         }
         let slot = self.wait_for_slot(start, intended).await?;
         let is_too_late =

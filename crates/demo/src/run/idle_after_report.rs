@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use image_cloud_base::time::now;
+use image_cloud_base::timer::Ticker;
 
 use crate::cluster::failure_scenario::RandomFailureScheduler;
 use crate::cluster::observer::PolledClusterState;
@@ -41,8 +42,7 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
         true => EventOutput::StatusLine { latest_event: String::new(), shown: String::new() },
         false => EventOutput::Log { next_state_line: STATE_LINE_INTERVAL },
     };
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = Ticker::new(POLL_INTERVAL);
     loop {
         ticks.tick().await;
         let events = observer.poll_lines(start_unix_ms).await;

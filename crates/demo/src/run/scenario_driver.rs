@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::timer::Ticker;
 use image_cloud_client::node_runner::StdinHandles;
 use image_cloud_client::{Cluster, SimulatedFailureTarget};
 
@@ -20,8 +21,7 @@ const STEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Polls the nodes indefinitely and prints their events above the progress bar.
 pub async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressDisplay, start_unix_ms: u64) {
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = Ticker::new(POLL_INTERVAL);
     loop {
         ticks.tick().await;
         observer.poll_lines(start_unix_ms).await.iter().for_each(|line| progress.println(line));
@@ -52,8 +52,7 @@ impl FailureScenarioDriver {
     /// Runs the scenario and updates the progress bar indefinitely. The caller drops the future when the clients
     /// finish.
     pub async fn drive(&mut self) {
-        let mut ticks = tokio::time::interval(STEP_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = Ticker::new(STEP_INTERVAL);
         let mut rate = RequestRateMeter::default();
         loop {
             ticks.tick().await;

@@ -116,6 +116,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
         None => ProgressDisplay::new(arguments.total(), bar),
     };
     let open_files = raise_open_file_limit();
+    image_cloud_base::timer::calibrate();
     let (images, mut notes) = load_or_generate_images(&options).await?;
     let verifies_seals = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
     if verifies_seals && !arguments.attach.is_empty() && options.cluster_key.is_none() {

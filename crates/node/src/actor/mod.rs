@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use actix::{Actor, AsyncContext, Context, Handler, Message};
+use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, SpawnHandle, WrapFuture};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::platform::process::TIMER_RESOLUTION;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
@@ -17,6 +17,7 @@ use image_cloud_base::protocol::status::{ClockSkew, NodeState, RaftRole};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::timer::sleep_until;
 use image_cloud_core::election::{self, RaftView};
 use image_cloud_core::membership::Membership;
 use image_cloud_core::node_lifecycle;
@@ -59,7 +60,7 @@ pub struct NodeActorComponents {
     pub raft: RaftNode,
     /// Number of image workers.
     pub workers: u32,
-    /// Tick interval.
+    /// Unused: `cores` schedules the ticks.
     pub tick: Duration,
     pub cores: NodeCore,
 }
@@ -73,6 +74,8 @@ pub struct NodeActor {
     /// Members whose clock skew has already been reported. Empty unless this node is the leader.
     skewed_clocks: Vec<ClockSkew>,
     started_at: MonotonicTime,
+    last_tick: MonotonicTime,
+    timer: Option<SpawnHandle>,
 }
 
 impl NodeActor {
@@ -80,7 +83,15 @@ impl NodeActor {
     pub fn new(components: NodeActorComponents) -> Self {
         let mut memberships = components.raft.memberships();
         memberships.mark_changed();
-        NodeActor { components, memberships, placements: 0, skewed_clocks: Vec::new(), started_at: time::now() }
+        NodeActor {
+            components,
+            memberships,
+            placements: 0,
+            skewed_clocks: Vec::new(),
+            started_at: time::now(),
+            last_tick: time::now(),
+            timer: None,
+        }
     }
 
     fn node_id(&self) -> NodeId {
@@ -90,7 +101,9 @@ impl NodeActor {
     fn tick(&mut self, context: &mut Context<Self>) {
         panic_if_requested("actor");
         let now = time::now();
-        self.components.desk.record_tick(now, self.components.tick.max(TIMER_RESOLUTION));
+        let planned =
+            self.components.cores.tick_due().unwrap_or(now).since(std::mem::replace(&mut self.last_tick, now));
+        self.components.desk.record_tick(now, planned + TIMER_RESOLUTION);
         let LoadSample { load, pressure, counters, report, .. } = self.components.desk.sample_load();
         let raft = &self.components.raft;
         let sample = NodeTickMeasurements {
@@ -124,7 +137,7 @@ impl NodeActor {
     }
 
     /// Publishes the current view, then executes and reports the effects in order.
-    fn perform(&mut self, effects: Vec<NodeCoreEffect>, context: &Context<Self>) {
+    fn perform(&mut self, effects: Vec<NodeCoreEffect>, context: &mut Context<Self>) {
         // A suspicion may have cleared the coordinator, but its event must name the previous one.
         let previous_coordinator = self.components.shared.view().coordinator;
         self.publish_view();
@@ -133,6 +146,13 @@ impl NodeActor {
             self.report(effect, previous_coordinator);
         }
         self.record_election(context);
+        if let Some(due) = self.components.cores.schedule_tick(time::now()) {
+            let timer = sleep_until(due).into_actor(self).map(|(), actor, context| {
+                actor.timer = None;
+                actor.tick(context);
+            });
+            self.timer.replace(context.spawn(timer)).map(|previous| context.cancel_future(previous));
+        }
     }
 
     /// Proposes the next record of the election history, if one is due.
@@ -179,7 +199,7 @@ impl Actor for NodeActor {
         }
         // Tick immediately, so that the local load is known before the first message arrives.
         self.tick(context);
-        context.run_interval(self.components.tick, Self::tick);
+
         let actor = context.address();
         spawn(async move {
             loop {

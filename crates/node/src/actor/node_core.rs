@@ -5,6 +5,7 @@
 
 mod election_history;
 mod peers;
+mod tick_schedule;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -44,6 +45,9 @@ pub struct NodeCore {
     watched: BTreeMap<NodeId, Option<MemberId>>,
     /// The latest confirmed coordinator, even if it is suspected.
     last_coordinator: Option<NodeId>,
+    schedule: tick_schedule::TickSchedule,
+    /// The state that the last tick reported to the election.
+    ticked_state: NodeState,
 }
 
 /// Settings for all state machines.
@@ -96,6 +100,8 @@ pub struct NodeTickMeasurements {
 impl NodeCore {
     pub fn new(now: MonotonicTime, seed: u64, settings: NodeCoreSettings) -> NodeCore {
         NodeCore {
+            schedule: tick_schedule::TickSchedule::new(settings.liveness.tick),
+            ticked_state: NodeState::Recovering,
             peers: KnownPeers::new(settings.election.me.node, settings.configured),
             election: Election::new(settings.election, seed),
             liveness: FailureDetector::new(settings.liveness),
@@ -152,6 +158,27 @@ impl NodeCore {
         effects
     }
 
+    /// Lets a settled node tick only when it sends a heartbeat, at `phase` after each multiple of `interval`.
+    pub fn with_heartbeat_timer(mut self, interval: Duration, phase: Duration) -> NodeCore {
+        self.schedule.follow_heartbeats(interval, phase);
+        self
+    }
+
+    /// Returns the time of the next tick, if the caller must set its timer or bring it forward. Call it after every input.
+    pub fn schedule_tick(&mut self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let is_in_transition =
+            self.ticked_state != self.recovery.state_for_elections() || self.election.is_changing_coordinator(now);
+        let suspicion = self.liveness.deadline(now).filter(|_| !self.has_failed());
+        let deadlines =
+            [is_in_transition.then_some(now), suspicion, self.failures.deadline(), self.recovery.deadline(now)];
+        self.schedule.update(now, deadlines.into_iter().flatten().min()).inspect(|due| self.liveness.expect_tick(*due))
+    }
+
+    /// Returns the last result of [`schedule_tick`](Self::schedule_tick), until that tick has run.
+    pub fn tick_due(&self) -> Option<MonotonicTime> {
+        self.schedule.due
+    }
+
     /// Advances timers and feeds in the latest measurements.
     pub fn tick(&mut self, now: MonotonicTime, sample: NodeTickMeasurements) -> Vec<NodeCoreEffect> {
         let NodeTickMeasurements {
@@ -164,6 +191,7 @@ impl NodeCore {
             unconfirmed,
             round_trip,
         } = sample;
+        self.schedule.record_tick(now);
         let mut effects = self.step(now, failure_injection::FailureInjectorInput::Tick);
         let (node, state) = (self.peers.me(), self.recovery.state());
         self.placement.step(
@@ -177,6 +205,7 @@ impl NodeCore {
             self.dispatch(now, failure_detector::FailureDetectorInput::Tick, &mut effects);
         }
         let state = self.recovery.state_for_elections();
+        self.ticked_state = state;
         for input in [
             election::ElectionInput::Own { load, state },
             election::ElectionInput::Disk { waits: disk_waits },

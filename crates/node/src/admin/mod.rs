@@ -9,5 +9,6 @@ pub mod reset;
 pub mod restore;
 pub mod restore_error;
 pub mod restore_images;
+pub mod start_over;
 
 pub use error::NodeError;

@@ -37,7 +37,7 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
     }
     directory.delete()?;
     let next_steps = match JoinedNode::exists(config) {
-        true => format!("To rejoin, run: cloud-node join --replace {id}\nTo start over, run: cloud-node reset all"),
+        true => format!("To rejoin, run: cloud-node join --replace {id}\nIf it was removed, omit --replace."),
         false => format!(
             "To rejoin, start it while the other nodes are running, then run: client members replace {id} {address}\n\
              If it was removed from the cluster, start it with --join and run: client members add {id} {address}\n\
@@ -116,7 +116,7 @@ fn describe_blobs_left(config: &ClusterConfig) -> String {
 }
 
 /// Returns the number and total size of the blobs in a directory and its subdirectories.
-fn measure_blobs(directory: &Path) -> (u64, u64) {
+pub(super) fn measure_blobs(directory: &Path) -> (u64, u64) {
     let measure = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => measure_blobs(&entry.path()),
         Ok(metadata) if entry.file_name().to_string_lossy().parse::<FileHash>().is_ok() => (1, metadata.len()),

@@ -8,28 +8,33 @@ use image_cloud_base::config::ConfigError;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::platform::net;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::timer::Ticker;
 
+use super::discovery::CONTACT_WINDOW;
 use super::own_address::network_host;
 use crate::admin::NodeError;
 use crate::services::MembershipService;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Backoff after the leader has declined every move, e.g. because a member has two host names.
 const DECLINED_DELAY: Duration = Duration::from_secs(5);
 
 /// `via` lists hosts at which to look for peers until this node is back in the cluster.
 pub async fn track_address_changes(members: MembershipService, mut via: Vec<IpAddr>) {
     let (shared, memberships) = (&members.ledger.shared, members.ledger.raft.memberships());
+    let mut ticker = Ticker::new(CHECK_INTERVAL);
     loop {
         let recorded = memberships.borrow().places.get(&shared.member).map(|recorded| recorded.peer.clone());
         let previous = recorded.filter(|recorded| *recorded != shared.place.peer);
-        if previous.is_none() && shared.view().coordinator.is_some() {
+        // After a restart, the coordinator is known from the log before any contact.
+        let is_heard = |node| shared.reachable_members(CONTACT_WINDOW).iter().any(|member| member.node == node);
+        if previous.is_none() && shared.view().coordinator.is_some_and(|coordinator| is_heard(coordinator.node)) {
             via.clear();
         }
         // After a swap, a peer has this node's previous address. A peer on this computer has its new one.
         let own_hosts = previous.iter().flat_map(|previous| [previous, &shared.place.peer]).filter_map(network_host);
         members.links.set_search_hosts(via.iter().copied().chain(own_hosts).collect());
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        ticker.tick().await;
 
         let report = async |(member, advertised): (MemberId, MemberAddresses)| {
             let result = members.report_move(member, advertised).await;
@@ -46,8 +51,9 @@ pub async fn track_address_changes(members: MembershipService, mut via: Vec<IpAd
 /// address.
 pub async fn wait_for_original(members: &MembershipService) -> NodeError {
     let (shared, memberships) = (&members.ledger.shared, members.ledger.raft.memberships());
+    let mut ticker = Ticker::new(CHECK_INTERVAL);
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        ticker.tick().await;
         let recorded = memberships.borrow().places.get(&shared.member).cloned();
         // Any other address may lead to this process.
         let is_elsewhere = |recorded: &MemberAddresses| {

@@ -7,17 +7,19 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::time;
+use image_cloud_base::timer::Ticker;
+use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 
 use crate::jobs::LoadSample;
 use crate::panic_injection::panic_if_requested;
 use crate::services::Node;
 
 /// Sends a heartbeat to every peer once per `period`, until Raft stops.
-pub async fn send_heartbeats(node: Arc<Node>, period: Duration, workers: u32) {
+pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Duration, workers: u32) {
     let raft = &node.ledger.raft;
     let views = raft.views();
-    let mut interval = tokio::time::interval(period);
-    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut interval = Ticker::new(period);
+    let mut filter = HeartbeatFilter::new(period, suspicion);
     let mut version = ClusterVersion::OLDEST;
     for sequence in 1.. {
         interval.tick().await;
@@ -42,6 +44,9 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, workers: u32) {
             last_log,
             coordinator: view.coordinator,
         };
+        if !filter.admit(&heartbeat) {
+            continue;
+        }
         // The cluster version never decreases, so the replicated state need not be locked again once it is reached.
         if version < ClusterVersion::HEARTBEAT_ACKS {
             version = raft.cluster_version();

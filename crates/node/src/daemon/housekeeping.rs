@@ -19,6 +19,7 @@ use image_cloud_base::protocol::status::{NodeHealthWarning, NodeResources, Resou
 use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{format_utc, now, unix_millis};
+use image_cloud_base::timer::Ticker;
 use log::LevelFilter;
 
 use super::options::NodeOptions;
@@ -79,13 +80,13 @@ pub async fn run_housekeeping(
     mut reloader: CertificateReloader,
 ) {
     let mut sighup = if stdin().is_terminal() { None } else { Signal::listen(SignalKind::Hangup).ok() };
-    let mut interval = tokio::time::interval(HEALTH_CHECK_INTERVAL);
+    let mut interval = Ticker::new(HEALTH_CHECK_INTERVAL);
     // All file access runs on the blocking pool, because this task shares its thread with Raft.
     let (mut last_reload, secrets) = (now(), options.config.secrets_directory());
     let auto_renews = spawn_blocking(move || has_ca_key(&secrets)).await.unwrap_or_default();
     loop {
         let got_sighup = tokio::select! {
-            _ = interval.tick() => false,
+            () = interval.tick() => false,
             Some(()) = async { sighup.as_mut()?.recv().await; Some(()) } => true,
         };
         if got_sighup {

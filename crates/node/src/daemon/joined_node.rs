@@ -9,6 +9,7 @@ use image_cloud_core::membership::Membership;
 use tokio::sync::watch;
 
 use super::options::NodeOptions;
+use crate::admin::NodeError;
 
 /// Saves each membership, until Raft stops.
 pub async fn save_memberships(options: NodeOptions, member: MemberId, mut memberships: watch::Receiver<Membership>) {
@@ -21,6 +22,13 @@ pub async fn save_memberships(options: NodeOptions, member: MemberId, mut member
             return;
         }
     }
+}
+
+/// Makes later starts use the address in `options`.
+pub fn prefer_current_address(options: &NodeOptions) -> Result<(), NodeError> {
+    let Some(mut joined) = JoinedNode::load(&options.config)? else { return Ok(()) };
+    joined.preferred = options.config.node(options.id)?.clone();
+    Ok(joined.save(&SecretDirectory::open(&options.config.secrets_directory())?)?)
 }
 
 fn save(options: &NodeOptions, member: MemberId, membership: &Membership) -> Result<(), String> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::time::now;
+use image_cloud_base::timer::Ticker;
 use image_cloud_core::member_presence::{MemberPresenceView, NodeAbsenceTracker, PRESENCE_WINDOW};
 
 use crate::services::Node;
@@ -15,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Reports presence changes while the node is active.
 pub async fn report_presence(node: Arc<Node>) {
     let shared = &node.shared;
-    let mut interval = tokio::time::interval(POLL_INTERVAL);
+    let mut interval = Ticker::new(POLL_INTERVAL);
     let mut presence = NodeAbsenceTracker::default();
     loop {
         interval.tick().await;

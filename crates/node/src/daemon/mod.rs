@@ -4,6 +4,7 @@
 mod address_changes;
 mod bind_policy;
 mod data_loss;
+mod discovery;
 mod fd_limit;
 mod heartbeats;
 mod housekeeping;

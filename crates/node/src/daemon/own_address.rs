@@ -30,7 +30,10 @@ pub struct RoamingOptions {
 /// Chooses the address of a node that follows its computer.
 #[derive(Clone, Debug)]
 pub(super) struct AddressChooser {
-    configured: IpAddr,
+    /// The address that the node uses whenever its computer has it.
+    pub configured: IpAddr,
+    /// Whether the node tries its computer's other addresses (`discovery.rs`).
+    pub is_discoverable: bool,
     /// The hosts of the other nodes, as known at startup.
     peers: Vec<IpAddr>,
 }
@@ -45,7 +48,12 @@ impl AddressChooser {
             network_host(&node.peer_address()) == Some(configured) && options.config.http.tls != HttpTlsMode::Never;
         let nodes = joined.map_or(&options.config.nodes, |joined| &joined.nodes);
         let peers = roaming.via.iter().copied().chain(nodes.iter().filter_map(|node| network_host(&node.http)));
-        (roaming.follows_computer && can_move).then(|| AddressChooser { configured, peers: peers.collect() })
+        let is_discoverable = joined.is_some_and(|joined| !joined.has_one_address);
+        (roaming.follows_computer && can_move).then(|| AddressChooser {
+            configured,
+            is_discoverable,
+            peers: peers.collect(),
+        })
     }
 
     /// Returns the best address at the moment, or `None` if the computer is offline. The `current` one is kept as long as

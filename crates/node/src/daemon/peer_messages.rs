@@ -1,8 +1,10 @@
 //! Dispatches peer messages to the actor. Raft RPCs bypass the actor's mailbox and go directly to Raft.
 
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
@@ -15,24 +17,49 @@ use crate::actor::{
     DetailedHeartbeatReceived, ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed,
 };
 use crate::services::Node;
-use crate::transport::listener::PeerMessageHandler;
+use crate::transport::FailureGate;
+use crate::transport::listener::{self, PeerListenerConfig, PeerMessageHandler};
 
-pub struct InboundPeerHandler(pub Arc<Node>);
+/// Serves the node protocol for a node.
+#[derive(Clone)]
+pub struct PeerServer {
+    pub node: Arc<Node>,
+    pub config: PeerListenerConfig,
+    pub gate: FailureGate,
+}
+
+impl PeerServer {
+    /// Returns the task that accepts connections. `other_host` is the socket's address, unless that is the node's own.
+    pub fn serve(&self, socket: TcpListener, other_host: Option<IpAddr>) -> io::Result<BoxFuture<'static, ()>> {
+        socket.set_nonblocking(true)?;
+        let PeerServer { node, config, gate } = self.clone();
+        let (faults, handler) = (node.faults.clone(), Arc::new(InboundPeerHandler { node, other_host }));
+        Ok(Box::pin(listener::serve(tokio::net::TcpListener::from_std(socket)?, config, gate, faults, handler)))
+    }
+}
+
+struct InboundPeerHandler {
+    node: Arc<Node>,
+    other_host: Option<IpAddr>,
+}
 
 impl InboundPeerHandler {
     /// Logs a message dropped because the actor's mailbox is full. Dropping is safe: senders already retry to tolerate
     /// network loss.
     fn log_dropped(&self, description: &str) {
-        log::warn!("node {}: overloaded, dropped {description}", self.0.shared.node());
+        log::warn!("node {}: overloaded, dropped {description}", self.node.shared.node());
     }
 
     fn receive_heartbeat(&self, heartbeat: Heartbeat, report: Option<LoadReport>, acks: Option<HeartbeatAcks>) {
-        self.0.membership.links.record_heartbeat(heartbeat.member);
+        if self.other_host.is_some() {
+            self.node.shared.reachability.reached_at.send_replace(self.other_host);
+        }
+        self.node.membership.links.record_heartbeat(heartbeat.member);
         if let Some(bytes) = report.and_then(|report| report.disk_headroom_bytes) {
-            self.0.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
+            self.node.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
         }
         let heartbeat = HeartbeatReceived { heartbeat, at: time::now() };
-        if self.0.actor.try_send(DetailedHeartbeatReceived { heartbeat, report, acks }).is_err() {
+        if self.node.actor.try_send(DetailedHeartbeatReceived { heartbeat, report, acks }).is_err() {
             self.log_dropped("a heartbeat");
         }
     }
@@ -52,23 +79,23 @@ impl PeerMessageHandler for InboundPeerHandler {
     }
 
     fn connected(&self, member: MemberId, source: IpAddr) {
-        self.0.membership.links.record_source(member, source);
+        self.node.membership.links.record_source(member, source);
     }
 
     fn closed(&self, member: MemberId) {
-        if self.0.actor.try_send(PeerConnectionClosed(member)).is_err() {
+        if self.node.actor.try_send(PeerConnectionClosed(member)).is_err() {
             self.log_dropped("a disconnect notification");
         }
     }
 
     fn election(&self, from: MemberId, message: ElectionMessage) {
-        if self.0.actor.try_send(ElectionMessageReceived { from, message }).is_err() {
+        if self.node.actor.try_send(ElectionMessageReceived { from, message }).is_err() {
             self.log_dropped("an election message");
         }
     }
 
     async fn state_sync(&self, request: StateSync) -> StateSyncResponse {
-        match self.0.actor.send(GetSyncState(request)).await {
+        match self.node.actor.send(GetSyncState(request)).await {
             Ok(response) => response,
             // The node is stopping. Send no response and let the peer time out.
             Err(_) => std::future::pending().await,
@@ -76,14 +103,14 @@ impl PeerMessageHandler for InboundPeerHandler {
     }
 
     async fn change(&self, request: Vec<u8>) -> Vec<u8> {
-        self.0.membership.clone().handle_forwarded_change(&request).await
+        self.node.membership.clone().handle_forwarded_change(&request).await
     }
 
     async fn raft(&self, from: MemberId, request: Vec<u8>) -> Vec<u8> {
-        self.0.ledger.raft.receive(from, request).await
+        self.node.ledger.raft.receive(from, request).await
     }
 
     async fn kept(&self, from: MemberId, request: BlobRequest) -> BlobResponse {
-        self.0.kept.handle_request(from, request).await
+        self.node.kept.handle_request(from, request).await
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::status::RaftRole;
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::timer::Ticker;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_core::election::RaftView;
 
@@ -20,7 +21,7 @@ const MAX_LOG_INTERVAL: Duration = Duration::from_secs(600);
 /// Logs the Raft status until Raft stops.
 pub async fn log_progress(local_member: MemberId, raft: RaftNode) {
     let views = raft.views();
-    let mut interval = tokio::time::interval(POLL_INTERVAL);
+    let mut interval = Ticker::new(POLL_INTERVAL);
     let mut last_line = String::new();
     let mut last_logged: Option<(_, MonotonicTime, Duration)> = None;
     while views.has_changed().is_ok() {

@@ -26,6 +26,8 @@ pub enum NodeRunOutcome {
     Stopped,
     /// The node continues at this address, in standby if it has that state.
     Moved(IpAddr, Option<Arc<StandbyState>>),
+    /// The node continues at this address, and prefers it from now on.
+    Reached(IpAddr),
     /// The node leaves standby, and keeps this listener.
     Restart(TcpListener),
     /// The node enters standby and keeps serving HTTP on this listener.

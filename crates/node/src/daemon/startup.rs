@@ -19,7 +19,7 @@ use super::settings::image_limits;
 use super::shutdown::ParentProcess;
 use super::standby::NodeRunOutcome;
 use super::wiring::{NodeListeners, ProcessContext, internal_error, run_member};
-use super::{bind_policy, fd_limit, lan, set_log_level, standby};
+use super::{bind_policy, fd_limit, joined_node, lan, set_log_level, standby};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
 use crate::http;
@@ -58,12 +58,12 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     set_log_level(options.config.log_level.map(log::LevelFilter::from));
     image_cloud_base::config::secrets::disable_core_dumps();
     let bucket = options.config.blob_bucket()?.as_ref().map(Bucket::connect).transpose()?;
-    let chooser = AddressChooser::new(&options, roaming, joined.as_ref());
+    let mut chooser = AddressChooser::new(&options, roaming, joined.as_ref());
     let data_path = options.config.node_directory(options.id);
     let parent = options.exit_with_parent.then(ParentProcess::listen);
     // Moves to `host`, or to the best address. Returns `false` if the process must exit while the computer is offline.
-    let relocate = |options: &mut NodeOptions, host: Option<IpAddr>| {
-        let Some(chooser) = &chooser else { return Ok::<_, NodeError>(true) };
+    let relocate = |options: &mut NodeOptions, chooser: Option<&AddressChooser>, host: Option<IpAddr>| {
+        let Some(chooser) = chooser else { return Ok::<_, NodeError>(true) };
         let host = match host.filter(|host| net::is_local(*host)).or_else(|| chooser.choose(None, &[])) {
             None => run_in_system(chooser.clone().wait_for_network(options.id, parent.clone()))?,
             host => host,
@@ -71,7 +71,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
         Ok(host.map(|host| move_to(options, host)).is_some())
     };
     // On the first start, a configured address that this computer lacks is a mistake.
-    if (joined.is_some() || data_path.exists()) && !relocate(&mut options, None)? {
+    if (joined.is_some() || data_path.exists()) && !relocate(&mut options, chooser.as_ref(), None)? {
         return Ok(());
     }
     let (mut http_socket, mut peer_socket) = (bind_http_socket(&options)?, bind_peer_socket(&options)?);
@@ -115,8 +115,14 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
                     let (http, parent, chooser) = (http.clone(), parent.clone(), chooser.clone());
                     outcome = run_in_system(standby::wait_for_restart(standby, http, socket, parent, chooser))?;
                 }
+                NodeRunOutcome::Reached(host) => {
+                    chooser.iter_mut().for_each(|chooser| chooser.configured = host);
+                    move_to(&mut options, host);
+                    joined_node::prefer_current_address(&options)?;
+                    outcome = NodeRunOutcome::Moved(host, None);
+                }
                 NodeRunOutcome::Moved(host, standby) => {
-                    if !relocate(&mut options, Some(host))? {
+                    if !relocate(&mut options, chooser.as_ref(), Some(host))? {
                         return Ok(());
                     }
                     let socket = bind_http_socket(&options)?;

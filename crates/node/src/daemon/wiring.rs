@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use actix::Actor;
 use futures::FutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, OptionFuture, join_all};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
@@ -19,11 +19,12 @@ use rand::rngs::SmallRng;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 
+use super::discovery::Discovery;
 use super::housekeeping::{self, CertificateReloader};
 use super::network::NodeNetworkStack;
 use super::options::NodeOptions;
 use super::own_address::{AddressChooser, network_host};
-use super::peer_messages::InboundPeerHandler;
+use super::peer_messages::PeerServer;
 use super::settings::{
     MIB, election_settings, failure_settings, http_threads, liveness_settings, recovery_settings, worker_count,
 };
@@ -47,7 +48,7 @@ use crate::services::{
 use crate::state::SharedNodeState;
 use crate::state::quorum::NO_QUORUM_TIMEOUT;
 use crate::supervisor::{Supervisor, essential};
-use crate::transport::listener::{self, PeerListenerConfig};
+use crate::transport::listener::PeerListenerConfig;
 use crate::transport::{NodeTlsConfig, OwnMembershipStatus};
 
 /// Process state that outlives standby periods.
@@ -108,7 +109,11 @@ pub async fn run_member(
 
     let network = NodeNetworkStack::open(&process.options, &process.directory, &tls).await?;
     let node = Arc::new(start_node(&process, &network, worker_context, &http_socket)?);
-    let tasks = start_tasks(&process, &network, &node, peer_socket, tls, reloader)?;
+    let peer_server = peer_server(&network, &node, tls);
+    let peer_listener = peer_server.serve(peer_socket, None).map_err(NodeError::system)?;
+    let tasks = start_tasks(&process, &network, &node, peer_listener, reloader);
+    let is_discoverable = process.chooser.as_ref().is_some_and(|chooser| chooser.is_discoverable);
+    let mut discovery = is_discoverable.then(|| Discovery::new(node.clone(), &http, peer_server));
     let listeners = iter::once(HttpListener { listener: http_socket, settings: http }).chain(lan).collect();
     let mut servers = http::serve(listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
     servers.extend(share_link_listener::serve(&node, &process.options.config)?);
@@ -119,10 +124,11 @@ pub async fn run_member(
         biased;
         reason = supervisor.wait_for_failure() => Err(internal_error(&reason)),
         fault = wait_for_raft_fault(&network.raft) => Err(fault.into()),
-        outcome = run_until_stopped(&process, &node, &mut signals, standby_socket) => outcome,
+        outcome = run_until_stopped(&process, &node, &mut signals, standby_socket, discovery.as_mut()) => outcome,
     };
     // Stop the peer listener and heartbeats first, so that peers detect the shutdown immediately.
     tasks.iter().for_each(JoinHandle::abort);
+    OptionFuture::from(discovery.map(Discovery::close)).await;
     join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
     network.raft.shutdown().await;
     if signals.next().now_or_never().is_some() {
@@ -186,7 +192,8 @@ fn start_node(
         raft: raft.as_ref().clone(),
         workers,
         tick: Duration::from_millis(config.election.tick_ms),
-        cores: NodeCore::new(time::now(), *seed, core_settings),
+        cores: NodeCore::new(time::now(), *seed, core_settings)
+            .with_heartbeat_timer(Duration::from_millis(config.election.heartbeat_ms), Duration::ZERO),
     };
     let actor = NodeActor::new(dependencies).start();
 
@@ -235,21 +242,11 @@ fn start_node(
     })
 }
 
-/// Spawns the background tasks, such as the peer listener and the heartbeat sender. The node stops if one ends.
-fn start_tasks(
-    process: &ProcessContext,
-    network: &NodeNetworkStack,
-    node: &Arc<Node>,
-    peer_socket: TcpListener,
-    tls: NodeTlsConfig,
-    reloader: CertificateReloader,
-) -> Result<Vec<JoinHandle<()>>, NodeError> {
-    let NodeOptions { config, place, .. } = &process.options;
-    let NodeNetworkStack { configured, gate, faults, peers, weak_raft: logs, raft } = network;
-    let local_member = process.directory.member();
-    let listener_settings = PeerListenerConfig {
-        me: local_member,
-        place: place.clone(),
+fn peer_server(network: &NodeNetworkStack, node: &Arc<Node>, tls: NodeTlsConfig) -> PeerServer {
+    let NodeNetworkStack { configured, gate, peers, weak_raft: logs, raft, .. } = network;
+    let config = PeerListenerConfig {
+        me: node.shared.member,
+        place: node.shared.place.clone(),
         nodes: configured.iter().map(|node| node.id).collect(),
         membership: raft.memberships(),
         own_status: peers.membership_status(),
@@ -258,17 +255,28 @@ fn start_tasks(
         greeting_timeout: Duration::from_secs(1),
         tls,
     };
-    peer_socket.set_nonblocking(true).map_err(NodeError::system)?;
-    let peer_socket = tokio::net::TcpListener::from_std(peer_socket).map_err(NodeError::system)?;
-    let handler = Arc::new(InboundPeerHandler(node.clone()));
-    let heartbeat_interval = Duration::from_millis(config.election.heartbeat_ms);
+    PeerServer { node: node.clone(), config, gate: gate.clone() }
+}
+
+/// Spawns the background tasks, such as the peer listener and the heartbeat sender. The node stops if one ends.
+fn start_tasks(
+    process: &ProcessContext,
+    network: &NodeNetworkStack,
+    node: &Arc<Node>,
+    peer_listener: BoxFuture<'static, ()>,
+    reloader: CertificateReloader,
+) -> Vec<JoinHandle<()>> {
+    let (config, raft) = (&process.options.config, &network.raft);
+    let local_member = process.directory.member();
+
+    let [interval, suspicion] = [config.election.heartbeat_ms, config.election.suspicion_ms].map(Duration::from_millis);
     let (directory, blobs, keys) = (&process.directory, node.kept.clone(), node.kept.clone());
-    let peer_listener = listener::serve(peer_socket, listener_settings, gate.clone(), faults.clone(), handler);
-    let heartbeats = heartbeats::send_heartbeats(node.clone(), heartbeat_interval, worker_count(config));
+
+    let heartbeats = heartbeats::send_heartbeats(node.clone(), interval, suspicion, worker_count(config));
     let version = persist_cluster_version::persist_cluster_version(directory.clone(), raft.as_ref().clone());
     let chores = housekeeping::run_housekeeping(process.options.clone(), directory.clone(), node.clone(), reloader);
     let tasks = [
-        ("peer listener", peer_listener.boxed()),
+        ("peer listener", peer_listener),
         ("heartbeat", heartbeats.boxed()),
         ("status log", raft_status_log::log_progress(local_member, raft.as_ref().clone()).boxed()),
         ("member event", member_events::report_presence(node.clone()).boxed()),
@@ -285,7 +293,7 @@ fn start_tasks(
         ("key sync", async move { keys.run_key_sync_loop().await }.boxed()),
         ("housekeeping", chores.boxed()),
     ];
-    Ok(tasks.into_iter().map(|(name, task)| spawn_essential(name, task, raft)).collect())
+    tasks.into_iter().map(|(name, task)| spawn_essential(name, task, raft)).collect()
 }
 
 /// Spawns a task that may end only after Raft has stopped. Raft reports its own faults, and a node with stale data runs
@@ -306,6 +314,7 @@ async fn run_until_stopped(
     node: &Node,
     signals: &mut ShutdownSignalListener,
     standby_socket: TcpListener,
+    discovery: Option<&mut Discovery>,
 ) -> Result<NodeRunOutcome, NodeError> {
     let ProcessContext { options: NodeOptions { id, config, .. }, directory, parent, .. } = process;
     let end_simulated_failure = async || {
@@ -322,6 +331,10 @@ async fn run_until_stopped(
         Some(host) = address_change => {
             log::info!("node {id}: this computer's address changed to {host}, restarting there");
             return Ok(NodeRunOutcome::Moved(host, None));
+        }
+        Some(host) = OptionFuture::from(discovery.map(Discovery::run)) => {
+            log::info!("node {id}: another computer reaches this one only at {host}, restarting there");
+            return Ok(NodeRunOutcome::Reached(host));
         }
         never = data_loss::stop_if_data_is_stale(directory, node) => match never {},
         never = data_loss::monitor_quorum_loss(node) => match never {},

@@ -1,10 +1,13 @@
 //! Join code endpoints.
 
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::config::secrets::has_ca_key;
 use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES, NODE_FILES};
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::join::{
     JoinCode, JoinCodeRequest, JoinCodeResponse, JoinRequest, JoinResponse, MAX_CODE_TTL_MS, route,
@@ -20,6 +23,7 @@ use super::error::ApiError;
 use super::lan_addresses;
 use super::openapi_errors::{InvitationErrors, JoinErrors};
 use crate::services::Node;
+use crate::transport::lan_addresses::plausible_addresses;
 
 /// Minimum interval between checks of codes that this node does not know.
 const GUESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -68,6 +72,11 @@ pub async fn create_code(
     }
     // A code lists only the first few nodes, and this one is known to be running.
     nodes.sort_by_key(|address| *address != node.shared.place.http);
+    if node.shared.reachability.is_discoverable.load(Ordering::Relaxed) {
+        let (hosts, own) = (spawn_blocking(plausible_addresses).await.unwrap_or_default(), node.shared.address);
+        let others = hosts.into_iter().filter(|host| *host != own.ip());
+        nodes.extend(others.map(|host| HostAndPort::from(SocketAddr::new(host, own.port()))));
+    }
     // The caller was admitted with a cached token. If that has been replaced, its code must not yield the new one.
     let token = access.token.reload();
     access.check(&http_request, RequiredAuth::Token)?;
@@ -121,7 +130,10 @@ pub async fn join(
     };
     // This check needs no quorum.
     check_token()?;
-    node.ledger.read_barrier().await?;
+    node.ledger.read_barrier().await.map_err(|mut problem| {
+        problem.detail += "; hint: start the stopped nodes with `cloud-node N` on their computers, and try again";
+        problem
+    })?;
     if !node.is_join_secret(&secret) {
         let cause = if until <= node.rights.date() { "has expired" } else { "was revoked or replaced by a newer one" };
         let detail = format!("the join code {cause}; hint: run `cloud-node code` on a server for a new one");
@@ -148,5 +160,8 @@ pub async fn join(
     let members = node.membership.list().await?.members;
     let what = id.map_or_else(|| "join code used".to_owned(), |id| format!("secrets for node {id} fetched"));
     node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: peer_ip(&request) });
+    if let Some(source) = request.peer_addr() {
+        node.record_join_address(source.ip(), request.app_config().local_addr().ip());
+    }
     Ok(HttpResponse::Ok().json(JoinResponse { node: id, secrets, members }))
 }

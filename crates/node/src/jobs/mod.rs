@@ -1,5 +1,6 @@
 //! Image jobs on a node: the queue and the worker threads.
 
+mod buffers;
 mod queue;
 mod queue_state;
 mod workers;

@@ -1,19 +1,23 @@
 //! Image workers. They run on dedicated low-priority threads, so that image jobs never delay heartbeats or Raft.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use actix::{Actor, Addr, Handler, SyncArbiter, SyncContext};
+use actix::{Actor, Addr, Handler, SyncArbiter, SyncContext, System};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use bytes::Bytes;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::task::spawn_blocking;
+use image_cloud_base::timer::Ticker;
 use image_cloud_base::{thread_scheduling, time};
 use image_cloud_core::job_admission::CompletedJob;
 use image_cloud_image::{
     BufferPool, ClusterId, CoverImage, DataKey, ImageError, ImageNonce, ImageSizeLimits, ImageTask, SealKeys,
     SealOptions,
 };
+use parking_lot::Mutex;
 
+use super::buffers::{IDLE_TIMEOUT, SharedBuffers};
 use super::queue::QueuedImageJob;
 use crate::panic_injection::panic_if_requested;
 use crate::state::ClusterKeyFileCache;
@@ -35,18 +39,31 @@ pub struct WorkerContext {
 /// An actor that processes image jobs on its own thread.
 pub struct ImageWorker {
     worker_context: Arc<WorkerContext>,
-    scratch: BufferPool,
+    buffers: Arc<Mutex<SharedBuffers>>,
     supervisor: Supervisor,
 }
 
 /// Starts a pool of `count` workers. Their mailbox is unbounded, so the job queue limits its length.
 pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<ImageWorker> {
     let (worker_context, supervisor) = (Arc::clone(worker_context), Supervisor::current());
+    let buffers = Arc::default();
+    System::current().arbiter().spawn(free_idle_buffers(Arc::downgrade(&buffers)));
     SyncArbiter::start(count as usize, move || ImageWorker {
         worker_context: Arc::clone(&worker_context),
-        scratch: BufferPool::default(),
+        buffers: buffers.clone(),
         supervisor: supervisor.clone(),
     })
+}
+
+async fn free_idle_buffers(buffers: Weak<Mutex<SharedBuffers>>) {
+    let mut ticker = Ticker::new(IDLE_TIMEOUT);
+    while let Some(expired) = buffers.upgrade().map(|buffers| buffers.lock().expire(time::now())) {
+        if !expired.is_empty() {
+            // Unmapping hundreds of megabytes would delay the heartbeats on this thread.
+            let _ = spawn_blocking(|| drop(expired)).await;
+        }
+        ticker.tick().await;
+    }
 }
 
 impl Actor for ImageWorker {
@@ -67,16 +84,20 @@ impl Handler<QueuedImageJob> for ImageWorker {
 }
 
 impl ImageWorker {
-    fn run_job(&mut self, item: QueuedImageJob) -> Result<CompletedJob, ProblemDetails> {
+    fn run_job(&self, item: QueuedImageJob) -> Result<CompletedJob, ProblemDetails> {
         let QueuedImageJob { ticket: mut job_permit, work: task, image, permit } = item;
         panic_if_requested("image-worker");
         job_permit.start();
         let started = time::now();
         // If a decoder panics on a malicious file, only that request fails.
-        let result = isolate(|| self.process(&task, &image));
+        let result = isolate(|| {
+            let mut buffers = self.buffers.lock().take();
+            let result = self.process(&task, &image, &mut buffers);
+            self.buffers.lock().put(time::now(), buffers);
+            result
+        });
         drop(permit);
         let output = result.unwrap_or_else(|| {
-            self.scratch = BufferPool::default();
             Err(ProblemDetails::new(ProblemCode::BadImage, "cannot decode the file: it is corrupt or malicious"))
         })?;
         let remaining_delay = self.worker_context.simulated_delay.saturating_sub(time::now().since(started));
@@ -86,14 +107,13 @@ impl ImageWorker {
         Ok(job_permit.finish(Bytes::from(output), task, &image))
     }
 
-    fn process(&mut self, task: &ImageTask, file: &[u8]) -> Result<Vec<u8>, ProblemDetails> {
+    fn process(&self, task: &ImageTask, file: &[u8], buffers: &mut BufferPool) -> Result<Vec<u8>, ProblemDetails> {
         panic_if_requested("decoder");
         let worker_context = &self.worker_context;
         let image_error = |error: ImageError| error.problem();
         match task {
             ImageTask::Label { label, form } => {
-                image_cloud_image::label(file, label, &worker_context.limits, *form, &mut self.scratch)
-                    .map_err(image_error)
+                image_cloud_image::label(file, label, &worker_context.limits, *form, buffers).map_err(image_error)
             }
             ImageTask::Seal { form, name, terms } => {
                 let Some(cluster_id) = worker_context.cluster_id.get() else {
@@ -107,7 +127,7 @@ impl ImageWorker {
                     data_key: DataKey(random_bytes()?),
                 };
                 let options = SealOptions { cover: worker_context.cover.clone(), form: *form, terms: terms.clone() };
-                image_cloud_image::seal(file, name, &keys, &options, &worker_context.limits, &mut self.scratch)
+                image_cloud_image::seal(file, name, &keys, &options, &worker_context.limits, buffers)
                     .map_err(image_error)
             }
         }

@@ -11,6 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 pub(crate) use image_cloud_core::log_compaction::SnapshotThresholds;
 
 use image_cloud_base::time;
+use image_cloud_base::timer::Ticker;
 use image_cloud_core::log_compaction::{LogCompactionStats, SnapshotScheduler};
 
 use crate::raft::RaftConfig;
@@ -20,6 +21,8 @@ use crate::raft::types::{Tokio, log_position};
 
 /// Interval between log size checks. A log growing at 100 MiB/s overshoots its limit by at most 5 MiB.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between checks while the log does not change.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl From<&RaftConfig> for SnapshotThresholds {
     fn from(settings: &RaftConfig) -> Self {
@@ -51,8 +54,10 @@ pub(crate) async fn run_compaction(
     };
     let Some((stats, _)) = measure() else { return };
     let mut compaction = SnapshotScheduler::new(limits, time::now(), stats);
+    let (mut ticker, mut metrics) = (Ticker::new(CHECK_INTERVAL), group.raft().data_metrics());
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        let _ = tokio::time::timeout(IDLE_CHECK_INTERVAL, metrics.changed()).await;
+        ticker.tick().await;
         group.expire_partial_snapshot();
         let Some((stats, purged)) = measure() else { return };
         if compaction.step(time::now(), stats) && group.raft().trigger().snapshot().await.is_err() {

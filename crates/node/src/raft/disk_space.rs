@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -26,6 +26,8 @@ pub fn reserved_bytes(disk_bytes: u64) -> u64 {
 
 /// Interval between measurements. Writes that were admitted since the last one are deducted from it.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
+/// The further wait for the next measurement, unless the log is written.
+const IDLE_DELAY: Duration = Duration::from_millis(200);
 
 /// Monitors the free space on the disks that hold the members' logs.
 #[derive(Debug)]
@@ -33,22 +35,35 @@ pub struct DiskSpace {
     /// Free space above the reserve.
     spare_bytes: AtomicU64,
     peers: Mutex<PeerDiskHeadroom>,
+    sampler: OnceLock<thread::Thread>,
 }
 
 impl DiskSpace {
     /// Measures the disk of `directory` until the result is dropped. A stalled file system would block the measurement,
     /// so it has its own thread.
     pub fn monitor(directory: PathBuf) -> io::Result<Arc<DiskSpace>> {
-        let space = Arc::new(DiskSpace { spare_bytes: measure(&directory).into(), peers: Mutex::default() });
+        let space = Arc::new(DiskSpace {
+            spare_bytes: measure(&directory).into(),
+            peers: Mutex::default(),
+            sampler: OnceLock::new(),
+        });
         let (weak, supervisor) = (Arc::downgrade(&space), Supervisor::current());
         let sample = move || {
             while let Some(space) = weak.upgrade() {
                 space.spare_bytes.store(measure(&directory), Ordering::Relaxed);
                 thread::sleep(SAMPLE_INTERVAL);
+                thread::park_timeout(IDLE_DELAY);
             }
         };
-        thread::Builder::new().name("disk-space".to_owned()).spawn(move || supervisor.run_thread(sample))?;
+        let sampler =
+            thread::Builder::new().name("disk-space".to_owned()).spawn(move || supervisor.run_thread(sample))?;
+        space.sampler.get_or_init(|| sampler.thread().clone());
         Ok(space)
+    }
+
+    /// Requests a new measurement, because the log may grow.
+    pub fn refresh(&self) {
+        self.sampler.get().inspect(|sampler| sampler.unpark());
     }
 
     /// Returns how much the log can grow on this node. The next snapshot, of about `ledger_bytes`, is written before
@@ -64,6 +79,7 @@ impl DiskSpace {
 
     /// Whether this node, and with it a majority of `voters`, can write `bytes` without using reserved space.
     pub fn admit(&self, bytes: u64, ledger_bytes: u64, voters: &BTreeSet<MemberId>) -> bool {
+        self.refresh();
         let deduct = |spare: u64| (spare.saturating_sub(ledger_bytes) > bytes).then(|| spare - bytes);
         self.spare_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, deduct).is_ok()
             && self.peers.lock().admit(now(), voters, bytes)

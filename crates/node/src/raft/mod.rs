@@ -269,6 +269,7 @@ impl RaftNode {
 
     /// Handles a request that `caller` sent through its [`RaftTransport`].
     pub async fn receive(&self, caller: MemberId, request: Vec<u8>) -> Vec<u8> {
+        self.disk_space.refresh();
         self.group.receive(caller, request, |write| forward_to_leader::handle_forwarded_write(self, write)).await
     }
 

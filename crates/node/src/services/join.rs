@@ -12,10 +12,12 @@
 //! | a node ID | The ID is reserved for a joining node. |
 //! | a node ID and an address | That node has the reservation, and gets the same ID if it asks again. |
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{AdminToken, random_bytes};
-use image_cloud_base::id::NodeId;
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::invitation::{SECRET_BYTES, encode_secret};
@@ -79,11 +81,34 @@ impl Node {
         for invitation in [token_entry(&text, token), bound_entry(&text), code_entry(&text), entry(CURRENT_CODE)] {
             self.submit(UserAccountCommand::Invite { invitation, until }).await?;
         }
+        self.ledger.read_barrier().await?;
+        self.shared.reachability.has_new_code.notify_one();
         Ok((secret, until))
     }
 
     pub(crate) async fn revoke_join_code(&self) -> Result<(), ProblemDetails> {
         self.submit(UserAccountCommand::Invite { invitation: entry(CURRENT_CODE), until: UnixMillis(0) }).await
+    }
+
+    /// Whether any join code is valid, according to the local state.
+    pub(crate) fn has_join_code(&self) -> bool {
+        self.expiry(entry(CURRENT_CODE)).is_some_and(|until| until > self.rights.date())
+    }
+
+    /// Returns the other members whose recorded address does not belong to this computer.
+    pub(crate) fn remote_members(&self) -> Vec<MemberId> {
+        let mut members = self.ledger.raft.group().membership().places;
+        members.remove(&self.shared.member);
+        members.retain(|_, recorded| !recorded.peer.to_socket_addr().is_some_and(|peer| net::is_local(peer.ip())));
+        members.into_keys().collect()
+    }
+
+    /// Records that a computer at `source` has redeemed the code at `host`. The node moves there, unless a member on
+    /// another computer depends on its present address.
+    pub(crate) fn record_join_address(&self, source: IpAddr, host: IpAddr) {
+        if host != self.shared.address.ip() && !net::is_local(source) && self.remote_members().is_empty() {
+            self.shared.reachability.reached_at.send_replace(Some(host));
+        }
     }
 
     /// Whether this is the secret of the valid join code, according to the local state.

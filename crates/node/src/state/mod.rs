@@ -2,6 +2,7 @@
 
 mod cluster_keys;
 mod event_log;
+mod reachability;
 mod shared;
 
 pub mod quorum;

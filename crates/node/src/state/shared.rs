@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::event_log::EventLog;
+use super::reachability::Reachability;
 
 /// The node's state and its current coordinator. The actor publishes every change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +50,7 @@ pub struct SharedNodeState {
     last_heartbeats: Mutex<BTreeMap<MemberId, MonotonicTime>>,
     /// The acknowledgments for this node's next heartbeat.
     pub(crate) heartbeat_acks: Mutex<HeartbeatAcks>,
+    pub(crate) reachability: Reachability,
     /// Whether the state sync is incomplete. The node may accept jobs nevertheless.
     pub(crate) is_syncing: AtomicBool,
     last_auth_failure: Mutex<Option<MonotonicTime>>,
@@ -81,6 +83,7 @@ impl SharedNodeState {
             leaderless_since,
             last_heartbeats: Mutex::default(),
             heartbeat_acks: Mutex::default(),
+            reachability: Reachability::default(),
             is_syncing: AtomicBool::new(false),
             last_auth_failure: Mutex::default(),
             load_parts: Mutex::default(),

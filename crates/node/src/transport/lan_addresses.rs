@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use image_cloud_base::platform::net::{DefaultRoute, INTERNET_ADDRESS, default_route, route_source};
+use image_cloud_base::protocol::pasted_code::MAX_NODES;
 use sysinfo::Networks;
 
 struct NetworkInterface {
@@ -14,25 +15,80 @@ struct NetworkInterface {
 
 /// Returns this machine's private IPv4 addresses on the LAN. Empty if it is not on one.
 pub fn addresses() -> Vec<IpAddr> {
+    select_lan_addresses(interfaces(), &default_route())
+}
+
+fn interfaces() -> Vec<NetworkInterface> {
     let networks = Networks::new_with_refreshed_list();
     let interfaces = networks.iter().map(|(name, network)| NetworkInterface {
         name: name.clone(),
         has_mac_address: !network.mac_address().is_unspecified(),
         addresses: network.ip_networks().iter().map(|network| network.addr).collect(),
     });
-    select_lan_addresses(interfaces.collect(), &default_route())
+    interfaces.collect()
+}
+
+/// An IPv4 address of this machine. The order of the fields sorts the likeliest ones first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    link: LinkKind,
+    is_public: bool,
+    lacks_default_route: bool,
+    address: IpAddr,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LinkKind {
+    Physical,
+    Tunnel,
+    /// Probably leads only to containers or virtual machines, or nowhere. It remains while the machine is offline.
+    Internal,
+}
+
+fn rank(interfaces: Vec<NetworkInterface>, default: Option<IpAddr>) -> Vec<Candidate> {
+    let mut ranked = Vec::new();
+    for NetworkInterface { name, has_mac_address, addresses } in interfaces {
+        for address in addresses.into_iter().filter(|address| !address.is_loopback()) {
+            let IpAddr::V4(ip) = address else { continue };
+            let lacks_default_route = Some(address) != default;
+            // The address of a bridge ends in .1, but so does that of a hotspot's host.
+            let is_bridge = ip.octets()[3] == 1
+                && lacks_default_route
+                && !["wl", "en", "eth"].iter().any(|prefix| name.starts_with(prefix));
+            let link = match has_mac_address {
+                false => LinkKind::Tunnel,
+                true if is_bridge || ip.is_link_local() => LinkKind::Internal,
+                true => LinkKind::Physical,
+            };
+            // Mesh VPNs use the shared address space of RFC 6598.
+            let is_public = !ip.is_private() && !ip.is_link_local() && !matches!(ip.octets(), [100, 64..128, ..]);
+            ranked.push(Candidate { link, is_public, lacks_default_route, address });
+        }
+    }
+    ranked.sort();
+    ranked
+}
+
+/// Returns the addresses at which other computers may reach this machine, likeliest first. Public ones are included
+/// only if it is on no private network.
+pub fn plausible_addresses() -> Vec<IpAddr> {
+    select_plausible(&rank(interfaces(), route_source(INTERNET_ADDRESS)))
+}
+
+fn select_plausible(ranked: &[Candidate]) -> Vec<IpAddr> {
+    let has_private = ranked.iter().any(|candidate| !candidate.is_public && candidate.link != LinkKind::Internal);
+    let allowed = ranked.iter().filter(|candidate| !(has_private && candidate.is_public));
+    allowed.map(|candidate| candidate.address).take(MAX_NODES).collect()
 }
 
 /// Returns the address at which other computers, such as `peers`, most likely reach this machine. `None` if it is
 /// offline.
 pub fn address_toward(peers: &[IpAddr]) -> Option<IpAddr> {
-    let (default, lan) = (route_source(INTERNET_ADDRESS), addresses());
+    let default = route_source(INTERNET_ADDRESS);
     let mut sources = peers.iter().filter_map(|peer| route_source(*peer));
     let direct = sources.find(|source| Some(*source) != default && !source.is_loopback());
-    // The bridges of Docker and of virtual machines end in .1, and remain while the machine is offline.
-    let likeliest = lan.iter().copied().find(|ip| matches!(ip, IpAddr::V4(ip) if ip.octets()[3] != 1));
-    // The default route may lead into a VPN, but it is the only evidence on a network with public addresses.
-    direct.or(default.filter(|default| lan.contains(default))).or(likeliest).or(default)
+    let likeliest = || rank(interfaces(), default).into_iter().find(|candidate| candidate.link != LinkKind::Internal);
+    direct.or_else(|| Some(likeliest()?.address)).or(default)
 }
 
 /// Selects the private addresses of interfaces with a default route, because a home router is on the LAN. This excludes
@@ -66,13 +122,17 @@ mod tests {
         ("tun0", false, "10.8.0.2"),
     ];
 
-    fn select(interfaces: &[(&str, bool, &str)], route: &DefaultRoute) -> String {
+    fn parse(interfaces: &[(&str, bool, &str)]) -> Vec<NetworkInterface> {
         let interfaces = interfaces.iter().map(|&(name, has_mac_address, addresses)| NetworkInterface {
             name: name.to_owned(),
             has_mac_address,
             addresses: addresses.split(' ').map(|address| address.parse().unwrap()).collect(),
         });
-        let selected = select_lan_addresses(interfaces.collect(), route);
+        interfaces.collect()
+    }
+
+    fn select(interfaces: &[(&str, bool, &str)], route: &DefaultRoute) -> String {
+        let selected = select_lan_addresses(parse(interfaces), route);
         selected.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     }
 
@@ -84,6 +144,24 @@ mod tests {
         assert_eq!(all, "172.17.0.1 10.8.0.2 192.168.1.10", "without a default route, all interfaces apply");
         let public_host = [("docker0", true, "172.17.0.1"), ("wlan0", true, "203.0.113.9")];
         assert_eq!(select(&public_host, &wlan), "", "public addresses must be excluded");
+    }
+
+    #[test]
+    fn every_private_address_is_plausible_and_a_public_one_only_without_them() {
+        let all = [
+            ("wlan0", true, "10.42.0.1"),
+            ("eth0", true, "203.0.113.9"),
+            ("tun0", false, "100.99.0.2"),
+            ("docker0", true, "172.17.0.1"),
+        ];
+        for subset in 0..16 {
+            let present: Vec<_> = (0..4).filter(|bit| subset >> bit & 1 == 1).map(|bit| all[bit]).collect();
+            let expected = present.iter().filter(|(name, ..)| *name != "eth0" || subset & 0b101 == 0);
+            let expected: Vec<IpAddr> = expected.map(|(.., address)| address.parse().unwrap()).collect();
+            for default in [all[0].2, all[1].2, all[2].2, "none"] {
+                assert_eq!(select_plausible(&rank(parse(&present), default.parse().ok())), expected, "{default}");
+            }
+        }
     }
 
     #[test]

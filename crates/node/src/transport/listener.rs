@@ -347,6 +347,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         write_with_timeout(writer, &response, WRITE_TIMEOUT).await.map_err(PeerProtocolError::from)?;
         match rejection {
             None => Ok(Some(hello)),
+            // A node that has moved checks its own addresses.
+            Some(HandshakeRejection::SameNode { .. }) if hello.purpose == PeerTrafficClass::Admission => Ok(None),
             Some(rejection) => Err(ConnectionCloseReason::Rejected(rejection)),
         }
     }

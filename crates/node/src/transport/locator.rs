@@ -8,9 +8,14 @@ use futures::FutureExt;
 use futures::future::{join, select_ok};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerTrafficClass};
+use image_cloud_base::task::spawn_blocking;
+use image_cloud_base::time::now;
+use image_cloud_base::timer::sleep_until;
 
 use super::connector::{PeerDialContext, PeerEndpoint};
 use super::dial::{DialError, DialTarget};
+use super::lan_addresses::plausible_addresses;
+use super::peer_addresses::is_own_network_address;
 use super::{FailureGate, NetworkFaults};
 
 /// Interval between searches for an unreachable peer. It doubles after each unsuccessful one.
@@ -21,7 +26,10 @@ const MAX_SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) async fn run(dialer: PeerDialContext, peer: PeerEndpoint, gate: FailureGate, faults: NetworkFaults) {
     let mut interval = MIN_SEARCH_INTERVAL;
     loop {
-        let has_new_source = tokio::time::timeout(interval, peer.addresses.has_new_source.notified()).await.is_ok();
+        let has_new_source = tokio::select! {
+            () = peer.addresses.has_new_source.notified() => true,
+            () = sleep_until(now().next_multiple_of(interval)) => false,
+        };
         let is_needed = has_new_source || peer.dial_error.lock().is_some();
         // Before the first membership, only the configuration says where a node is.
         if !is_needed || peer.incarnation.get().is_none() || gate.is_closed() || faults.is_cut(peer.node) {
@@ -37,7 +45,12 @@ pub(crate) async fn run(dialer: PeerDialContext, peer: PeerEndpoint, gate: Failu
 
 /// Returns another address at which the peer responds, unless it still responds at the current one.
 async fn search(dialer: &PeerDialContext, peer: &PeerEndpoint) -> Option<HostAndPort> {
-    let alternatives = peer.addresses.alternatives(&dialer.search_hosts.lock());
+    let mut hosts = dialer.search_hosts.lock().clone();
+    // The source of a connection within one computer is its destination, which does not reveal the peer's address.
+    if peer.addresses.is_on_this_computer() {
+        hosts.extend(spawn_blocking(plausible_addresses).await.unwrap_or_default());
+    }
+    let alternatives = peer.addresses.alternatives(&hosts);
     if alternatives.is_empty() {
         return None;
     }
@@ -52,7 +65,10 @@ async fn search(dialer: &PeerDialContext, peer: &PeerEndpoint) -> Option<HostAnd
 async fn try_address(dialer: &PeerDialContext, peer: &PeerEndpoint, address: HostAndPort) -> Result<HostAndPort, ()> {
     let (incarnation, level) = (peer.incarnation.get().copied(), dialer.log_status.level());
     let target = DialTarget { node: peer.node, incarnation, address: address.clone(), level };
+    let is_local = address.to_socket_addr().is_some_and(|address| is_own_network_address(address.ip()));
     match dialer.connect(target, PeerTrafficClass::Admission, dialer.connect_timeout).await {
+        // A peer would move to one of its other addresses, although reaching it from the same computer proves nothing.
+        Ok(connection) if is_local && connection.introduction.place.peer != address => Err(()),
         Ok(_) => Ok(address),
         // The peer is there, and this node needs to receive its verdict.
         Err(DialError::Unwelcome {

@@ -3,9 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+
+pub fn is_own_network_address(host: IpAddr) -> bool {
+    !host.is_loopback() && net::is_local(host)
+}
 
 /// The address of a peer, and the others that it may have.
 #[derive(Debug)]
@@ -58,6 +63,11 @@ impl PeerAddresses {
         if self.source.lock().replace(source) != Some(source) {
             self.has_new_source.notify_one();
         }
+    }
+
+    /// Whether the peer has last connected from a network address of this computer.
+    pub fn is_on_this_computer(&self) -> bool {
+        self.source.lock().is_some_and(is_own_network_address)
     }
 
     /// Returns the addresses to try instead of the current one. A node that moves keeps its port.

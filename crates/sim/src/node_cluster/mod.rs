@@ -16,6 +16,7 @@ use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{BootstrapMode, ElectionSettings};
+use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
 use image_cloud_node::actor::executor;
 use image_cloud_node::actor::node_core::{
@@ -31,8 +32,7 @@ use self::host::SimHost;
 pub use crate::clock::now;
 use crate::raft_cluster::{SimMessageBody, SimWorld, addresses_of, index_of, member};
 
-const TICK_INTERVAL: Duration = Duration::from_millis(5);
-const TICKS_PER_HEARTBEAT: u64 = 4;
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Callback invoked with the node index and each core effect, right after the effect is started.
 pub type EffectObserver = Arc<dyn Fn(&SimCluster, usize, &NodeCoreEffect) + Send + Sync>;
@@ -118,6 +118,9 @@ impl SimCluster {
         let configured = nodes.iter().map(|node| (*node, addresses_of(index_of(*node)).http)).collect();
         let first_start = if nodes.is_empty() { BootstrapMode::Never } else { BootstrapMode::Everybody };
         let seed = self.world.random(|rng| rng.random());
+        // Stagger the nodes' timers, as with real processes.
+        let phase =
+            self.world.random(|rng| Duration::from_micros(rng.random_range(0..HEARTBEAT_INTERVAL.as_micros() as u64)));
         let settings = NodeCoreSettings {
             election: ElectionSettings { me: local_id, nodes, first_start, ..ElectionSettings::clone(&self.settings) },
             liveness: failure_detector::FailureDetectorSettings::new(peers),
@@ -133,12 +136,13 @@ impl SimCluster {
         };
         {
             let node = &mut self.nodes.lock().unwrap()[index];
-            (node.core, node.membership_positions) = (Some(NodeCore::new(now(), seed, settings)), [0; 3]);
+            (node.core, node.membership_positions) =
+                (Some(NodeCore::new(now(), seed, settings).with_heartbeat_timer(HEARTBEAT_INTERVAL, phase)), [0; 3]);
         }
         // A real node knows its log and its load before it handles the first message.
         self.sync_raft_view(index, epoch);
         self.report_load(index);
-        SimRuntime::spawn(self.clone().run_tick_loop(index, epoch));
+        SimRuntime::spawn(self.clone().send_heartbeats(index, epoch, phase));
         let (cluster, mut server) = (self.clone(), group.raft().server_metrics());
         SimRuntime::spawn(async move {
             use openraft::async_runtime::watch::WatchReceiver;
@@ -272,6 +276,18 @@ impl SimCluster {
         if let Some(result) = result {
             executor::propose(&host, RaftCommand::RecordElection(result));
         }
+        let due = self.nodes.lock().unwrap()[index].core.as_mut().and_then(|core| core.schedule_tick(now()));
+        if let Some(due) = due {
+            let cluster = self.clone();
+            SimRuntime::spawn(async move {
+                SimRuntime::sleep(due.since(now())).await;
+                if cluster.world.wait_until_scheduled(index, epoch).await
+                    && cluster.inspect(index, NodeCore::tick_due) == Some(Some(due))
+                {
+                    cluster.tick(index, epoch);
+                }
+            });
+        }
     }
 
     /// With voting disabled, a nomination alone wins the election.
@@ -283,35 +299,36 @@ impl SimCluster {
             && self.settings.broken.contains(&election::ElectionRule::AnnounceConfirmed)
     }
 
-    /// Ticks and sends heartbeats until the process exits.
-    async fn run_tick_loop(self, index: usize, epoch: u64) {
-        // Stagger the nodes' ticks, as with real processes.
-        let micros = self.world.random(|rng| rng.random_range(0..TICK_INTERVAL.as_micros() as u64));
-        SimRuntime::sleep(Duration::from_micros(micros)).await;
-        for tick in 0_u64.. {
-            let is_alive = self.world.wait_until_scheduled(index, epoch).await;
-            let Some((group, _)) = self.world.running_group(index).filter(|_| is_alive) else { return };
-            self.sync_raft_view(index, epoch);
-            let load = self.sample_load(index);
-            let measurements = NodeTickMeasurements {
-                load,
-                pressure: load,
-                workers: 1,
-                jobs_accepted: 0,
-                last_append: group.last_append(),
-                disk_waits: self.world.sample_disk(index),
-                unconfirmed: group.quorum_wait_time(),
-                round_trip: group.round_trip(),
-            };
-            self.drive(index, |core| {
-                core.election.record_quorum_ack_age(group.quorum_ack_age());
-                core.tick(now(), measurements)
-            });
-            if tick % TICKS_PER_HEARTBEAT == 0 {
-                self.broadcast_heartbeat(index, tick, load);
+    /// Sends heartbeats until the process exits.
+    async fn send_heartbeats(self, index: usize, epoch: u64, phase: Duration) {
+        let mut filter = HeartbeatFilter::new(HEARTBEAT_INTERVAL, self.settings.suspicion);
+        for sequence in 0.. {
+            if !self.world.wait_until_scheduled(index, epoch).await {
+                return;
             }
-            SimRuntime::sleep(TICK_INTERVAL).await;
+            self.broadcast_heartbeat(index, sequence, self.sample_load(index), &mut filter);
+            SimRuntime::sleep(((now() - phase).next_multiple_of(HEARTBEAT_INTERVAL) + phase).since(now())).await;
         }
+    }
+
+    fn tick(&self, index: usize, epoch: u64) {
+        let Some((group, _)) = self.world.running_group(index) else { return };
+        self.sync_raft_view(index, epoch);
+        let load = self.sample_load(index);
+        let measurements = NodeTickMeasurements {
+            load,
+            pressure: load,
+            workers: 1,
+            jobs_accepted: 0,
+            last_append: group.last_append(),
+            disk_waits: self.world.sample_disk(index),
+            unconfirmed: group.quorum_wait_time(),
+            round_trip: group.round_trip(),
+        };
+        self.drive(index, |core| {
+            core.election.record_quorum_ack_age(group.quorum_ack_age());
+            core.tick(now(), measurements)
+        });
     }
 
     fn sample_load(&self, index: usize) -> NodeLoad {
@@ -324,7 +341,7 @@ impl SimCluster {
         NodeLoad::from((load + jitter).max(0.0))
     }
 
-    fn broadcast_heartbeat(&self, index: usize, sequence: u64, load: NodeLoad) {
+    fn broadcast_heartbeat(&self, index: usize, sequence: u64, load: NodeLoad, filter: &mut HeartbeatFilter) {
         if let Some(since) = &mut self.nodes.lock().unwrap()[index].muted_since {
             if now().since(*since) < MUTED_HEARTBEAT_INTERVAL {
                 return;
@@ -346,6 +363,7 @@ impl SimCluster {
             last_log: core.raft.last_log,
             coordinator: core.election.coordinator(),
         });
+        let heartbeat = heartbeat.filter(|heartbeat| filter.admit(heartbeat));
         let Some((heartbeat, (group, _))) = heartbeat.zip(self.world.running_group(index)) else { return };
         let version = self.version.max(group.machine().applied().state.cluster_version());
         let acks = self

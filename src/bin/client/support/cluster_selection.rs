@@ -1,22 +1,16 @@
-//! Resolves the target cluster. In order of precedence: `--nodes`, CLOUD_NODES, the cluster started here by
-//! `cloud-node up`, `create` or `join`, the configuration file, 127.0.0.1:8001 to 8003 if a node is running there, and the cluster this
-//! machine has joined.
+//! The options that select the cluster. [`image_cloud_client::selection`] has the rule.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, ClusterConnectionDetails};
-use image_cloud_base::config::{ClusterConfig, expand_tilde};
+use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::api::{find_scheme, is_node_at, is_reachable};
-use image_cloud_client::keystore::{KeyStore, require_single_cluster};
-use image_cloud_client::node_runner::SelectedCluster;
-use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
+use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError};
+use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_image::ImageSizeLimits;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::keystore::KeyStorePathArguments;
 use crate::support::report::{warn, warn_waiting};
 
 /// The default timeout of status queries, commands to one node, and the key-value store.
@@ -34,8 +28,8 @@ pub struct ClusterConnectionArguments {
         help_heading = "Cluster"
     )]
     pub nodes: Vec<String>,
-    /// Configuration file listing the nodes [default: config/cluster.toml or ./cluster.toml, or the cluster created
-    /// here by `cloud-node up`, then 127.0.0.1:8001 to 8003, then the cluster you joined]
+    /// Configuration file listing the nodes [default: remote nodes in config/cluster.toml or ./cluster.toml, then the
+    /// cluster that was last started here or joined, then 127.0.0.1:8001 to 8003]
     #[arg(long, global = true, env = "CLOUD_CONFIG", value_name = "FILE", help_heading = "Cluster")]
     pub config: Option<PathBuf>,
     /// CA certificate for nodes that use TLS [default: ca.pem next to the admin token]
@@ -54,6 +48,12 @@ pub struct ClusterConnectionArguments {
     /// The `--user` passed to the command, which the commands in its hints also need.
     #[arg(skip)]
     pub user: Option<String>,
+    /// Whether standard error is reserved for JSON.
+    #[arg(skip)]
+    pub is_json: bool,
+    /// The hints that name the other clusters, once the command has chosen among several.
+    #[arg(skip)]
+    pub alternatives: Arc<OnceLock<String>>,
 }
 
 impl ClusterConnectionArguments {
@@ -75,33 +75,14 @@ impl ClusterConnectionArguments {
 
     /// Returns the node addresses and credentials.
     pub fn settings(&self) -> Result<ClientSettings, CommandError> {
-        let mut credentials = self.credentials()?;
-        let mut nodes;
-        if self.has_explicit_nodes() {
-            // An empty variable counts as unset.
-            let addresses = self.nodes.iter().filter(|text| !text.trim().is_empty());
-            nodes = addresses.map(|text| text.parse()).collect::<Result<_, _>>()?;
-            credentials.cluster = None;
-            self.merge_joined_cluster(&mut nodes, &mut credentials)?;
-        } else {
-            let selected = SelectedCluster::load(self.config.as_deref(), None)?;
-            match &self.find_joined_cluster(&selected)?[..] {
-                [] => nodes = selected.addresses()?,
-                joined => {
-                    self.trust(joined, &mut credentials);
-                    nodes = match self.administer(joined, &[], &mut credentials)? {
-                        Some(urls) => urls.into_iter().map(|url| NodeAddress { node: None, url }).collect(),
-                        None => unique_nodes(joined),
-                    };
-                }
-            }
+        let selection = self.select()?;
+        if let Some(note) = &selection.note
+            && self.alternatives.set(selection.hints("--nodes")).is_ok()
+            && !self.is_json
+        {
+            eprintln!("note: {note}");
         }
-        // The configuration specifies which addresses use TLS. Addresses from `--nodes` may lack a scheme, which must
-        // then be probed.
-        let may_lack_scheme = !self.nodes.is_empty() && !self.nodes.iter().any(|text| text.contains("://"));
-        if may_lack_scheme && !credentials.authorities.is_empty() {
-            find_scheme(&mut nodes);
-        }
+        let Selection { nodes, credentials, .. } = selection;
         let answer_limit = self.limits().max_file_bytes();
         Ok(self.with_timeout(ClientSettings {
             credentials,
@@ -119,138 +100,30 @@ impl ClusterConnectionArguments {
         }
     }
 
-    /// Returns the cluster this machine has joined, unless a local cluster is configured, has data here or is running
-    /// at the default addresses. Returns multiple clusters only if they share an address.
-    fn find_joined_cluster(
-        &self,
-        SelectedCluster { config, file }: &SelectedCluster,
-    ) -> Result<Vec<ClusterConnectionDetails>, CommandError> {
-        let has_remote_nodes = config.nodes.iter().any(|node| !node.http.is_loopback());
-        if file.is_some() || has_remote_nodes || config.secrets_directory().exists() {
-            return Ok(Vec::new());
-        }
-        let joined = self.joined_clusters();
-        let is_running_locally = || config.nodes.iter().any(|node| is_node_at(&node.http.to_string()));
-        if matches!(&joined, Ok(joined) if joined.is_empty()) || is_running_locally() {
-            return Ok(Vec::new());
-        }
-        require_single_cluster(joined?).map_err(|candidates| {
-            let users = |cluster| self.key_store().ok()??.names(cluster).ok();
-            let format_choice = |joined: &ClusterConnectionDetails| {
-                let users = users(joined.cluster).unwrap_or_default().join(", ");
-                format!("--nodes {} (users: {users})", joined.nodes[0])
-            };
-            let choices = candidates.iter().map(format_choice).collect::<Vec<_>>().join(" or ");
-            let text = format!(
-                "this machine has joined {} clusters; hint: select one with {choices}, or set CLOUD_NODES for the \
-                 whole session",
-                candidates.len()
-            );
-            CommandError::new(CliExitCode::Usage, text)
-        })
-    }
-
-    /// Merges in the recorded details of the joined cluster that owns these addresses: its CA and, if the given nodes
-    /// are unreachable, its other nodes. An unknown address may belong to a joined cluster that has moved.
-    fn merge_joined_cluster(
-        &self,
-        nodes: &mut Vec<NodeAddress>,
-        credentials: &mut ClientCredentials,
-    ) -> Result<(), CommandError> {
-        if !nodes.iter().any(|node| node.url.starts_with("https:")) {
-            return Ok(());
-        }
-        let joined = self.joined_clusters()?;
-        let urls: Vec<String> = nodes.iter().map(|node| node.url.clone()).collect();
-        if let Some(members) = self.administer(&joined, &urls, credentials)? {
-            if !urls.iter().any(|url| is_reachable(url)) {
-                *nodes = members.into_iter().map(|url| NodeAddress { node: None, url }).collect();
-            }
-            return Ok(());
-        }
-        let matches_address =
-            |cluster: &&ClusterConnectionDetails| nodes.iter().any(|node| cluster.nodes.contains(&node.url));
-        let matching: Vec<ClusterConnectionDetails> = joined.iter().filter(matches_address).cloned().collect();
-        if matching.is_empty() {
-            if credentials.authorities.is_empty() {
-                credentials.authorities = joined.iter().flat_map(ClusterConnectionDetails::authorities).collect();
-            }
-            return Ok(());
-        }
-        self.trust(&matching, credentials);
-        if !nodes.iter().any(|node| is_reachable(&node.url)) {
-            *nodes = unique_nodes(&matching);
-        }
-        Ok(())
-    }
-
-    /// Uses the stored admin token of the one of `clusters` that is at `urls`, or at its recorded addresses, unless
-    /// credentials are specified. Returns that cluster's current addresses.
-    fn administer(
-        &self,
-        clusters: &[ClusterConnectionDetails],
-        urls: &[String],
-        credentials: &mut ClientCredentials,
-    ) -> Result<Option<Vec<String>>, CommandError> {
-        let store = self.key_store()?.filter(|_| self.ca.is_none() && self.admin_token_file.is_none());
-        let Some(cluster) = store.and_then(|store| store.find_administered(clusters, urls)) else { return Ok(None) };
-        let token = cluster.directory.join(ADMIN_TOKEN_FILE);
-        *credentials = ClientCredentials::load(&ClusterConfig::default(), Some(&token), None)?;
-        Ok(Some(cluster.nodes))
-    }
-
-    /// Trusts the CAs of these clusters, unless `--ca` is set.
-    fn trust(&self, clusters: &[ClusterConnectionDetails], credentials: &mut ClientCredentials) {
-        let ca_certs: Vec<_> = clusters.iter().flat_map(ClusterConnectionDetails::authorities).collect();
-        if self.ca.is_some() || credentials.authorities.iter().any(|ca| ca_certs.contains(ca)) {
-            return;
-        }
-        // The local credentials belong to a different cluster, whose token must not be sent to this one.
-        *credentials = ClientCredentials {
-            authorities: ca_certs,
-            token: credentials.token.take().filter(|_| self.admin_token_file.is_some()),
-            cluster: None,
-        };
-    }
-
-    /// Returns the clusters this machine has joined.
-    fn joined_clusters(&self) -> Result<Vec<ClusterConnectionDetails>, CommandError> {
-        self.key_store()?.map_or(Ok(Vec::new()), |keys| Ok(keys.clusters()?))
-    }
-
-    /// Opens the local key store, which also records joined clusters. Returns `None` if it does not exist yet or there
-    /// is no home directory.
-    fn key_store(&self) -> Result<Option<KeyStore>, CommandError> {
-        let from_env =
-            || std::env::var_os("CLOUD_KEYS").filter(|path| !path.is_empty()).map(|path| expand_tilde(path.into()));
-        let keys = KeyStorePathArguments { keys: self.keys.clone().or_else(from_env) };
-        match keys.directory() {
-            Ok(directory) if directory.exists() => Ok(Some(KeyStore::open(&directory)?)),
-            _ => Ok(None),
-        }
-    }
-
-    fn has_explicit_nodes(&self) -> bool {
-        self.nodes.iter().any(|text| !text.trim().is_empty())
-    }
-
     /// Returns the configured image limits, or the defaults if the configuration is missing or invalid.
     pub fn limits(&self) -> ImageSizeLimits {
         let limits = ClusterConfig::load(self.config.as_deref()).unwrap_or_default().limits;
         ImageSizeLimits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
     }
 
-    /// Loads the credentials. An invalid configuration is ignored because `--nodes` does not need one.
-    pub fn credentials(&self) -> Result<ClientCredentials, CommandError> {
-        let config = ClusterConfig::load(self.config.as_deref()).unwrap_or_default();
-        Ok(ClientCredentials::load(&config, self.admin_token_file.as_deref(), self.ca.as_deref())?)
+    fn select(&self) -> Result<Selection, CommandError> {
+        let (Self { nodes, config, ca, admin_token_file, keys, .. }, defaults) =
+            (self.clone(), ClusterOptions::from_env());
+        let options = ClusterOptions { nodes, config, ca, admin_token_file, keys: keys.or(defaults.keys), ..defaults };
+        options.select().map_err(|error| match error {
+            SelectionError::Local(error) => error.into(),
+            SelectionError::Secrets(error) => error.into(),
+            SelectionError::SeveralInvitations(_) => CommandError::new(CliExitCode::Usage, error.to_string()),
+        })
     }
-}
 
-/// Returns the nodes of these clusters without duplicates.
-fn unique_nodes(clusters: &[ClusterConnectionDetails]) -> Vec<NodeAddress> {
-    let urls: BTreeSet<&String> = clusters.iter().flat_map(|cluster| &cluster.nodes).collect();
-    urls.into_iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect()
+    /// Names the other clusters in an error that the selected one has caused by being unavailable.
+    pub fn with_alternatives(&self, mut error: CommandError) -> CommandError {
+        if let Some(hints) = self.alternatives.get().filter(|_| error.exit == CliExitCode::Unavailable) {
+            *error.message.get_or_insert_with(|| "the cluster is unavailable".to_owned()) += hints;
+        }
+        error
+    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use clap::value_parser;
 use image_cloud_base::cli::format_warning;
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_client::selection::record_start;
 use image_cloud_node::daemon::lan_addresses;
 use tokio::runtime;
 
@@ -81,6 +82,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         if arguments.in_background {
             return run_in_background(arguments, selected).await;
         }
+        record_start(&selected.config);
         // Running nodes read a new link address only when they start.
         if arguments.links.apply(&selected.config)?
             && send_to_runner(&selected.directory(), &RunnerControlRequest::Restart(None)).await? == Some(false)

@@ -35,11 +35,11 @@ pub struct CertificateValidity {
 }
 
 impl CertificateValidity {
-    /// Returns the validity period of a node certificate issued at `now_s`, backdated by one day to tolerate clock
+    /// Returns the validity period of a node certificate issued at `now_s`, backdated by a year to tolerate clock
     /// skew.
     pub fn for_node(now_s: u64) -> CertificateValidity {
         CertificateValidity {
-            from_s: now_s.saturating_sub(SECS_PER_DAY),
+            from_s: now_s.saturating_sub(SECS_PER_YEAR),
             until_s: now_s + NODE_VALIDITY_YEARS * SECS_PER_YEAR,
         }
     }
@@ -47,7 +47,7 @@ impl CertificateValidity {
     /// Returns the validity period of a CA certificate issued at `now_s`.
     pub fn for_ca(now_s: u64) -> CertificateValidity {
         CertificateValidity {
-            from_s: now_s.saturating_sub(SECS_PER_DAY),
+            from_s: now_s.saturating_sub(SECS_PER_YEAR),
             until_s: now_s + CA_VALIDITY_YEARS * SECS_PER_YEAR,
         }
     }

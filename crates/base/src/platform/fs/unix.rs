@@ -66,7 +66,14 @@ pub fn describe_mode(mode: u32) -> String {
 
 /// Tells the user how to give `path` a private `mode`.
 pub fn restrict_hint(path: &Path, mode: u32) -> String {
-    format!("run `chmod {mode:o} {}`", path.display())
+    let chmod = format!("run `chmod {mode:o} {}`", path.display());
+    if path_mode(path).is_ok_and(|mode| mode == 0o777) {
+        return format!(
+            "move to a directory on another file system, such as your home directory, if this one has no permissions, \
+             like a Windows drive under WSL; otherwise {chmod}"
+        );
+    }
+    chmod
 }
 
 /// Tells the user how to gain access to `path`, or returns `None` if it cannot be inspected.

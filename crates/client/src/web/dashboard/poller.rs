@@ -11,6 +11,7 @@ use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus, RaftRole};
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use image_cloud_base::timer::Ticker;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -81,8 +82,7 @@ impl ClusterMonitor {
         stats: Option<SharedRequestStats>,
     ) {
         let mut poller = DashboardPoller { cluster, stats, state: DashboardPollState::default() };
-        let mut ticks = tokio::time::interval(POLL_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = Ticker::new(POLL_INTERVAL);
         loop {
             if !is_shared {
                 self.wake.notified().await;

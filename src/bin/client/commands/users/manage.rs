@@ -149,7 +149,7 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
 }
 
 fn print_read_only_token(arguments: &InviteArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let token = target.credentials()?.token.ok_or_else(|| {
+    let token = target.settings()?.credentials.token.ok_or_else(|| {
         let text =
             "admin token not found (required to derive the read-only token); hint: specify it with --admin-token-file";
         CommandError::new(CliExitCode::NotFound, text)
