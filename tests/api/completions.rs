@@ -97,3 +97,20 @@ fn unwritable_man_page_directory_is_an_error() {
         run(binary, home.path(), "manpages file/man1").expect_failure(1, "cannot write man pages to file/man1");
     }
 }
+
+#[test]
+fn short_help_fits_two_screens_and_names_only_real_options() {
+    for name in ["client", "cloud-node", "demo"] {
+        let [short, long] = ["-h", "--help"].map(|flag| {
+            let binary = std::path::Path::new(env!("CARGO_BIN_EXE_client")).with_file_name(name);
+            String::from_utf8(Command::new(binary).arg(flag).output().unwrap().stdout).unwrap()
+        });
+        assert!(short.lines().count() <= 50 && short.lines().all(|line| line.chars().count() <= 80), "{short}");
+        let (options, examples) = short.split_once("Examples:\n").unwrap();
+        assert_eq!(examples.lines().take_while(|line| !line.is_empty()).count(), 3, "{short}");
+        assert!(
+            options.split_whitespace().filter(|word| word.starts_with("--")).all(|flag| long.contains(flag)),
+            "{short}"
+        );
+    }
+}

@@ -46,9 +46,7 @@ fn run_succeeds_writes_valid_report_and_cleans_up() {
     assert!(combined_output(&output).contains("[COORDINATOR]"), "each election should be printed as it happens");
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.starts_with("seed 7 "), "the seed should be printed first: {text}");
-    for line in
-        ["Total requests                    240", "Successful requests               240", "Loads, in rank order"]
-    {
+    for line in ["All 240 requests succeeded", "by the coordinator", "Loads, in rank order"] {
         assert!(text.contains(line), "{line:?} not found in\n{text}");
     }
     assert!(

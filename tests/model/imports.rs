@@ -39,7 +39,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "node",
         &[
-            "supervisor output panic_injection",
+            "console supervisor output panic_injection",
             "raft transport",
             "state cluster_upgrade data_dir",
             "jobs",

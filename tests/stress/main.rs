@@ -31,6 +31,7 @@ mod namespaces;
 mod node_runner;
 mod p2p;
 mod random_kills;
+mod readme;
 mod several_computers;
 mod shell;
 mod standby;

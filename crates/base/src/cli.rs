@@ -2,6 +2,7 @@
 
 mod shell_syntax;
 
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -28,6 +29,25 @@ pub fn format_warning(message: impl Display) -> String {
 /// Moves each hint in the message to its own line.
 pub fn split_hints(message: impl Display) -> String {
     message.to_string().replace(HINT_SEPARATOR, "\nhint: ")
+}
+
+/// Makes `-h` print `text`, because clap cannot list fewer subcommands for it than for `--help`. The help of
+/// subcommands is not affected.
+pub fn with_short_help(command: Command, arguments: &[OsString], text: &str) -> Command {
+    if arguments.iter().any(|argument| argument == "--help" || argument == "help") {
+        return command;
+    }
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    command.override_help(format!("{about}\n\n{text}"))
+}
+
+/// Lists the options under `headings`, each of which has the long names of its options, separated by spaces.
+pub fn with_headings(command: Command, headings: &[(&'static str, &str)]) -> Command {
+    let options = headings.iter().flat_map(|(heading, names)| names.split(' ').map(move |name| (*heading, name)));
+    // Changing an option moves it to the end, which also orders the headings.
+    options.enumerate().fold(command, |command, (order, (heading, name))| {
+        command.mut_arg(name.replace('-', "_"), |option| option.help_heading(heading).display_order(order))
+    })
 }
 
 /// Subcommands that generate files from a binary's own argument definitions.

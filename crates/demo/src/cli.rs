@@ -1,6 +1,7 @@
 //! The demo's entry point: parses the command line, and dispatches to a subcommand, a single run or a sweep.
 
 mod flags;
+mod help;
 mod local_nodes;
 
 use std::path::PathBuf;
@@ -9,7 +10,9 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
-use image_cloud_base::cli::{format_error, format_warning, run_generator, with_generators};
+use image_cloud_base::cli::{
+    format_error, format_warning, run_generator, with_generators, with_headings, with_short_help,
+};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 use image_cloud_base::logging::filters_from_env;
 use image_cloud_base::platform::process::raise_open_file_limit;
@@ -42,7 +45,12 @@ pub fn main() -> ExitCode {
     if let Some(exit_code) = run_generator(command) {
         return exit_code;
     }
-    let matches = with_build_id(with_tilde_expansion(command())).get_matches();
+    let matches = with_build_id(with_tilde_expansion(with_short_help(
+        command(),
+        &Vec::from_iter(std::env::args_os()),
+        help::SHORT_HELP,
+    )))
+    .get_matches();
     // Log only the demo's warnings and errors. Nodes log to the run directory.
     env_logger::Builder::from_default_env().parse_filters(&filters_from_env("warn")).format_timestamp_millis().init();
     // Even a lesson can exceed the default of 256 on macOS.
@@ -63,7 +71,7 @@ pub fn main() -> ExitCode {
 fn command() -> Command {
     let about = DemoArguments::command().get_about().cloned().unwrap_or_default();
     let command = RunSpec::augment_args(Command::new("demo")).about(about);
-    with_generators(flags::with_lists(command).subcommand(MergeArguments::command()))
+    with_generators(with_headings(flags::with_lists(command), help::HEADINGS).subcommand(MergeArguments::command()))
 }
 
 fn runtime() -> Runtime {

@@ -1,5 +1,7 @@
 //! Formats numbers and wraps text.
 
+pub use image_cloud_base::units::format::wrap_text;
+
 /// Formats a count with its noun: `1 node`, `3 nodes`.
 pub fn format_count(count: u64, noun: &str) -> String {
     format!("{} {noun}{}", format_thousands(count), if count == 1 { "" } else { "s" })
@@ -50,42 +52,6 @@ pub fn format_ms(ms: f64) -> String {
 /// Formats seconds since the load started, e.g. `t=+2.00 s`.
 pub fn format_offset(at_s: f64) -> String {
     if at_s < 0.0 { "before the load".to_owned() } else { format!("t={at_s:+.2} s") }
-}
-
-/// Word-wraps a paragraph to `columns`, with a hanging indent after `prefix`. A number stays with its unit.
-pub fn wrap_text(prefix: &str, text: &str, columns: usize) -> String {
-    let width = |text: &str| text.chars().count();
-    let mut lines = prefix.to_owned();
-    let mut used = width(prefix);
-    for (index, word) in split_words(text).into_iter().enumerate() {
-        if index > 0 && used + 1 + width(word) > columns {
-            lines.push('\n');
-            lines += &" ".repeat(width(prefix));
-            used = width(prefix);
-        } else if index > 0 {
-            lines.push(' ');
-            used += 1;
-        }
-        lines += word;
-        used += width(word);
-    }
-    lines
-}
-
-/// Splits text at spaces, except between a number and its unit.
-fn split_words(text: &str) -> Vec<&str> {
-    let mut words = Vec::new();
-    let mut start = 0;
-    for (space, _) in text.match_indices(' ') {
-        let next = text[space + 1..].split([' ', ',', '.', ':', ';', ')']).next();
-        let is_unit = matches!(next, Some("ms" | "s" | "req/s" | "KiB" | "MiB"));
-        if !(is_unit && text[..space].ends_with(|last: char| last.is_ascii_digit())) {
-            words.push(&text[start..space]);
-            start = space + 1;
-        }
-    }
-    words.push(&text[start..]);
-    words
 }
 
 /// Converts a wall-clock time to seconds since the load started. Negative before the load.

@@ -19,6 +19,7 @@ extern crate image_cloud_base;
 pub mod actor;
 pub mod admin;
 pub mod cluster_upgrade;
+mod console;
 pub mod daemon;
 pub mod data_dir;
 mod deprecated;

@@ -8,7 +8,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
-use image_cloud_base::cli::{split_hints, with_generators};
+use image_cloud_base::cli::{split_hints, with_generators, with_short_help};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 
 use crate::commands::cluster::{backup, dashboard, events, members, raft_log, standby, state_hash, status, upgrade};
@@ -43,8 +43,16 @@ Common options:
   --nodes <URL>     Comma-separated node addresses
   --json            Print results and errors as JSON
 
+Examples:
+  client 1 5
+  client fail coordinator --for 5s
+  client encrypt --input photo.jpg --owner alice --to bob=3
+
 Run `client --help` for all commands, or `client <COMMAND> --help` for details.
 ";
+
+/// The IDs of the arguments that name an encrypted image.
+const IMAGE_ARGUMENTS: [&str; 2] = ["images", "input"];
 
 const EXAMPLES: &str = "\
 Examples:
@@ -213,7 +221,9 @@ impl ClientSubcommand {
         if let Some(destination) = self.raw_output() {
             reporter.check_raw_output(destination)?;
         }
-        self.dispatch(target, reporter).await.map_err(|error| error.with_user_flag(target.user.as_deref()))
+        self.dispatch(target, reporter)
+            .await
+            .map_err(|error| error.with_image(target.image.as_deref()).with_user_flag(target.user.as_deref()))
     }
 
     /// Each command is boxed, because optimized builds would otherwise merge all of them into one huge function.
@@ -313,11 +323,7 @@ pub fn parse_with(
         arguments.insert(position, "send".into());
     }
     move_lease_return_forward(&root, &mut arguments);
-    // Clap cannot list fewer subcommands for `-h` than for `--help`. This override does not affect subcommands.
-    if !arguments.iter().any(|argument| argument == "--help" || argument == "help") {
-        let about = root.get_about().map(ToString::to_string).unwrap_or_default();
-        root = root.override_help(format!("{about}\n\n{SHORT_HELP}"));
-    }
+    root = with_short_help(root, &arguments, SHORT_HELP);
     if arguments.len() == 1 {
         // Clap shows help only if there are no arguments, and counts environment variables as arguments.
         root = root.mut_args(|flag| flag.env(None));
@@ -349,9 +355,21 @@ pub fn parse_with(
     let target = ClusterConnectionArguments {
         keys: find_flag(&matches, "keys"),
         user: find_flag(&matches, "user"),
+        image: find_image(&matches),
         ..cli.target
     };
     Ok(ClientCli { json: cli.json && format == OutputFormat::Json, format, target, ..cli })
+}
+
+/// Returns the image that the command names, if it is exactly one.
+fn find_image(matches: &clap::ArgMatches) -> Option<String> {
+    let (_, command) = matches.subcommand()?;
+    let values: Vec<_> = IMAGE_ARGUMENTS.iter().filter_map(|id| command.try_get_raw(id).ok()?).flatten().collect();
+    if let [image] = values[..] {
+        image.to_str().filter(|image| *image != "-").map(str::to_owned)
+    } else {
+        find_image(command)
+    }
 }
 
 /// Prints help to stdout, or a usage error to stderr. `prefix` locates the error, e.g. "line 3: ".

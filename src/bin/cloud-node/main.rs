@@ -2,6 +2,7 @@
 
 mod down;
 mod env_args;
+mod help;
 mod join;
 mod lan;
 mod link_address;
@@ -22,7 +23,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use image_cloud_base::cli::{format_error, run_generator, with_generators};
+use image_cloud_base::cli::{format_error, run_generator, with_generators, with_headings, with_short_help};
 use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
 use image_cloud_base::id::{KeyId, NodeId};
@@ -39,34 +40,6 @@ use local_cluster::{ClusterPathArguments, NodeSelector};
 #[global_allocator]
 static ALLOCATOR: image_cloud_base::platform::allocator::Allocator = image_cloud_base::platform::allocator::Allocator;
 
-const AFTER_HELP: &str = "\
-Examples:
-  cloud-node up                    start all configured nodes; see also down
-  cloud-node up --home             also serve the home network
-  cloud-node 1                     run node 1 in this terminal; likewise 2, 3
-  cloud-node create                start a cluster for several computers
-  cloud-node join                  add this computer to it
-  cloud-node 2 --listen 127.0.0.1:8012 --data /tmp/two
-  cloud-node 4 --listen 127.0.0.1:8004 --join
-                                   wait to be added by `client members add`
-  cloud-node init --out secrets    create bundles; keeps the CA key offline
-  cloud-node 1 --secrets node-1    run a node with its bundle
-  cloud-node key rotate            create a new key; old images remain readable
-  cloud-node reset 2 --yes         delete node 2's data on this machine
-  cloud-node restore FILE 1        restore from a backup; see also rescue
-  cloud-node log data/node-1       show a node's log, even if it is stopped
-  cloud-node openapi > api.json    export the HTTP API description
-  cloud-node config                show all settings and their sources
-  NODE_ID=1 PORT=8001 PEERS_JSON='{\"2\":\"http://localhost:8002\"}' cloud-node
-                                   run node 1 without a configuration file
-  RUST_LOG=debug cloud-node 3
-
-On Ctrl-C or SIGTERM, a node shuts down gracefully: it stops accepting jobs, transfers leadership if it is the \
-coordinator, finishes its jobs and exits. A second signal at least half a second later makes it exit without finishing \
-its jobs.
-
-Exit codes: 0 stopped by Ctrl-C or SIGTERM, 1 failure, 2 usage or configuration error, 5 removed from the cluster.";
-
 /// Run Image Cloud nodes and manage their data on this machine
 #[derive(Parser)]
 #[command(
@@ -75,7 +48,7 @@ Exit codes: 0 stopped by Ctrl-C or SIGTERM, 1 failure, 2 usage or configuration 
     version,
     subcommand_negates_reqs = true,
     args_conflicts_with_subcommands = true,
-    after_help = AFTER_HELP
+    after_help = help::AFTER_HELP
 )]
 struct NodeCli {
     #[command(subcommand)]
@@ -301,11 +274,12 @@ fn main() -> ExitCode {
 }
 
 fn parse_and_run() -> ExitCode {
-    let build_command = || with_generators(NodeCli::command());
+    let build_command = || with_generators(with_headings(NodeCli::command(), help::HEADINGS));
     if let Some(exit_code) = run_generator(build_command) {
         return exit_code;
     }
-    let (arguments, matches): (NodeCli, _) = parse_with_command(env_args::command(build_command()));
+    let command = with_short_help(build_command(), &Vec::from_iter(std::env::args_os()), help::SHORT_HELP);
+    let (arguments, matches): (NodeCli, _) = parse_with_command(env_args::command(command));
     // A node initializes logging itself, after loading the configured log level.
     if !matches!(
         arguments.command,

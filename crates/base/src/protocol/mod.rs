@@ -24,6 +24,7 @@ pub mod load;
 pub mod log_tail;
 pub mod mailbox;
 pub mod membership;
+pub mod narration;
 pub mod network_faults;
 pub mod node_counters;
 pub mod pasted_code;

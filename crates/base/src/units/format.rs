@@ -45,6 +45,42 @@ pub fn format_duration(duration: Duration) -> String {
     format!("{}{unit}", milliseconds / unit_ms)
 }
 
+/// Word-wraps a paragraph to `columns`, with a hanging indent after `prefix`. A number stays with its unit.
+pub fn wrap_text(prefix: &str, text: &str, columns: usize) -> String {
+    let width = |text: &str| text.chars().count();
+    let mut lines = prefix.to_owned();
+    let mut used = width(prefix);
+    for (index, word) in split_words(text).into_iter().enumerate() {
+        if index > 0 && used + 1 + width(word) > columns {
+            lines.push('\n');
+            lines += &" ".repeat(width(prefix));
+            used = width(prefix);
+        } else if index > 0 {
+            lines.push(' ');
+            used += 1;
+        }
+        lines += word;
+        used += width(word);
+    }
+    lines
+}
+
+/// Splits text at spaces, except between a number and its unit.
+fn split_words(text: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    let mut start = 0;
+    for (space, _) in text.match_indices(' ') {
+        let next = text[space + 1..].split([' ', ',', '.', ':', ';', ')']).next();
+        let is_unit = matches!(next, Some("ms" | "s" | "req/s" | "KiB" | "MiB"));
+        if !(is_unit && text[..space].ends_with(|last: char| last.is_ascii_digit())) {
+            words.push(&text[start..space]);
+            start = space + 1;
+        }
+    }
+    words.push(&text[start..]);
+    words
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,8 +1,9 @@
 //! Pure formatting of elections and events as user-facing sentences.
 
-use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::protocol::election::{CandidateStatus, ElectionCause, ElectionResult};
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::narration::explain_win;
 use image_cloud_base::protocol::network_faults::{self, NetworkLinkFault};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::units::format::format_list;
@@ -69,42 +70,7 @@ pub fn describe_cause(cause: ElectionCause, previous: &str) -> String {
 
 /// Describes why the winner beat the other eligible nodes.
 pub fn describe_win(result: &ElectionResult) -> Option<String> {
-    // Without a caller, nobody ranked the candidates. The standings were collected after the election.
-    if result.caller.is_none() {
-        return Some("won Raft's election by timeout".to_owned());
-    }
-
-    let winner = result.standings.iter().find(|standing| standing.member.node == result.coordinator.node)?;
-    let failed_node = result.vacancy.map(|vacancy| vacancy.node).filter(|_| !result.cause.is_leadership_transfer());
-    let is_eligible = |standing: &&CandidateStatus| {
-        standing.member != winner.member
-            && Some(standing.member.node) != failed_node
-            && [winner.state, NodeState::Active].contains(&standing.state)
-    };
-    let rivals = || result.standings.iter().filter(is_eligible);
-    let Some(min_load) = rivals().map(|standing| standing.load).min() else {
-        return Some("was the only eligible candidate".to_owned());
-    };
-    let compare_loads = |min_load: NodeLoad| format!("{} vs. {min_load}", winner.load);
-    Some(match winner.load.cmp(&min_load) {
-        std::cmp::Ordering::Less => format!("had the lowest load ({})", compare_loads(min_load)),
-        std::cmp::Ordering::Equal => format!("tied for the lowest load ({min_load}) and won the tiebreak"),
-        std::cmp::Ordering::Greater => {
-            // A log that ends in the new term was read after the win, and says nothing about its reason.
-            let is_behind = |standing: &CandidateStatus| {
-                standing.load < winner.load
-                    && standing.last_log < winner.last_log
-                    && winner.last_log.term < result.coordinator.term
-            };
-            // Standings are sorted by rank, in which a configured preference outranks load.
-            let top_ranked = result.standings.iter().find(|standing| *standing == winner || is_eligible(standing));
-            match (rivals().any(is_behind), top_ranked == Some(winner)) {
-                (true, _) => "had a more up-to-date log than a less loaded node".to_owned(),
-                (false, true) => format!("was the preferred node (load {})", compare_loads(min_load)),
-                (false, false) => "won the election against a less loaded node".to_owned(),
-            }
-        }
-    })
+    explain_win(result).map(|(_, explanation)| explanation)
 }
 
 /// Describes an event in one sentence. Returns `None` for events of interest only to developers.
@@ -153,7 +119,9 @@ pub fn format_nodes(ids: &[NodeId]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::id::NodeLoad;
     use image_cloud_base::id::{LogPosition, MemberId, Term};
+    use image_cloud_base::protocol::election::CandidateStatus;
     use image_cloud_base::protocol::election::ProbeVerdict;
 
     use super::*;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::units::format::format_rate as format_bit_rate;
+use image_cloud_base::units::format::{format_rate as format_bit_rate, pluralize};
 use image_cloud_client::observe::describe_events::{describe_election_reason, describe_win};
 
 use super::balance::{describe_balance, format_share};
@@ -17,7 +17,7 @@ use super::utilization::{NodeUtilization, Utilization};
 use crate::format::{format_count, format_ms, format_rate, format_thousands};
 
 /// Maximum number of failures, connection losses and other elections that are described, each. The rest are counted.
-const MAX_SENTENCES: usize = 3;
+pub(crate) const MAX_SENTENCES: usize = 3;
 
 /// Number of sentences at the start of the summary that state the outcome and the throughput.
 pub(crate) const HEADLINE_SENTENCES: usize = 2;
@@ -31,8 +31,7 @@ pub fn summarize(report: &LoadTestReport) -> Vec<String> {
     story.extend(report.concurrency.as_ref().map(concurrency_sentence));
     story.extend(report.utilization().and_then(utilization_sentence));
     story.extend(report.generator_limits.iter().map(|limit| limit.message.clone()));
-    story.extend(no_failure_sentence(report));
-    story.extend(history_sentences(report));
+    story.extend(history_sentences(report, MAX_SENTENCES));
     story.extend(impact_sentence(report));
     story.extend(overall_gap_sentence(report));
     story.extend(writes_sentence(report));
@@ -112,15 +111,16 @@ fn no_failure_sentence(report: &LoadTestReport) -> Option<String> {
 }
 
 /// Describes the first failures, connection losses and elections that replaced no failed node, in order of time.
-fn history_sentences(report: &LoadTestReport) -> Vec<String> {
+pub(crate) fn history_sentences(report: &LoadTestReport, limit: usize) -> Vec<String> {
     let failovers: BTreeSet<_> =
         report.failures.iter().filter_map(|failure| Some(failure.failover?.coordinator)).collect();
     let is_other = |election: &&Election| election.at_s >= 0.0 && !failovers.contains(&election.result.coordinator);
     let elections: Vec<&Election> = report.elections.iter().filter(is_other).collect();
-    let failures =
-        report.failures.iter().take(MAX_SENTENCES).map(|failure| (failure.from_s, failure_sentence(failure, report)));
-    let losses = report.connection_losses.iter().take(MAX_SENTENCES).map(|loss| (loss.from_s, loss_sentence(loss)));
-    let others = elections.iter().take(MAX_SENTENCES).map(|election| {
+    let failures = report.failures.iter().take(limit).map(|failure| {
+        (failure.from_s, failure_sentence(failure, report) + &recovery_sentence(failure).unwrap_or_default())
+    });
+    let losses = report.connection_losses.iter().take(limit).map(|loss| (loss.from_s, loss_sentence(loss)));
+    let others = elections.iter().take(limit).map(|election| {
         let (node, at_s, reason) = (election.coordinator(), election.at_s, describe_election_reason(&election.result));
         (at_s, format!("Node {node} became coordinator at {at_s:.1} s{reason}."))
     });
@@ -133,10 +133,14 @@ fn history_sentences(report: &LoadTestReport) -> Vec<String> {
     ];
     let omitted = counts
         .iter()
-        .filter(|(count, _)| *count > MAX_SENTENCES)
-        .map(|(count, noun)| format_count((count - MAX_SENTENCES) as u64, noun));
+        .filter(|(count, _)| *count > limit)
+        .map(|(count, noun)| format_count((count - limit) as u64, noun));
     let omitted = omitted.reduce(|list, item| format!("{list}, {item}")).map(|list| format!("Not shown: {list}."));
-    sentences.into_iter().map(|(_, sentence)| sentence).chain(omitted).collect()
+    no_failure_sentence(report)
+        .into_iter()
+        .chain(sentences.into_iter().map(|(_, sentence)| sentence))
+        .chain(omitted)
+        .collect()
 }
 
 /// Returns the coordinator at the given time.
@@ -202,6 +206,16 @@ fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> Str
     }
 }
 
+fn recovery_sentence(failure: &NodeFailureReport) -> Option<String> {
+    let (node, recovery) = (failure.node, failure.recovery.as_ref()?);
+    let (from, entries) =
+        (recovery.from.filter(|from| *from != node)?, pluralize(recovery.entries, "entry", "entries"));
+    Some(format!(
+        " Node {node} recovered by state sync: {entries} from node {from} in {}.",
+        format_ms(recovery.took_ms as f64)
+    ))
+}
+
 /// Reports what clients saw during the failures, next to the values without a failure.
 fn impact_sentence(report: &LoadTestReport) -> Option<String> {
     let worst = |is_failure: bool, pick: fn(&FailurePeriodMetrics) -> Option<f64>| {
@@ -221,7 +235,7 @@ fn impact_sentence(report: &LoadTestReport) -> Option<String> {
 }
 
 /// Reports a gap that spans several periods, each of which shows only its own part.
-fn overall_gap_sentence(report: &LoadTestReport) -> Option<String> {
+pub(crate) fn overall_gap_sentence(report: &LoadTestReport) -> Option<String> {
     let longest_part = report.periods.iter().filter_map(|period| period.longest_silence_ms).fold(0.0, f64::max);
     let gap_ms = report.longest_gap_ms.filter(|gap_ms| *gap_ms > 1.1 * longest_part + 50.0)?;
     Some(format!("Longest gap between responses in the whole run: {}.", format_ms(gap_ms)))

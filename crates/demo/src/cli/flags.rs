@@ -21,9 +21,7 @@ pub fn with_lists(command: Command) -> Command {
         match argument.get_id().as_str() {
             "clients" => as_list(argument).value_parser(|text: &str| parse_clients(text).map(|list| list[0])),
             id if Axis::ALL.iter().any(|axis| axis.name == id) => as_list(argument).value_delimiter(','),
-            "attach" => argument
-                .num_args(0..=1)
-                .help(format!("{help} [default: the nodes in config/cluster.toml, or the cluster you joined]")),
+            "attach" => argument.num_args(0..=1).help(format!("{help} [default: the cluster that `client` uses]")),
             _ => argument,
         }
     };

@@ -5,16 +5,19 @@ use std::collections::BTreeMap;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::narration;
 use image_cloud_base::protocol::status::NodeState;
 
-use crate::format::{format_offset, seconds_since};
+use crate::format::{format_ms, printable, seconds_since};
 
 /// Holds lines back until no earlier line can arrive from a reachable node.
 #[derive(Debug, Default)]
 pub(crate) struct EventLog {
     pending: Vec<PendingLine>,
-    /// Time of the last line that was released.
-    released_unix_ms: u64,
+    /// The nodes whose failure has been shown, with its time if that is known.
+    down: BTreeMap<NodeId, Option<u64>>,
+    /// The coordinator at the previous poll.
+    pub coordinator: Option<NodeId>,
 }
 
 #[derive(Debug)]
@@ -31,27 +34,76 @@ impl EventLog {
         self.pending.push(PendingLine { at_unix_ms, text, has_waited: false });
     }
 
-    /// Adds the events of one poll. What a node recorded during a failure becomes part of the line that ends it.
-    pub(crate) fn add_events(&mut self, events: &[NodeEvent], start_unix_ms: u64) {
-        let mut failures = BTreeMap::<NodeId, String>::new();
+    /// Adds a failure that the demo has injected. The node's own report of it is then omitted.
+    pub(crate) fn add_failure(&mut self, at_unix_ms: u64, node: NodeId) {
+        if let Some(text) = self.mark_down(node, Some(at_unix_ms), "failed (simulated)") {
+            self.add(at_unix_ms, text);
+        }
+    }
+
+    /// Returns the line for a failure, unless it has been shown.
+    fn mark_down(&mut self, node: NodeId, since: Option<u64>, what: &str) -> Option<String> {
+        let role = if self.coordinator == Some(node) { "; it was the coordinator" } else { "" };
+        let is_new = !self.down.contains_key(&node);
+        let known = self.down.entry(node).or_default();
+        *known = since.or(*known);
+        is_new.then(|| format!("node {node} {what}{role}"))
+    }
+
+    /// Adds the events of one poll.
+    pub(crate) fn add_events(&mut self, events: &[NodeEvent]) {
         for (index, event) in events.iter().enumerate() {
-            let Some(text) = describe_event(event) else { continue };
-            let ends_failure = |other: &NodeEvent| {
-                other.node == event.node
-                    && matches!(other.what, NodeEventKind::StateChanged { from: NodeState::Failed, .. })
-            };
-            if ends_failure(event) {
-                self.add(event.at_unix_ms, text + &failures.remove(&event.node).unwrap_or_default());
-            } else if let Some(details) = failures.get_mut(&event.node) {
-                *details += &format!("\n    {}", event.what);
-            } else if let NodeEventKind::StateChanged { to: NodeState::Failed, why, .. } = &event.what
-                && events[index..].iter().any(ends_failure)
-            {
-                let since = format_offset(seconds_since(start_unix_ms, event.at_unix_ms));
-                failures.insert(event.node, format!("\n    down since {since}: {why}"));
-            } else {
+            if let Some(text) = self.describe(event, &events[index + 1..]) {
                 self.add(event.at_unix_ms, text);
             }
+        }
+    }
+
+    /// Describes an event without its time. Returns `None` if it is minor, or if another line says the same.
+    pub(crate) fn describe(&mut self, event: &NodeEvent, later: &[NodeEvent]) -> Option<String> {
+        use NodeEventKind::{
+            Administered, CoordinatorKnown, Elected, HandedOver, PeerBack, PeerSilent, Recovered, StateChanged,
+            Suspected,
+        };
+        let (node, elapsed) = (event.node, |since: u64| event.at_unix_ms.saturating_sub(since) as f64);
+        match &event.what {
+            StateChanged { to: NodeState::Failed, why, .. } => {
+                // The reason states the planned length, but the demo may end a failure earlier.
+                let why = if why.starts_with("simulated") { "simulated" } else { why };
+                self.mark_down(node, Some(event.at_unix_ms), &format!("failed ({})", printable(why)))
+            }
+            StateChanged { to: NodeState::Stopping, .. } => self.mark_down(node, None, "is stopping"),
+            StateChanged { to: NodeState::Recovering, .. } => {
+                let length =
+                    self.down.remove(&node).flatten().map(|since| format!(" after {} down", format_ms(elapsed(since))));
+                Some(format!("node {node} is recovering{}", length.unwrap_or_default()))
+            }
+            StateChanged { to: NodeState::Active, why, .. } => {
+                self.down.remove(&node);
+                let is_synced = later.iter().any(|next| next.node == node && matches!(next.what, Recovered { .. }));
+                (!is_synced).then(|| format!("node {node} is active: {}", printable(why)))
+            }
+            _ if event.state == NodeState::Failed => None,
+            Recovered { from, entries, took_ms } => Some(narration::recovery(node, *from, *entries, *took_ms)),
+            Elected(result) => {
+                self.coordinator = Some(node);
+                // The report has the exact time, from the failed node's own events.
+                let failed_at = result.vacancy.and_then(|vacancy| *self.down.get(&vacancy.node)?);
+                let after = failed_at
+                    .map(|since| format!(" after about {}", format_ms((elapsed(since) / 10.0).round() * 10.0)));
+                Some(narration::election(result, &after.unwrap_or_default()))
+            }
+            PeerSilent { peer, .. } => self.mark_down(*peer, None, "stopped responding"),
+            PeerBack { peer } if self.down.get(peer) == Some(&None) => {
+                self.down.remove(peer).map(|_| event.what.to_string())
+            }
+            Suspected { coordinator, why } if !self.down.contains_key(&coordinator.node) => {
+                Some(format!("node {node} suspects the coordinator, node {}: {}", coordinator.node, printable(why)))
+            }
+            Suspected { .. } | PeerBack { .. } | CoordinatorKnown { .. } | HandedOver { .. } | Administered { .. } => {
+                None
+            }
+            kind => Some(printable(&format!("node {node}: {kind}"))),
         }
     }
 
@@ -59,33 +111,17 @@ impl EventLog {
     pub(crate) fn release(&mut self, polled_unix_ms: u64, start_unix_ms: u64) -> Vec<String> {
         self.pending.sort_by_key(|line| line.at_unix_ms);
         let last_due = self.pending.iter().rposition(|line| line.has_waited || line.at_unix_ms <= polled_unix_ms);
-        let mut lines = Vec::new();
-        let offset = |at_unix_ms| format_offset(seconds_since(start_unix_ms, at_unix_ms));
-        for PendingLine { at_unix_ms, text, .. } in self.pending.drain(..last_due.map_or(0, |index| index + 1)) {
-            let is_late = at_unix_ms < self.released_unix_ms;
-            self.released_unix_ms = self.released_unix_ms.max(at_unix_ms);
-            let note = if is_late {
-                format!("\n    reported late; happened at {}", offset(at_unix_ms))
-            } else {
-                String::new()
-            };
-            lines.push(format!("{}  {}{note}", offset(self.released_unix_ms), text.trim_end()));
-        }
+        let due = self.pending.drain(..last_due.map_or(0, |index| index + 1));
+        let lines = due.map(|line| format_line(start_unix_ms, line.at_unix_ms, &line.text)).collect();
         self.pending.iter_mut().for_each(|line| line.has_waited = true);
         lines
     }
 }
 
-/// Describes an event without its time, or returns `None` for a minor event.
-pub(crate) fn describe_event(event: &NodeEvent) -> Option<String> {
-    match &event.what {
-        NodeEventKind::Elected(result) => Some(result.to_string()),
-        NodeEventKind::Suspected { .. }
-        | NodeEventKind::CoordinatorKnown { .. }
-        | NodeEventKind::HandedOver { .. }
-        | NodeEventKind::Recovered { .. } => None,
-        kind => Some(format!("node {}: {kind}", event.node)),
-    }
+/// Puts the time since the start of the load in front of `text`.
+pub(crate) fn format_line(start_unix_ms: u64, at_unix_ms: u64, text: &str) -> String {
+    let seconds = seconds_since(start_unix_ms, at_unix_ms);
+    narration::align(&if seconds < 0.0 { "start".to_owned() } else { format!("{seconds:.1} s") }, text, 80)
 }
 
 #[cfg(test)]
@@ -94,28 +130,31 @@ mod tests {
     use crate::test_fixtures::{self, START_UNIX_MS as START};
 
     #[test]
-    fn lines_are_released_in_order() {
+    fn each_event_has_one_line_however_the_polls_divide_them() {
         let (failed_node, others): (Vec<_>, Vec<_>) =
             test_fixtures::events().into_iter().skip(1).partition(|event| event.node == NodeId(1));
-        let mut log = EventLog::default();
-        log.add(START + 2300, "ending the failure".to_owned());
-        assert_eq!(log.release(START + 2100, START), [""; 0], "an earlier event may still arrive");
-        log.add_events(&others, START);
-        let mut lines = log.release(START + 2400, START);
-        log.add_events(&failed_node, START);
-        lines.extend(log.release(START + 4200, START));
-        let times: Vec<&str> = lines.iter().map(|line| &line[2..7]).collect();
-        assert_eq!(times, ["+2.18", "+2.30", "+4.00", "+4.14"]);
-        assert!(lines[2].contains("Failed → Recovering") && lines[2].ends_with("down since t=+2.00 s: commanded"));
+        for split in 0..=2 {
+            let mut log = EventLog { coordinator: Some(NodeId(1)), ..EventLog::default() };
+            log.add_failure(START + 2000, NodeId(1));
+            assert_eq!(log.release(START + 1900, START), [""; 0], "an earlier event may still arrive");
+            [&others, &failed_node[..split], &failed_node[split..]]
+                .into_iter()
+                .for_each(|events| log.add_events(events));
+            let expected = "   2.0 s  node 1 failed (simulated); it was the coordinator
+   2.2 s  node 2 elected coordinator after about 180 ms: lowest load
+            node 2   load  0.25   [COORDINATOR]
+            node 3   load  0.50
+   4.0 s  node 1 is recovering after 2.0 s down
+   4.1 s  node 1 is active: synced 3 entries from node 2 in 140 ms";
+            assert_eq!(log.release(START + 4200, START).join("\n"), expected);
+        }
     }
 
     #[test]
-    fn skewed_clocks_neither_hold_lines_back_nor_reverse_time() {
+    fn skewed_clocks_do_not_hold_lines_back() {
         let mut log = EventLog::default();
         log.add(START + 60_000, "ahead".to_owned());
         assert_eq!(log.release(START, START), [""; 0]);
-        assert_eq!(log.release(START + 200, START), ["t=+60.00 s  ahead"]);
-        log.add(START + 300, "behind".to_owned());
-        assert_eq!(log.release(START + 400, START), ["t=+60.00 s  behind\n    reported late; happened at t=+0.30 s"]);
+        assert_eq!(log.release(START + 200, START), ["  60.0 s  ahead"]);
     }
 }

@@ -13,12 +13,11 @@ use image_cloud_client::observe::{ClusterOverview, ClusterPollResult};
 use image_cloud_client::{ClientError, ClientSettings};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use super::event_log::{EventLog, describe_event};
+use super::event_log::{EventLog, format_line};
 use super::history::{ClusterHistory, ClusterObservations};
 use super::local_cluster::LocalClusterError;
 use super::node_poller::NodePoller;
 use super::node_stats::NodeConditions;
-use crate::format::{format_offset, seconds_since};
 
 /// Time allowed for the nodes to start and elect a coordinator.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -118,9 +117,11 @@ impl DemoClusterObserver {
     /// `start_unix_ms`, the start of the load.
     pub(crate) async fn poll_lines(&self, start_unix_ms: u64) -> Vec<String> {
         let polled_ms = self.now_ms();
+        let coordinator = self.history().coordinator().map(|elected| elected.node);
         let events = self.poll().await;
         let mut event_log = self.event_log.lock();
-        event_log.add_events(&events, start_unix_ms);
+        event_log.coordinator = coordinator;
+        event_log.add_events(&events);
         event_log.release(polled_ms, start_unix_ms)
     }
 
@@ -135,8 +136,12 @@ impl DemoClusterObserver {
     }
 
     /// Records that a node has accepted a command to fail. It reports the failure itself only after it recovers.
-    pub(crate) fn record_injection(&self, node: NodeId) {
+    pub(crate) fn record_injection(&self, node: NodeId, sent_ms: u64) {
         self.history().failure_injected(node, self.now_ms());
+        let coordinator = self.history().coordinator().map(|elected| elected.node);
+        let mut event_log = self.event_log.lock();
+        event_log.coordinator = coordinator;
+        event_log.add_failure(sent_ms.midpoint(self.now_ms()), node);
     }
 
     /// Records a failure event on behalf of a killed node. `reason` is the reason to display.
@@ -222,8 +227,7 @@ impl DemoClusterObserver {
 /// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
 /// start of the load.
 pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
-    let timestamp = format_offset(seconds_since(start_unix_ms, event.at_unix_ms));
-    describe_event(event).map(|text| format!("{timestamp}  {text}"))
+    EventLog::default().describe(event, &[]).map(|text| format_line(start_unix_ms, event.at_unix_ms, &text))
 }
 
 #[cfg(test)]
@@ -231,7 +235,6 @@ mod tests {
     use image_cloud_base::id::Term;
 
     use super::*;
-    use crate::test_fixtures;
 
     #[test]
     fn settled_requires_active_nodes_and_coordinator() {
@@ -250,16 +253,5 @@ mod tests {
         snapshot.nodes.remove(&NodeId(3));
         snapshot.coordinator = None;
         assert!(!snapshot.is_settled(2));
-    }
-
-    #[test]
-    fn format_event_skips_minor_events() {
-        let lines: Vec<String> = test_fixtures::events()
-            .iter()
-            .filter_map(|event| format_event(event, test_fixtures::START_UNIX_MS))
-            .collect();
-        assert_eq!(lines.len(), 5);
-        assert!(lines[0].contains("node 1") && lines[0].contains("[COORDINATOR]"), "{}", lines[0]);
-        assert_eq!(lines[1], "t=+2.00 s  node 1: Active → Failed: commanded");
     }
 }

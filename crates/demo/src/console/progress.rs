@@ -1,9 +1,10 @@
 //! Progress output during a run: a progress bar on a terminal, plain lines otherwise. Both go to stderr, leaving stdout
 //! for results.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
+use image_cloud_base::units::format::wrap_text;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// Whether to draw the progress bar.
@@ -41,7 +42,7 @@ impl ProgressDisplay {
         };
         let bar = ProgressBar::with_draw_target(Some(total), target);
         let template =
-            if duration.is_some() { "{bar:20} {prefix}  {wide_msg}" } else { "{bar:20} {pos}/{len}  {wide_msg}" };
+            if duration.is_some() { "{bar:12} {prefix}  {wide_msg}" } else { "{bar:12} {pos}/{len}  {wide_msg}" };
         bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
         ProgressDisplay { bar, duration }
     }
@@ -53,8 +54,10 @@ impl ProgressDisplay {
 
     /// Prints a line, above the bar if there is one.
     pub fn println(&self, text: &str) {
+        let columns = if std::io::stderr().is_terminal() { super::terminal::columns() } else { usize::MAX };
+        let text: String = text.trim_end().lines().map(|line| wrap_text("", line, columns) + "\n").collect();
         // The run outlives a closed terminal long enough to write its report.
-        let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{}", text.trim_end()));
+        let _ = self.bar.suspend(|| std::io::stderr().write_all(text.as_bytes()));
     }
 
     /// Updates the bar for `done` completed requests and shows `message` next to it.
@@ -71,6 +74,10 @@ impl ProgressDisplay {
             }
         }
         self.bar.set_message(message);
+    }
+
+    pub(crate) fn is_visible(&self) -> bool {
+        !self.bar.is_hidden()
     }
 
     pub fn end(&self) {

@@ -29,6 +29,7 @@ pub fn render_html(report: &LoadTestReport) -> String {
 pub(super) fn html_report(report: &RunReport) -> String {
     let timeline = RunTimeline::new(report);
     let (nodes, notes) = (sections::nodes(report), sections::notes(report));
+    let details = [sections::elections(report), sections::failures(report), sections::latencies(report)];
     let html = [
         page::tiles(&headline_tiles(&report.metrics)),
         overview(report, &timeline),
@@ -36,12 +37,20 @@ pub(super) fn html_report(report: &RunReport) -> String {
         sections::merged_runs(report).to_html(),
         sections::permissions(report).to_html(),
         distribution_section(&report.latencies),
-        page::section(nodes.title, &(timeline.load_figure().unwrap_or_default() + &nodes.content_html())),
-        sections::elections(report).to_html(),
-        sections::failures(report).to_html(),
-        sections::latencies(report).to_html(),
+        page::section(
+            nodes.title,
+            &(timeline.load_figure().unwrap_or_default()
+                + &page::disclosure("Details per node", &nodes.content_html())),
+        ),
+        page::section(
+            "Details",
+            &details.map(|section| page::disclosure(section.title, &section.content_html())).concat(),
+        ),
         sections::job_time(report).to_html(),
-        page::columns(&[sections::results(report).to_html(), sections::images(report).to_html()]),
+        page::columns(&[
+            sections::results(report, sections::counts(report)).to_html(),
+            sections::images(report).to_html(),
+        ]),
         sections::errors(report).to_html(),
         page::section("Conditions", &conditions(report)),
         page::section("Notes and files", &(notes.content_html() + &related_files(report))),

@@ -35,6 +35,15 @@ pub(crate) fn section(title: &str, html: &str) -> String {
     format!("<section>\n<h2>{}</h2>\n{html}</section>\n", escape(title))
 }
 
+/// Hides `html` until the reader opens it or prints the page. Renders nothing if it is empty.
+pub(crate) fn disclosure(title: &str, html: &str) -> String {
+    if html.is_empty() {
+        String::new()
+    } else {
+        format!("<details>\n<summary>{}</summary>\n{html}</details>\n", escape(title))
+    }
+}
+
 /// Places blocks of HTML side by side. On a narrow screen they are stacked.
 pub(crate) fn columns(html: &[String]) -> String {
     format!("<div class=\"columns\">\n{}</div>\n", html.concat())

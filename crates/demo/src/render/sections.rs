@@ -18,10 +18,10 @@ use crate::analyze::silences::ConnectionLoss;
 use crate::analyze::statistics::LatencySummary;
 use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::node_stats::NodeReportRow;
-use crate::format::{format_count, format_ms, format_percent, format_significant, format_thousands};
+use crate::format::{format_count, format_ms, format_significant, format_thousands};
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::record::manifest::MergedRunSummary;
-use crate::record::metrics::LatencyPercentilesMs;
+
 use crate::record::settings::InputImageStats;
 
 const UNKNOWN: &str = "unknown";
@@ -50,28 +50,26 @@ fn format_length(from_s: f64, until_s: Option<f64>) -> String {
     }
 }
 
-pub(super) fn results(report: &LoadTestReport) -> Section {
-    let LoadTestReport { totals, metrics, attempts, verification, .. } = report;
-    let decisions = &report.load_balancing.decisions;
-    let latency = |pick: fn(&LatencyPercentilesMs) -> f64| {
-        or_dash(metrics.latency_ms.as_ref().map(|ms| format!("{} ms", format_significant(pick(ms)))))
-    };
-    let facts = vec![
-        ("Total duration", format!("{:.2} s", totals.duration_s)),
-        ("Total requests", format_thousands(totals.requests)),
-        ("Successful requests", format_thousands(totals.successful)),
-        ("Failed requests", format_thousands(totals.failed)),
-        ("Success rate", format_percent(metrics.success_rate)),
-        ("Throughput", format!("{:.1} req/s", metrics.requests_per_sec)),
-        ("Average latency", latency(|ms| ms.mean)),
-        ("P95 latency", latency(|ms| ms.p95)),
+/// Returns the counts that the text report states in its summary.
+pub(super) fn counts(LoadTestReport { totals, load_balancing, .. }: &LoadTestReport) -> Vec<(&'static str, String)> {
+    let counts = [
+        ("Total requests", totals.requests),
+        ("Successful requests", totals.successful),
+        ("Failed requests", totals.failed),
+        ("Load-balancing decisions", load_balancing.decisions.total),
+        ("Placed by coordinator", load_balancing.decisions.by_coordinator),
+        ("Placed by clients", load_balancing.decisions.by_clients),
+    ];
+    counts.map(|(label, count)| (label, format_thousands(count))).into()
+}
+
+pub(super) fn results(report: &LoadTestReport, mut facts: Vec<(&'static str, String)>) -> Section {
+    let LoadTestReport { totals, attempts, verification, .. } = report;
+    facts.extend([
         (
             "Mean requests in flight",
             or_dash(report.concurrency.as_ref().map(|run| format!("{:.1}", run.mean_in_flight))),
         ),
-        ("Load-balancing decisions", format_thousands(decisions.total)),
-        ("Placed by coordinator", format_thousands(decisions.by_coordinator)),
-        ("Placed by clients", format_thousands(decisions.by_clients)),
         ("Attempts", format_thousands(attempts.total)),
         ("Retries", format_thousands(attempts.retries)),
         ("Not sent", format_thousands(totals.not_sent)),
@@ -79,7 +77,7 @@ pub(super) fn results(report: &LoadTestReport) -> Section {
         ("Incorrect", format_thousands(totals.wrong)),
         ("Uploaded", format_size(totals.bytes_in)),
         ("Downloaded", format_size(totals.bytes_out)),
-    ];
+    ]);
     let verified = match verification.checked {
         0 => "No responses were verified.".to_owned(),
         _ => format!(

@@ -1,7 +1,7 @@
 //! The timeline of a run: node states, per-node throughput and latency on a shared time axis, and each node's load.
 //! Bands mark failures and lines mark elections.
 //!
-//! Each color has one meaning: blue, green and violet are nodes, orange is a failure, and yellow is a node catching up.
+//! Each color has one meaning: orange is a failure, amber is a node catching up, and the others are nodes.
 //! Coordinator bars and latency curves use the text color.
 
 use image_cloud_base::id::NodeId;
@@ -22,9 +22,9 @@ const AXIS_HEIGHT: f64 = 40.0;
 const MAX_COLUMNS: usize = 240;
 const MAX_BARS: usize = 2400;
 const MAX_MARKERS: usize = 300;
-/// Node colors: four from the Okabe-Ito palette (excluding orange and yellow), plus two that are easy to distinguish
-/// from them.
-const NODE_COLORS: [&str; 6] = ["#0072B2", "#56B4E9", "#009E73", "#CC79A7", "#7D5BA6", "#66C2A5"];
+/// One color per node, mostly from Paul Tol's palettes. Any two are at least 0.12 apart in Oklab, with normal vision and
+/// with simulated protanopia, deuteranopia and tritanopia.
+const NODE_COLORS: [&str; 7] = ["#648FFF", "#228833", "#AA4499", "#88CCEE", "#882255", "#CC79A7", "#CCBB44"];
 
 /// Returns the color for the node at `position`, consistent across all panels.
 pub fn node_color(position: usize) -> &'static str {

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::headline::format_headline;
 use super::run_conditions::{
     describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_settings,
     describe_workers,
 };
 use super::sections;
+use super::summary::render_summary;
 use super::table::{Block, Section};
 use super::utilization::utilization;
 use crate::analyze::leadership::Election;
 use crate::analyze::report::{LoadTestReport, RunReport};
-use crate::format::{format_count, format_offset, format_thousands, printable, wrap_text};
+use crate::console::terminal::ColorMode;
+use crate::format::{format_count, format_offset, printable, wrap_text};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::{LoadTestSettings, RunConditions, ToolVersion};
 
@@ -58,7 +59,10 @@ pub fn render_text(report: &LoadTestReport) -> String {
 
 pub(super) fn text_report(report: &RunReport) -> String {
     let LoadTestReport { tool, host, run, conditions, .. } = &report.base;
-    render_header_with_conditions(tool, host, run, conditions, &report.added.node_settings) + &text_body(report)
+    let header = render_header_with_conditions(tool, host, run, conditions, &report.added.node_settings);
+    let conditions =
+        Section { title: "Conditions", blocks: vec![Block::List(header.lines().map(str::to_owned).collect())] };
+    format!("{}{}{}", render_summary(report, true, ColorMode::Off).trim_start(), conditions.to_text(), details(report))
 }
 
 /// Renders the report without its header.
@@ -67,18 +71,15 @@ pub fn render_body(report: &LoadTestReport) -> String {
 }
 
 pub(crate) fn text_body(report: &RunReport) -> String {
-    let mut text = format!("\n{}\n", format_headline(&report.metrics));
-    if report.run.partial {
-        let (requests, planned) = (report.totals.requests, report.totals.planned);
-        let of_planned = if planned > requests { format!(" of {}", format_thousands(planned)) } else { String::new() };
-        text += &format!("\nPARTIAL: interrupted after {}{of_planned} requests\n", format_thousands(requests));
-    }
-    text += &Section { title: "Summary", blocks: vec![Block::List(report.story.clone())] }.to_text();
+    render_summary(report, true, ColorMode::Off) + &details(report)
+}
+
+/// Renders what the summary leaves out.
+fn details(report: &RunReport) -> String {
     let details = [
-        sections::results(report),
+        sections::results(report, Vec::new()),
         sections::merged_runs(report),
         sections::permissions(report),
-        sections::thresholds(report),
         sections::latencies(report),
         sections::job_time(report),
         utilization(report),
@@ -89,8 +90,7 @@ pub(crate) fn text_body(report: &RunReport) -> String {
         sections::nodes(report),
         sections::notes(report),
     ];
-    text.extend(details.map(|section| section.to_text()));
-    text + &footer(report)
+    details.map(|section| section.to_text()).concat() + &footer(report)
 }
 
 /// Formats an election for the report and the live output.
@@ -102,7 +102,7 @@ fn footer(report: &LoadTestReport) -> String {
     let mut steps = Vec::new();
     if let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
         let directory = html.trim_end_matches("report.html").trim_end_matches(std::path::is_separator);
-        steps.push(("View charts:", format!("open {html} in a browser")));
+
         steps.push(("Replay:", format!("client dashboard {directory}")));
     }
     steps.extend(
@@ -113,7 +113,8 @@ fn footer(report: &LoadTestReport) -> String {
         "Open loop:",
         format!("cargo run --bin demo -- --rate {}", sustainable_rate(report.metrics.requests_per_sec)),
     ));
-    let files: String = report.files.iter().map(|file| format!("  {}\n", printable(file))).collect();
+    let names: Vec<&str> = report.files.iter().filter_map(|path| path.rsplit(std::path::is_separator).next()).collect();
+    let files = wrap_text("  ", &printable(&names.join(", ")), 80) + "\n";
     let steps: String =
         steps.iter().map(|(purpose, action)| format!("  {purpose:<14}{}\n", printable(action))).collect();
     format!("\nFILES\n{files}\nNEXT STEPS\n{steps}")

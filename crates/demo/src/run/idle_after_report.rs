@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
+use image_cloud_client::web::dashboard::run_totals::RunTotals;
 
-use crate::cluster::failure_scenario::RandomFailureScheduler;
+use crate::cluster::failure_scenario::{FailureCommand, RandomFailureScheduler};
 use crate::cluster::observer::PolledClusterState;
 use crate::console::terminal;
-use crate::format::{format_offset, seconds_since};
+use crate::format::{format_ms, format_value, seconds_since, wrap_text};
 use crate::run::options::FailureInjectionMode;
 use crate::run::scenario_driver::{POLL_INTERVAL, build_observation, execute_command};
 use crate::run::setup::PreparedLoadTest;
@@ -29,17 +30,17 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     let may_fail = own.is_some() || options.arguments.failures.is_some_and(|mode| mode != FailureInjectionMode::None);
     let injects_failures = may_fail && options.failures != FailureInjectionMode::Random;
     let start = now();
-    let failure_note = if injects_failures {
-        "and the demo will occasionally inject a failure"
-    } else {
-        "and the demo will not inject failures"
-    };
-    if !terminal::print(&format!("\nThe nodes are still running, {failure_note}.\nPress Ctrl-C to stop them.\n")) {
+    let failure_note = if injects_failures { ", and one fails now and then" } else { "" };
+    if !terminal::print(&format!("\nThe nodes are still running{failure_note}. Press Ctrl-C to exit.\n")) {
         return;
     }
     let mut random_failures = RandomFailureScheduler::new(options.seed, Duration::ZERO);
     let mut output = match terminal::is_terminal() {
-        true => EventOutput::StatusLine { latest_event: String::new(), shown: String::new() },
+        true => EventOutput::StatusLine {
+            figures: prepared.answers.totals().map(format_figures).unwrap_or_default(),
+            latest_event: String::new(),
+            shown: String::new(),
+        },
         false => EventOutput::Log { next_state_line: STATE_LINE_INTERVAL },
     };
     let mut ticks = Ticker::new(POLL_INTERVAL);
@@ -47,12 +48,15 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
         ticks.tick().await;
         let events = observer.poll_lines(start_unix_ms).await;
         let (elapsed, snapshot) = (now().since(start), observer.snapshot());
-        let timestamp = format_offset(seconds_since(start_unix_ms, observer.now_ms()));
+        let timestamp = format!("{:>6.1} s", seconds_since(start_unix_ms, observer.now_ms()));
         if injects_failures {
             for command in random_failures.step(&build_observation(elapsed, 0, &snapshot)) {
                 let at_unix_ms = observer.now_ms();
-                let (Ok(line) | Err(line)) = execute_command(cluster, inputs.as_ref(), &command).await;
-                observer.record_action(at_unix_ms, line);
+                match (execute_command(cluster, inputs.as_ref(), &command).await, command) {
+                    (Ok(_), FailureCommand::Fail { node, .. }) => observer.record_injection(node, at_unix_ms),
+                    (Ok(_), FailureCommand::Recover { .. }) => {}
+                    (Err(error), _) => observer.record_action(at_unix_ms, error),
+                }
             }
         }
         if !terminal::print(&output.update(&events, &snapshot, elapsed, &timestamp, terminal::columns())) {
@@ -61,10 +65,15 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     }
 }
 
+fn format_figures(totals: RunTotals) -> String {
+    let p95 = totals.latency_ms.map(|ms| format!("P95 {}  ", format_ms(ms.p95))).unwrap_or_default();
+    format!("{} req/s  {p95}", format_value(totals.requests_per_sec))
+}
+
 /// How events and node states are shown.
 enum EventOutput {
     /// One line that is rewritten in place.
-    StatusLine { latest_event: String, shown: String },
+    StatusLine { figures: String, latest_event: String, shown: String },
     /// One line per event, followed by the node states.
     Log { next_state_line: Duration },
 }
@@ -80,13 +89,20 @@ impl EventOutput {
         columns: usize,
     ) -> String {
         match self {
-            EventOutput::StatusLine { latest_event, shown } => {
+            EventOutput::StatusLine { figures, latest_event, shown } => {
                 if let Some(event) = events.last().and_then(|event| event.lines().next()) {
-                    *latest_event = event.replace(char::is_control, " ");
+                    // Keep only what happened, without its time and details.
+                    let text = event.trim_start().split_once("  ").map_or(event, |(_, text)| text);
+                    text.split([';', '(']).next().unwrap_or(text).clone_into(latest_event);
                 }
-                let line = format!("nodes {}   {latest_event}", snapshot.compact_line());
+                let line = format!("{figures}nodes {}   {latest_event}", snapshot.compact_line());
                 // A line that wraps cannot be erased.
-                let line: String = line.trim_end().chars().take(columns.saturating_sub(1)).collect();
+                let line = wrap_text("", &line, columns.saturating_sub(1))
+                    .lines()
+                    .next()
+                    .unwrap_or_default()
+                    .trim_end()
+                    .to_owned();
                 if line == *shown {
                     return String::new();
                 }
@@ -115,10 +131,17 @@ mod tests {
     fn terminal_never_scrolls_and_a_log_keeps_every_event() {
         let snapshot = PolledClusterState { nodes: [(NodeId(1), None)].into(), coordinator: None };
         let events = ["first".to_owned(), "second event, which is long\n  details".to_owned()];
-        let update = |output: &mut EventOutput, events| output.update(events, &snapshot, Duration::ZERO, "t", 35);
+        let update = |output: &mut EventOutput, events| output.update(events, &snapshot, Duration::ZERO, "t", 48);
 
-        let mut status = EventOutput::StatusLine { latest_event: String::new(), shown: String::new() };
-        assert_eq!(update(&mut status, &events[..]), format!("{ERASE_LINE}nodes 1 unreachable   second event"));
+        let mut status = EventOutput::StatusLine {
+            figures: "9 req/s  ".to_owned(),
+            latest_event: String::new(),
+            shown: String::new(),
+        };
+        assert_eq!(
+            update(&mut status, &events[..]),
+            format!("{ERASE_LINE}9 req/s  nodes 1 unreachable   second event,")
+        );
         assert_eq!(update(&mut status, &[]), "");
 
         let mut log = EventOutput::Log { next_state_line: STATE_LINE_INTERVAL };

@@ -135,7 +135,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     let load_phase = signals.run_until_interrupted(async {
         tokio::select! {
             () = &mut clients_done => {}
-            () = driver.drive() => {}
+            () = driver.drive_with(answers) => {}
             () = down.renew(prepared) => {}
         }
     });

@@ -108,7 +108,8 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
     if arguments.keep_running || (terminal::is_terminal() && !arguments.exit) {
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         if signals.run_until_interrupted(keep_alive).await.is_err() {
-            terminal::print(&format!("\nstopping\n{summary}"));
+            // A terminal still shows the summary, but in a log the events have followed it.
+            terminal::print(&format!("\nstopping\n{}", if terminal::is_terminal() { "" } else { &summary }));
         }
     }
     Ok(exit_code(arguments, &report, all_recovered))

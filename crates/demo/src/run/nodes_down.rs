@@ -50,16 +50,16 @@ impl NodesDown {
             .map(|time| now() + time + conditions.failure_overhang());
         let duration = failure_length(until);
         let fail = async |node: &NodeId| {
-            let line = execute_command(cluster, None, &FailureCommand::Fail { node: *node, duration }).await;
-            progress.println(&line.map_err(SetupError::Unavailable)?);
-            observer.record_injection(*node);
+            let (sent_ms, command) = (observer.now_ms(), FailureCommand::Fail { node: *node, duration });
+            execute_command(cluster, None, &command).await.map_err(SetupError::Unavailable)?;
+            observer.record_injection(*node, sent_ms);
             Ok::<_, SetupError>((*node, now()))
         };
         let down = futures::future::try_join_all(nodes.iter().map(fail)).await?;
         let settled_at = now() + SETTLE_TIME;
         while !down.is_empty() && now() < settled_at {
             tokio::time::sleep(POLL_INTERVAL).await;
-            observer.poll().await;
+            observer.poll_lines(u64::MAX).await.iter().for_each(|line| progress.println(line));
         }
         Ok(NodesDown { failed_at: down.into_iter().collect(), until })
     }
@@ -74,7 +74,7 @@ impl NodesDown {
             tokio::time::sleep((*since + MAX_FAILURE).since(now()).max(POLL_INTERVAL)).await;
             let command = FailureCommand::Fail { node: *node, duration: failure_length(self.until) };
             if execute_command(&prepared.cluster, None, &command).await.is_ok() {
-                prepared.observer.record_injection(*node);
+                prepared.observer.record_injection(*node, prepared.observer.now_ms());
                 *since = now();
             }
         }

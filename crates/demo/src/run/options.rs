@@ -66,7 +66,7 @@ Exit codes:
   99        a threshold failed
   130, 143  interrupted by Ctrl-C, or by SIGTERM or SIGHUP; the report is partial";
 
-/// Start a cluster, send it images while injecting failures, verify every response and print a report
+/// Stress a cluster while its nodes fail, and report throughput and latency
 #[derive(Clone, Debug, Parser, serde::Serialize, serde::Deserialize)]
 #[command(name = "demo", bin_name = "demo", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 #[command(args_conflicts_with_subcommands = true)]

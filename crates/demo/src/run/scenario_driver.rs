@@ -7,17 +7,21 @@ use std::time::Duration;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::timer::Ticker;
 use image_cloud_client::node_runner::StdinHandles;
+use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{Cluster, SimulatedFailureTarget};
 
 use crate::cluster::failure_scenario::{FailureCommand, FailureScenario, ScenarioObservation};
 use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
 use crate::console::progress::{ProgressDisplay, RequestRateMeter};
+use crate::format::format_ms;
 use crate::load::request_task::LoadTestCounters;
 
 /// How often the observer polls the nodes.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the scenario is stepped and the progress bar redrawn.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
+/// The P95 is computed less often, because that takes time from the clients.
+const STEPS_PER_P95: u64 = 10;
 
 /// Polls the nodes indefinitely and prints their events above the progress bar.
 pub async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressDisplay, start_unix_ms: u64) {
@@ -52,17 +56,26 @@ impl FailureScenarioDriver {
     /// Runs the scenario and updates the progress bar indefinitely. The caller drops the future when the clients
     /// finish.
     pub async fn drive(&mut self) {
+        self.drive_with(&SharedRequestStats::default()).await;
+    }
+
+    /// Like [`drive`](Self::drive), and also shows the P95 of the last second.
+    pub(crate) async fn drive_with(&mut self, stats: &SharedRequestStats) {
         let mut ticks = Ticker::new(STEP_INTERVAL);
         let mut rate = RequestRateMeter::default();
-        loop {
+        let mut p95 = String::new();
+        for step in 0_u64.. {
             ticks.tick().await;
+            if step.is_multiple_of(STEPS_PER_P95) && self.progress.is_visible() {
+                p95 = stats.metrics().p95_ms.map(|ms| format!("  P95 {}", format_ms(ms))).unwrap_or_default();
+            }
             let (elapsed, done) = (now().since(self.start), self.counters.done.load(Ordering::Relaxed));
             let failed = self.counters.failed.load(Ordering::Relaxed);
             let snapshot = self.observer.snapshot();
             let failed = if failed > 0 { format!("  {failed} failed") } else { String::new() };
             self.progress.show(
                 done,
-                format!("{:.0} req/s{failed}  nodes {}", rate.record(elapsed, done), snapshot.compact_line()),
+                format!("{:.0} req/s{}{failed}  nodes {}", rate.record(elapsed, done), p95, snapshot.compact_line()),
             );
             self.step(done, &snapshot).await;
         }
@@ -75,12 +88,11 @@ impl FailureScenarioDriver {
         for command in scenario.step(&observed) {
             let at_unix_ms = self.observer.now_ms();
             match execute_command(&self.cluster, self.inputs.as_ref(), &command).await {
-                Ok(line) => {
+                Ok(_) => {
                     if let FailureCommand::Fail { node, .. } = command {
                         self.commanded += 1;
-                        self.observer.record_injection(node);
+                        self.observer.record_injection(node, at_unix_ms);
                     }
-                    self.observer.record_action(at_unix_ms, line);
                 }
                 Err(error) => self.troubles.push(error),
             }

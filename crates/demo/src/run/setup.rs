@@ -18,11 +18,12 @@ use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{ClientSettings, Cluster};
 
 pub use super::setup_error::SetupError;
+use crate::cluster::event_log::EventLog;
 use crate::cluster::link_emulator::EmulatedLink;
 use crate::cluster::local_cluster::{
     LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho, SharedLocalCluster,
 };
-use crate::cluster::observer::{DemoClusterObserver, format_event};
+use crate::cluster::observer::DemoClusterObserver;
 use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
 use crate::console::terminal;
 use crate::format::format_count;
@@ -115,6 +116,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
         Some(duration) => ProgressDisplay::timed(duration, bar),
         None => ProgressDisplay::new(arguments.total(), bar),
     };
+    let live_stats = SharedRequestStats::default();
     let open_files = raise_open_file_limit();
     image_cloud_base::timer::calibrate();
     let (images, mut notes) = load_or_generate_images(&options).await?;
@@ -178,7 +180,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     let links = emulate_links(&arguments.conditions, &mut nodes).context("cannot emulate the network links")?;
     let behind_links =
         if links.is_empty() && timeout.is_none() { None } else { Some((connect(nodes, timeout)?, links)) };
-    let live_stats = SharedRequestStats::default();
+
     let observer = Arc::new(DemoClusterObserver::new(settings.clone()).context("cannot set up the client")?);
     let page = match arguments.no_page {
         true => None,
@@ -318,10 +320,10 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
         .println(&format!("waiting for {} to start and elect a coordinator", format_count(run.nodes as u64, "node")));
     let expected = if own.is_some() { run.nodes } else { 1 };
     let settled = observer.wait_until_settled(expected, |events| {
-        // Skip events from before this run. The load has no start time yet; passing `u64::MAX` makes `format_event`
-        // print "before the load".
-        let recent = events.iter().filter(|event| event.at_unix_ms >= start_unix_ms);
-        recent.filter_map(|event| format_event(event, u64::MAX)).for_each(|text| progress.println(&text));
+        // Skip events from before this run. All others precede the load.
+        let mut log = EventLog::default();
+        log.add_events(&events[events.partition_point(|event| event.at_unix_ms < start_unix_ms)..]);
+        log.release(u64::MAX, u64::MAX).iter().for_each(|line| progress.println(line));
         own.as_ref().map_or(Ok(()), |own| own.lock().check())
     });
     let Err(error) = settled.await else { return Ok(()) };

@@ -12,7 +12,7 @@ use crate::render::page::columns;
 use crate::render::svg::node_color;
 
 /// Positions in the node palette, ordered so that the first few differ most, and markers for print in grayscale.
-const STYLES: [(usize, char); 6] = [(0, '●'), (3, '□'), (2, '▲'), (4, '◇'), (1, '▼'), (5, '○')];
+const STYLES: [(usize, char); 6] = [(0, '●'), (1, '□'), (2, '▲'), (6, '◇'), (3, '▼'), (5, '○')];
 /// The space between the outer points and the ends of the x axis, as a fraction of its length.
 const X_PADDING: f64 = 0.06;
 /// The distance that two labels on the x axis need, as a fraction of its length.

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use crate::actor::host::ActorHost;
 use crate::actor::node_core::{NodeCore, NodeCoreEffect, NodeCoreInput, NodeTickMeasurements};
 use crate::cluster_upgrade::initialize_cluster_version;
+use crate::console::{self, detail};
 use crate::jobs::{JobQueue, LoadSample, WorkerContext};
 use crate::panic_injection::panic_if_requested;
 use crate::raft::{RaftCommand, RaftNode};
@@ -35,6 +36,7 @@ use crate::transport::{FailureGate, OwnMembershipStatus, PeerPool};
 
 pub mod executor;
 mod host;
+mod narrator;
 pub mod node_core;
 pub mod process_stats;
 mod queries;
@@ -76,6 +78,7 @@ pub struct NodeActor {
     started_at: MonotonicTime,
     last_tick: MonotonicTime,
     timer: Option<SpawnHandle>,
+    narrator: narrator::Narrator,
 }
 
 impl NodeActor {
@@ -91,6 +94,7 @@ impl NodeActor {
             started_at: time::now(),
             last_tick: time::now(),
             timer: None,
+            narrator: narrator::Narrator::default(),
         }
     }
 
@@ -122,6 +126,16 @@ impl NodeActor {
         self.components.cores.on_load_report(now, self.components.shared.member, report);
         self.perform(effects, context);
         self.report_clock_skew();
+        self.narrate(|narrator, core| narrator.tick(now, core));
+        console::summarize_jobs(now, load);
+    }
+
+    fn narrate(&mut self, describe: impl FnOnce(&mut narrator::Narrator, &NodeCore) -> Option<String>) {
+        if console::is_concise()
+            && let Some(text) = describe(&mut self.narrator, &self.components.cores)
+        {
+            log::info!("{text}");
+        }
     }
 
     /// On the leader, reports each member whose clock has become skewed. Cluster time tolerates a single bad clock, but
@@ -143,6 +157,7 @@ impl NodeActor {
         self.publish_view();
         for effect in effects {
             executor::execute(&ActorHost { node: &self.components, context }, &effect);
+            self.narrate(|narrator, core| narrator.effect(core, &effect));
             self.report(effect, previous_coordinator);
         }
         self.record_election(context);
@@ -217,7 +232,7 @@ impl Actor for NodeActor {
                 let _ = actor.send(NodeCoreInput::Election(election::ElectionInput::NotAMember)).await;
             }
         });
-        log::info!("node {}: started in state Recovering", self.node_id());
+        detail!(Info, "node {}: started in state Recovering", self.node_id());
     }
 
     fn stopped(&mut self, _context: &mut Self::Context) {
@@ -275,7 +290,7 @@ impl Handler<RaftChanged> for NodeActor {
     fn handle(&mut self, RaftChanged(view): RaftChanged, context: &mut Self::Context) {
         let now = time::now();
         if let (None, Some(id)) = (self.components.tools.cluster_id.get(), self.components.raft.cluster_id()) {
-            log::info!("node {}: cluster ID is {id}", self.node_id());
+            detail!(Info, "node {}: cluster ID is {id}", self.node_id());
             // Cannot fail: only this actor sets the ID, and it is still unset.
             let _ = self.components.tools.cluster_id.set(id);
         }
@@ -333,6 +348,9 @@ impl Handler<ElectionMessageReceived> for NodeActor {
         context: &mut Self::Context,
     ) {
         verbose!("node {}: from node {}: {message:?}", self.node_id(), from.node);
+        if let ElectionMessage::Coordinator { result, .. } = &message {
+            self.narrate(|narrator, _| narrator.election(result));
+        }
         let effects = self.components.cores.receive(time::now(), from, message);
         self.perform(effects, context);
     }
@@ -365,9 +383,9 @@ impl NodeActor {
         self.components.links.update_membership(&membership);
         if membership.voters != self.components.cores.peers.membership().voters && !membership.is_changing() {
             let voters: Vec<String> = membership.voters.iter().map(ToString::to_string).collect();
-            log::info!("node {}: voters are now {}", self.node_id(), voters.join(", "));
+            detail!(Info, "node {}: voters are now {}", self.node_id(), voters.join(", "));
             if let Some(warning) = cluster_size_warning(membership.voters.len()) {
-                log::warn!("node {}: {warning}", self.node_id());
+                detail!(Warn, "node {}: {warning}", self.node_id());
             }
         }
         let effects = self.components.cores.on_membership_change(now, membership);

@@ -13,9 +13,11 @@ use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::units::format::format_size;
 
 use super::NodeActor;
 use crate::actor::process_stats;
+use crate::console;
 use crate::jobs::LoadSample;
 use crate::panic_injection::panic_if_requested;
 use crate::state::quorum::{lost_majority, time_without_quorum};
@@ -103,6 +105,16 @@ impl NodeActor {
         let size = JobSize::new(*operation, *size_bytes);
         let node = chosen.or_else(|| self.components.cores.placement.place(now, size, hints))?;
         self.placements += u64::from(chosen.is_none());
+        console::show_job(Some(node), || {
+            let (size, nodes) = (format_size(*size_bytes), self.components.cores.placement.entries());
+            let load =
+                nodes.iter().find(|entry| entry.node == node).map(|entry| format!(", whose load is {}", entry.load));
+            format!(
+                "{}placed a job of {size} on node {node}{}",
+                if chosen.is_some() { "a client " } else { "" },
+                load.unwrap_or_default()
+            )
+        });
         let decider = if chosen.is_some() { "the client " } else { "" };
         verbose!(
             "node {}: {decider}assigned {operation} {request_id} ({size_bytes} bytes) to node {node}",

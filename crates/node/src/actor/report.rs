@@ -1,15 +1,20 @@
 //! Logs the effects of the state machines, and records them as events.
 
+use std::io::IsTerminal;
+
 use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::time::now;
 use image_cloud_core::election::{ElectionEffect, RaftElectionToggle};
 use image_cloud_core::failure_detector::FailureDetectorEffect;
 use image_cloud_core::node_lifecycle::NodeRecoveryEffect;
 use log::Level;
 
 use super::NodeActor;
+use super::narrator::describe_wait;
 use super::node_core::NodeCoreEffect;
+use crate::console::{detail, is_concise};
 use crate::output::print_line;
 
 impl NodeActor {
@@ -25,7 +30,7 @@ impl NodeActor {
                 Some(coordinator) if coordinator.node == node => {
                     shared.record(Level::Warn, NodeEventKind::Suspected { coordinator, why: cause.to_string() });
                 }
-                _ => log::warn!("node {node_id}: node {node} is suspected to have failed: {cause}"),
+                _ => detail!(Warn, "node {node_id}: node {node} is suspected to have failed: {cause}"),
             },
             NodeCoreEffect::Liveness(FailureDetectorEffect::Trusted { node }) => {
                 log::info!("node {node_id}: node {node} is reachable");
@@ -46,25 +51,26 @@ impl NodeActor {
         match effect {
             // The candidacy itself is logged once Raft has started it, which a rejected pre-vote prevents.
             ElectionEffect::Campaign { campaign: CampaignKind::PreVote, term, .. } => {
-                log::info!("node {}: requesting pre-votes for term {}", self.node_id(), term.0 + 1);
+                detail!(Info, "node {}: requesting pre-votes for term {}", self.node_id(), term.0 + 1);
             }
             ElectionEffect::HandOver { to, cause, .. } => {
-                log::info!("node {}: transferring leadership to node {}: {cause}", self.node_id(), to.node);
+                detail!(Info, "node {}: transferring leadership to node {}: {cause}", self.node_id(), to.node);
             }
             ElectionEffect::HandedOver { from, to, cause, took } => {
                 let took_micros = took.as_micros() as u64;
                 let event = NodeEventKind::HandedOver { coordinator: from, to, cause, took_micros };
                 shared.record(Level::Info, event);
             }
-            ElectionEffect::FallSilent => log::warn!(
+            ElectionEffect::FallSilent => detail!(
+                Warn,
                 "node {}: lost contact with a quorum and cannot commit; pausing heartbeats so that peers can elect a \
                  new leader",
                 self.node_id()
             ),
-            ElectionEffect::SpeakAgain => log::warn!("node {}: resuming heartbeats", self.node_id()),
+            ElectionEffect::SpeakAgain => detail!(Warn, "node {}: resuming heartbeats", self.node_id()),
             ElectionEffect::NativeElections(toggle) => {
                 let state = if toggle == RaftElectionToggle::On { "on" } else { "off" };
-                log::info!("node {}: fallback to standard Raft elections is {state}", self.node_id());
+                detail!(Info, "node {}: fallback to standard Raft elections is {state}", self.node_id());
             }
             ElectionEffect::CoordinatorConfirmed(coordinator) => {
                 shared.record(Level::Info, NodeEventKind::CoordinatorKnown { coordinator });
@@ -74,7 +80,9 @@ impl NodeActor {
             | ElectionEffect::AskFinding { .. }
             | ElectionEffect::CoordinatorLost => {}
             ElectionEffect::Decided(result) => {
-                print_line(&result.to_string());
+                if !is_concise() || !std::io::stdout().is_terminal() {
+                    print_line(&result.to_string());
+                }
                 shared.record(Level::Info, NodeEventKind::Elected(result.clone()));
                 shared.record_load_parts(result.coordinator, self.components.cores.candidate_load_parts(&result));
             }
@@ -87,10 +95,15 @@ impl NodeActor {
                 let event = NodeEventKind::HandOverRefused { coordinator, to, why: reason };
                 shared.record(Level::Warn, event);
             }
+            // A terminal has said once which nodes are missing.
+            ElectionEffect::Alarm(text) if is_concise() && describe_wait(now(), &self.components.cores).is_some() => {
+                shared.record(Level::Debug, NodeEventKind::Alarm { text });
+            }
             ElectionEffect::Alarm(text) => shared.record(Level::Error, NodeEventKind::Alarm { text }),
             ElectionEffect::Waiting { missing } => {
                 let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
-                log::info!(
+                detail!(
+                    Info,
                     "node {}: waiting for {} to join before bootstrapping the cluster; start each one the same way \
                      as this node",
                     self.node_id(),

@@ -1,5 +1,6 @@
 //! Caps the file descriptors used by HTTP connections, so that the node can always open its next log segment.
 
+use image_cloud_base::config::HttpConfig;
 use image_cloud_base::platform::process::{OPEN_FILE_LIMIT_SETTING, raise_open_file_limit};
 
 /// File descriptors reserved for the log, snapshots, peer connections and the runtime.
@@ -8,11 +9,16 @@ const RESERVED_FDS: u64 = 768;
 /// Each connection has its socket, and a duplicate that enforces its maximum age.
 const FDS_PER_CONNECTION: u64 = 2;
 
+/// Fewer connections than this deserve a warning even with the default settings.
+const MIN_CONNECTIONS: u32 = 1024;
+
 /// Raises the open file limit to the hard limit. Returns the maximum number of connections, at most `requested`.
 pub fn connection_limit(requested: u32) -> u32 {
     let available = raise_open_file_limit();
     let allowed = clamp_connections(requested, available);
-    if allowed < requested {
+    // The default exceeds what common limits allow, and what most clusters need.
+    let needed = if requested == HttpConfig::default().connections { MIN_CONNECTIONS } else { requested };
+    if allowed < needed {
         log::warn!(
             "the open file limit of {available} allows only {allowed} of {requested} connections; raise it with \
              `{OPEN_FILE_LIMIT_SETTING}` or lower http.connections"

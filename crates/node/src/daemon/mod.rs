@@ -33,6 +33,7 @@ use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::logging::{filters_from_env, quiet_libraries};
 use log::{Level, LevelFilter};
 
+use crate::console;
 use crate::output::QueuedStderr;
 pub use crate::output::print_error_line;
 
@@ -52,6 +53,13 @@ pub fn init_logging(level: Option<LevelFilter>) {
     if std::io::stderr().is_terminal() && allows_color && variable("RUST_LOG_STYLE") != "never" {
         logger.write_style(WriteStyle::Always);
     }
+    if std::io::stderr().is_terminal() && !has_module_filters() {
+        console::IS_TERMINAL.store(true, Ordering::Relaxed);
+        logger.format(|out, record| match console::is_concise() {
+            true => writeln!(out, "{}", console::format_record(record)),
+            false => writeln!(out, "[{} {:<5}] {}", out.timestamp_millis(), record.level(), record.args()),
+        });
+    }
     init_logger(logger, level);
 }
 
@@ -69,11 +77,18 @@ pub fn init_command_logging(level: Option<LevelFilter>) {
     init_logger(logger, level);
 }
 
+fn env_level() -> Option<LevelFilter> {
+    std::env::var("RUST_LOG").ok()?.trim().parse().ok()
+}
+
+fn has_module_filters() -> bool {
+    is_rust_log_set() && env_level().is_none()
+}
+
 fn init_logger(mut logger: env_logger::Builder, level: Option<LevelFilter>) {
-    let env_level = std::env::var("RUST_LOG").ok().and_then(|text| text.trim().parse().ok());
-    let level = env_level.or(level);
+    let level = env_level().or(level);
     // Show module names only if `RUST_LOG` filters by module.
-    let has_module_filters = is_rust_log_set() && env_level.is_none();
+    let has_module_filters = has_module_filters();
     // Otherwise the level can change at run time (`set_log_level`), so the filter passes all of our own records.
     logger.parse_filters(&if has_module_filters { filters_from_env("trace") } else { quiet_libraries("trace") });
     logger.format_timestamp_millis().format_target(has_module_filters).init();

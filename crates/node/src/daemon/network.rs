@@ -115,6 +115,10 @@ async fn check_move(
     if recorded.peer != advertised.peer && peers.is_at(member, &recorded.peer).await {
         return Err(copy_error(node, recorded));
     }
+    // A sole member records its move at once.
+    if membership.places.len() == 1 && recorded.http.port() == advertised.http.port() {
+        return Ok(());
+    }
     log::warn!(
         "node {node}: the membership lists this node at {}, until a peer finds it at {}; hint: if the other nodes have \
          moved too, pass the new address of one of them with --via; if a port has changed, run `client members replace \

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use image_cloud_base::task::spawn_blocking;
 
+use crate::console::detail;
 use crate::data_dir::DataDir;
 use crate::raft::RaftNode;
 
@@ -17,7 +18,7 @@ pub async fn persist_cluster_version(directory: Arc<DataDir>, raft: RaftNode) {
     loop {
         let version = raft.cluster_version();
         if version > directory.cluster_version() {
-            log::info!("node {}: cluster version set to {version}", directory.member().node);
+            detail!(Info, "node {}: cluster version set to {version}", directory.member().node);
             let directory = directory.clone();
             let result = spawn_blocking(move || directory.set_cluster_version(version)).await;
             if let Ok(Err(error)) = result {

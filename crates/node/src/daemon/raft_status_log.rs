@@ -10,6 +10,7 @@ use image_cloud_base::timer::Ticker;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_core::election::RaftView;
 
+use crate::console::detail;
 use crate::raft::RaftNode;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +43,7 @@ pub async fn log_progress(local_member: MemberId, raft: RaftNode) {
         };
         match backoff {
             Some(next_backoff) => {
-                log::info!("{line}");
+                detail!(Info, "{line}");
                 last_logged = Some(((term, leader), now(), next_backoff));
             }
             None => verbose!("{line}"),

@@ -151,10 +151,14 @@ fn log_start(
     let NodeOptions { id, seed, .. } = &process.options;
     let address = http_socket.local_addr().map_err(NodeError::system)?;
     let scheme = if http.tls.is_some() { "https" } else { "http" };
-    log::info!(
-        "node {id}: listening on {scheme}://{address}, incarnation {}, seed {seed}",
-        process.directory.member().incarnation
-    );
+    if crate::console::is_concise() {
+        log::info!("node {id} is listening on {scheme}://{address}");
+    } else {
+        log::info!(
+            "node {id}: listening on {scheme}://{address}, incarnation {}, seed {seed}",
+            process.directory.member().incarnation
+        );
+    }
     for lan_listener in lan {
         let address = lan_listener.listener.local_addr().map_err(NodeError::system)?;
         log::info!("node {id}: listening on https://{address} for the home network");

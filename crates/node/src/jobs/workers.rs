@@ -9,6 +9,7 @@ use bytes::Bytes;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::timer::Ticker;
+use image_cloud_base::units::format::format_size;
 use image_cloud_base::{thread_scheduling, time};
 use image_cloud_core::job_admission::CompletedJob;
 use image_cloud_image::{
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 
 use super::buffers::{IDLE_TIMEOUT, SharedBuffers};
 use super::queue::QueuedImageJob;
+use crate::console;
 use crate::panic_injection::panic_if_requested;
 use crate::state::ClusterKeyFileCache;
 use crate::supervisor::{Supervisor, isolate};
@@ -104,6 +106,14 @@ impl ImageWorker {
         if !remaining_delay.is_zero() {
             std::thread::sleep(remaining_delay);
         }
+        console::show_job(None, || {
+            let verb = if matches!(task, ImageTask::Seal { .. }) { "encrypted" } else { "labeled" };
+            format!(
+                "{verb} an image of {} in {} ms",
+                format_size(image.len() as u64),
+                time::now().since(started).as_millis()
+            )
+        });
         Ok(job_permit.finish(Bytes::from(output), task, &image))
     }
 

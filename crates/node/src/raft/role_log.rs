@@ -5,6 +5,7 @@ use image_cloud_base::protocol::status::RaftRole;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use crate::console::detail;
 use crate::raft::handle::RaftGroup;
 use crate::raft::types::{Tokio, Vote};
 
@@ -19,7 +20,7 @@ pub(super) async fn log_role_changes(group: RaftGroup<Tokio>) {
             (metrics.state, metrics.vote)
         };
         for line in tracker.observe(state, vote, || group.take_candidacy_reason()) {
-            log::info!("node {}: {line}", group.me().node);
+            detail!(Info, "node {}: {line}", group.me().node);
         }
         if metrics.changed().await.is_err() {
             return;

@@ -74,6 +74,7 @@ use super::ledger::LedgerService;
 use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetLastContact, NodeActor};
 use crate::cluster_upgrade::{UpgradeError, raise_cluster_version};
+use crate::console::detail;
 use crate::raft::{MembershipError, ProposeError};
 use crate::state::quorum::lost_majority;
 use crate::transport::framing::PeerProtocolError;
@@ -226,7 +227,7 @@ impl MembershipService {
 
     pub(super) fn log_change(&self, summary: &str) {
         let term = self.ledger.raft.views().borrow().term;
-        log::info!("node {} term {term}: membership changed: {summary}", self.ledger.shared.node());
+        detail!(Info, "node {} term {term}: membership changed: {summary}", self.ledger.shared.node());
     }
 
     /// Finalizes an upgrade by raising the cluster version.
@@ -298,7 +299,7 @@ impl MembershipService {
                     .add_learner(&membership, member, addresses.clone())
                     .await
                     .map_err(|error| self.problem(error))?;
-                log::info!("node {}: added {member} at {} as a learner", self.ledger.shared.node(), addresses.http);
+                detail!(Info, "node {}: added {member} at {} as a learner", self.ledger.shared.node(), addresses.http);
                 raft.group().wait_until_caught_up(member, wait).await.map_err(|error| self.problem(error))?;
                 self.promote(change, node, addresses.clone(), &peer_info, &leaving).await?;
                 let verb = if change == MembershipChangeKind::Add { "added" } else { "replaced" };

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use super::event_log::EventLog;
 use super::reachability::Reachability;
+use crate::console;
 
 /// The node's state and its current coordinator. The actor publishes every change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -217,7 +218,11 @@ impl SharedNodeState {
     /// Records an event with the current term and state, and also writes it to the log.
     pub fn record(&self, level: log::Level, event: NodeEventKind) {
         let view = self.view();
-        log::log!(level, "node {} term {} {}: {event}", self.node(), view.term, view.state);
+        if console::is_concise() {
+            console::show_event(self.node(), level, &event);
+        } else {
+            log::log!(level, "node {} term {} {}: {event}", self.node(), view.term, view.state);
+        }
         self.events.push(view.term, view.state, event);
     }
 }

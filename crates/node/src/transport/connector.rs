@@ -225,6 +225,7 @@ impl PeerConnector {
         // level.
         let level = match self.purpose {
             PeerTrafficClass::Heartbeat if error.is_misconfiguration() => log::Level::Warn,
+            PeerTrafficClass::Heartbeat if crate::console::is_concise() => return,
             PeerTrafficClass::Heartbeat => log::Level::Info,
             PeerTrafficClass::Control
             | PeerTrafficClass::Raft(_)

@@ -48,6 +48,9 @@ pub struct ClusterConnectionArguments {
     /// The `--user` passed to the command, which the commands in its hints also need.
     #[arg(skip)]
     pub user: Option<String>,
+    /// The image passed to the command, for the same purpose.
+    #[arg(skip)]
+    pub image: Option<String>,
     /// Whether standard error is reserved for JSON.
     #[arg(skip)]
     pub is_json: bool,

@@ -137,7 +137,21 @@ impl CommandError {
         let name = path.display().to_string();
         let message =
             self.message.map(|message| if message.contains(&name) { message } else { format!("{name}: {message}") });
-        CommandError { message, ..self }
+        CommandError { message, ..self }.with_image(path.to_str())
+    }
+
+    /// Puts the user's own file into the commands of the hints, which a node writes without knowing it.
+    pub fn with_image(mut self, image: Option<&str>) -> Self {
+        let Some(image) = image.filter(|image| !image.contains(|ch: char| ch.is_control() || ch == '`')) else {
+            return self;
+        };
+        let image = ShellSyntax::NATIVE.quote(image);
+        for text in self.message.iter_mut().chain(&mut self.causes) {
+            for command in ["`client request", "`client lease"] {
+                *text = text.replace(&format!("{command} IMAGE"), &format!("{command} {image}"));
+            }
+        }
+        self
     }
 
     /// See [`with_user_flag`].
