@@ -16,6 +16,7 @@ const CLIENT_JOIN: &str = "client join";
 struct Scene {
     server: Computer,
     computer: Computer,
+    third: Computer,
     /// What the user types and pastes.
     line: String,
     code: String,
@@ -51,6 +52,12 @@ const CASES: &[(&[&str], Step, &str, Step)] = &[
     (&[JOIN], |s| s.line += " --replace 1", "stop it first, or omit --replace", Scene::omit_option),
     (&["cloud-node join --replace 2"], Scene::remove_and_reset, "omit --replace", Scene::omit_option),
     (&["cloud-node join --replace 3"], |s| s.run_and_stop(JOIN), "omit --replace", Scene::omit_option),
+    (&["cloud-node create --port 8001"], |s| { s.run_and_stop(CREATE); s.start_in_background(); }, "stop the node", Scene::stop_background),
+    (&["cloud-node join --start-over"], Scene::start_in_background, "stop ", Scene::stop_background),
+    (&["cloud-node reset all --yes"], Scene::start_in_background, "stop ", |s| { s.stop_background(); s.repeat_then(JOIN); }),
+    (&[JOIN], Scene::lose_node_of_three, "run `", Scene::type_quoted),
+    (&[JOIN], |s| s.computer.ip("rule add dport 9001 prohibit"), "allow incoming TCP port 9001", |s| s.computer.ip("rule del dport 9001")),
+    (&[JOIN], |s| s.server.ip("rule add dport 9001 prohibit"), "allow incoming TCP ports", |s| s.server.ip("rule del dport 9001")),
     (&["cloud-node reset all"], |s| s.run_and_stop(CREATE), "add ", |s| s.reset_then(JOIN)),
     (&["cloud-node reset 2"], Scene::remove, "add ", |s| s.reset_then(JOIN)),
 ];
@@ -136,8 +143,27 @@ impl Scene {
         self.computer.retry("cloud-node reset 2 --yes");
     }
 
+    fn start_in_background(&mut self) {
+        self.computer.retry("cloud-node up -n 1 --detach");
+    }
+
+    fn stop_background(&mut self) {
+        self.computer.retry("cloud-node down");
+    }
+
+    fn lose_node_of_three(&mut self) {
+        self.third.start("cloud-node join --start-over", &self.code);
+        self.third.wait_for_log("is a voter");
+        self.run_and_stop(JOIN);
+        self.computer.retry("cloud-node reset 3 --yes");
+    }
+
     fn reset_then(&mut self, line: &str) {
         self.add_option();
+        self.repeat_then(line);
+    }
+
+    fn repeat_then(&mut self, line: &str) {
         self.computer.run(&self.line, "").expect_success();
         line.clone_into(&mut self.line);
     }
@@ -146,13 +172,15 @@ impl Scene {
 #[test]
 fn every_hint_leads_to_a_working_cluster() {
     run_test(module_path!(), "every_hint_leads_to_a_working_cluster", async || {
-        let [server, computer] = Computer::on_lan(["10.77.0.11", "10.77.0.12"]);
-        let mut scene = Scene { server, computer, line: String::new(), code: String::new(), hint: String::new() };
+        let [server, computer, third] = Computer::on_lan(["10.77.0.11", "10.77.0.12", "10.77.0.13"]);
+        let mut scene =
+            Scene { server, computer, third, line: String::new(), code: String::new(), hint: String::new() };
         for (line, (_, provoke, hint, follow)) in
             CASES.iter().flat_map(|case| case.0.iter().map(move |line| (*line, case)))
         {
             println!("{line}: {hint}");
             scene.leave_directory();
+            scene.third.kill();
             scene.server.start("cloud-node create --start-over", "");
             (scene.line, scene.code) = (line.to_owned(), scene.server.wait_for_code());
             provoke(&mut scene);

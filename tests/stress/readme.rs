@@ -11,6 +11,7 @@ use testkit::test_png;
 /// Stands in for Cargo, shortens the first demo, and gives each node a terminal, which `script` records.
 const PRELUDE: &str = r#"
 set -ex
+ip link set lo up
 trap 'kill $(cat pid-*); wait' EXIT
 cargo() { if [ "$*" = 'run --bin demo' ]; then demo --requests 4; else [[ $* =~ ^(build|test)$ ]]; fi; }
 cloud-node() {
@@ -33,7 +34,7 @@ fn commands_work_in_order_and_the_terminals_explain_them() {
         let mut shell = Command::new("bash");
         set_home(&mut shell, home.path());
         shell.env("PATH", format!("{binaries}:{}", std::env::var("PATH").unwrap())).env_remove("RUST_LOG");
-        let output = shell.arg("-c").arg(PRELUDE.to_owned() + &lines.collect::<String>()).output().unwrap();
+        let output = shell.arg("-c").arg(PRELUDE.to_owned() + lines.collect::<String>().as_str()).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success() && stderr.contains("`client request encrypted.png --user bob`"), "{stderr}");
 

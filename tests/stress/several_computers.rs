@@ -127,6 +127,21 @@ fn cluster_finds_the_one_network_that_its_computers_share() {
 }
 
 #[test]
+fn explicit_address_is_the_only_one_until_create_is_repeated() {
+    run_test(module_path!(), "explicit_address_is_the_only_one_until_create_is_repeated", async || {
+        let [mut server, laptop] = Computer::on_lan(["10.77.0.11", "10.77.0.21"]);
+        server.add_interface("vpn0", "10.8.0.2");
+        server.start("cloud-node create --address 10.8.0.2", "");
+        laptop.run("client join", &server.wait_for_code()).expect_failure(4, "no node responded");
+        server.ip("link delete vpn0");
+        server.start("cloud-node 1", "");
+        server.wait_for_log("waiting for this computer to get the address 10.8.0.2");
+        server.start("cloud-node create", "");
+        laptop.run("client join", &server.wait_for_code()).expect_success();
+    });
+}
+
+#[test]
 fn copied_and_removed_nodes_stay_out() {
     run_test(module_path!(), "copied_and_removed_nodes_stay_out", async || {
         let hosts = ["10.77.0.11", "10.77.0.12", "10.77.0.13"];

@@ -142,8 +142,20 @@ fn election_lesson() -> Lesson {
 fn voting_lesson() -> Lesson {
     let load_spike = SimulationAction::Load { node: 2, load: 1.5, at: KILL_TIME_MICROS + 1_500 };
     let actions = [SimulationAction::Kill { node: 1, at: KILL_TIME_MICROS }, load_spike];
-    // With this seed, both followers notice the crash at almost the same time, node 2 just before its load rises.
-    let script = |ms| SimulationScript { seed: 3, same_loads: false, ..default_script(ms, &actions) };
+    let with_seed = |seed, ms| SimulationScript { seed, same_loads: false, ..default_script(ms, &actions) };
+    // Both followers must notice the crash at almost the same time, node 2 just before its load rises.
+    let is_race = |seed: &_| {
+        simulate_lesson(SimulationScript { votes: false, ..with_seed(*seed, 26) })
+            .outcome
+            .text
+            .starts_with("Two leaders")
+            && simulate_lesson(with_seed(*seed, 60))
+                .steps
+                .iter()
+                .any(|step| step.explanation.contains("already voted for itself"))
+    };
+    let seed = (1..1000).find(is_race).expect("some seed produces the race");
+    let script = |ms| with_seed(seed, ms);
     let without_votes = simulate_lesson(SimulationScript { votes: false, ..script(26) });
     let last_step = without_votes.steps.len() - 1;
     let questions = vec![QuizQuestion {

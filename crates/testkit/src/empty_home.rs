@@ -17,7 +17,7 @@ pub struct CommandOutcome {
 }
 
 /// Makes `home` the command's home and working directory. It inherits only essential variables such as `PATH`.
-pub(crate) fn set_home(command: &mut Command, home: &Path) {
+pub fn set_home(command: &mut Command, home: &Path) {
     command.env_clear().current_dir(home);
     command.envs(HOME_VARIABLES.iter().map(|name| (name, home)));
     command.envs(INHERITED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));

@@ -27,26 +27,22 @@ const SHORT_HELP: &str = "\
 Usage: client [OPTIONS] <COMMAND>
 
 Common commands:
-  1 5               Send 5 test images for encryption as client 1
   status            Show the status of all nodes
-  fail              Simulate a temporary node failure
   explain-election  Explain an election: initiator, loads and votes
   dashboard         Serve a live web dashboard of the cluster
   encrypt           Encrypt an image for specific recipients
   view              Decrypt an image, using one of your views
-  register          Create keys on this machine and register a user
   share             Encrypt images and offer them to recipients
   set, get          Write or read a key in the key-value store
-  shell             Start an interactive shell
 
 Common options:
   --nodes <URL>     Comma-separated node addresses
   --json            Print results and errors as JSON
 
 Examples:
-  client 1 5
-  client fail coordinator --for 5s
-  client encrypt --input photo.jpg --owner alice --to bob=3
+  client 1 5                         Send 5 test images as client 1
+  client fail coordinator --for 5s   Simulate a temporary node failure
+  client register alice              Create keys and register a user
 
 Run `client --help` for all commands, or `client <COMMAND> --help` for details.
 ";
@@ -221,9 +217,9 @@ impl ClientSubcommand {
         if let Some(destination) = self.raw_output() {
             reporter.check_raw_output(destination)?;
         }
-        self.dispatch(target, reporter)
-            .await
-            .map_err(|error| error.with_image(target.image.as_deref()).with_user_flag(target.user.as_deref()))
+        self.dispatch(target, reporter).await.map_err(|error| {
+            target.with_alternatives(error).with_image(target.image.as_deref()).with_user_flag(target.user.as_deref())
+        })
     }
 
     /// Each command is boxed, because optimized builds would otherwise merge all of them into one huge function.
@@ -356,6 +352,7 @@ pub fn parse_with(
         keys: find_flag(&matches, "keys"),
         user: find_flag(&matches, "user"),
         image: find_image(&matches),
+        is_json: format == OutputFormat::Json,
         ..cli.target
     };
     Ok(ClientCli { json: cli.json && format == OutputFormat::Json, format, target, ..cli })

@@ -58,8 +58,7 @@ fn run() -> ExitCode {
     }
 }
 
-async fn run_until_interrupted(mut cli: ClientCli) -> Result<(), CommandError> {
-    cli.target.is_json = cli.json;
+async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
     let reporter = Reporter { is_json: cli.json };
     if let ClientSubcommand::Shell(arguments) = &cli.command
         && shell::is_interactive()
@@ -89,7 +88,7 @@ async fn run_until_interrupted(mut cli: ClientCli) -> Result<(), CommandError> {
         }
     };
     tokio::select! {
-        result = command => result.map_err(|error| cli.target.with_alternatives(error)),
+        result = command => result,
         () = interrupt.recv(), if !handles_signals => match runs_until_interrupted {
             true => Ok(()),
             false => Err(CommandError::silent(CliExitCode::Interrupted)),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::cli::{ShellSyntax, format_error};
+use image_cloud_base::cli::format_error;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
@@ -90,9 +90,10 @@ impl NewNodeArguments {
         };
         Ok(Some(Box::new(move || {
             let path = previous.move_aside().map_err(usage_error)?.display().to_string();
-            let argument = ShellSyntax::NATIVE.quote(&path);
+
             eprintln!(
-                "note: moved the previous cluster to {path}\nhint: to start it again, run `cloud-node up --data {argument}`"
+                "note: moved the previous cluster to {path}\nhint: to use it again, stop this node, set CLOUD_DATA to that \
+                 directory and run `cloud-node up`"
             );
             Ok(())
         })))

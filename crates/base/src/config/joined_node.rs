@@ -15,9 +15,9 @@ const FILE: &str = "joined.toml";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinedNode {
     pub stage: JoinStage,
-    /// Whether `--address` keeps the node from listening on its computer's other addresses.
-    #[serde(default)]
-    pub has_one_address: bool,
+    /// Whether `--address` restricts the node to its preferred address. Releases before 0.5.0 did not record that, so
+    /// their nodes follow the computer, but use one address at a time.
+    pub has_one_address: Option<bool>,
     /// This node, at the address that it uses whenever its computer has it.
     pub preferred: ConfiguredNode,
     /// The last known addresses of the members and of this node, for commands on this computer.

@@ -1,7 +1,7 @@
 //! The short lines in which the demo and a node show elections and recoveries in a terminal.
 
 use crate::id::{NodeId, NodeLoad};
-use crate::protocol::election::{CandidateStatus, ElectionResult};
+use crate::protocol::election::{CandidateStatus, ElectionCause, ElectionResult};
 use crate::protocol::status::NodeState;
 use crate::units::format::{pluralize, wrap_text};
 
@@ -19,6 +19,10 @@ pub fn align(time: &str, text: &str, columns: usize) -> String {
 pub fn election(result: &ElectionResult, when: &str) -> String {
     let winner = result.coordinator.node;
     let reason = match result.vacancy.filter(|_| result.cause.is_leadership_transfer()) {
+        Some(previous) if result.cause == ElectionCause::PlannedStop => format!(": node {} is stopping", previous.node),
+        Some(previous) if result.cause == ElectionCause::LessLoaded => {
+            format!(": much lower load than node {}", previous.node)
+        }
         Some(previous) => format!(": transfer from node {}", previous.node),
         None => explain_win(result).map(|(reason, _)| format!(": {reason}")).unwrap_or_default(),
     };

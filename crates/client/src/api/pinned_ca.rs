@@ -70,7 +70,8 @@ async fn find_ca(
     let why = failures.first().map_or_else(|| "the code lists no nodes".to_owned(), |(_, error)| error.to_string());
     let addresses = nodes.iter().map(https_url).collect::<Vec<_>>().join(", ");
     let advice = "check that the cluster is running, that this computer is on the same network, and that the servers' \
-         firewalls allow that port (the code is still valid); if the servers' addresses have changed, ask for a new code";
+         firewalls allow that port (the code is still valid); if the servers' addresses have changed, ask for a new code; \
+                  on a network with public addresses, a server with a VPN needs --address";
     Err(ClientError::NobodyAnswers { addresses, why, advice })
 }
 

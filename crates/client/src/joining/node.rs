@@ -54,7 +54,7 @@ impl NodeLocation {
 /// Moves another cluster out of the data directory. It is called once all checks have passed.
 pub type MakeRoom<'a> = Box<dyn FnOnce() -> Result<(), JoinError> + 'a>;
 
-/// Prepares node 1 of a new cluster, or resumes it while no other node has joined.
+/// Prepares node 1 of a new cluster, or resumes it.
 ///
 /// # Errors
 /// Fails if the data directory is in use or the ports are unavailable. Nothing is changed then.
@@ -64,7 +64,7 @@ pub fn prepare_first_node(
     make_room: Option<MakeRoom<'_>>,
 ) -> Result<JoinedNode, JoinError> {
     match if make_room.is_some() { None } else { JoinedNode::load(config)? } {
-        Some(joined) if joined.stage == JoinStage::Create || is_sole_member(config, &joined) => {
+        Some(joined) if joined.stage == JoinStage::Create || can_repeat_create(config, &joined, location) => {
             return resume(config, joined, location, None, &[]);
         }
         Some(joined) => {
@@ -80,7 +80,7 @@ pub fn prepare_first_node(
     let (addresses, _sockets) = bind(config, location, &[])?;
     let node = configured_node(NodeId(1), addresses);
     let joined = JoinedNode {
-        has_one_address: location.is_explicit,
+        has_one_address: Some(location.is_explicit),
         stage: JoinStage::Create,
         preferred: node.clone(),
         nodes: vec![node],
@@ -90,8 +90,12 @@ pub fn prepare_first_node(
     Ok(joined)
 }
 
-fn is_sole_member(config: &ClusterConfig, joined: &JoinedNode) -> bool {
-    joined.stage == JoinStage::Done && joined.nodes.len() == 1 && config.node_directory(joined.id()).exists()
+/// Whether `create` continues the cluster: while no other node has joined, or to change node 1's `--address`.
+fn can_repeat_create(config: &ClusterConfig, joined: &JoinedNode, location: NodeLocation) -> bool {
+    let changes_address = joined.id() == NodeId(1) && (location.is_explicit || joined.has_one_address == Some(true));
+    joined.stage == JoinStage::Done
+        && (joined.nodes.len() == 1 || changes_address)
+        && config.node_directory(joined.id()).exists()
 }
 
 /// Prepares a node for the cluster in `code`, as a new member or in place of a lost one. If the data directory already
@@ -144,7 +148,7 @@ pub async fn prepare_node(
     let stage = if replaces.is_some() { JoinStage::Replace } else { JoinStage::Add };
     let joined = JoinedNode {
         stage,
-        has_one_address: location.is_explicit,
+        has_one_address: Some(location.is_explicit),
         preferred: node.clone(),
         nodes: [vec![node], members].concat(),
     };
@@ -185,7 +189,7 @@ fn resume(
     let previous =
         joined.preferred.http.to_socket_addr().map(|address| address.ip()).filter(|host| net::is_local(*host));
     let location = location.corrected_by(reached_from.or(previous));
-    joined.has_one_address = location.is_explicit;
+    joined.has_one_address = Some(location.is_explicit);
     let port = location.port.or(Some(joined.preferred.http.port()));
     joined.preferred = configured_node(joined.id(), bind(config, NodeLocation { port, ..location }, &[])?.0);
     joined.nodes.retain(|node| node.id != joined.preferred.id);

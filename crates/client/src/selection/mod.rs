@@ -86,15 +86,20 @@ impl KnownCluster {
         self.authorities.iter().any(|ca| authorities.contains(ca))
     }
 
+    fn has_token(&self, token: &AdminToken) -> bool {
+        let stored = self.secrets.as_ref().and_then(|secrets| AdminToken::read(&secrets.join(ADMIN_TOKEN_FILE)).ok());
+        stored.is_some_and(|stored| stored.matches(token.secret()) || stored.to_read_only().matches(token.secret()))
+    }
+
     fn has_any_node(&self, nodes: &[NodeAddress]) -> bool {
         self.nodes.iter().any(|own| nodes.iter().any(|node| node.url == own.url))
     }
 
-    /// Asks `nodes` for the members' addresses. Returns whether they belong to this cluster, if it is administered.
+    /// Asks `nodes` for the members' addresses. Returns whether they belong to this cluster, if it was joined.
     fn refresh(&mut self, store: Option<&KeyStore>, nodes: &[NodeAddress]) -> bool {
         let urls: Vec<String> = nodes.iter().map(|node| node.url.clone()).collect();
-        let administered = store.zip(self.joined.as_ref()).filter(|_| self.secrets.is_some());
-        let current = administered.and_then(|(store, joined)| store.refresh(joined, &urls));
+
+        let current = store.zip(self.joined.as_ref()).and_then(|(store, joined)| store.refresh(joined, &urls));
         current.map(|urls| self.nodes = to_addresses(&urls)).is_some()
     }
 }
@@ -118,8 +123,10 @@ pub struct Selection {
 impl Selection {
     /// Returns the hints to append to an error if the cluster is down. They select each other cluster with `flag`.
     pub fn hints(&self, flag: &str) -> String {
-        let hint =
-            |other: &KnownCluster| format!("; hint: to use {}, pass {flag} {}", other.description(), other.address());
+        let hint = |other: &KnownCluster| {
+            let urls: Vec<&str> = other.nodes.iter().map(|node| node.url.as_str()).collect();
+            format!("; hint: to use {}, pass {flag} {}", other.description(), urls.join(","))
+        };
         self.others.iter().map(hint).collect()
     }
 }
@@ -143,7 +150,7 @@ impl ClusterOptions {
     /// # Errors
     /// Fails if they are invalid.
     pub fn load_local(&self) -> Result<SelectedCluster, NodeRunnerError> {
-        SelectedCluster::load(self.config.as_deref(), self.data.as_deref().filter(|data| data.exists()))
+        SelectedCluster::load(self.config.as_deref(), self.data.as_deref())
     }
 
     /// Applies the [rule](self). May block for seconds, to learn the current addresses of a joined cluster.
@@ -197,12 +204,27 @@ impl ClusterOptions {
         if let Some(authorities) = self.ca.clone().or(beside_token).and_then(|path| read_certificates(&path).ok()) {
             known.retain(|cluster| cluster.has_any_ca(&authorities) || cluster.selected_at == Some(CONFIGURED));
         }
+        if let Some(token) =
+            self.admin_token_file.as_deref().filter(|path| path.is_file()).and_then(|path| AdminToken::read(path).ok())
+        {
+            // A token that no record knows is meant for this directory's cluster if there is one.
+            known.sort_by_key(|cluster| {
+                (cluster.selected_at != Some(CONFIGURED), !cluster.has_token(&token), cluster.joined.is_some())
+            });
+        }
         if known.is_empty() {
             return Ok((local, known));
         }
         if known[0].secrets.is_some() {
             let mut cluster = known.remove(0);
             cluster.refresh(store.as_ref(), &cluster.nodes.clone());
+            // A cluster whose addresses a later one has taken over is no alternative.
+            let mut taken = cluster.nodes.clone();
+            known.retain(|other| {
+                let is_distinct = other.nodes.iter().any(|node| taken.iter().all(|used| used.url != node.url));
+                taken.extend(other.nodes.clone());
+                is_distinct
+            });
             return Ok((cluster, known));
         }
         require_single_cluster(known.iter().filter_map(|cluster| cluster.joined.clone()).collect()).map_err(|all| {
@@ -223,7 +245,8 @@ impl ClusterOptions {
         }
         let (store, mut known) = self.known_clusters(&local)?;
         for cluster in known.iter_mut().filter(|_| self.ca.is_none() && self.admin_token_file.is_none()) {
-            if cluster.refresh(store.as_ref(), given) {
+            let is_contested = local.has_any_node(given) && cluster.has_any_node(given);
+            if (cluster.secrets.is_some() || is_contested) && cluster.refresh(store.as_ref(), given) {
                 return Ok(at_given(cluster.clone()));
             }
         }
@@ -245,13 +268,22 @@ impl ClusterOptions {
         for joined in store.clusters()? {
             let (authorities, secrets) = (joined.authorities(), store.admin_directory(joined.cluster));
             let selected_at = secrets.as_deref().map(recency::selected_at);
-            match known.first_mut().filter(|_| local.has_any_ca(&authorities)) {
-                Some(local) => local.selected_at = local.selected_at.max(selected_at),
-                None => {
-                    let nodes = to_addresses(&joined.nodes);
-                    known.push(KnownCluster { nodes, authorities, secrets, joined: Some(joined), selected_at });
+            let mut nodes = to_addresses(&joined.nodes);
+            if local.has_any_ca(&authorities) {
+                if selected_at <= local.selected_at {
+                    continue;
                 }
+                // The later record has the current token, but either may have the current addresses.
+                known.retain(|cluster| cluster.joined.is_some());
+                nodes.extend(
+                    local
+                        .nodes
+                        .iter()
+                        .filter(|node| node.url.starts_with("https:") && !joined.nodes.contains(&node.url))
+                        .cloned(),
+                );
             }
+            known.push(KnownCluster { nodes, authorities, secrets, joined: Some(joined), selected_at });
         }
         known.sort_by_key(|cluster| Reverse(cluster.selected_at));
         Ok((Some(store), known))

@@ -48,8 +48,9 @@ pub fn complete_attach(arguments: &mut DemoArguments) -> Result<(), SetupError> 
         return Ok(());
     }
     if (is_plaintext || !hints.is_empty()) && !attach.iter().any(|url| is_up(url)) {
+        let start = if is_plaintext { "with `cloud-node up`" } else { "on their computers" };
         return Err(SetupError::Unavailable(format!(
-            "no node is running at {}; hint: start the nodes with `cloud-node up`, run `client join` with a join code, or \
+            "no node is running at {}; hint: start the nodes {start}, run `client join` with a join code, or \
              specify a cluster with --attach URL{hints}",
             attach.join(", ")
         )));

@@ -52,15 +52,15 @@ impl EventLog {
 
     /// Adds the events of one poll.
     pub(crate) fn add_events(&mut self, events: &[NodeEvent]) {
-        for (index, event) in events.iter().enumerate() {
-            if let Some(text) = self.describe(event, &events[index + 1..]) {
+        for event in events {
+            if let Some(text) = self.describe(event, events) {
                 self.add(event.at_unix_ms, text);
             }
         }
     }
 
     /// Describes an event without its time. Returns `None` if it is minor, or if another line says the same.
-    pub(crate) fn describe(&mut self, event: &NodeEvent, later: &[NodeEvent]) -> Option<String> {
+    pub(crate) fn describe(&mut self, event: &NodeEvent, polled: &[NodeEvent]) -> Option<String> {
         use NodeEventKind::{
             Administered, CoordinatorKnown, Elected, HandedOver, PeerBack, PeerSilent, Recovered, StateChanged,
             Suspected,
@@ -80,15 +80,19 @@ impl EventLog {
             }
             StateChanged { to: NodeState::Active, why, .. } => {
                 self.down.remove(&node);
-                let is_synced = later.iter().any(|next| next.node == node && matches!(next.what, Recovered { .. }));
+                let is_synced = polled.iter().any(|next| {
+                    next.node == node
+                        && next.at_unix_ms.abs_diff(event.at_unix_ms) < 100
+                        && matches!(next.what, Recovered { .. })
+                });
                 (!is_synced).then(|| format!("node {node} is active: {}", printable(why)))
             }
             _ if event.state == NodeState::Failed => None,
             Recovered { from, entries, took_ms } => Some(narration::recovery(node, *from, *entries, *took_ms)),
             Elected(result) => {
-                self.coordinator = Some(node);
+                let previous = result.vacancy.map(|vacancy| vacancy.node).or(self.coordinator.replace(node));
                 // The report has the exact time, from the failed node's own events.
-                let failed_at = result.vacancy.and_then(|vacancy| *self.down.get(&vacancy.node)?);
+                let failed_at = previous.and_then(|previous| *self.down.get(&previous)?);
                 let after = failed_at
                     .map(|since| format!(" after about {}", format_ms((elapsed(since) / 10.0).round() * 10.0)));
                 Some(narration::election(result, &after.unwrap_or_default()))
@@ -143,9 +147,10 @@ mod tests {
             let expected = "   2.0 s  node 1 failed (simulated); it was the coordinator
    2.2 s  node 2 elected coordinator after about 180 ms: lowest load
             node 2   load  0.25   [COORDINATOR]
-            node 3   load  0.50
+            node 1   load  0.51
+            node 3   load  0.53
    4.0 s  node 1 is recovering after 2.0 s down
-   4.1 s  node 1 is active: synced 3 entries from node 2 in 140 ms";
+   4.1 s  node 1 is active: synced 12 entries from node 2 in 140 ms";
             assert_eq!(log.release(START + 4200, START).join("\n"), expected);
         }
     }

@@ -189,7 +189,7 @@ mod tests {
             "<h2>60 of 61 requests succeeded.</h2>",
             ">FAIL<",
             "<h2>Latency distribution",
-            "<h2>Elections</h2>",
+            "<summary>Elections</summary>",
             "node\u{a0}2:\u{a0}0.25",
         ] {
             rest = rest

@@ -436,7 +436,7 @@ mod tests {
     #[test]
     fn help_has_description_usage_examples_and_exit_codes_in_order() {
         let help = DemoArguments::try_parse_from(["demo", "--help"]).unwrap_err().to_string();
-        let positions = ["Start a cluster", "\nUsage: ", "\nExamples:\n  demo ", "\n  99        a threshold failed"]
+        let positions = ["Stress a cluster", "\nUsage: ", "\nExamples:\n  demo ", "\n  99        a threshold failed"]
             .map(|section| help.find(section).unwrap_or_else(|| panic!("{section:?} is missing in\n{help}")));
         assert!(positions[0] == 0 && positions.is_sorted(), "{help}");
     }

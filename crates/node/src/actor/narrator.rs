@@ -37,6 +37,7 @@ impl Narrator {
         match effect {
             NodeCoreEffect::Election(ElectionEffect::Decided(result)) => self.election(result),
             NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => {
+                core.liveness.last_heard(*node)?;
                 let role = if core.raft.leader == Some(*node) { "; it was the coordinator" } else { "" };
                 let what = if *cause == ElectionCause::ConnectionRefused { "has exited" } else { "stopped responding" };
                 Some(format!("node {node} {what}{role}"))
@@ -53,8 +54,11 @@ impl Narrator {
     pub fn tick(&mut self, now: MonotonicTime, core: &NodeCore) -> Option<String> {
         let situation = match core.election.coordinator() {
             Some(elected) if elected.term <= self.shown_term => String::new(),
-            Some(elected) => format!("node {} is the coordinator in term {}", elected.node, elected.term),
-            None => describe_wait(now, core).unwrap_or_default(),
+            // After a restart, the log names a coordinator that may be gone.
+            Some(elected) if core.liveness.last_heard(elected.node).is_some() => {
+                format!("node {} is the coordinator in term {}", elected.node, elected.term)
+            }
+            _ => describe_wait(now, core).unwrap_or_default(),
         };
         if situation != self.situation.0 {
             self.situation = (situation, Some(now + SETTLE_DELAY));

@@ -1,7 +1,7 @@
 //! Makes room for a new cluster in the data directory, without deleting the old one.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::fs::create_directory;
@@ -9,10 +9,7 @@ use image_cloud_base::platform::fs::{rename, sync_directory};
 
 use super::NodeError;
 use super::reset::measure_blobs;
-use crate::data_dir::{DataDir, DataDirError};
-
-/// The directory that collects the files. A later attempt completes an interrupted one.
-const STAGING_DIRECTORY: &str = "old.partial";
+use crate::data_dir::DataDir;
 
 /// A cluster in the data directory, whose nodes cannot start while this value exists.
 pub struct StoppedCluster<'a> {
@@ -36,6 +33,8 @@ impl<'a> StoppedCluster<'a> {
     /// Whether other computers may depend on it, because it has members there or stores shared images.
     pub fn may_be_needed(&self) -> bool {
         JoinedNode::exists(self.config)
+            || self.config.data.join("link-address").exists()
+            || self.config.blob_directory() != self.config.data.join("kept")
             || !self.config.secrets_directory().exists()
             || !matches!(self.config.blob_bucket(), Ok(None))
             || measure_blobs(&self.config.blob_directory()).0 > 0
@@ -44,27 +43,29 @@ impl<'a> StoppedCluster<'a> {
     /// Moves the cluster to a new subdirectory, which is a complete data directory, and returns its path.
     ///
     /// # Errors
-    /// Fails on an I/O error.
+    /// Fails on an I/O error, after moving the files back.
     pub fn move_aside(self) -> Result<PathBuf, NodeError> {
-        let (data, staging) = (&self.config.data, self.config.data.join(STAGING_DIRECTORY));
+        let data = &self.config.data;
         // The images come first, because they may be a mount point. The secrets mark the directory as occupied.
         let mut paths = ["kept", "run", "link-address", "Caddyfile"].map(|name| data.join(name)).to_vec();
         // This releases the locks, without which Windows renames nothing.
         paths.extend(self.nodes.into_iter().map(|node| node.path().to_owned()).chain([data.join("cluster")]));
-        let move_all = || -> io::Result<PathBuf> {
-            create_directory(&staging)?;
-            for path in paths.iter().filter(|path| path.exists()) {
-                rename(path, &staging.join(path.file_name().unwrap_or_default()))?;
-            }
-            sync_directory(&staging)?;
-            let target = (1..u32::MAX).map(|number| data.join(format!("old-{number}"))).find(|path| !path.exists());
-            let target = target.ok_or(io::ErrorKind::AlreadyExists)?;
-            rename(&staging, &target).and_then(|()| sync_directory(data)).map(|()| target)
+        paths.retain(|path| path.exists());
+        let inside = |directory: &Path, path: &Path| directory.join(path.file_name().unwrap_or_default());
+        // This also completes the directory of an attempt that was killed.
+        let is_free =
+            |old: &PathBuf| !old.join("cluster").exists() && paths.iter().all(|path| !inside(old, path).exists());
+        let target = (1..u32::MAX).map(|number| data.join(format!("old-{number}"))).find(is_free).unwrap_or_default();
+        let move_all = || -> io::Result<()> {
+            create_directory(&target)?;
+            paths.iter().try_for_each(|path| rename(path, &inside(&target, path)))?;
+            sync_directory(&target).and_then(|()| sync_directory(data))
         };
-        Ok(move_all().map_err(|error| DataDirError::Io {
-            what: "move the old cluster to",
-            path: staging.clone(),
-            error,
-        })?)
+        let Err(error) = move_all() else { return Ok(target) };
+        paths.iter().filter(|path| !path.exists()).for_each(|path| drop(rename(&inside(&target, path), path)));
+        Err(NodeError::System(format!(
+            "cannot move the previous cluster to {}: {error}; hint: run this command in another directory",
+            target.display()
+        )))
     }
 }

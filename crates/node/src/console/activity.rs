@@ -35,6 +35,10 @@ impl Activity {
 
     /// Returns the summary of a window that has ended, unless all of its events had their own lines.
     pub fn summarize(&mut self, now: MonotonicTime, load: NodeLoad) -> Option<String> {
+        // A window starts with its first event.
+        if self.events == 0 && !self.is_busy {
+            self.window_end = now + WINDOW;
+        }
         if now < self.window_end {
             return None;
         }

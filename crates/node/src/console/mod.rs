@@ -69,6 +69,7 @@ pub fn show_event(node: NodeId, level: Level, event: &NodeEventKind) {
         | HandedOver { .. }
         | Suspected { .. }
         | CampaignRefused { .. }
+        | NodeEventKind::HandOverRefused { .. }
         | PeerSilent { .. }
         | PeerBack { .. } => return,
         event => event.to_string(),

@@ -34,6 +34,8 @@ pub(super) struct AddressChooser {
     pub configured: IpAddr,
     /// Whether the node tries its computer's other addresses (`discovery.rs`).
     pub is_discoverable: bool,
+    /// Whether the node waits for `configured` instead of moving.
+    is_restricted: bool,
     /// The hosts of the other nodes, as known at startup.
     peers: Vec<IpAddr>,
 }
@@ -48,10 +50,12 @@ impl AddressChooser {
             network_host(&node.peer_address()) == Some(configured) && options.config.http.tls != HttpTlsMode::Never;
         let nodes = joined.map_or(&options.config.nodes, |joined| &joined.nodes);
         let peers = roaming.via.iter().copied().chain(nodes.iter().filter_map(|node| network_host(&node.http)));
-        let is_discoverable = joined.is_some_and(|joined| !joined.has_one_address);
+        let [is_discoverable, is_restricted] =
+            [false, true].map(|flag| joined.is_some_and(|joined| joined.has_one_address == Some(flag)));
         (roaming.follows_computer && can_move).then(|| AddressChooser {
             configured,
             is_discoverable,
+            is_restricted,
             peers: peers.collect(),
         })
     }
@@ -67,6 +71,9 @@ impl AddressChooser {
         }
         if net::is_local(self.configured) {
             return Some(self.configured);
+        }
+        if self.is_restricted {
+            return None;
         }
         address_toward(&members.iter().chain(&self.peers).copied().filter(is_other_computer).collect::<Vec<_>>())
     }
@@ -91,7 +98,15 @@ impl AddressChooser {
         parent: Option<ParentProcess>,
     ) -> Result<Option<IpAddr>, NodeError> {
         let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
-        log::warn!("node {node}: waiting for this computer to connect to a network");
+        if self.is_restricted {
+            log::warn!(
+                "node {node}: waiting for this computer to get the address {}; hint: to use another one, repeat `cloud-node \
+                 create` or `join` with a different --address, or without it",
+                self.configured
+            );
+        } else {
+            log::warn!("node {node}: waiting for this computer to connect to a network");
+        }
         Ok(tokio::select! {
             host = self.wait_for_change(None, Vec::new) => Some(host),
             _ = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => None,

@@ -51,7 +51,7 @@ impl InboundPeerHandler {
     }
 
     fn receive_heartbeat(&self, heartbeat: Heartbeat, report: Option<LoadReport>, acks: Option<HeartbeatAcks>) {
-        if self.other_host.is_some() {
+        if self.other_host.is_some() && self.node.remote_members().contains(&heartbeat.member) {
             self.node.shared.reachability.reached_at.send_replace(self.other_host);
         }
         self.node.membership.links.record_heartbeat(heartbeat.member);

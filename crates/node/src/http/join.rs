@@ -70,8 +70,13 @@ pub async fn create_code(
                       new directory";
         return Err(ApiError::new(ProblemCode::Conflict, detail));
     }
+    // A move may not have been recorded yet.
+    let own = &node.shared.place.http;
+    if !own.is_loopback() && !own.is_unspecified() && !nodes.contains(own) {
+        nodes.push(own.clone());
+    }
     // A code lists only the first few nodes, and this one is known to be running.
-    nodes.sort_by_key(|address| *address != node.shared.place.http);
+    nodes.sort_by_key(|address| address != own);
     if node.shared.reachability.is_discoverable.load(Ordering::Relaxed) {
         let (hosts, own) = (spawn_blocking(plausible_addresses).await.unwrap_or_default(), node.shared.address);
         let others = hosts.into_iter().filter(|host| *host != own.ip());

@@ -109,9 +109,9 @@ impl ImageWorker {
         console::show_job(None, || {
             let verb = if matches!(task, ImageTask::Seal { .. }) { "encrypted" } else { "labeled" };
             format!(
-                "{verb} an image of {} in {} ms",
+                "{verb} an image of {} in {:.1} ms",
                 format_size(image.len() as u64),
-                time::now().since(started).as_millis()
+                time::now().since(started).as_secs_f64() * 1000.0
             )
         });
         Ok(job_permit.finish(Bytes::from(output), task, &image))

@@ -13,6 +13,7 @@
 //! | a node ID and an address | That node has the reservation, and gets the same ID if it asks again. |
 
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{AdminToken, random_bytes};
@@ -103,11 +104,16 @@ impl Node {
         members.into_keys().collect()
     }
 
-    /// Records that a computer at `source` has redeemed the code at `host`. The node moves there, unless a member on
-    /// another computer depends on its present address.
+    /// Records that a computer at `source` has redeemed the code at `host`. The node moves there, unless another
+    /// computer depends on its present address.
     pub(crate) fn record_join_address(&self, source: IpAddr, host: IpAddr) {
-        if host != self.shared.address.ip() && !net::is_local(source) && self.remote_members().is_empty() {
-            self.shared.reachability.reached_at.send_replace(Some(host));
+        let (reachability, is_own) = (&self.shared.reachability, host == self.shared.address.ip());
+        if net::is_local(source) {
+            return;
+        }
+        let was_confirmed = reachability.is_confirmed.fetch_or(is_own, Ordering::Relaxed);
+        if !is_own && !was_confirmed && self.remote_members().is_empty() {
+            reachability.reached_at.send_replace(Some(host));
         }
     }
 

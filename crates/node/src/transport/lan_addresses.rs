@@ -87,7 +87,11 @@ pub fn address_toward(peers: &[IpAddr]) -> Option<IpAddr> {
     let default = route_source(INTERNET_ADDRESS);
     let mut sources = peers.iter().filter_map(|peer| route_source(*peer));
     let direct = sources.find(|source| Some(*source) != default && !source.is_loopback());
-    let likeliest = || rank(interfaces(), default).into_iter().find(|candidate| candidate.link != LinkKind::Internal);
+    // A public address is used only if the computer's own traffic leaves there.
+    let is_usable = |candidate: &Candidate| {
+        candidate.link != LinkKind::Internal && !(candidate.is_public && candidate.lacks_default_route)
+    };
+    let likeliest = || rank(interfaces(), default).into_iter().find(is_usable);
     direct.or_else(|| Some(likeliest()?.address)).or(default)
 }
 

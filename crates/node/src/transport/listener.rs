@@ -39,6 +39,7 @@ use crate::supervisor::isolate_future;
 use crate::transport::faults::{FaultInjector, NetworkFaults};
 use crate::transport::framing::{FrameReader, PeerProtocolError, encode_frame, write_with_timeout};
 use crate::transport::log_position::LogPositionSource;
+use crate::transport::peer_addresses::is_own_network_address;
 use crate::transport::rate_limited_log::WarningLimiter;
 use crate::transport::tls::{AuthenticatedStream, NodeTlsConfig, PeerTlsStream};
 use crate::transport::{FailureGate, OwnMembershipStatus};
@@ -272,6 +273,10 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         let (timeout, local_id) = (self.config.greeting_timeout, self.config.me.node);
         match tokio::time::timeout(timeout, self.config.tls.accept(stream)).await {
             Ok(Ok(accepted)) => return accepted,
+            // A node that looks for a peer on its own computer may find itself. The dialing side logs any real fault.
+            Ok(Err(rejected)) if is_own_network_address(remote_addr.ip()) => {
+                rejected.close_gracefully(WRITE_TIMEOUT).await
+            }
             Ok(Err(rejected)) => {
                 self.unauthenticated_warnings.warn_closed(
                     local_id,

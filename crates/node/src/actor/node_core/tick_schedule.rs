@@ -49,10 +49,12 @@ impl TickSchedule {
         let earliest = self.last_tick + self.resolution;
         let due = match deadline {
             _ if now < self.starved_until => earliest,
-            Some(deadline) if deadline < sample => earliest.max(deadline + Duration::from_micros(1)),
+            Some(deadline) if deadline < sample => {
+                earliest.max(deadline + Duration::from_micros(1)).max(now.min(sample))
+            }
+            // This may have passed, if the process stalled during its last tick. The next one is then late.
             _ => sample,
-        }
-        .max(now);
+        };
         self.due.is_none_or(|set| due < set).then(|| *self.due.insert(due))
     }
 }
