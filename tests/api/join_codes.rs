@@ -55,9 +55,12 @@ fn code_ends_with_the_admin_token() {
     let (first, mut code) = create();
     let computer = Computer::on_loopback("");
     for _ in 0..2 {
+        // A server that is also a client computer must use the new token.
+        first.run("client join", &code).expect_success();
         first.retry("cloud-node key new-token");
         computer.run("client join", &code).expect_failure(5, "different admin token");
         code = first.retry("cloud-node code");
+        first.run("client set color blue", "").expect_success();
         assert_eq!(computer.run("client join", &code).code, Some(0));
     }
 

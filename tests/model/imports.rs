@@ -31,8 +31,8 @@ const LAYERS: &[(&str, &[&str])] = &[
         "base",
         &[
             "platform",
-            "cli id time fs logging task thread_scheduling terminal units",
-            "signals timer protocol",
+            "id time fs logging task thread_scheduling terminal units",
+            "cli signals timer protocol",
             "completion_time identity config",
         ],
     ),

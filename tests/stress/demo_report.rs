@@ -67,7 +67,7 @@ fn racing_views_are_conserved_under_failures() {
     );
     assert_eq!(report["failures"][0]["was_coordinator"], true);
     let words = stdout.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(words.contains("Permissions: 12 images, ") && words.contains(" 0 overspent, 0 lost; "), "{stdout}");
+    assert!(words.contains("Views 12 images, ") && words.contains(" 0 overspent, 0 lost; "), "{stdout}");
     assert!(fs::read_to_string(sandbox.output_dir().join("report.html")).unwrap().contains("0 overspent, 0 lost"));
     sandbox.assert_cleaned_up();
 }

@@ -4,7 +4,7 @@ mod shell_syntax;
 
 use std::ffi::OsString;
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -13,17 +13,26 @@ use clap_complete::aot::Shell;
 
 pub use shell_syntax::ShellSyntax;
 
+use crate::platform::console::terminal_width;
+use crate::units::format::wrap_text;
+
 /// Separates a message from its next step. Messages stay on one line in logs and JSON.
 const HINT_SEPARATOR: &str = "; hint: ";
 
 /// Formats an error for the terminal: an `error:` line, then a `hint:` line for each next step in the message.
 pub fn format_error(message: impl Display) -> String {
-    format!("error: {}", split_hints(message))
+    fit_terminal(&format!("error: {}", split_hints(message)))
 }
 
 /// Formats a warning for the terminal, like [`format_error`].
 pub fn format_warning(message: impl Display) -> String {
-    format!("warning: {}", split_hints(message))
+    fit_terminal(&format!("warning: {}", split_hints(message)))
+}
+
+/// Wraps text between words, if both output streams are a terminal.
+pub fn fit_terminal(text: &str) -> String {
+    let Some(columns) = terminal_width().filter(|_| io::stderr().is_terminal()) else { return text.to_owned() };
+    text.split('\n').map(|line| wrap_text("", line, columns.into())).collect::<Vec<_>>().join("\n")
 }
 
 /// Moves each hint in the message to its own line.

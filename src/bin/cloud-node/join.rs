@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::cli::format_error;
-use image_cloud_base::config::{ClusterConfig, JoinedNode};
+use image_cloud_base::cli::{fit_terminal, format_error};
+use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
 use image_cloud_base::platform::net::is_local;
@@ -90,10 +90,8 @@ impl NewNodeArguments {
         };
         Ok(Some(Box::new(move || {
             let path = previous.move_aside().map_err(usage_error)?.display().to_string();
-
             eprintln!(
-                "note: moved the previous cluster to {path}\nhint: to use it again, stop this node, set CLOUD_DATA to that \
-                 directory and run `cloud-node up`"
+                "note: moved the previous cluster to {path}\nhint: to use it again later, set CLOUD_DATA to that directory"
             );
             Ok(())
         })))
@@ -107,7 +105,12 @@ fn block_on<T>(task: impl Future<Output = Result<T, JoinError>>) -> Result<T, Jo
 /// Prepares the first node, and returns its ID.
 pub fn create(arguments: &NewNodeArguments) -> Result<NodeId, JoinError> {
     let config = arguments.paths.select_cluster()?.config;
-    Ok(joining::prepare_first_node(&config, arguments.location()?, arguments.make_room(&config)?)?.id())
+    let node = joining::prepare_first_node(&config, arguments.location()?, arguments.make_room(&config)?)?;
+    if node.stage == JoinStage::Done {
+        let scope = if arguments.address.is_some() { "only that address" } else { "any of this computer's addresses" };
+        eprintln!("note: continuing the existing cluster, on {scope}\nhint: for a new cluster, add --start-over");
+    }
+    Ok(node.id())
 }
 
 /// Prepares a further node. Returns its ID, and the hosts at which a resumed node finds a cluster that has moved.
@@ -149,13 +152,13 @@ pub fn code(arguments: &CodeArguments) -> Result<(), JoinError> {
 
 async fn print_new_code(selected: &SelectedCluster, ttl: Duration) -> Result<(), JoinError> {
     let code = joining::create_code(selected, ttl).await?;
-    let _ = writeln!(
-        std::io::stderr(),
+    let instructions = format!(
         "\nRun `cloud-node join` on each other server, and `client join` on each computer that sends load.\nPaste this \
          code there. It is valid for {}, and replaces any earlier code.\nWhoever has it has full control of the \
-         cluster; invite photo recipients with `client invite NAME`.\n",
+         cluster; invite photo recipients with `client invite NAME`.\n\n",
         format_duration(ttl)
     );
+    let _ = std::io::stderr().write_all(fit_terminal(&instructions).as_bytes());
     writeln!(stdout(), "{code}").map_err(|error| NodeRunnerError::from(error).into())
 }
 

@@ -42,7 +42,7 @@ pub fn election(result: &ElectionResult, when: &str) -> String {
 
 /// Describes the end of `node`'s state sync.
 pub fn recovery(node: NodeId, from: Option<NodeId>, entries: u64, took_ms: u64) -> String {
-    let entries = pluralize(entries, "entry", "entries");
+    let entries = pluralize(entries, "log entry", "log entries");
     match from.filter(|from| *from != node) {
         Some(from) => format!("node {node} is active: synced {entries} from node {from} in {took_ms} ms"),
         None => format!("node {node} is active"),

@@ -65,14 +65,15 @@ pub fn wrap_text(prefix: &str, text: &str, columns: usize) -> String {
     lines
 }
 
-/// Splits text at spaces, except between a number and its unit.
+/// Splits text at spaces, except between a number and its unit, or within a `command` that a user may copy.
 fn split_words(text: &str) -> Vec<&str> {
     let mut words = Vec::new();
     let mut start = 0;
     for (space, _) in text.match_indices(' ') {
         let next = text[space + 1..].split([' ', ',', '.', ':', ';', ')']).next();
         let is_unit = matches!(next, Some("ms" | "s" | "req/s" | "KiB" | "MiB"));
-        if !(is_unit && text[..space].ends_with(|last: char| last.is_ascii_digit())) {
+        let is_command = text[start..space].matches('`').count() % 2 == 1 && text[space..].contains('`');
+        if !(is_command || is_unit && text[..space].ends_with(|last: char| last.is_ascii_digit())) {
             words.push(&text[start..space]);
             start = space + 1;
         }

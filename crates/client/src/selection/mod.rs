@@ -13,7 +13,7 @@ mod recency;
 mod tests;
 
 use std::cmp::Reverse;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{
     ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, ClusterConnectionDetails, SecretsError, read_certificates,
@@ -98,7 +98,6 @@ impl KnownCluster {
     /// Asks `nodes` for the members' addresses. Returns whether they belong to this cluster, if it was joined.
     fn refresh(&mut self, store: Option<&KeyStore>, nodes: &[NodeAddress]) -> bool {
         let urls: Vec<String> = nodes.iter().map(|node| node.url.clone()).collect();
-
         let current = store.zip(self.joined.as_ref()).and_then(|(store, joined)| store.refresh(joined, &urls));
         current.map(|urls| self.nodes = to_addresses(&urls)).is_some()
     }
@@ -207,10 +206,7 @@ impl ClusterOptions {
         if let Some(token) =
             self.admin_token_file.as_deref().filter(|path| path.is_file()).and_then(|path| AdminToken::read(path).ok())
         {
-            // A token that no record knows is meant for this directory's cluster if there is one.
-            known.sort_by_key(|cluster| {
-                (cluster.selected_at != Some(CONFIGURED), !cluster.has_token(&token), cluster.joined.is_some())
-            });
+            known.sort_by_key(|cluster| (cluster.selected_at != Some(CONFIGURED), !cluster.has_token(&token)));
         }
         if known.is_empty() {
             return Ok((local, known));
@@ -266,14 +262,22 @@ impl ClusterOptions {
         let mut known = Vec::from_iter(local.selected_at.map(|_| local.clone()));
         let Some(store) = self.key_store()? else { return Ok((None, known)) };
         for joined in store.clusters()? {
-            let (authorities, secrets) = (joined.authorities(), store.admin_directory(joined.cluster));
+            let (authorities, mut secrets) = (joined.authorities(), store.admin_directory(joined.cluster));
             let selected_at = secrets.as_deref().map(recency::selected_at);
             let mut nodes = to_addresses(&joined.nodes);
             if local.has_any_ca(&authorities) {
                 if selected_at <= local.selected_at {
                     continue;
                 }
-                // The later record has the current token, but either may have the current addresses.
+                // Either record may have the current addresses and token, but only a server's directory has the cluster key.
+                if local
+                    .secrets
+                    .as_deref()
+                    .zip(secrets.as_deref())
+                    .is_some_and(|(own, joined)| has_current_token(own, joined))
+                {
+                    secrets.clone_from(&local.secrets);
+                }
                 known.retain(|cluster| cluster.joined.is_some());
                 nodes.extend(
                     local
@@ -306,6 +310,13 @@ impl ClusterOptions {
     fn key_store(&self) -> Result<Option<KeyStore>, SecretsError> {
         self.keys.as_deref().filter(|directory| directory.exists()).map(KeyStore::open).transpose()
     }
+}
+
+/// Whether the token in `directory` is the same as that in `other`, or was stored later.
+fn has_current_token(directory: &Path, other: &Path) -> bool {
+    let [own, other] = [directory, other].map(|directory| directory.join(ADMIN_TOKEN_FILE));
+    let stored_at = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
+    std::fs::read(&own).ok() == std::fs::read(&other).ok() || stored_at(&own) > stored_at(&other)
 }
 
 /// Combines records that may describe one server, e.g. before and after it was reinstalled. The result has no token.

@@ -216,6 +216,15 @@ fn recovery_sentence(failure: &NodeFailureReport) -> Option<String> {
     ))
 }
 
+/// Reports failed writes, and a failure during which no response arrived for a second.
+pub(crate) fn warnings(report: &LoadTestReport) -> impl Iterator<Item = String> {
+    let has_stall =
+        report.periods.iter().any(|period| period.failed.is_some() && period.longest_silence_ms > Some(1000.0));
+    let has_failed_writes = report.periods.iter().flat_map(|period| &period.writes).any(|writes| writes.failed > 0);
+    let stall = overall_gap_sentence(report).or_else(|| impact_sentence(report)).filter(|_| has_stall);
+    stall.into_iter().chain(writes_sentence(report).filter(|_| has_failed_writes))
+}
+
 /// Reports what clients saw during the failures, next to the values without a failure.
 fn impact_sentence(report: &LoadTestReport) -> Option<String> {
     let worst = |is_failure: bool, pick: fn(&FailurePeriodMetrics) -> Option<f64>| {
@@ -235,7 +244,7 @@ fn impact_sentence(report: &LoadTestReport) -> Option<String> {
 }
 
 /// Reports a gap that spans several periods, each of which shows only its own part.
-pub(crate) fn overall_gap_sentence(report: &LoadTestReport) -> Option<String> {
+fn overall_gap_sentence(report: &LoadTestReport) -> Option<String> {
     let longest_part = report.periods.iter().filter_map(|period| period.longest_silence_ms).fold(0.0, f64::max);
     let gap_ms = report.longest_gap_ms.filter(|gap_ms| *gap_ms > 1.1 * longest_part + 50.0)?;
     Some(format!("Longest gap between responses in the whole run: {}.", format_ms(gap_ms)))

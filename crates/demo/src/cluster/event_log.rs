@@ -36,6 +36,8 @@ impl EventLog {
 
     /// Adds a failure that the demo has injected. The node's own report of it is then omitted.
     pub(crate) fn add_failure(&mut self, at_unix_ms: u64, node: NodeId) {
+        // An earlier suspicion may have been wrong.
+        self.down.retain(|other, since| *other != node || since.is_some());
         if let Some(text) = self.mark_down(node, Some(at_unix_ms), "failed (simulated)") {
             self.add(at_unix_ms, text);
         }
@@ -101,12 +103,12 @@ impl EventLog {
             PeerBack { peer } if self.down.get(peer) == Some(&None) => {
                 self.down.remove(peer).map(|_| event.what.to_string())
             }
-            Suspected { coordinator, why } if !self.down.contains_key(&coordinator.node) => {
-                Some(format!("node {node} suspects the coordinator, node {}: {}", coordinator.node, printable(why)))
+            Suspected { coordinator, .. } => self.mark_down(coordinator.node, None, "stopped responding"),
+            // The node was only cut off or slow.
+            CoordinatorKnown { .. } if self.down.get(&node) == Some(&None) && event.state == NodeState::Active => {
+                self.down.remove(&node).map(|_| format!("node {node} is reachable again"))
             }
-            Suspected { .. } | PeerBack { .. } | CoordinatorKnown { .. } | HandedOver { .. } | Administered { .. } => {
-                None
-            }
+            PeerBack { .. } | CoordinatorKnown { .. } | HandedOver { .. } | Administered { .. } => None,
             kind => Some(printable(&format!("node {node}: {kind}"))),
         }
     }
@@ -150,7 +152,7 @@ mod tests {
             node 1   load  0.51
             node 3   load  0.53
    4.0 s  node 1 is recovering after 2.0 s down
-   4.1 s  node 1 is active: synced 12 entries from node 2 in 140 ms";
+   4.1 s  node 1 is active: synced 12 log entries from node 2 in 140 ms";
             assert_eq!(log.release(START + 4200, START).join("\n"), expected);
         }
     }

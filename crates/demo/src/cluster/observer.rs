@@ -64,6 +64,7 @@ pub struct DemoClusterObserver {
     /// Held during a poll, so that a concurrent one waits for responses too.
     turn: tokio::sync::Mutex<()>,
     event_log: Mutex<EventLog>,
+    created_ms: u64,
 }
 
 impl DemoClusterObserver {
@@ -73,7 +74,12 @@ impl DemoClusterObserver {
     /// Fails if the client settings are invalid.
     pub fn new(settings: ClientSettings) -> Result<DemoClusterObserver, ClientError> {
         let poller = NodePoller::new(settings)?;
-        Ok(DemoClusterObserver { poller, turn: tokio::sync::Mutex::default(), event_log: Mutex::default() })
+        Ok(DemoClusterObserver {
+            created_ms: poller.now_ms(),
+            poller,
+            turn: tokio::sync::Mutex::default(),
+            event_log: Mutex::default(),
+        })
     }
 
     fn history(&self) -> MappedMutexGuard<'_, ClusterHistory> {
@@ -121,7 +127,8 @@ impl DemoClusterObserver {
         let events = self.poll().await;
         let mut event_log = self.event_log.lock();
         event_log.coordinator = coordinator;
-        event_log.add_events(&events);
+        // A node that was down at first reports its whole history when it returns.
+        event_log.add_events(&events[events.partition_point(|event| event.at_unix_ms < self.created_ms)..]);
         event_log.release(polled_ms, start_unix_ms)
     }
 

@@ -1,10 +1,10 @@
 //! Progress output during a run: a progress bar on a terminal, plain lines otherwise. Both go to stderr, leaving stdout
 //! for results.
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::time::Duration;
 
-use image_cloud_base::units::format::wrap_text;
+use image_cloud_base::cli::fit_terminal;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// Whether to draw the progress bar.
@@ -54,8 +54,7 @@ impl ProgressDisplay {
 
     /// Prints a line, above the bar if there is one.
     pub fn println(&self, text: &str) {
-        let columns = if std::io::stderr().is_terminal() { super::terminal::columns() } else { usize::MAX };
-        let text: String = text.trim_end().lines().map(|line| wrap_text("", line, columns) + "\n").collect();
+        let text = fit_terminal(text.trim_end()) + "\n";
         // The run outlives a closed terminal long enough to write its report.
         let _ = self.bar.suspend(|| std::io::stderr().write_all(text.as_bytes()));
     }

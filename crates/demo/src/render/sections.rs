@@ -21,7 +21,6 @@ use crate::cluster::node_stats::NodeReportRow;
 use crate::format::{format_count, format_ms, format_significant, format_thousands};
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::record::manifest::MergedRunSummary;
-
 use crate::record::settings::InputImageStats;
 
 const UNKNOWN: &str = "unknown";

@@ -1,7 +1,7 @@
 //! The summary that a terminal shows after a run, and with which the text report starts.
 
 use crate::analyze::balance::describe_balance;
-use crate::analyze::narrative::{self, HEADLINE_SENTENCES, MAX_SENTENCES};
+use crate::analyze::narrative::{self, MAX_SENTENCES};
 use crate::analyze::report::LoadTestReport;
 use crate::console::terminal::TerminalTextStyle::{Bad, Bold, Good};
 use crate::console::terminal::{ColorMode, paint};
@@ -39,9 +39,7 @@ fn render_with(report: &LoadTestReport, failures: usize, all_recovered: bool, co
         format_count(decisions.total, "decision")
     );
     row("Balancing", Bold, [decisions].into_iter().chain(describe_balance(report)).collect());
-    let mut history = narrative::history_sentences(report, failures);
-    history.extend(narrative::overall_gap_sentence(report));
-    row("Failures", Bold, history);
+    row("Failures", Bold, narrative::history_sentences(report, failures));
     let limits = report.generator_limits.iter().map(|limit| limit.message.clone());
     row("Limit", Bold, report.concurrency.iter().map(|run| run.explanation.clone()).chain(limits).collect());
     match &report.rights {
@@ -55,18 +53,11 @@ fn render_with(report: &LoadTestReport, failures: usize, all_recovered: bool, co
         let (verdict, style) = if threshold.ok { ("PASS", Good) } else { ("FAIL", Bad) };
         row(verdict, style, vec![format!("{}: {}", threshold.expression, format_threshold_value(threshold))]);
     }
-    // A merge adds sentences of its own, e.g. about a missing machine.
-    let standard = narrative::summarize(report);
-    let added = report.story.iter().skip(HEADLINE_SENTENCES).filter(|sentence| !standard.contains(sentence)).cloned();
-    row(
-        "Warning",
-        Bad,
-        added
-            .chain((!all_recovered).then(|| "Not all nodes had recovered by the end of the run.".to_owned()))
-            .collect(),
-    );
-    row("Report", Bold, report.files.iter().filter(|file| file.ends_with("report.html")).cloned().collect());
-    text
+    let unrecovered = (!all_recovered).then(|| "Not all nodes had recovered by the end of the run.".to_owned());
+    row("Warning", Bad, narrative::warnings(report).chain(unrecovered).collect());
+    // A path is never wrapped.
+    let path = report.files.iter().find(|file| file.ends_with("report.html"));
+    text + &path.map(|path| format!("{}     {}\n", paint("Report", Bold, color), printable(path))).unwrap_or_default()
 }
 
 #[cfg(test)]

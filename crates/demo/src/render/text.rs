@@ -76,10 +76,13 @@ pub(crate) fn text_body(report: &RunReport) -> String {
 
 /// Renders what the summary leaves out.
 fn details(report: &RunReport) -> String {
+    let mut permissions = sections::permissions(report);
+    // The summary has the verdict.
+    permissions.blocks = permissions.blocks.into_iter().skip(1).collect();
     let details = [
         sections::results(report, Vec::new()),
         sections::merged_runs(report),
-        sections::permissions(report),
+        permissions,
         sections::latencies(report),
         sections::job_time(report),
         utilization(report),
@@ -102,7 +105,6 @@ fn footer(report: &LoadTestReport) -> String {
     let mut steps = Vec::new();
     if let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
         let directory = html.trim_end_matches("report.html").trim_end_matches(std::path::is_separator);
-
         steps.push(("Replay:", format!("client dashboard {directory}")));
     }
     steps.extend(

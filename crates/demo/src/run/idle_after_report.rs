@@ -67,7 +67,7 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
 
 fn format_figures(totals: RunTotals) -> String {
     let p95 = totals.latency_ms.map(|ms| format!("P95 {}  ", format_ms(ms.p95))).unwrap_or_default();
-    format!("{} req/s  {p95}", format_value(totals.requests_per_sec))
+    format!("run: {} req/s  {p95}", format_value(totals.requests_per_sec))
 }
 
 /// How events and node states are shown.

@@ -316,8 +316,8 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
         return wait_for_all(observer, run.nodes, progress).await;
     }
     let start_unix_ms = observer.now_ms();
-    progress
-        .println(&format!("waiting for {} to start and elect a coordinator", format_count(run.nodes as u64, "node")));
+    let goal = if own.is_some() { "start and elect a coordinator" } else { "respond" };
+    progress.println(&format!("waiting for {} to {goal}", format_count(run.nodes as u64, "node")));
     let expected = if own.is_some() { run.nodes } else { 1 };
     let settled = observer.wait_until_settled(expected, |events| {
         // Skip events from before this run. All others precede the load.

@@ -275,7 +275,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             Ok(Ok(accepted)) => return accepted,
             // A node that looks for a peer on its own computer may find itself. The dialing side logs any real fault.
             Ok(Err(rejected)) if is_own_network_address(remote_addr.ip()) => {
-                rejected.close_gracefully(WRITE_TIMEOUT).await
+                rejected.close_gracefully(WRITE_TIMEOUT).await;
             }
             Ok(Err(rejected)) => {
                 self.unauthenticated_warnings.warn_closed(

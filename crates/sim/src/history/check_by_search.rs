@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition};
+use image_cloud_base::protocol::ledger::KvOperation;
 
 use super::reference_store::ReferenceKvStore;
 use super::{KvRequest, KvResponsePayload, LinearizabilityError, NEVER, RecordedKvCall, VersionedValue};
@@ -156,15 +156,6 @@ fn eq_ignoring_revisions(left: &KvResponsePayload, right: &KvResponsePayload) ->
 /// Strips the revision from the message of a failed comparison.
 fn without_revision(reason: &str) -> &str {
     reason.split(" at revision ").next().unwrap_or(reason)
-}
-
-/// Returns `false` if the operations require a specific revision, which depends on the global order and cannot be
-/// checked by this search.
-pub fn is_searchable(operations: &[KvOperation]) -> bool {
-    let needs_revision = |operation: &KvOperation| {
-        matches!(operation, KvOperation::Require { expect: KvPrecondition::ModRevision(_), .. })
-    };
-    !operations.iter().any(needs_revision)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use image_cloud_base::cli::split_hints;
+use image_cloud_base::cli::{fit_terminal, split_hints};
 use image_cloud_base::platform::console;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -19,7 +19,7 @@ pub fn warn(message: impl Display) {
 
 /// Prints a status message to stderr, with each hint on its own line.
 pub fn notify(message: impl Display) {
-    eprintln!("{}", split_hints(message));
+    eprintln!("{}", fit_terminal(&split_hints(message)));
 }
 
 /// Warns that a request is being retried until the cluster is available.
@@ -28,7 +28,7 @@ pub fn warn_waiting(reason: &str) {
 }
 
 fn format_warning(message: impl Display) -> String {
-    format!("warning: {}", split_hints(message))
+    fit_terminal(&format!("warning: {}", split_hints(message)))
 }
 
 /// One result of a command, as both text and JSON.
@@ -117,7 +117,7 @@ impl Reporter {
         for line in &report.lines {
             match line {
                 ConsoleOutputLine::Stdout(text) => print_line(text)?,
-                ConsoleOutputLine::Stderr(text) => eprintln!("{text}"),
+                ConsoleOutputLine::Stderr(text) => eprintln!("{}", fit_terminal(text)),
             }
         }
         Ok(())

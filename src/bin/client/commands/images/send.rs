@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use image_cloud_base::cli::fit_terminal;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::BodyHash;
@@ -19,7 +20,6 @@ use serde_json::json;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
 use crate::support::image_job::{ImageEncodingArgument, image_id};
-use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
 use crate::support::user_identity::UserIdentityArguments;
 
@@ -94,12 +94,12 @@ pub async fn run(
         "client": client, "requests": requests, "succeeded": succeeded, "failed": requests - succeeded,
         "duration_ms": elapsed.as_millis() as u64, "nodes": nodes, "output": directory.to_string_lossy()
     });
-    reporter.print(&Report::new("summary", fields).output(format!(
+    reporter.print(&Report::new("summary", fields).output(fit_terminal(&format!(
         "client {client}: {succeeded} of {requests} requests succeeded in {:.2} s ({}); results in {}",
         elapsed.as_secs_f64(),
         if per_node.is_empty() { "no node".into() } else { per_node.join(", ") },
         directory.display()
-    )))?;
+    ))))?;
     match last_failure {
         None => Ok(()),
         // If every request failed, exit with the code of the last failure. If only some failed, exit with code 1.
@@ -167,11 +167,7 @@ async fn send_one(
     let failures: Vec<&str> = attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();
     let retries = if failures.is_empty() { String::new() } else { format!(" after {}", failures.join(", ")) };
     let line = format!(
-        "request {number}/{requests}: {input} ({}) -> {} ({}), node {node}, placed by the {placed_by}{retries}, \
-         {:.1} ms",
-        format_size(input_bytes),
-        path.display(),
-        format_size(image.len()),
+        "request {number}/{requests}: {input} -> node {node}, placed by the {placed_by}{retries}, {:.1} ms",
         elapsed.as_secs_f64() * 1e3
     );
     let fields = json!({
