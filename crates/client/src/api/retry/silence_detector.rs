@@ -258,7 +258,12 @@ impl SilenceDetector {
         for node in self.nodes.values_mut() {
             let Some(silence) = &mut node.silence else {
                 if node.needs_probes() && is_due(node.last_activity) {
-                    node.silence = Some(Silence { since: now, observed: Duration::ZERO });
+                    // A probe for an upload's progress may already be unanswered.
+                    let open_since = node
+                        .probe_sent_at
+                        .filter(|sent_at| node.is_probe_open && Some(*sent_at) > node.last_activity)
+                        .unwrap_or(now);
+                    node.silence = Some(Silence { since: now, observed: now.since(open_since).min(MAX_TICK_GAP) });
                 }
                 continue;
             };

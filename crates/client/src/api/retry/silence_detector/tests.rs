@@ -66,6 +66,15 @@ fn hung_node_is_silent_after_half_a_second_and_lost_after_two() {
 }
 
 #[test]
+fn unanswered_progress_probe_counts_toward_the_timeout() {
+    let mut simulation = Simulation::new([None, Some(1), Some(1)]);
+    simulation.step(DetectorInput::Activity("a"));
+    simulation.run_until(299);
+    simulation.step(DetectorInput::Poll("a", Duration::ZERO));
+    assert_eq!([simulation.run_until(575), simulation.run_until(625)], [Liveness::Live, Liveness::Silent]);
+}
+
+#[test]
 fn calls_share_the_probes_of_a_live_node() {
     let mut simulation = Simulation::new([Some(1); 3]);
     (0..1000).for_each(|_| simulation.step(DetectorInput::Watch("a")));
