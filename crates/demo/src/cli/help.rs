@@ -16,7 +16,7 @@ Common options:
   -d, --duration <TIME>     Send for this long instead, e.g. 30s
   -r, --rate <R,...>        Send R requests per second, on a schedule
       --nodes <N,...>       Nodes to start [default: 3]
-      --failures <MODE>     scenario (default without --attach), random or none
+      --failures <MODE>     scenario, random or none
       --delay <MS,...>      Minimum time per job: one value, or one per node
       --placement <P,...>   load, round-robin or single [default: load]
       --images <DIR>        Send your own images
