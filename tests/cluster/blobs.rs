@@ -15,6 +15,12 @@ fn list_blobs(directory: &Path) -> Vec<PathBuf> {
     entries.map(|entry| entry.path()).filter(|path| path.is_file() && path.extension().is_none()).collect()
 }
 
+/// Takes a directory from running nodes in one step, because deleting it file by file races with their writes. Windows
+/// refuses while a file in it is open.
+async fn unmount(directory: &Path) {
+    wait_for("the directory is gone", async || fs::rename(directory, directory.with_extension("gone")).ok()).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn recipient_fetches_images_while_owner_is_offline() {
     let fixture = SharingFixture::start_with_nodes(3, &["alice", "bob", "carol"], "").await;
@@ -129,7 +135,7 @@ async fn node_replicates_missing_blobs() {
     let read_key =
         |data_dir: &str| fs::read(fixture.cluster.directory().join(data_dir).join("cluster/cluster.key")).unwrap();
     wait_for("node 4 has the new key", async || (read_key("elsewhere-4") == read_key("data")).then_some(())).await;
-    fs::remove_dir_all(fixture.cluster.directory().join("data/kept")).unwrap();
+    unmount(&fixture.cluster.directory().join("data/kept")).await;
     fixture.run_ok("fetch all --user bob -o @bob/").await;
     assert!(fixture.read("bob/locked_photo.png") == fixture.read("locked_photo.png"));
 }
@@ -180,7 +186,7 @@ async fn unmounted_blob_disk_is_neither_refilled_nor_taken_for_loss() {
     assert!(fs::read(disk.join("kept/cluster.id")).unwrap().is_empty(), "the disk is guarded before it is claimed");
     fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
 
-    fs::remove_dir_all(&disk).unwrap();
+    unmount(&disk).await;
     let output = fixture.run_expecting(1, "share @photo.png --link Grandma --user alice").await;
     assert!(output.contains("not to be mounted"), "{output}");
     let status = wait_for_blob_status(&fixture, |_| true).await;
