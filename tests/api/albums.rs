@@ -229,6 +229,10 @@ async fn revoked_image_stays_closed_through_renewals_and_new_versions() {
     fixture.run_ok("expire @locked_photo.png --in 1ms --user alice").await;
     let stderr = fixture.run_client("album Trip --link Grandpa --user alice").await.2;
     assert!(stderr.contains("omits photo.png"), "{stderr}");
+
+    let hinted = output.split('`').find_map(|text| text.strip_prefix("client grant ")).unwrap();
+    fixture.run_ok(&format!("grant {}", hinted.replace("--views N", "--views 1"))).await;
+    assert!(!fixture.run_ok("album Trip --user alice").await.contains("bob cannot open private"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

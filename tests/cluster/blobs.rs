@@ -44,10 +44,8 @@ async fn recipient_fetches_images_while_owner_is_offline() {
     // A duplicate of the same image is skipped and does not spend a view.
     fs::copy(fixture.path("bob/locked_photo.png"), fixture.path("bob/copy.png")).unwrap();
     let output = fixture.run_ok("view @bob/locked_photo.png @bob/copy.png --user bob -o @both/").await;
-    assert!(
-        output.contains("duplicate of another input") && fs::read_dir(fixture.path("both")).unwrap().count() == 1,
-        "{output}"
-    );
+    assert!(output.contains("duplicate of another input") && !output.contains("opened all 2"), "{output}");
+    assert_eq!(fs::read_dir(fixture.path("both")).unwrap().count(), 1);
 
     // A stolen disk, even with the cluster key on it, does not reveal the images.
     let key = fixture.cluster.directory().join("data/cluster/cluster.key");

@@ -33,6 +33,17 @@ async fn down_aborts_rolling_restart() {
     assert!((1..=3).all(|node| !is_listening(&cluster, node)));
 }
 
+/// Without the variables, the suggested `cloud-node down` would stop the default cluster instead.
+#[test]
+fn next_commands_name_the_cluster_that_was_started() {
+    let cluster = TestCluster::configure(1, "");
+    let _guard = ClusterShutdownGuard(&cluster);
+    let data = cluster.directory().join("data");
+    let (code, output) = cloud_node(&cluster, &format!("up --detach --data {}", data.display()));
+    assert!(code == 0 && output.contains(&format!("set CLOUD_DATA to {}", data.display())), "{output}");
+    assert!(!cloud_node(&cluster, "up --detach").1.contains("CLOUD_DATA"));
+}
+
 #[tokio::test]
 async fn killing_runner_stops_its_nodes() {
     let cluster = TestCluster::configure(1, "");

@@ -5,12 +5,13 @@ use std::fs;
 use image_cloud_base::protocol::invitation::CertificateFingerprint;
 use image_cloud_base::protocol::join::{JoinCode, PastedCode};
 use testkit::computer::Computer;
-use testkit::files::make_world_readable;
+use testkit::files::{copy_dir, make_world_readable};
 use testkit::namespaces::run_test;
 
 const CREATE: &str = "cloud-node create";
 const JOIN: &str = "cloud-node join";
 const CLIENT_JOIN: &str = "client join";
+const RECORD: &str = "data/cluster/joined.toml";
 
 /// A user at a computer, beside a server that runs node 1.
 struct Scene {
@@ -58,6 +59,10 @@ const CASES: &[(&[&str], Step, &str, Step)] = &[
     (&[JOIN], Scene::lose_node_of_three, "run `", Scene::type_quoted),
     (&[JOIN], |s| s.computer.ip("rule add dport 9001 prohibit"), "allow incoming TCP port 9001", |s| s.computer.ip("rule del dport 9001")),
     (&[JOIN], |s| s.server.ip("rule add dport 9001 prohibit"), "allow incoming TCP ports", |s| s.server.ip("rule del dport 9001")),
+    (&[JOIN], Scene::use_other_network, "connect this computer to that network", |s| { s.connect(); s.server.ip("address flush to 10.99.0.11"); }),
+    (&["cloud-node join --address 127.0.0.1"], |s| s.configure("[http]\ntls = 'always'"), "omit --address", Scene::omit_option),
+    (&[JOIN], Scene::damage_record, "restore the file, or move data away and run `", |s| { s.leave_directory(); s.line = s.quoted().replace('N', "3"); }),
+    (&[JOIN], Scene::resume_replacing_live_node, "run `", |s| { s.type_quoted(); s.repeat_then(JOIN); }),
     (&["cloud-node reset all"], |s| s.run_and_stop(CREATE), "add ", |s| s.reset_then(JOIN)),
     (&["cloud-node reset 2"], Scene::remove, "add ", |s| s.reset_then(JOIN)),
 ];
@@ -151,9 +156,34 @@ impl Scene {
         self.computer.retry("cloud-node down");
     }
 
-    fn lose_node_of_three(&mut self) {
+    fn add_node_2(&mut self) {
         self.third.start("cloud-node join --start-over", &self.code);
         self.third.wait_for_log("is a voter");
+    }
+
+    fn use_other_network(&mut self) {
+        self.add_node_2();
+        self.server.ip("address add 10.99.0.11/24 dev eth0");
+        self.computer.set_address("10.99.0.12");
+        self.copy_code();
+    }
+
+    fn damage_record(&mut self) {
+        self.add_node_2();
+        self.run_and_stop(JOIN);
+        fs::write(self.computer.path(RECORD), "stage = ").unwrap();
+    }
+
+    /// Leaves what `join --replace 2` leaves if it is interrupted, and node 2 then returns.
+    fn resume_replacing_live_node(&mut self) {
+        self.add_node_2();
+        copy_dir(&self.third.path("data/cluster"), &self.computer.path("data/cluster"));
+        let record = self.computer.path(RECORD);
+        fs::write(&record, fs::read_to_string(&record).unwrap().replace("done", "replace")).unwrap();
+    }
+
+    fn lose_node_of_three(&mut self) {
+        self.add_node_2();
         self.run_and_stop(JOIN);
         self.computer.retry("cloud-node reset 3 --yes");
     }

@@ -176,7 +176,7 @@ impl Table {
             if parts.last().is_none_or(|part| width(&part[0]) + width(&column[0]) > COLUMNS) {
                 parts.push(first.clone());
             }
-            parts.last_mut().into_iter().flatten().zip(column).for_each(|(line, cell)| *line += &cell);
+            parts.last_mut().into_iter().flatten().zip(column).for_each(|(line, cell)| append_cell(line, &cell));
         }
         let render = |part: &Vec<String>| -> String {
             part.iter()
@@ -186,7 +186,7 @@ impl Table {
                 .collect()
         };
         let note = omission_note(shown, self.rows.len()).map(|text| paragraph(&text));
-        parts.iter().map(render).collect::<Vec<_>>().join("\n") + &note.unwrap_or_default()
+        parts.iter().map(render).collect::<Vec<_>>().join("\n").replace('\u{a0}', " ") + &note.unwrap_or_default()
     }
 
     /// Returns a column's lines, padded to one width. A header that is wider than the values takes two lines.
@@ -198,7 +198,7 @@ impl Table {
         let lines = [upper, lower].into_iter().chain(cells);
         let full = lines.clone().map(width).max().unwrap_or(0);
         let pad = |text: &str| {
-            let (text, padding) = (text.replace('\u{a0}', " "), " ".repeat(full - width(text)));
+            let padding = " ".repeat(full - width(text));
             if self.text_columns.contains(&column) {
                 format!("  {text}{padding}")
             } else {
@@ -209,6 +209,32 @@ impl Table {
     }
 }
 
+/// Appends a padded cell to its line. A wide cell that does not fit continues below.
+fn append_cell(line: &mut String, cell: &str) {
+    if width(cell) > COLUMNS / 2 && width(line) + width(cell.trim_end()) > COLUMNS {
+        *line = wrap_text(&format!("{line}  "), cell.trim(), COLUMNS);
+    } else {
+        *line += cell;
+    }
+}
+
 fn width(text: &str) -> usize {
     text.chars().count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cell_of_any_length_fits_the_width_and_keeps_its_words() {
+        for nodes in 1..=31 {
+            let loads = (1..=nodes).map(|node| format!("node\u{a0}{node}:\u{a0}0.25")).collect::<Vec<_>>().join(", ");
+            let mut table = Table::new(["Time", "Loads", "Term"]).text_columns([0, 1]);
+            table.row(["before load", &loads, "1"]);
+            let text = table.to_text();
+            assert!(text.lines().all(|line| width(line) <= COLUMNS), "{text}");
+            assert!((1..=nodes).all(|node| text.contains(&format!("node {node}: 0.25"))), "{text}");
+        }
+    }
 }

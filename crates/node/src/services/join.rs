@@ -141,9 +141,12 @@ impl Node {
             )));
         }
         if self.shared.place.http.is_loopback() != node.address.is_loopback() {
+            let hint = match node.address.is_loopback() {
+                true => "omit --address",
+                false => "run `cloud-node create` in a new directory for a cluster that other computers can join",
+            };
             return Err(conflict(format!(
-                "node {} is at {}, and a cluster cannot mix loopback and network addresses; hint: run `cloud-node \
-                 create` in a new directory for a cluster that other computers can join",
+                "node {} is at {}, and a cluster cannot mix loopback and network addresses; hint: {hint}",
                 self.shared.node(),
                 self.shared.place.http
             )));

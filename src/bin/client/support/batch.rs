@@ -75,7 +75,8 @@ where
             print_error.get_or_init(|| error);
         }
     };
-    let outcome = run_paced(items, context, work, print).await;
+    let mut outcome = run_paced(items, context, work, print).await;
+    outcome.results.retain(|report| !report.is_skipped());
     print_error.into_inner().map_or_else(|| outcome.summarize(verb, "images"), Err)
 }
 

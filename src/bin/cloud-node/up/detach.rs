@@ -60,7 +60,7 @@ pub(super) async fn detach(
     print_address_changes(selected, &nodes).await?;
     eprintln!("log: {}", log_path(selected).display());
     lan::startup_notice(selected, home).iter().for_each(|notice| eprintln!("{notice}"));
-    print_next_commands(selected);
+    print_next_commands(selected, &arguments.paths);
     Ok(if succeeded { 0 } else { EXIT_NOT_READY })
 }
 

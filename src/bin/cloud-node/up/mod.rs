@@ -110,7 +110,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
                                running; hint: stop them with `cloud-node down`, then start them with --failures";
                 eprintln!("{}", format_warning(warning));
             }
-            print_next_commands(&selected);
+            print_next_commands(&selected, place);
             return Ok(if succeeded { 0 } else { EXIT_NOT_READY });
         }
         let home = home.as_deref();
@@ -122,7 +122,12 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
 }
 
 /// Prints the follow-up commands for nodes running in the background.
-fn print_next_commands(selected: &SelectedCluster) {
+fn print_next_commands(selected: &SelectedCluster, paths: &ClusterPathArguments) {
     link_address::startup_notice(&selected.config).iter().for_each(|notice| eprintln!("{notice}"));
     eprintln!("next: client status      stop: cloud-node down");
+    for (variable, path) in [("CLOUD_CONFIG", &paths.config), ("CLOUD_DATA", &paths.data)] {
+        if let Some(path) = path.as_ref().filter(|path| std::env::var_os(variable).is_none_or(|set| set != **path)) {
+            eprintln!("hint: for these commands, set {variable} to {}", path.display());
+        }
+    }
 }

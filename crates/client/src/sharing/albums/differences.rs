@@ -76,7 +76,13 @@ impl AlbumContext<'_> {
             plan.differences.iter().filter(|((kind, holder), _)| *kind == Difference::Revoked && is_selected(holder));
         let describe = |((_, holder), images): (&(Difference, Holder), &BTreeSet<ImageId>)| {
             let hint = match holder {
-                Holder::User(name) => format!("run `client grant IMAGE {} --views N`", quote(name)),
+                Holder::User(name) => {
+                    // A file may have moved, or hold another image by now.
+                    let prefixes =
+                        images.iter().take(MAX_NAMED_IMAGES).map(|image| format!("{:.12} ", image.to_string()));
+                    let rest = if images.len() > MAX_NAMED_IMAGES { ", and likewise for the others" } else { "" };
+                    format!("run `client grant {}{} --views N`{rest}", prefixes.collect::<String>(), quote(name))
+                }
                 Holder::Link(_) => "remove the image from the album and add it again".to_owned(),
             };
             let (holder, images) = (self.holder_name(holder), self.image_names(images));
