@@ -333,8 +333,10 @@ impl ClusterView {
         let model = self.model();
         let predict = |node: &NodeView| model.predict(&node.candidate(now), job);
         let best = self.active_nodes().map(|(_, node)| predict(node).alone).reduce(f64::min)?;
+        // On a busy computer, every node is short of CPU time.
+        let shared_load = self.active_nodes().map(|(_, node)| node.report.extra_load.hundredths()).min()?;
         let is_due = |(index, node): &(NodeIndex, &NodeView)| {
-            let is_idle = node.open.is_empty() && node.report.extra_load.hundredths() < 100;
+            let is_idle = node.open.is_empty() && node.report.extra_load.hundredths() - shared_load < 100;
             let interval = || seconds(2.0 * predict(node).alone).max(MIN_TRIAL_INTERVAL);
             let is_usable = node.reported_at.is_some() && !self.is_avoided(now, *index, job);
             let is_outdated = || node.link.progress_at < self.slowed_at && node.last_used_at < self.slowed_at;

@@ -80,6 +80,18 @@ fn client_stays_with_its_node_only_while_other_clients_are_active() {
 }
 
 #[test]
+fn load_that_all_nodes_share_does_not_prevent_trials() {
+    for shared in (0..1000).step_by(50) {
+        for (own, expected) in [(0, Some(1)), (99, Some(1)), (100, None)] {
+            let loaded = |job_ms, load| NodeReport { extra_load: NodeLoad::from_hundredths(load), ..report(job_ms) };
+            let mut view = view_of([loaded(10, shared), loaded(300, shared + own)]);
+            (0..JOBS_PER_TRIAL).for_each(|_| _ = view.open(NOW, 0, JOB));
+            assert_eq!(view.take_trial(NOW, JOB), expected, "load {shared} + {own}");
+        }
+    }
+}
+
+#[test]
 fn unfinished_transfer_outweighs_earlier_measurements() {
     let (mut view, photo) = (view_of([report(10), report(300)]), JobSize { work: JobWork(500_000), bytes: 500_000 });
     (0..20).for_each(|sample| view.record_progress(NOW, sample % 2, 5_000_000, Duration::from_millis(100)));
