@@ -104,8 +104,9 @@ impl EventLog {
                 self.down.remove(peer).map(|_| event.what.to_string())
             }
             Suspected { coordinator, .. } => self.mark_down(coordinator.node, None, "stopped responding"),
-            // The node was only cut off or slow.
-            CoordinatorKnown { .. } if self.down.get(&node) == Some(&None) && event.state == NodeState::Active => {
+            // The node or its coordinator was only cut off or slow.
+            CoordinatorKnown { coordinator } if event.state == NodeState::Active => {
+                let node = [node, coordinator.node].into_iter().find(|node| self.down.get(node) == Some(&None))?;
                 self.down.remove(&node).map(|_| format!("node {node} is reachable again"))
             }
             PeerBack { .. } | CoordinatorKnown { .. } | HandedOver { .. } | Administered { .. } => None,
@@ -132,6 +133,9 @@ pub(crate) fn format_line(start_unix_ms: u64, at_unix_ms: u64, text: &str) -> St
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::id::Term;
+    use image_cloud_base::protocol::status::ElectedCoordinator;
+
     use super::*;
     use crate::test_fixtures::{self, START_UNIX_MS as START};
 
@@ -154,6 +158,21 @@ mod tests {
    4.0 s  node 1 is recovering after 2.0 s down
    4.1 s  node 1 is active: synced 12 log entries from node 2 in 140 ms";
             assert_eq!(log.release(START + 4200, START).join("\n"), expected);
+        }
+    }
+
+    #[test]
+    fn wrong_suspicion_is_retracted_and_hides_no_later_one() {
+        let elected = |node| ElectedCoordinator { term: Term(1), node: NodeId(node) };
+        let mut log = EventLog::default();
+        let mut describe = |node, kind| log.describe(&test_fixtures::event(node, 1, 0, kind), &[]);
+        // A follower hears from node 1 again, or node 1 learns of its successor.
+        for (witness, known) in [(2, 1), (1, 2), (2, 1)] {
+            let suspicion = NodeEventKind::Suspected { coordinator: elected(1), why: String::new() };
+            assert_eq!(describe(2, suspicion).unwrap(), "node 1 stopped responding");
+            assert_eq!(describe(3, NodeEventKind::CoordinatorKnown { coordinator: elected(2) }), None);
+            let line = describe(witness, NodeEventKind::CoordinatorKnown { coordinator: elected(known) });
+            assert_eq!(line.unwrap(), "node 1 is reachable again");
         }
     }
 
