@@ -263,11 +263,12 @@ fn bind(
     })
 }
 
+async fn accepts(address: &HostAndPort) -> bool {
+    timeout(PROBE_TIMEOUT, TcpStream::connect(address.to_string())).await.is_ok_and(|stream| stream.is_ok())
+}
+
 /// Fails if a member accepts clients, but its firewall drops connections from nodes.
 async fn check_peer_ports(members: &[ConfiguredNode]) -> Result<(), JoinError> {
-    let accepts = async |address: &HostAndPort| {
-        timeout(PROBE_TIMEOUT, TcpStream::connect(address.to_string())).await.is_ok_and(|stream| stream.is_ok())
-    };
     let check = async |member: &ConfiguredNode| {
         let peer = member.peer_address();
         match tokio::join!(accepts(&member.http), accepts(&peer)) {
@@ -301,8 +302,9 @@ pub async fn finish_joining(selected: &SelectedCluster, on_error: impl Fn(&str))
     loop {
         let Some(joined) = JoinedNode::load(&selected.config)? else { return Err(occupied(&selected.config)) };
         let change = match joined.stage {
-            JoinStage::Done => return Ok(joined.nodes.len()),
-            JoinStage::Create => None,
+            // A resumed node is a voter even before it listens.
+            JoinStage::Done if accepts(&joined.current().http).await => return Ok(joined.nodes.len()),
+            JoinStage::Done | JoinStage::Create => None,
             JoinStage::Add => Some(MembershipChangeKind::Add),
             JoinStage::Replace => Some(MembershipChangeKind::Replace),
         };
