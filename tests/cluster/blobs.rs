@@ -46,6 +46,9 @@ async fn recipient_fetches_images_while_owner_is_offline() {
     let output = fixture.run_ok("view @bob/locked_photo.png @bob/copy.png --user bob -o @both/").await;
     assert!(output.contains("duplicate of another input") && !output.contains("opened all 2"), "{output}");
     assert_eq!(fs::read_dir(fixture.path("both")).unwrap().count(), 1);
+    // Nor does it turn a denial into a partial success.
+    fixture.run_ok("view @bob/copy.png --user bob -o @last.png").await;
+    fixture.run_expecting(5, "view @bob/locked_photo.png @bob/copy.png --user bob -o @denied/").await;
 
     // A stolen disk, even with the cluster key on it, does not reveal the images.
     let key = fixture.cluster.directory().join("data/cluster/cluster.key");
