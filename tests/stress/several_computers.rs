@@ -134,6 +134,7 @@ fn explicit_address_is_the_only_one_until_create_is_repeated() {
         server.start("cloud-node create --address 10.8.0.2", "");
         laptop.run("client join", &server.wait_for_code()).expect_failure(4, "no node responded");
         server.ip("link delete vpn0");
+        server.wait_for_log("waiting for this computer to get the address 10.8.0.2");
         server.start("cloud-node 1", "");
         server.wait_for_log("waiting for this computer to get the address 10.8.0.2");
         server.start("cloud-node create", "");

@@ -30,6 +30,7 @@ pub struct RoamingOptions {
 /// Chooses the address of a node that follows its computer.
 #[derive(Clone, Debug)]
 pub(super) struct AddressChooser {
+    node: NodeId,
     /// The address that the node uses whenever its computer has it.
     pub configured: IpAddr,
     /// Whether the node tries its computer's other addresses (`discovery.rs`).
@@ -53,6 +54,7 @@ impl AddressChooser {
         let [is_discoverable, is_restricted] =
             [false, true].map(|flag| joined.is_some_and(|joined| joined.has_one_address == Some(flag)));
         (roaming.follows_computer && can_move).then(|| AddressChooser {
+            node: options.id,
             configured,
             is_discoverable,
             is_restricted,
@@ -80,24 +82,22 @@ impl AddressChooser {
 
     /// Resolves with the best address once it differs from `current`. `members` returns the members' hosts, if known.
     pub async fn wait_for_change(&self, current: Option<IpAddr>, members: impl Fn() -> Vec<IpAddr>) -> IpAddr {
+        let mut was_offline = false;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let (chooser, members) = (self.clone(), members());
-            if let Ok(Some(best)) = spawn_blocking(move || chooser.choose(current, &members)).await
-                && Some(best) != current
-            {
-                return best;
+            let Ok(best) = spawn_blocking(move || chooser.choose(current, &members)).await else { continue };
+            match best {
+                Some(best) if Some(best) != current => return best,
+                None if !was_offline => self.warn_offline(),
+                _ => {}
             }
+            was_offline = best.is_none();
         }
     }
 
-    /// Waits until the computer is online. Returns `None` if the process must exit instead.
-    pub async fn wait_for_network(
-        self,
-        node: NodeId,
-        parent: Option<ParentProcess>,
-    ) -> Result<Option<IpAddr>, NodeError> {
-        let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
+    fn warn_offline(&self) {
+        let node = self.node;
         if self.is_restricted {
             log::warn!(
                 "node {node}: waiting for this computer to get the address {}; hint: to use another one, repeat `cloud-node \
@@ -107,6 +107,11 @@ impl AddressChooser {
         } else {
             log::warn!("node {node}: waiting for this computer to connect to a network");
         }
+    }
+
+    /// Waits until the computer is online. Returns `None` if the process must exit instead.
+    pub async fn wait_for_network(self, parent: Option<ParentProcess>) -> Result<Option<IpAddr>, NodeError> {
+        let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
         Ok(tokio::select! {
             host = self.wait_for_change(None, Vec::new) => Some(host),
             _ = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => None,

@@ -65,7 +65,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     let relocate = |options: &mut NodeOptions, chooser: Option<&AddressChooser>, host: Option<IpAddr>| {
         let Some(chooser) = chooser else { return Ok::<_, NodeError>(true) };
         let host = match host.filter(|host| net::is_local(*host)).or_else(|| chooser.choose(None, &[])) {
-            None => run_in_system(chooser.clone().wait_for_network(options.id, parent.clone()))?,
+            None => run_in_system(chooser.clone().wait_for_network(parent.clone()))?,
             host => host,
         };
         Ok(host.map(|host| move_to(options, host)).is_some())
