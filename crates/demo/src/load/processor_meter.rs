@@ -6,6 +6,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::process::system_idle_time;
 use serde::{Deserialize, Serialize};
 use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
 
@@ -33,17 +34,20 @@ impl ProcessorMeter {
         let measure = move || {
             let (mut system, mut usage, pid) =
                 (System::new(), ProcessorUsage::default(), Pid::from_u32(std::process::id()));
-            let mut last = (now_ms(), 0);
+            let mut last = (now_ms(), 0, system_idle_time());
             loop {
-                system.refresh_cpu_usage();
-                let idle_cores = system.cpus().len() as f32 * (1.0 - system.global_cpu_usage() / 100.0);
+                let (at_ms, idle_time) = (now_ms(), system_idle_time());
+                let idle_ms = match idle_time.zip(last.2) {
+                    Some((total, earlier)) => Some(total.saturating_sub(earlier).as_millis() as u64),
+                    None => idle_cores(&mut system).map(|cores| (cores * (at_ms - last.0) as f32) as u64),
+                };
                 let kind = ProcessRefreshKind::nothing().without_tasks().with_cpu();
                 system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, kind);
-                if let Some(process) = system.process(pid).filter(|_| !system.cpus().is_empty()) {
-                    let (at_ms, cpu_ms) = (now_ms(), process.accumulated_cpu_time());
+                if let Some((process, idle_ms)) = system.process(pid).zip(idle_ms) {
+                    let cpu_ms = process.accumulated_cpu_time();
                     usage.generator.add(at_ms, cpu_ms.saturating_sub(last.1));
-                    usage.idle.add(at_ms, (idle_cores * (at_ms - last.0) as f32) as u64);
-                    last = (at_ms, cpu_ms);
+                    usage.idle.add(at_ms, idle_ms);
+                    last = (at_ms, cpu_ms, idle_time);
                 }
                 if stopped.recv_timeout(SAMPLE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return usage;
@@ -57,4 +61,11 @@ impl ProcessorMeter {
         drop(self.0);
         self.1.join().unwrap_or_default()
     }
+}
+
+/// Returns the mean number of idle cores since the previous call.
+fn idle_cores(system: &mut System) -> Option<f32> {
+    system.refresh_cpu_usage();
+    let cores = system.cpus().len();
+    (cores > 0).then(|| cores as f32 * (1.0 - system.global_cpu_usage() / 100.0))
 }

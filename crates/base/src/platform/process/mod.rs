@@ -41,6 +41,20 @@ pub fn ignores_hangup() -> bool {
     !std::io::stdout().is_terminal() && !std::io::stderr().is_terminal()
 }
 
+/// Returns the total idle time of all cores. `sysinfo` would ask the performance counters, which may be disabled, and
+/// which crash under Wine.
+#[cfg(windows)]
+pub fn system_idle_time() -> Option<Duration> {
+    let (idle, ..) = winsafe::GetSystemTimes().ok()?;
+    Some(Duration::from_micros(((u64::from(idle.dwHighDateTime) << 32) | u64::from(idle.dwLowDateTime)) / 10))
+}
+
+/// Returns `None`, because `sysinfo` measures it here.
+#[cfg(not(windows))]
+pub fn system_idle_time() -> Option<Duration> {
+    None
+}
+
 /// The shortest interval that timers can keep. Windows fires them every 15.6 ms.
 pub const TIMER_RESOLUTION: Duration = Duration::from_millis(if cfg!(windows) { 16 } else { 1 });
 
