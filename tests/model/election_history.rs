@@ -8,10 +8,10 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::{ElectionMessage, ElectionResult};
 use image_cloud_node::raft::RaftCommand;
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use sim::disk::FsyncMode;
 use sim::node_cluster::SimCluster;
 use sim::raft_cluster::{NetworkModel, SimMessage, SimMessageBody, SimWorld};
+use sim::runtime::SimRuntime;
 use testkit::env_or;
 
 use crate::election_simulation::{known_coordinator, run_for, wait_for_coordinator};

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
+use sim::runtime::SimRuntime;
 use sim::script::{SEED, ScriptedNodes};
 
 const SEPARATOR: &str = "---";

@@ -12,12 +12,12 @@ use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_node::raft::messages::{RaftRpcResponse, RequestVoteResponse};
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sim::disk::FsyncMode;
 use sim::node_cluster::{SimCluster, now};
 use sim::raft_cluster::{NODES, NetworkModel, SimMessage, SimMessageBody, SimWorld};
+use sim::runtime::SimRuntime;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval between Raft invariant checks, which are more expensive than polls.

@@ -12,10 +12,10 @@ use image_cloud_core::election;
 use image_cloud_node::actor::node_core::NodeCoreEffect;
 use image_cloud_node::raft::messages::{RaftRequestEnvelope, RaftRpcRequest};
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use sim::disk::FsyncMode;
 use sim::node_cluster::{EffectObserver, SimCluster, now};
 use sim::raft_cluster::{NODES, NetworkModel, SimMessage, SimMessageBody, SimWorld};
+use sim::runtime::SimRuntime;
 use testkit::env_or;
 
 use crate::election_simulation::{known_coordinator, run_for, wait_for_coordinator};

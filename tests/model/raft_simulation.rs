@@ -6,10 +6,10 @@ use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_node::raft::handle::{LOCAL_RAFT_TIMEOUT, RaftGroup};
 use image_cloud_node::raft::{ElectionCampaignError, LeadershipTransferError};
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use sim::disk::FsyncMode;
 use sim::invariants::{InvariantViolation, RaftInvariant};
 use sim::raft_cluster::{NODES, SimWorld, member, members};
+use sim::runtime::SimRuntime;
 use testkit::env_or;
 
 const TICK: Duration = Duration::from_millis(5);

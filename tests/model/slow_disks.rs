@@ -6,11 +6,11 @@ use std::time::Duration;
 use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
 use sim::disk::FsyncMode;
 use sim::node_cluster::{SimCluster, now};
 use sim::raft_cluster::{NODES, SimWorld, members, test_command};
+use sim::runtime::SimRuntime;
 use testkit::env_or;
 
 type SyncLatency = RangeInclusive<Duration>;

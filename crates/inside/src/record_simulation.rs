@@ -11,11 +11,11 @@ use image_cloud_core::election::{self, ElectionRule};
 use image_cloud_core::failure_detector;
 use image_cloud_node::actor::node_core::NodeCoreEffect;
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use serde::Serialize;
 use sim::disk::FsyncMode;
 use sim::node_cluster::{SimCluster, now};
 use sim::raft_cluster::{NetworkModel, SimMessage, SimWorld};
+use sim::runtime::SimRuntime;
 
 use crate::describe_messages::{self, ConsensusProtocol, MessageDescription, MessageKind};
 use crate::simulation_script::{NODES, SimulationAction, SimulationScript};

@@ -7,16 +7,16 @@ use std::ops::{Range, RangeBounds, RangeInclusive};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_node::raft::snapshot::{SnapshotStore, StoredSnapshot};
 use image_cloud_node::raft::types::{Entry, LogId, TypeConfig, Vote};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{AsyncRuntime, OptionalSend};
-use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::clock::now;
+use crate::runtime::now;
 
 /// How often a sync checks whether its disk is still stalled.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(10);

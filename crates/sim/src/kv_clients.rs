@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -14,14 +15,13 @@ use image_cloud_base::time::MonotonicTime;
 use image_cloud_node::raft::types::{RaftCommandOutcome, log_position};
 use image_cloud_node::raft::{ProposeError, RaftCommand};
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use crate::clock::now;
 use crate::history::{KvRequest, KvResponse, KvResponsePayload, NEVER, RecordedKvCall, VersionedValue};
 use crate::node_cluster::SimCluster;
 use crate::raft_cluster::{SimMessageBody, SimWorld, index_of};
+use crate::runtime::now;
 
 const CLIENT_COUNT: usize = 4;
 const CALLS_PER_CLIENT: usize = 14;

@@ -3,7 +3,6 @@
 
 #![allow(clippy::unwrap_used, reason = "the simulator reports failures by panicking")]
 
-mod clock;
 pub mod disk;
 pub mod history;
 pub mod invariants;
@@ -11,4 +10,5 @@ pub mod kv_clients;
 pub mod node_cluster;
 pub mod raft_cluster;
 pub mod random_faults;
+pub mod runtime;
 pub mod script;

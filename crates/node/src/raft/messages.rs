@@ -6,7 +6,8 @@ use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use image_cloud_base::protocol::peer_frame::OpaqueBytes;
 use openraft::AsyncRuntime;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use serde::{Deserialize, Serialize};
 
@@ -137,37 +138,50 @@ impl<R: AsyncRuntime> From<AppendRequest> for AppendEntriesRequest<TypeConfig<R>
     }
 }
 
-impl<R: AsyncRuntime> From<AppendEntriesResponse<TypeConfig<R>>> for AppendResponse {
-    fn from(response: AppendEntriesResponse<TypeConfig<R>>) -> AppendResponse {
-        match response {
-            AppendEntriesResponse::Success => AppendResponse::All,
-            AppendEntriesResponse::PartialSuccess(up_to) => AppendResponse::UpTo(up_to),
-            AppendEntriesResponse::Conflict => AppendResponse::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendResponse::HigherVote(vote),
-        }
-    }
+/// The ends of an append. openraft's result repeats them, but the wire format does not.
+#[derive(Clone, Copy)]
+pub(super) struct AppendRange {
+    previous: Option<LogId>,
+    last: Option<LogId>,
 }
 
-impl<R: AsyncRuntime> From<AppendResponse> for AppendEntriesResponse<TypeConfig<R>> {
-    fn from(response: AppendResponse) -> Self {
+impl AppendRange {
+    pub fn of(request: &AppendRequest) -> AppendRange {
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.previous);
+        AppendRange { previous: request.previous, last }
+    }
+
+    pub fn to_response<R: AsyncRuntime>(self, result: AppendResult<TypeConfig<R>>) -> AppendResponse {
+        match result {
+            Ok(accepted) if accepted == self.last => AppendResponse::All,
+            Ok(accepted) => AppendResponse::UpTo(accepted),
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+        }
+    }
+
+    /// Returns `None` if the response does not fit the request.
+    pub fn to_result<R: AsyncRuntime>(self, response: AppendResponse) -> Option<AppendResult<TypeConfig<R>>> {
         match response {
-            AppendResponse::All => AppendEntriesResponse::Success,
-            AppendResponse::UpTo(up_to) => AppendEntriesResponse::PartialSuccess(up_to),
-            AppendResponse::Conflict => AppendEntriesResponse::Conflict,
-            AppendResponse::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote),
+            AppendResponse::All => Some(Ok(self.last)),
+            AppendResponse::UpTo(accepted) => (self.previous..=self.last).contains(&accepted).then_some(Ok(accepted)),
+            AppendResponse::Conflict => Some(Err(AppendError::Conflict { log_id: self.previous?, hint: None })),
+            AppendResponse::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote))),
         }
     }
 }
 
 impl<R: AsyncRuntime> From<VoteRequest<TypeConfig<R>>> for RequestVoteRequest {
-    fn from(VoteRequest { vote, last_log_id, leadership_transfer }: VoteRequest<TypeConfig<R>>) -> RequestVoteRequest {
-        RequestVoteRequest { vote, last_log: last_log_id, is_transfer: leadership_transfer }
+    fn from(request: VoteRequest<TypeConfig<R>>) -> RequestVoteRequest {
+        let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
+        RequestVoteRequest { vote, last_log: last_log_id, is_transfer: leadership_transfer_from.is_some() }
     }
 }
 
+/// Yields an ordinary request. The wire format does not name the leader that authorized a transfer, so the voter adds it.
 impl<R: AsyncRuntime> From<RequestVoteRequest> for VoteRequest<TypeConfig<R>> {
-    fn from(RequestVoteRequest { vote, last_log, is_transfer }: RequestVoteRequest) -> Self {
-        VoteRequest { vote, last_log_id: last_log, leadership_transfer: is_transfer }
+    fn from(request: RequestVoteRequest) -> Self {
+        VoteRequest::new(request.vote, request.last_log)
     }
 }
 

@@ -7,8 +7,8 @@
 //!          └─ proposal queue (batches pending writes into one entry)
 //! ```
 //!
-//! `election_view` converts openraft's metrics for the election. `vote_tracker` records the votes granted to this node,
-//! and `late_votes` counts those from slow disks. `membership_changes` changes the membership. `state_export` exports
+//! `election_view` converts openraft's metrics for the election. `vote_tracker` records the votes granted to this node.
+//! `membership_changes` changes the membership. `state_export` exports
 //! the state for backups and restores a cluster from one. `compaction` bounds the log size. `stall_timer` detects a
 //! stalled disk or quorum. `cluster_clock` provides the cluster time. `writes` describes the path of a write.
 //!
@@ -31,7 +31,6 @@ mod compaction;
 mod config;
 mod entry_display;
 pub mod forward_to_leader;
-mod late_votes;
 mod membership_changes;
 pub mod messages;
 mod network;

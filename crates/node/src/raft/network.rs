@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -18,8 +17,8 @@ use image_cloud_base::time::{self, MonotonicTime};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
@@ -27,8 +26,7 @@ use parking_lot::Mutex;
 use thiserror::Error;
 
 use crate::raft::messages::{
-    AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteRequest, RequestVoteResponse,
-    SnapshotChunk,
+    AppendRange, AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, SnapshotChunk,
 };
 use crate::raft::types::{Snapshot, TypeConfig, Vote};
 use crate::raft::vote_tracker::VoteTracker;
@@ -46,8 +44,9 @@ pub(crate) const MAX_APPEND_ENTRIES: u64 = 32;
 /// mistaken for a dead peer, whose connection closes immediately anyway.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Timeout for a vote, which the voter must sync first. Nothing waits this long: see `late_votes.rs`.
-const LATE_VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a vote, which the voter must sync first. It exceeds the election timeout, or a cluster with slow disks
+/// could never elect a leader.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Assumed minimum rate of snapshot installation. The last chunk is acknowledged only after the whole snapshot is
 /// decoded and on disk, so its timeout includes the installation time.
@@ -95,8 +94,6 @@ pub(crate) struct RaftClientFactory {
     pub local_id: MemberId,
     pub transport: Arc<dyn RaftTransport>,
     pub ballot: Arc<VoteTracker>,
-    /// Receives the candidate's vote whenever a voter grants it too late for openraft.
-    pub late_votes: mpsc::Sender<Vote>,
     /// While set, this node sends no appends. See `RaftGroup::set_muted`.
     pub is_muted: Arc<AtomicBool>,
     /// Round-trip time of the latest heartbeat.
@@ -126,7 +123,6 @@ impl RaftClientFactory {
             append_lane,
             transport: self.transport.clone(),
             ballot: self.ballot.clone(),
-            late_votes: self.late_votes.clone(),
             is_muted: self.is_muted.clone(),
             replication_health: self.replication_health.clone(),
             latency_micros,
@@ -158,7 +154,6 @@ pub(crate) struct RaftPeerClient {
     append_lane: RaftConnectionKind,
     transport: Arc<dyn RaftTransport>,
     ballot: Arc<VoteTracker>,
-    late_votes: mpsc::Sender<Vote>,
     is_muted: Arc<AtomicBool>,
     replication_health: ReplicationHealth,
     /// Response time of the last append.
@@ -226,26 +221,6 @@ impl RaftPeerClient {
         call(self.transport.as_ref(), self.local_id, self.target, lane, request, timeout).await
     }
 
-    /// Requests a vote and records it if it is granted. The future can outlive this client.
-    fn request_vote(
-        &self,
-        request: RequestVoteRequest,
-    ) -> BoxFuture<'static, Result<RequestVoteResponse, RaftRpcError>> {
-        let (transport, ballot, from, to) = (self.transport.clone(), self.ballot.clone(), self.local_id, self.target);
-        let (vote, request) = (request.vote, RaftRpcRequest::Vote(request));
-        ballot.count_sent("vote_request");
-        Box::pin(async move {
-            let response = call(transport.as_ref(), from, to, RaftConnectionKind::Vote, request, LATE_VOTE_TIMEOUT);
-            let RaftRpcResponse::Vote(response) = response.await? else {
-                return Err(RaftRpcError::UnexpectedResponse { to });
-            };
-            if response.is_granted && response.vote == vote {
-                ballot.record_vote(Term(vote.leader_id().term), to);
-            }
-            Ok(response)
-        })
-    }
-
     /// Fails if this leader is muted or the peer is still unreachable. Checking first avoids reading all the entries
     /// the peer has missed from the log.
     async fn check_can_append(&self) -> Result<(), RaftRpcError> {
@@ -297,8 +272,8 @@ impl RaftPeerClient {
     }
 }
 
-/// The result of one append in a stream.
-type AppendResult<R> = Result<StreamAppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
+/// The follower's response to an append, or why there was none.
+type AppendOutcome<R> = Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
 
 /// Coalesces the requests without entries, which only notify the follower of a commit. Each is held for `delay`. A
 /// request that arrives in that time carries the same or a later commit index and replaces it.
@@ -336,17 +311,16 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig<R>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
+    ) -> AppendOutcome<R> {
         let action = RPCTypes::AppendEntries;
         let has_entries = !request.entries.is_empty();
         if self.is_muted.load(Ordering::Relaxed) {
             return Err(self.to_rpc_error(RaftRpcError::Muted, action, Duration::ZERO));
         }
-        let envelope = RaftRequestEnvelope {
-            from: self.local_id,
-            to: self.target,
-            request: RaftRpcRequest::Append(AppendRequest::from(request)),
-        };
+        let request = AppendRequest::from(request);
+        let range = AppendRange::of(&request);
+        let envelope =
+            RaftRequestEnvelope { from: self.local_id, to: self.target, request: RaftRpcRequest::Append(request) };
         let bytes =
             codec::encode(&envelope).map_err(|error| self.to_rpc_error(error.into(), action, Duration::ZERO))?;
         // Heartbeats use a short timeout, since the next one supersedes a lost one.
@@ -362,7 +336,9 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         match response {
             Ok(RaftRpcResponse::Append(append_response)) => {
                 self.latency_micros.store(start.elapsed().as_micros() as u64, Ordering::Relaxed);
-                Ok(append_response.into())
+                range
+                    .to_result(append_response)
+                    .ok_or_else(|| self.to_rpc_error(self.unexpected_response(), action, timeout))
             }
             Ok(_) => Err(self.to_rpc_error(self.unexpected_response(), action, timeout)),
             Err(error) => Err(self.to_rpc_error(error, action, timeout)),
@@ -373,7 +349,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult<R>>, RPCError<TypeConfig<R>>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome<R>>, RPCError<TypeConfig<R>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig<R>>> + OptionalSend + Unpin + 'static,
     {
@@ -393,25 +369,20 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig<R>>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        let timeout = option.soft_ttl();
         let vote = request.vote;
-        let mut pending = self.request_vote(request.into());
-        let result = match TypeConfig::<R>::timeout(timeout, &mut pending).await {
-            Ok(result) => result,
-            Err(_) => {
-                let mut late_votes = self.late_votes.clone();
-                drop(R::spawn(async move {
-                    if pending.await.is_ok_and(|response| response.is_granted) {
-                        // Each sender has its own slot in the channel, so this fails only if Raft has stopped.
-                        let _ = late_votes.try_send(vote);
-                    }
-                }));
-                Err(TransportError::Timeout.into())
+        self.ballot.count_sent("vote_request");
+        match self.call(RaftConnectionKind::Vote, RaftRpcRequest::Vote(request.into()), VOTE_TIMEOUT).await {
+            Ok(RaftRpcResponse::Vote(response)) => {
+                if response.is_granted && response.vote == vote {
+                    self.ballot.record_vote(Term(vote.leader_id().term), self.target);
+                }
+                Ok(response.into())
             }
-        };
-        result.map(Into::into).map_err(|error| self.to_rpc_error(error, RPCTypes::Vote, timeout))
+            Ok(_) => Err(self.to_rpc_error(self.unexpected_response(), RPCTypes::Vote, VOTE_TIMEOUT)),
+            Err(error) => Err(self.to_rpc_error(error, RPCTypes::Vote, VOTE_TIMEOUT)),
+        }
     }
 
     // openraft's default implementation grants every pre-vote.

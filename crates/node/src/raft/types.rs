@@ -75,7 +75,9 @@ impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<RaftCommand, MemberId, MemberAddresses>;
+    type Membership = RaftMembership;
+    type MembershipEdit = openraft::impls::ChangeMembers<MemberId, MemberAddresses>;
+    type Payload = Payload;
     type Entry = openraft::impls::Entry<CommittedTerm, Self::Payload>;
     type AsyncRuntime = R;
     type Responder<T>
@@ -99,14 +101,15 @@ pub type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MemberId>;
 /// The term and the index of a log entry.
 pub type LogId = openraft::LogId<CommittedTerm>;
 pub type Vote = openraft::impls::Vote<LeaderId>;
+type RaftMembership = openraft::Membership<MemberId, MemberAddresses>;
 /// The content of a log entry: a command, a membership, or nothing.
-pub type Payload = EntryPayload<RaftCommand, MemberId, MemberAddresses>;
+pub type Payload = EntryPayload<RaftCommand, RaftMembership>;
 pub type Entry = openraft::impls::Entry<CommittedTerm, Payload>;
 /// A membership and the ID of the entry that introduced it.
-pub type StoredMembership = openraft::StoredMembership<CommittedTerm, MemberId, MemberAddresses>;
+pub type StoredMembership = openraft::StoredMembership<CommittedTerm, RaftMembership>;
 /// The last entry and the last membership that a snapshot covers.
-pub type SnapshotMeta = openraft::SnapshotMeta<CommittedTerm, MemberId, MemberAddresses>;
-pub type Snapshot = openraft::Snapshot<CommittedTerm, MemberId, MemberAddresses, Vec<u8>>;
+pub type SnapshotMeta = openraft::SnapshotMeta<CommittedTerm, RaftMembership>;
+pub type Snapshot = openraft::Snapshot<CommittedTerm, RaftMembership, Vec<u8>>;
 
 /// Converts the ID of a log's last entry (`None` for an empty log) into the position that elections compare.
 pub fn log_position(id: Option<LogId>) -> LogPosition {

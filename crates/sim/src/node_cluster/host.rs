@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use futures::future::BoxFuture;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::election::ElectionMessage;
@@ -13,7 +14,6 @@ use image_cloud_node::actor::executor::NodeHost;
 use image_cloud_node::actor::node_core::{NodeCore, NodeCoreInput};
 use image_cloud_node::raft::handle::RaftGroup;
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 
 use super::{SimCluster, now};
 use crate::raft_cluster::{SimMessageBody, addresses_of, index_of};

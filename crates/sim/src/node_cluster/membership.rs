@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MembershipChangeKind};
 use image_cloud_core::election::ElectionInput;
 use image_cloud_core::membership::{MembershipChangePlan, MembershipContext, plan_admission, plan_removal};
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 
 use super::{SimCluster, now};
 use crate::raft_cluster::{NODES, addresses_of};

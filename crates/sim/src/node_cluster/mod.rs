@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, Heartbeat};
@@ -25,12 +26,11 @@ use image_cloud_node::actor::node_core::{
 use image_cloud_node::raft::RaftCommand;
 use image_cloud_node::transport::MUTED_HEARTBEAT_INTERVAL;
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
 
 use self::host::SimHost;
-pub use crate::clock::now;
 use crate::raft_cluster::{SimMessageBody, SimWorld, addresses_of, index_of, member};
+pub use crate::runtime::now;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use image_cloud_base::id::MemberId;
 use image_cloud_node::raft::state_machine::AppliedState;
 use image_cloud_node::raft::types::{Entry, Payload, log_position};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState};
-use openraft_rt_sim::SimRuntime;
 
 use super::{SimRaftGroup, SimWorld, index_of, test_command};
 use crate::invariants::{InvariantViolation, RaftInvariant, RaftNodeObservation};

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use futures::channel::oneshot;
 use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionResult};
@@ -22,15 +23,14 @@ use image_cloud_node::raft::types::log_position;
 use image_cloud_node::raft::{AppliedCommand, RaftCommand, RaftConfig};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState, SnapshotPolicy};
-use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 pub use self::network::{NetworkModel, SimMessage, SimMessageBody};
 use self::network::{SimLink, SimTransport};
-use crate::clock::now;
 use crate::disk::{FsyncMode, SharedSimDisk};
 use crate::invariants::{InvariantChecker, InvariantViolation, RaftInvariant};
+use crate::runtime::now;
 
 /// Initial cluster size, unless a test chooses another.
 pub const NODES: usize = 3;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
@@ -11,11 +12,10 @@ use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_node::raft::{RaftTransport, TransportError};
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
 
 use super::{SimRaftGroup, SimWorld, index_of};
-use crate::clock::now;
+use crate::runtime::now;
 
 /// Latency of a refused connection attempt.
 const CONNECTION_REFUSED_DELAY: Duration = Duration::from_micros(200);
@@ -210,7 +210,7 @@ impl SimWorld {
         self.state().links[from][to].is_cut
     }
 
-    pub(crate) fn set_delay(&self, from: usize, to: usize, delay: Duration) {
+    pub fn set_delay(&self, from: usize, to: usize, delay: Duration) {
         self.state().links[from][to].delay = delay;
     }
 

@@ -3,19 +3,19 @@
 
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use futures::FutureExt;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::status::NodeState;
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::faults::names;
 use super::{Checked, Run};
-use crate::clock::now;
 use crate::invariants::{InvariantViolation, RaftInvariant};
 use crate::raft_cluster::index_of;
+use crate::runtime::now;
 
 /// Time within which a client of the majority must complete a write and a read.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);

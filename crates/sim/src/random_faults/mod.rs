@@ -9,24 +9,24 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::ElectionEffect;
 use image_cloud_node::actor::node_core::{NodeCore, NodeCoreEffect};
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use self::faults::{Scenario, names, random_load};
-use crate::clock::now;
 use crate::disk::FsyncMode;
 use crate::history::{check_by_commit_index, check_by_search};
 use crate::invariants::{InvariantViolation, RaftInvariant};
 use crate::kv_clients::{InjectedClientBug, SimClients};
 use crate::node_cluster::{EffectObserver, SimCluster};
 use crate::raft_cluster::{MAX_NODES, SimWorld, index_of};
+use crate::runtime::now;
 use crate::script::ScriptedNodes;
 use crate::script::trace::Trace;
 

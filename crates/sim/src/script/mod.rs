@@ -6,6 +6,7 @@ pub(crate) mod trace;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::runtime::SimRuntime;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_base::protocol::status::NodeState;
@@ -15,7 +16,6 @@ use image_cloud_core::node_lifecycle::NodeRecoveryInput;
 use image_cloud_node::actor::node_core::NodeCore;
 use image_cloud_node::raft::RaftCommand;
 use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 
 use self::trace::{Trace, describe_election, describe_leadership, describe_log};
 use crate::disk::FsyncMode;

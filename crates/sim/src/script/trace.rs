@@ -18,8 +18,8 @@ use image_cloud_node::raft::messages::{
 };
 use image_cloud_node::raft::types::log_position;
 
-use crate::clock::now;
 use crate::raft_cluster::{NetworkModel, SimMessage, SimMessageBody};
+use crate::runtime::now;
 
 #[derive(Default)]
 pub struct Trace(Mutex<TraceState>);

@@ -30,6 +30,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             Err(ApiError::APIError(InitializeError::NotInMembers(_))) => {
                 Err(ElectionCampaignError::NotAMember { me: self.me })
             }
+            Err(ApiError::APIError(error @ InitializeError::InvalidMembership(_))) => {
+                Err(ElectionCampaignError::Refused(error.to_string()))
+            }
             Err(ApiError::Fatal(fatal)) => Err(self.to_raft_error(&fatal).into()),
         }
     }
@@ -70,12 +73,13 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         match with_timeout::<R, _>(self.raft.handle_transfer_leader(request)).await? {
             Ok(Ok(())) => Ok(()),
             // This node was the leader before a restart. openraft has stepped down, but the persisted vote still marks
-            // the node as leader, and in that state openraft rejects every transfer. A regular campaign works if all
-            // nodes restarted, because no voter is then bound by a lease.
+            // the node as leader, and in that state openraft rejects every transfer. Voters exempt their own leader from
+            // its lease, but not in a pre-vote.
             Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
                 if expected.leader_id() == actual.leader_id() =>
             {
-                self.campaign_with_pre_vote().await
+                let started = with_timeout::<R, _>(self.raft.trigger().elect(false)).await?;
+                started.map_err(|fatal| self.to_raft_error(&fatal).into())
             }
             Ok(Err(error)) => Err(ElectionCampaignError::Refused(error.to_string())),
             Err(fatal) => Err(self.to_raft_error(&fatal).into()),

@@ -9,7 +9,7 @@ use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use image_cloud_core::membership::connection_policy::{PeerMembership, RaftRequestKind, admit};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError as ApiError};
-use openraft::raft::TransferLeaderRequest;
+use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, Instant, ServerState};
 
@@ -17,7 +17,8 @@ use super::{LastLeaderContact, RaftGroup};
 use crate::panic_injection::panic_if_requested;
 use crate::raft::forward_response::{AppliedWrite, ForwardError};
 use crate::raft::messages::{
-    AppendResponse, LeaderTransferRejection, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, SnapshotChunk,
+    AppendRange, AppendResponse, LeaderTransferRejection, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse,
+    RequestVoteRequest, SnapshotChunk,
 };
 use crate::raft::types::{Entry, Snapshot, TypeConfig, Vote, log_position};
 
@@ -106,8 +107,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                     self.record_leader_contact(from);
                 }
                 let overwritten = self.count_overwritten(&request.entries);
-                let appended =
-                    AppendResponse::from(self.raft.append_entries(request.into()).await.map_err(into_fatal)?);
+                let range = AppendRange::of(&request);
+                let appended = range.to_response(self.raft.append_entries(request.into()).await.map_err(into_fatal)?);
                 if !matches!(appended, AppendResponse::HigherVote(_)) {
                     self.record_leader_contact(from);
                 }
@@ -118,7 +119,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             }
             RaftRpcRequest::Vote(request) => {
                 self.votes().count_sent("vote_response");
-                RaftRpcResponse::Vote(self.raft.vote(request.into()).await.map_err(into_fatal)?.into())
+                let request = self.authorize_transfer(request).await?;
+                RaftRpcResponse::Vote(self.raft.vote(request).await.map_err(into_fatal)?.into())
             }
             RaftRpcRequest::PreVote(request) => {
                 self.votes().count_sent("vote_response");
@@ -151,6 +153,19 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 RaftRpcResponse::ReadIndex(applied.map_err(ForwardError::from))
             }
         })
+    }
+
+    /// Exempts a transfer's vote request from the lease of whichever leader this node follows.
+    ///
+    /// openraft would exempt it only from the lease of the leader that authorized it, to protect lease reads. Those are
+    /// not used here, and a request from before the current term is rejected anyway.
+    async fn authorize_transfer(
+        &self,
+        request: RequestVoteRequest,
+    ) -> Result<VoteRequest<TypeConfig<R>>, Fatal<TypeConfig<R>>> {
+        let leadership_transfer_from =
+            if request.is_transfer { Some(self.raft.with_raft_state(|state| *state.vote_ref()).await?) } else { None };
+        Ok(VoteRequest { leadership_transfer_from, ..request.into() })
     }
 
     /// Returns how many local entries these would replace: all from the first one whose term is later than the log's.

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::channel::mpsc;
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::time::{self, MonotonicTime};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -23,7 +22,6 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::raft::config::{RaftConfig, build_config};
 use crate::raft::error::{ProposeError, RaftError};
-use crate::raft::late_votes::count_late_votes;
 use crate::raft::network::{RaftClientFactory, RaftTransport, ReplicationHealth};
 use crate::raft::partial_snapshot::SnapshotReceiver;
 use crate::raft::read_index::ReadIndexBatcher;
@@ -131,12 +129,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let votes = Arc::new(VoteTracker::default());
         let (is_silent, round_trip_micros) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let replication_health = ReplicationHealth::default();
-        let (late_vote_sender, late_votes) = mpsc::channel(0);
         let network = RaftClientFactory {
             local_id: me,
             transport: transport.clone(),
             ballot: votes.clone(),
-            late_votes: late_vote_sender,
             is_muted: is_silent.clone(),
             round_trip_micros: round_trip_micros.clone(),
             replication_health: replication_health.clone(),
@@ -145,7 +141,6 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let raft = Raft::new(me, config, network, log_store, machine.clone())
             .await
             .map_err(|error| RaftError::Stopped { node: me, error: error.to_string() })?;
-        drop(R::spawn(count_late_votes(raft.clone(), votes.clone(), late_votes)));
         Ok(RaftGroup {
             raft,
             me,
