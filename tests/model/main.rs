@@ -22,3 +22,4 @@ mod released_formats;
 mod released_paths;
 mod released_traits;
 mod slow_disks;
+mod slow_links;

@@ -223,7 +223,15 @@ impl ClientError {
             ClientError::NobodyAnswers { addresses, .. } => (addresses, "no node responded".to_owned()),
             other => return other,
         };
-        let detail = format!("{cause}, but the request may still have been applied; hint: retry with {retry_ids}");
+        let (cause, remedy) = match cause.split_once("; hint: ") {
+            Some((cause, hint)) => (cause, format!("{hint}; then ")),
+            None => (cause.as_str(), String::new()),
+        };
+        // A node vouches only for its own attempt.
+        let cause =
+            cause.trim_end_matches("the request was not applied").trim_end_matches(", so ").trim_end_matches("; ");
+        let detail =
+            format!("{cause}, but the request may still have been applied; hint: {remedy}retry with {retry_ids}");
         let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)));
         ClientError::Exchange { address, source }
     }
@@ -240,6 +248,19 @@ impl ClientError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_outcome_does_not_also_deny_the_write() {
+        for (detail, hint) in [
+            ("no leader", "retry with ID 7"),
+            ("no leader; the request was not applied", "retry with ID 7"),
+            ("no leader, so the request was not applied; hint: wait", "wait; then retry with ID 7"),
+        ] {
+            let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::NoLeader, detail)));
+            let error = ClientError::Exchange { address: "a".to_owned(), source }.into_outcome_unknown("ID 7");
+            assert_eq!(error.reason(), format!("no leader, but the request may still have been applied; hint: {hint}"));
+        }
+    }
 
     #[test]
     fn errors_are_recognized_by_kind() {

@@ -17,7 +17,8 @@ use image_cloud_base::time::MonotonicTime;
 use super::Election;
 use super::slow_disks::SyncHistory;
 
-/// By default, Raft sends this many heartbeats per lease. It gives up on each when the next one is due.
+/// By default, Raft sends this many heartbeats per lease. Round trips within one interval keep the lease valid at all
+/// times. With longer ones, a leader still works, but its writes wait for the lease.
 pub(super) const RAFT_HEARTBEATS_PER_LEASE: u32 = 3;
 
 /// How long a disk counts as too slow to lead, if no later sync shows otherwise.
@@ -110,6 +111,17 @@ impl Election {
         let is_heard = |node| !self.suspects(node) || self.links(node).is_some_and(|links| links.since.is_some());
         let heard = self.peer_reports.values().filter(|report| is_heard(report.member.node));
         HeartbeatAcks::new(now, heard.map(ack).collect())
+    }
+
+    /// Returns the time in which a majority acknowledges this node's heartbeats, if one does.
+    pub fn quorum_round_trip(&self) -> Option<Duration> {
+        let mut round_trips: Vec<Duration> = self
+            .trusted_peers()
+            .filter_map(|report| report.links.as_ref()?.round_trip)
+            .chain([Duration::ZERO])
+            .collect();
+        round_trips.sort_unstable();
+        round_trips.get(majority(self.nodes().len()) - 1).copied()
     }
 
     pub(super) fn record_report(&mut self, now: MonotonicTime, heartbeat: &Heartbeat) {

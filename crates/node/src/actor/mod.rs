@@ -123,6 +123,7 @@ impl NodeActor {
         self.components.cores.election.record_quorum_ack_age(raft.group().quorum_ack_age());
         let effects = self.components.cores.tick(now, sample);
         *self.components.shared.heartbeat_acks.lock() = self.components.cores.election.heartbeat_acks(now);
+        *self.components.shared.quorum_round_trip.lock() = self.components.cores.election.quorum_round_trip();
         self.components.cores.on_load_report(now, self.components.shared.member, report);
         self.perform(effects, context);
         self.report_clock_skew();

@@ -18,8 +18,7 @@ pub struct RaftConfig {
     /// Directory for the log and the snapshot, created if missing and protected by the data directory lock. The sibling
     /// file `<directory>.begun` records that this node has voted, so that a lost log is not mistaken for a first start.
     pub directory: PathBuf,
-    /// Leader heartbeat interval (default: 400 ms). It is also the heartbeat timeout, so it must exceed the round-trip
-    /// time.
+    /// Leader heartbeat interval (default: 400 ms).
     pub heartbeat: Duration,
     /// Minimum time for a native Raft election to elect a leader (default: 1.6 s).
     pub election_min: Duration,
@@ -77,7 +76,7 @@ impl RaftConfig {
     }
 
     /// Returns the leader lease: how long after the last contact with a leader a voter rejects other candidates, unless
-    /// a quorum has declared that leader dead.
+    /// a quorum has declared that leader dead. A leader accepts writes only if its round trips are shorter.
     pub fn lease(&self) -> Duration {
         self.election_max / 2
     }
@@ -86,7 +85,7 @@ impl RaftConfig {
 /// Converts the settings to an openraft configuration.
 ///
 /// An openraft voter waits for the leader lease and then for a random timeout. Each gets half of our election timeout,
-/// so that a new leader is elected within the maximum timeout. A heartbeat times out after one heartbeat interval.
+/// so that a new leader is elected within the maximum timeout.
 pub(super) fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolicy) -> Result<Config, RaftError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
     // Tests use very short timings, which the lower bounds keep consistent.

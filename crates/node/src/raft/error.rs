@@ -100,7 +100,7 @@ pub enum ProposeError {
         /// The leader, if known.
         leader: Option<MemberId>,
     },
-    /// No quorum is reachable. The command was not accepted.
+    /// No quorum is reachable, or it responds too slowly. The command was not accepted.
     #[error("no quorum: a majority of the nodes is unreachable")]
     NoQuorum,
     /// Too many writes are pending. The command was not accepted.

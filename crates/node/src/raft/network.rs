@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
+use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{Stream, StreamExt};
 use image_cloud_base::id::{MemberId, Term};
 use image_cloud_base::protocol::codec::{self, CodecError};
@@ -40,9 +40,13 @@ pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 8 << 20;
 /// more probes and slow down catch-up.
 pub(crate) const MAX_APPEND_ENTRIES: u64 = 32;
 
-/// Timeout for an append or a snapshot chunk, on top of its transfer time. It is generous so that a slow disk is not
-/// mistaken for a dead peer, whose connection closes immediately anyway.
+/// Timeout for an append or a snapshot chunk, on top of its transfer time and the round trip. It is generous so that a
+/// slow disk is not mistaken for a dead peer, whose connection closes immediately anyway.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How many heartbeat intervals a response may take. By default that is three leases, so a round trip that is too long
+/// for the lease is still measured. Waiting delays nothing, because the heartbeat is repeated in every interval.
+const MAX_HEARTBEAT_INTERVALS: u32 = 9;
 
 /// Timeout for a vote, which the voter must sync first. It exceeds the election timeout, or a cluster with slow disks
 /// could never elect a leader.
@@ -113,6 +117,8 @@ pub(crate) struct ReplicationLinkHealth {
     /// Time of the last append with entries that failed even though a heartbeat succeeded in the meantime. Cleared by a
     /// successful append.
     pub last_append_loss: Option<MonotonicTime>,
+    /// Round-trip time of the last heartbeat. Zero if it failed.
+    pub round_trip: Duration,
 }
 
 impl RaftClientFactory {
@@ -221,6 +227,44 @@ impl RaftPeerClient {
         call(self.transport.as_ref(), self.local_id, self.target, lane, request, timeout).await
     }
 
+    /// Sends a heartbeat once per `interval`, and returns the first response with its round-trip time.
+    ///
+    /// openraft has only one heartbeat in flight, so a slow link would otherwise lower their rate. Every copy is sent
+    /// after the original, so its response confirms the leadership just as well.
+    async fn send_heartbeat<R: AsyncRuntime>(
+        &self,
+        envelope: Vec<u8>,
+        interval: Duration,
+    ) -> Result<(RaftRpcResponse, Duration), RaftRpcError> {
+        let mut copies = FuturesUnordered::new();
+        for _ in 0..MAX_HEARTBEAT_INTERVALS {
+            if self.is_muted.load(Ordering::Relaxed) {
+                return Err(RaftRpcError::Muted);
+            }
+            copies.push(self.send_timed::<R>(envelope.clone(), MAX_HEARTBEAT_INTERVALS * interval));
+            if let Ok(Some(result)) = R::timeout(interval, copies.next()).await {
+                return result;
+            }
+        }
+        Err(TransportError::Timeout.into())
+    }
+
+    async fn send_timed<R: AsyncRuntime>(
+        &self,
+        envelope: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<(RaftRpcResponse, Duration), RaftRpcError> {
+        let start = TypeConfig::<R>::now();
+        let response = send(self.transport.as_ref(), self.target, self.append_lane, envelope, timeout).await?;
+        Ok((response, start.elapsed()))
+    }
+
+    /// Returns the timeout for a request of this size.
+    fn response_timeout(&self, bytes: usize) -> Duration {
+        let round_trip = self.replication_health.lock().get(&self.target).map(|health| health.round_trip);
+        RESPONSE_TIMEOUT + round_trip.unwrap_or_default() + max_transfer_time(bytes)
+    }
+
     /// Fails if this leader is muted or the peer is still unreachable. Checking first avoids reading all the entries
     /// the peer has missed from the log.
     async fn check_can_append(&self) -> Result<(), RaftRpcError> {
@@ -228,7 +272,7 @@ impl RaftPeerClient {
             return Err(RaftRpcError::Muted);
         }
         if self.is_unreachable
-            && let Err(error) = self.call(self.append_lane, RaftRpcRequest::Position, RESPONSE_TIMEOUT).await
+            && let Err(error) = self.call(self.append_lane, RaftRpcRequest::Position, self.response_timeout(0)).await
             && error.is_unreachable()
         {
             return Err(error);
@@ -236,10 +280,13 @@ impl RaftPeerClient {
         Ok(())
     }
 
-    fn record_append_result(&self, sent_at: MonotonicTime, has_entries: bool, has_response: bool) {
+    fn record_append_result(&self, sent_at: MonotonicTime, has_entries: bool, latency: Option<Duration>) {
         let mut health_by_member = self.replication_health.lock();
         let health = health_by_member.entry(self.target).or_default();
-        match (has_entries, has_response) {
+        if self.append_lane == RaftConnectionKind::Lease {
+            health.round_trip = latency.unwrap_or_default();
+        }
+        match (has_entries, latency.is_some()) {
             (true, true) => health.last_append_loss = None,
             (true, false) if health.last_heartbeat_ack > sent_at => health.last_append_loss = Some(time::now()),
             (false, true) => health.last_heartbeat_ack = time::now(),
@@ -323,19 +370,17 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
             RaftRequestEnvelope { from: self.local_id, to: self.target, request: RaftRpcRequest::Append(request) };
         let bytes =
             codec::encode(&envelope).map_err(|error| self.to_rpc_error(error.into(), action, Duration::ZERO))?;
-        // Heartbeats use a short timeout, since the next one supersedes a lost one.
-        let timeout = if self.append_lane == RaftConnectionKind::Lease {
-            option.hard_ttl()
-        } else {
-            RESPONSE_TIMEOUT + max_transfer_time(bytes.len())
+        let (timeout, sent_at) = (self.response_timeout(bytes.len()), time::now());
+        let response = match self.append_lane {
+            // openraft passes the heartbeat interval as the timeout.
+            RaftConnectionKind::Lease => self.send_heartbeat::<R>(bytes, option.hard_ttl()).await,
+            _ => self.send_timed::<R>(bytes, timeout).await,
         };
-        let (start, sent_at) = (TypeConfig::<R>::now(), time::now());
-        let response = send(self.transport.as_ref(), self.target, self.append_lane, bytes, timeout).await;
         self.is_unreachable = response.as_ref().is_err_and(RaftRpcError::is_unreachable);
-        self.record_append_result(sent_at, has_entries, response.is_ok());
+        self.record_append_result(sent_at, has_entries, response.as_ref().ok().map(|(_, latency)| *latency));
         match response {
-            Ok(RaftRpcResponse::Append(append_response)) => {
-                self.latency_micros.store(start.elapsed().as_micros() as u64, Ordering::Relaxed);
+            Ok((RaftRpcResponse::Append(append_response), latency)) => {
+                self.latency_micros.store(latency.as_micros() as u64, Ordering::Relaxed);
                 range
                     .to_result(append_response)
                     .ok_or_else(|| self.to_rpc_error(self.unexpected_response(), action, timeout))
@@ -424,8 +469,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
                 };
                 let is_last = end == data.len();
                 let install_ms = if is_last { data.len() * 1000 / MIN_INSTALL_BYTES_PER_SEC } else { 0 };
-                let timeout =
-                    RESPONSE_TIMEOUT + max_transfer_time(end - offset) + Duration::from_millis(install_ms as u64);
+                let timeout = self.response_timeout(end - offset) + Duration::from_millis(install_ms as u64);
                 match self.call(RaftConnectionKind::Snapshot, RaftRpcRequest::Chunk(chunk), timeout).await {
                     Ok(RaftRpcResponse::Installed { vote }) => return Ok(SnapshotResponse::new(vote)),
                     Ok(RaftRpcResponse::Chunk) if !is_last => offset = end,

@@ -48,7 +48,8 @@ const MAX_ENTRY_BYTES: u64 = 512 << 10;
 const MAX_COMMAND_DEDUP_BYTES: u64 = 64 << 20;
 
 /// If an entry takes longer than this to commit, the writes queued after it are rejected with "no quorum". They were
-/// never proposed. A slow disk extends this timeout.
+/// never proposed. A slow disk extends this timeout, and so do slow links: the lease takes up to two round trips, and
+/// the entry one.
 const COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which an idle leader checks for expired keys, images, offers and links. Under load, regular entries trigger expiry.
@@ -304,10 +305,11 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         let group = self.group.clone();
         let mut commit =
             pin!(group.propose_timed(RaftCommand::Ledger { stamp, date, writes: writes.into() }, bytes as usize));
+        let stall_timeout = || COMMIT_STALL_TIMEOUT + group.slow_disk_delay() + 3 * group.slowest_round_trip();
         let applied = loop {
             match TypeConfig::<R>::timeout(COMMIT_STALL_TIMEOUT, &mut commit).await {
                 Ok(applied) => break applied,
-                Err(_) if start.elapsed() < COMMIT_STALL_TIMEOUT + group.slow_disk_delay() => {}
+                Err(_) if start.elapsed() < stall_timeout() => {}
                 Err(_) => self.reject_queued(),
             }
         };

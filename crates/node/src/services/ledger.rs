@@ -138,7 +138,7 @@ impl LedgerService {
                 _ if maybe_applied.load(Ordering::Relaxed) => ProposeError::LeaderLost.to_string(),
                 _ => return problem,
             };
-            outcome_unknown(write.id, &reason)
+            self.outcome_unknown(write.id, &reason)
         })
     }
 
@@ -161,7 +161,7 @@ impl LedgerService {
             }
         });
         let timed_out =
-            |write: &LedgerWriteCommand| Err(outcome_unknown(write.id, &request_timeout_error().to_string()));
+            |write: &LedgerWriteCommand| Err(self.outcome_unknown(write.id, &request_timeout_error().to_string()));
         bulk_write.await.unwrap_or_else(|_| writes.iter().map(timed_out).collect())
     }
 
@@ -176,7 +176,7 @@ impl LedgerService {
             ProposeError::NotLeader { .. } | ProposeError::Full { .. } => {}
             ProposeError::Overloaded if self.raft.read(|ledger| ledger.is_duplicate(write)).1 => {}
             ProposeError::LeaderLost | ProposeError::Unknown(_) => {
-                return Err(outcome_unknown(write.id, &error.to_string()));
+                return Err(self.outcome_unknown(write.id, &error.to_string()));
             }
             _ => return Err(self.problem(error.clone())),
         }
@@ -369,8 +369,10 @@ impl LedgerService {
                 Some(leader) => self.redirect_to(leader),
                 None => self.no_leader_error(),
             },
-            // A quorum is reachable, but writes are delayed by a slow disk or CPU.
-            ProposeError::NoQuorum => self.overloaded_error(STALLED_DETAIL),
+            // A quorum is reachable, but writes are delayed by a slow network, disk or CPU.
+            ProposeError::NoQuorum => {
+                self.overloaded_error(&self.slow_network_detail().unwrap_or_else(|| STALLED_DETAIL.to_owned()))
+            }
             ProposeError::Overloaded => self.overloaded_error(OVERLOADED_DETAIL),
             ProposeError::Full { .. } => ProblemDetails::new(ProblemCode::StorageFull, error.to_string()),
             ProposeError::LeaderLost => self.no_leader_error(),
@@ -382,9 +384,30 @@ impl LedgerService {
     fn no_leader_error(&self) -> ProblemDetails {
         self.no_quorum_error().unwrap_or_else(|| {
             let default_detail = || "there is currently no confirmed leader; the request was not applied".to_owned();
-            let detail = self.bootstrap_wait_reason().unwrap_or_else(default_detail);
+            let detail =
+                self.bootstrap_wait_reason().or_else(|| self.slow_network_detail()).unwrap_or_else(default_detail);
             ProblemDetails::new(ProblemCode::NoLeader, detail).retry_after(ELECTION_RETRY_AFTER_MS)
         })
+    }
+
+    /// Returns the cause and the remedy, if round trips are long enough to make requests or elections fail.
+    fn slow_network(&self) -> Option<(String, String)> {
+        explain_round_trip((*self.shared.quorum_round_trip.lock())?, self.raft.group().lease())
+    }
+
+    fn slow_network_detail(&self) -> Option<String> {
+        self.slow_network().map(|(cause, remedy)| format!("{cause}; the request was not applied; hint: {remedy}"))
+    }
+
+    fn outcome_unknown(&self, request_id: RequestId, reason: &str) -> ProblemDetails {
+        let retry = format!("retry it with {} {request_id}", route::REQUEST_ID);
+        let detail = match self.slow_network() {
+            Some((cause, remedy)) => {
+                format!("the write may or may not be applied ({cause}); hint: {remedy}; then {retry}")
+            }
+            None => format!("the write may or may not be applied ({reason}); hint: {retry}"),
+        };
+        ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
     }
 
     /// Returns the error for too many requests that are queued or waiting for a quorum.
@@ -456,12 +479,19 @@ fn explain_stalled_read(problem: ProblemDetails) -> ProblemDetails {
     ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(OVERLOAD_RETRY_AFTER_MS)
 }
 
-fn outcome_unknown(request_id: RequestId, reason: &str) -> ProblemDetails {
-    let detail = format!(
-        "the write may or may not be applied ({reason}); hint: retry it with {} {request_id}",
-        route::REQUEST_ID
-    );
-    ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
+/// Explains a round trip of over half the lease, which by default is also the timeout of an election round. The
+/// suggested values are those of docs/configuration.md.
+fn explain_round_trip(round_trip: Duration, lease: Duration) -> Option<(String, String)> {
+    let millis = round_trip.as_millis().next_multiple_of(100);
+    let [min, max, round, nominee] = [8, 12, 3, 5].map(|round_trips| round_trips * millis);
+    (round_trip > lease / 2).then(|| {
+        let cause = format!("round trips between the nodes take about {millis} ms, too long for their timeouts");
+        let remedy = format!(
+            "reduce the traffic on the network, or set raft_election_min_ms = {min}, raft_election_max_ms = {max}, \
+             round_timeout_ms = {round} and nominee_timeout_ms = {nominee} under [election] on every node"
+        );
+        (cause, remedy)
+    })
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the nodes to notice the last fault, before their transfers are judged.
 const DETECTION_DELAY: Duration = Duration::from_secs(2);
 
-/// The default `raft_heartbeat_ms`. A leader needs a quorum with shorter round trips.
+/// The default `raft_heartbeat_ms`. A node needs a quorum with shorter round trips to be chosen as leader.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(400);
 
 /// Time for the remaining calls to end and the replicas to become equal.

@@ -178,6 +178,17 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         MAX_SLOW_DISK_DELAY.min(2 * self.sync_timer.latency(self.now()))
     }
 
+    /// Returns the longest round trip to a follower, as far as the lease allows for it.
+    pub(crate) fn slowest_round_trip(&self) -> Duration {
+        let slowest = self.replication_health.lock().values().map(|health| health.round_trip).max();
+        slowest.unwrap_or_default().min(self.lease())
+    }
+
+    /// Returns the [leader lease](RaftConfig::lease).
+    pub(crate) fn lease(&self) -> Duration {
+        Duration::from_millis(self.raft.config().election_timeout_max)
+    }
+
     /// Returns the underlying openraft handle, for views and tests.
     pub fn raft(&self) -> &Raft<TypeConfig<R>, StateMachine> {
         &self.raft

@@ -14,13 +14,17 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, ServerState};
 
-use super::{LOCAL_RAFT_TIMEOUT, REQUEST_TIMEOUT, RaftGroup, request_timeout_error};
+use super::{REQUEST_TIMEOUT, RaftGroup, request_timeout_error};
 use crate::raft::AppliedCommand;
 use crate::raft::error::ProposeError;
 use crate::raft::types::{RaftCommand, TypeConfig, log_position};
 
-/// Timeout for a quorum to confirm leadership during a read.
+/// Timeout for a quorum to confirm leadership during a read, on top of slow round trips and syncs.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Interval between the heartbeats of a leader whose write waits for the lease. openraft dates the lease from when a
+/// heartbeat was requested, even if it then waited for the previous one, so a round trip must be this much shorter.
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl<R: AsyncRuntime> RaftGroup<R> {
     /// Checks that this node is the leader according to Raft's latest metrics.
@@ -46,35 +50,54 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Appends a command on the leader and waits until it is committed and applied.
     pub async fn propose(&self, command: RaftCommand) -> Result<AppliedCommand, ProposeError> {
-        let write = async {
-            let result = self.raft.client_write(command.clone()).await;
-            let is_lease_expired = matches!(
-                &result,
-                Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward)))
-                    if forward.reason == ForwardReason::LeaseExpired
-            );
-            if is_lease_expired && self.renew_lease().await { self.raft.client_write(command).await } else { result }
-        };
-        match TypeConfig::<R>::timeout(REQUEST_TIMEOUT, write).await {
-            Ok(Ok(response)) => {
-                Ok(AppliedCommand { position: log_position(Some(response.log_id)), outcome: response.data })
-            }
-            Ok(Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
-                Err(ProposeError::NotLeader { leader: self.leader_hint(&forward) })
-            }
-            Ok(Err(ApiError::APIError(error))) => Err(ProposeError::Unknown(error.to_string())),
-            Ok(Err(ApiError::Fatal(fatal))) => Err(self.to_raft_error(&fatal).into()),
-            Err(_) => Err(request_timeout_error()),
-        }
+        self.propose_with(command, || {}).await
     }
 
     /// Proposes a ledger entry of this size, and measures its wait. Only one may be in flight.
     pub async fn propose_timed(&self, command: RaftCommand, bytes: usize) -> Result<AppliedCommand, ProposeError> {
         self.timed_term.store(self.term(), Ordering::Relaxed);
-        self.quorum_timer.start(self.now() + max_transfer_time(bytes));
-        let result = self.propose(command).await;
+        // The wait for the lease does not count, because it says nothing about the fate of entries.
+        let restart_timer = || {
+            self.quorum_timer.stop();
+            self.quorum_timer.start(self.now() + max_transfer_time(bytes));
+        };
+        let result = self.propose_with(command, restart_timer).await;
         self.quorum_timer.stop();
         result
+    }
+
+    /// openraft rejects writes unless a quorum has acknowledged a message sent within the lease. On slow links or disks
+    /// that holds only just after an acknowledgment, so the write waits for one. The heartbeat in flight may be too old,
+    /// which makes the wait up to two round trips long.
+    async fn propose_with(
+        &self,
+        command: RaftCommand,
+        before_attempt: impl Fn() + Sync,
+    ) -> Result<AppliedCommand, ProposeError> {
+        let lease_deadline = TypeConfig::<R>::now() + 2 * self.lease();
+        let write = async {
+            loop {
+                before_attempt();
+                match self.raft.client_write(command.clone()).await {
+                    Ok(response) => {
+                        let position = log_position(Some(response.log_id));
+                        return Ok(AppliedCommand { position, outcome: response.data });
+                    }
+                    Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+                        if forward.reason != ForwardReason::LeaseExpired || self.is_silent.load(Ordering::Relaxed) {
+                            return Err(ProposeError::NotLeader { leader: self.leader_hint(&forward) });
+                        }
+                    }
+                    Err(ApiError::APIError(error)) => return Err(ProposeError::Unknown(error.to_string())),
+                    Err(ApiError::Fatal(fatal)) => return Err(self.to_raft_error(&fatal).into()),
+                }
+                if TypeConfig::<R>::now() >= lease_deadline {
+                    return Err(ProposeError::NoQuorum);
+                }
+                self.renew_lease().await;
+            }
+        };
+        TypeConfig::<R>::timeout(REQUEST_TIMEOUT, write).await.unwrap_or_else(|_| Err(request_timeout_error()))
     }
 
     /// Returns how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time. Zero
@@ -88,13 +111,14 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         self.raft.server_metrics().borrow_watched().vote.leader_id().term
     }
 
-    /// Sends a heartbeat and returns whether a quorum acknowledged it promptly.
-    ///
-    /// openraft rejects writes unless a quorum has acknowledged a message sent within the lease. Followers acknowledge
-    /// nothing during an fsync, so on slow disks one write outlasts the lease.
-    async fn renew_lease(&self) -> bool {
-        let option = read_index_within(LOCAL_RAFT_TIMEOUT + self.round_trip());
-        self.raft.get_read_linearizer(option).await.is_ok()
+    /// Requests a heartbeat, and waits briefly for a quorum to acknowledge any message.
+    async fn renew_lease(&self) {
+        let mut metrics = self.raft.data_metrics();
+        let acked_at = metrics.borrow_watched().last_quorum_acked;
+        // If Raft has stopped, the next write says so.
+        let _ = self.raft.trigger().heartbeat().await;
+        let acknowledged = metrics.wait_until(|metrics| metrics.last_quorum_acked != acked_at);
+        let _ = TypeConfig::<R>::timeout(LEASE_RENEWAL_INTERVAL, acknowledged).await;
     }
 
     /// Linearizable read barrier: waits until a quorum has confirmed this node's leadership and all previously
@@ -111,8 +135,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     async fn confirm_leadership(&self) -> Result<(), ProposeError> {
-        let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay();
-        match TypeConfig::<R>::timeout(timeout, self.raft.ensure_linearizable(read_index_within(timeout))).await {
+        // The read's own heartbeat follows the one in flight.
+        let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay() + 2 * self.slowest_round_trip();
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
+        match TypeConfig::<R>::timeout(timeout, self.raft.ensure_linearizable(option)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(ApiError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 Err(ProposeError::NotLeader { leader: self.leader_hint(&forward) })
@@ -130,12 +156,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns [`ProposeError::Overloaded`] if this node lags too far behind.
     pub async fn wait_until_applied(&self, entries: u64) -> Result<(), ProposeError> {
         let last = entries.checked_sub(1);
-        let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay();
+        // A follower does not measure round trips, so it allows for the longest that the leader can work with.
+        let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay() + self.lease();
         let applied = self.raft.wait(Some(timeout)).applied_index_at_least(last, "read barrier").await;
         applied.map(drop).map_err(|_| ProposeError::Overloaded)
     }
-}
-
-fn read_index_within(timeout: Duration) -> LinearizerOption {
-    LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout)
 }

@@ -1,0 +1,87 @@
+//! A congested network in virtual time: while round trips are shorter than the lease, requests are only slow.
+
+use std::time::Duration;
+
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_node::raft::ProposeError;
+use openraft::AsyncRuntime;
+use rand::RngExt;
+use sim::disk::FsyncMode;
+use sim::node_cluster::{SimCluster, now};
+use sim::raft_cluster::{SimWorld, index_of, test_command};
+use sim::runtime::SimRuntime;
+use testkit::env_or;
+
+use crate::election_simulation::{run_for, wait_for_coordinator};
+
+/// Runs `test` once per seed, on a cluster of three or five nodes with a coordinator. `SEEDS=100` runs more.
+fn with_cluster(seeds: u64, test: impl AsyncFn(&SimCluster, ElectedCoordinator)) {
+    for seed in 0..env_or("SEEDS", seeds) {
+        println!("seed {seed}");
+        let size = if seed % 4 == 3 { 5 } else { 3 };
+        let cluster = SimCluster::new(SimWorld::with_size(size, seed, FsyncMode::Durable), Vec::new(), None);
+        SimRuntime::with_seed(seed).block_on(async {
+            for index in 0..size {
+                cluster.start(index).await;
+            }
+            let coordinator = wait_for_coordinator(&cluster, None, Duration::from_secs(5)).await.unwrap();
+            run_for(&cluster, Duration::from_millis(500)).await.unwrap();
+            test(&cluster, coordinator).await;
+        });
+    }
+}
+
+/// Raises the round trip of all links from zero, at once or as a queue fills.
+async fn congest(world: &SimWorld, round_trip: Duration) {
+    let steps = if world.random(|rng| rng.random()) { 1 } else { 20 };
+    for step in 1..=steps {
+        for (from, to) in world.slots().flat_map(|from| world.slots().map(move |to| (from, to))) {
+            world.set_delay(from, to, round_trip / 2 * step / steps);
+        }
+        SimRuntime::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Invariant 43. No request is retried.
+#[test]
+fn leader_keeps_writing_and_reading_at_round_trips_up_to_one_second() {
+    with_cluster(4, async |cluster, coordinator| {
+        let world = &cluster.world;
+        let (leader, _) = world.running_group(index_of(coordinator.node)).unwrap();
+        let round_trip = Duration::from_millis(world.random(|rng| rng.random_range(400..1_600).min(1_000)));
+        congest(world, round_trip).await;
+        // A sudden rise looks like a partition, until the first delayed messages arrive.
+        run_for(cluster, 2 * round_trip).await.unwrap();
+        for number in 0..8 {
+            let pause = world.random(|rng| rng.random_range(-2_000..3_000_i64).max(0)) as u64;
+            run_for(cluster, Duration::from_millis(pause)).await.unwrap();
+            let (started_at, is_read) = (now(), world.random(|rng| rng.random_bool(0.3)));
+            let result = if is_read {
+                leader.read_barrier().await
+            } else {
+                leader.propose(test_command(number)).await.map(drop)
+            };
+            assert_eq!(result, Ok(()), "request {number} at a round trip of {round_trip:?}; read: {is_read}");
+            let elapsed = now().since(started_at);
+            assert!(elapsed < round_trip.mul_f64(3.3), "{elapsed:?} at a round trip of {round_trip:?}");
+        }
+        assert_eq!(cluster.coordinator(), Some(coordinator));
+    });
+}
+
+/// The log is checked too, because the error promises that the write was not applied.
+#[test]
+fn write_is_rejected_in_time_at_round_trips_beyond_the_lease() {
+    with_cluster(2, async |cluster, coordinator| {
+        let (world, index) = (&cluster.world, index_of(coordinator.node));
+        let (leader, _) = world.running_group(index).unwrap();
+        congest(world, Duration::from_millis(world.random(|rng| rng.random_range(1_250..2_000)))).await;
+        run_for(cluster, Duration::from_secs(4)).await.unwrap();
+        let last_log = world.last_log(index);
+        assert_eq!(leader.propose(test_command(1)).await, Err(ProposeError::NoQuorum));
+        assert_eq!(world.last_log(index), last_log);
+        world.heal_network();
+        run_for(cluster, Duration::from_secs(2)).await.unwrap();
+        assert!(leader.propose(test_command(2)).await.is_ok());
+    });
+}
