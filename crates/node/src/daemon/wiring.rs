@@ -256,7 +256,7 @@ fn peer_server(network: &NodeNetworkStack, node: &Arc<Node>, tls: NodeTlsConfig)
         own_status: peers.membership_status(),
         logs: logs.clone(),
         connections: 256,
-        greeting_timeout: Duration::from_secs(1),
+        greeting_timeout: crate::transport::HANDSHAKE_TIMEOUT,
         tls,
     };
     PeerServer { node: node.clone(), config, gate: gate.clone() }

@@ -11,8 +11,11 @@ use image_cloud_base::protocol::membership::HandshakeNodeStatus;
 use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerTrafficClass, VersionMismatchError};
 use image_cloud_base::time::{self, MonotonicTime};
 use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
 
-use crate::transport::dial::{DialError, DialTarget, OutboundPeerConnection, dial};
+use crate::transport::dial::{DialError, DialTarget, DialTimeouts, OutboundPeerConnection, dial_within};
+use crate::transport::dial_schedule::{DialLimits, PeerAvailability};
+use crate::transport::failure_gate::FailureGate;
 use crate::transport::faults::{FaultInjector, NetworkFaults};
 use crate::transport::framing::PeerProtocolError;
 use crate::transport::handshake_state::PeerRegistry;
@@ -21,8 +24,9 @@ use crate::transport::peer_addresses::PeerAddresses;
 use crate::transport::tls::NodeTlsConfig;
 use crate::transport::watchdog::PeerWatchdog;
 
-const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(20);
-const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// Minimum time between a successful attempt and the next. If two processes run as the same node, each one's connection
+/// evicts the other's, and they would otherwise reconnect in a tight loop.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Opens and reopens the connection to one peer for one purpose.
 #[derive(Debug)]
@@ -30,6 +34,7 @@ pub(crate) struct PeerConnector {
     pub peer_id: NodeId,
     pub purpose: PeerTrafficClass,
     pub faults: NetworkFaults,
+    pub availability: Arc<PeerAvailability>,
     dialer: PeerDialContext,
     addresses: Arc<PeerAddresses>,
     /// The peer's incarnation, set once it appears in a membership.
@@ -39,6 +44,7 @@ pub(crate) struct PeerConnector {
     /// The address and time of the last successful attempt.
     connected_to: HostAndPort,
     connected_at: MonotonicTime,
+    /// Rejections and handshake errors in a row. They may concern only this connection.
     failures: u32,
     next_attempt: MonotonicTime,
     /// The last logged error, used to suppress repeats.
@@ -55,16 +61,17 @@ pub(crate) struct PeerDialContext {
     pub registry: PeerRegistry,
     /// Hosts at which to look for unreachable peers.
     pub search_hosts: Arc<Mutex<Vec<IpAddr>>>,
+    pub limits: Arc<DialLimits>,
 }
 
 impl PeerDialContext {
-    /// Connects within `timeout`, or twice that if it must redial with a newer cluster version. A leader rejects a
+    /// Connects within `timeouts`, or twice that if it must redial with a newer cluster version. A leader rejects a
     /// member whose log is shorter than it previously acknowledged, because Raft would send it the wrong entries.
     pub async fn connect(
         &self,
         target: DialTarget,
         purpose: PeerTrafficClass,
-        timeout: Duration,
+        timeouts: DialTimeouts,
     ) -> Result<OutboundPeerConnection, DialError> {
         let confirmed = self.log_status.confirmed().await;
         // A node with stale data keeps connecting so that it can detect its removal. Its Raft instance has stopped, so
@@ -75,22 +82,15 @@ impl PeerDialContext {
             None => self.log_status.end().await,
         };
         let address = target.address.clone();
-        let connection = match dial(&self.tls, self.local_id, target.clone(), purpose, timeout, log_position()).await {
+        let dial = |target| dial_within(&self.tls, self.local_id, target, purpose, timeouts, log_position());
+        let connection = match dial(target.clone()).await {
             // The cluster version change has not reached this node's log yet. Redial with the version that the peer
             // reported.
             Err(DialError::Wire {
                 error: PeerProtocolError::OtherLevel(VersionMismatchError::TooOldHere { cluster: cluster_version }),
                 ..
             }) if cluster_version <= max_supported_version() => {
-                dial(
-                    &self.tls,
-                    self.local_id,
-                    DialTarget { level: cluster_version, ..target },
-                    purpose,
-                    timeout,
-                    log_position(),
-                )
-                .await
+                dial(DialTarget { level: cluster_version, ..target }).await
             }
             result => result,
         }?;
@@ -114,6 +114,7 @@ pub(crate) struct PeerEndpoint {
     /// incarnation's error says nothing about its successor.
     pub dial_error: Arc<Mutex<Option<String>>>,
     pub watchdog: Arc<PeerWatchdog>,
+    pub availability: Arc<PeerAvailability>,
 }
 
 impl PeerConnector {
@@ -123,11 +124,12 @@ impl PeerConnector {
         purpose: PeerTrafficClass,
         faults: NetworkFaults,
     ) -> Self {
-        let PeerEndpoint { node, addresses, incarnation, dial_error, watchdog } = peer.clone();
+        let PeerEndpoint { node, addresses, incarnation, dial_error, watchdog, availability } = peer.clone();
         PeerConnector {
             peer_id: node,
             purpose,
             faults,
+            availability,
             dialer: dialer.clone(),
             connected_to: addresses.current(),
             addresses,
@@ -146,9 +148,19 @@ impl PeerConnector {
         FaultInjector::new(self.faults.clone(), self.peer_id)
     }
 
-    /// Returns the time remaining until the next attempt is allowed.
-    pub fn retry_delay(&self) -> Duration {
-        self.next_attempt.since(time::now())
+    /// Whether an attempt is allowed now.
+    pub fn may_connect(&self) -> bool {
+        self.next_attempt <= time::now() && !self.availability.is_backing_off()
+    }
+
+    /// Waits for the turn of a connection that is opened ahead of use. Hold the result during the attempt.
+    pub async fn wait_for_turn(&self, gate: &FailureGate) -> Option<OwnedSemaphorePermit> {
+        // A peer that is down or hung would keep a permit from the others, so the heartbeat connection takes none.
+        let follows_heartbeat = self.purpose != PeerTrafficClass::Heartbeat;
+        tokio::time::sleep(self.next_attempt.since(time::now())).await;
+        self.availability.wait_until_dialable(follows_heartbeat).await;
+        gate.wait_until_open().await;
+        if follows_heartbeat { self.dialer.limits.acquire().await } else { None }
     }
 
     /// Resolves once the peer's host has become unreachable, or the peer has moved, since the last successful
@@ -188,18 +200,20 @@ impl PeerConnector {
             Ok(connection) => {
                 self.failures = 0;
                 (self.connected_to, self.connected_at) = (address, time::now());
-                // Delay reconnects even after a success. If two processes run as the same node, each one's connection
-                // evicts the other's, and they would otherwise reconnect in a tight loop.
-                self.next_attempt = time::now() + MAX_RECONNECT_DELAY;
+                self.next_attempt = time::now() + RECONNECT_DELAY;
+                self.availability.reset_backoff();
                 if self.last_logged_error.take().is_some() {
                     let peer = connection.introduction.member;
                     verbose!("node {}: connected to node {peer} for {}", local_id.node, self.purpose);
                 }
             }
+            Err(error @ (DialError::Refused { .. } | DialError::Silent { .. })) => {
+                self.availability.record_failure(&self.dialer.limits, matches!(error, DialError::Silent { .. }));
+                self.log_failure(error);
+            }
             Err(error) => {
-                let backoff = MIN_RECONNECT_DELAY * (1 << self.failures.min(8));
+                self.next_attempt = time::now() + self.dialer.limits.backoff(self.failures);
                 self.failures = self.failures.saturating_add(1);
-                self.next_attempt = time::now() + backoff.min(MAX_RECONNECT_DELAY);
                 self.log_failure(error);
             }
         }
@@ -209,11 +223,12 @@ impl PeerConnector {
     async fn dial(&self, address: HostAndPort) -> Result<OutboundPeerConnection, DialError> {
         let timeout = self.dialer.connect_timeout;
         if self.faults.is_cut(self.peer_id) {
-            tokio::time::sleep(timeout.min(MAX_RECONNECT_DELAY)).await;
+            tokio::time::sleep(timeout.min(RECONNECT_DELAY)).await;
             return Err(DialError::Silent { address, limit: timeout });
         }
         let (incarnation, level) = (self.incarnation.get().copied(), self.dialer.log_status.level());
-        self.dialer.connect(DialTarget { node: self.peer_id, incarnation, address, level }, self.purpose, timeout).await
+        let target = DialTarget { node: self.peer_id, incarnation, address, level };
+        self.dialer.connect(target, self.purpose, DialTimeouts::patient(timeout)).await
     }
 
     fn log_failure(&mut self, error: &DialError) {

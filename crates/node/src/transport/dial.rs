@@ -14,6 +14,7 @@ use image_cloud_base::protocol::peer_frame::{
     self, HandshakeRejection, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass,
     VersionMismatchError,
 };
+use image_cloud_base::time;
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
@@ -84,8 +85,29 @@ pub struct DialTarget {
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// How long sent data may remain unacknowledged before Linux closes the connection. Unlike `watchdog.rs`, this also
-/// detects a single broken connection, e.g. one that a firewall has forgotten.
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
+/// detects a single broken connection, e.g. one that a firewall has forgotten. Resending a lost packet takes three round
+/// trips, and each may be as long as the default lease.
+const TCP_USER_TIMEOUT: Duration = Duration::from_millis(3_600);
+
+/// The time limits of a connection attempt, from its start.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DialTimeouts {
+    /// For the name lookup and the TCP connection.
+    pub connect: Duration,
+    pub total: Duration,
+}
+
+impl DialTimeouts {
+    pub const fn within(timeout: Duration) -> DialTimeouts {
+        DialTimeouts { connect: timeout, total: timeout }
+    }
+
+    /// Waits longer for a host that has responded, because starting over would only add to the load of a busy computer
+    /// or link. TCP, TLS and the protocol take a round trip each, and one more is allowed for a lost packet.
+    pub const fn patient(connect: Duration) -> DialTimeouts {
+        DialTimeouts { connect, total: connect.saturating_mul(4) }
+    }
+}
 
 /// Connects and completes the handshake within `timeout`.
 ///
@@ -100,14 +122,27 @@ pub async fn dial(
     timeout: Duration,
     log_position: impl Future<Output = (Term, LogPosition)>,
 ) -> Result<OutboundPeerConnection, DialError> {
+    dial_within(tls, local_id, target, purpose, DialTimeouts::within(timeout), log_position).await
+}
+
+pub(crate) async fn dial_within(
+    tls: &NodeTlsConfig,
+    local_id: MemberId,
+    target: DialTarget,
+    purpose: PeerTrafficClass,
+    timeouts: DialTimeouts,
+    log_position: impl Future<Output = (Term, LogPosition)>,
+) -> Result<OutboundPeerConnection, DialError> {
     let address = target.address.clone();
-    match tokio::time::timeout(timeout, handshake(tls, local_id, target, purpose, timeout, log_position)).await {
-        Ok(result) => result,
-        Err(_) => {
-            Err(pending_lookup_error(&address)
-                .map_or(DialError::Silent { address, limit: timeout }, DialError::NoAddress))
-        }
-    }
+    let silent = |limit| DialError::Silent { address: address.clone(), limit };
+    let deadline = time::now() + timeouts.total;
+    let stream = tokio::time::timeout(timeouts.connect, connect(&address))
+        .await
+        .map_err(|_| pending_lookup_error(&address).map_or_else(|| silent(timeouts.connect), DialError::NoAddress))??;
+    let remaining = deadline.since(time::now());
+    tokio::time::timeout(remaining, handshake(tls, local_id, target, purpose, stream, remaining, log_position))
+        .await
+        .unwrap_or_else(|_| Err(silent(timeouts.total)))
 }
 
 async fn handshake(
@@ -115,12 +150,12 @@ async fn handshake(
     local_id: MemberId,
     target: DialTarget,
     purpose: PeerTrafficClass,
+    stream: TcpStream,
     timeout: Duration,
     log_position: impl Future<Output = (Term, LogPosition)>,
 ) -> Result<OutboundPeerConnection, DialError> {
     let DialTarget { node, incarnation, address, level: version } = target;
     let wire_error = |error: PeerProtocolError| DialError::Wire { address: address.clone(), error };
-    let stream = connect(&address).await?;
     stream.set_nodelay(true).map_err(|error| wire_error(error.into()))?;
     net::set_user_timeout(&stream, TCP_USER_TIMEOUT).map_err(|error| wire_error(error.into()))?;
     let stream = tls.connect(node, stream).await.map_err(|error| wire_error(error.into()))?;

@@ -25,13 +25,14 @@ pub(crate) async fn run(
     mut latest: watch::Receiver<Option<ExtendedFrame>>,
 ) {
     while latest.has_changed().is_ok() {
-        gate.wait_until_open().await;
-        tokio::time::sleep(connector.retry_delay()).await;
+        connector.wait_for_turn(&gate).await;
         if let Ok(connection) = connector.connect().await {
+            connector.availability.set_heartbeat_connection(true);
             tokio::select! {
                 () = send_heartbeats(connection, &gate, connector.fault_injector(), &mut latest) => {}
                 () = connector.wait_until_unreachable() => {}
             }
+            connector.availability.set_heartbeat_connection(false);
         }
     }
 }

@@ -103,7 +103,7 @@ pub struct PeerListenerConfig {
     pub logs: Arc<dyn LogPositionSource>,
     /// Maximum number of concurrent connections (default: 256). Further connections wait in the accept backlog.
     pub connections: usize,
-    /// Handshake timeout, including TLS (default: 1 s).
+    /// Handshake timeout, including TLS (default: 6 s).
     pub greeting_timeout: Duration,
     /// This node's certificate, private key and trusted CA.
     pub tls: NodeTlsConfig,
@@ -200,8 +200,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             return;
         }
         if self.gate.is_closed() {
-            // During a simulated failure, accept the connection but never respond, even after recovery.
-            return FrameReader::new(stream).discard().await;
+            // During a simulated failure, accept the connection but never respond.
+            return ignore_until(FrameReader::new(stream).discard(), self.gate.wait_until_open()).await;
         }
         let start = time::now();
         // Must be read before the TLS handshake: see `AckedLogPositions::check_stale_data`.
@@ -212,9 +212,10 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         let hello = match self.handshake(node, &confirmed, start, &mut reader, &mut writer).await {
             Ok(Some(hello)) => hello,
             Ok(None) => return,
-            Err(_) if self.gate.is_closed() => return reader.discard().await,
             // Over a cut link, the peer must not see anything, not even the connection closing.
-            Err(ConnectionCloseReason::LinkCut(_)) => return reader.discard().await,
+            Err(reason) if self.gate.is_closed() || matches!(reason, ConnectionCloseReason::LinkCut(_)) => {
+                return ignore_until(reader.discard(), self.faults.wait_until_healed(&self.gate, node)).await;
+            }
             Err(reason) => {
                 self.peer_warnings.warn_closed(local_id, remote_addr, reason.to_string(), "a connection", &reason);
                 return;
@@ -487,6 +488,14 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 PeerWireFrame::KeptResponse { id, response: self.handler.kept(from, request).await }
             }
         }
+    }
+}
+
+/// Discards a connection's input until a simulated fault ends. Closing it then spares the peer its handshake timeout.
+async fn ignore_until(discard: impl Future<Output = ()>, fault_ended: impl Future<Output = ()>) {
+    tokio::select! {
+        () = discard => {}
+        () = fault_ended => {}
     }
 }
 

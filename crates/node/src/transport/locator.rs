@@ -13,7 +13,7 @@ use image_cloud_base::time::now;
 use image_cloud_base::timer::sleep_until;
 
 use super::connector::{PeerDialContext, PeerEndpoint};
-use super::dial::{DialError, DialTarget};
+use super::dial::{DialError, DialTarget, DialTimeouts};
 use super::lan_addresses::plausible_addresses;
 use super::peer_addresses::is_own_network_address;
 use super::{FailureGate, NetworkFaults};
@@ -37,6 +37,7 @@ pub(crate) async fn run(dialer: PeerDialContext, peer: PeerEndpoint, gate: Failu
         } else if let Some(address) = search(&dialer, &peer).await {
             log::info!("node {}: found node {} at {address}", dialer.local_id.node, peer.node);
             peer.addresses.move_to(address);
+            peer.availability.reset_backoff();
         } else {
             interval = MAX_SEARCH_INTERVAL.min(2 * interval);
         }
@@ -66,7 +67,7 @@ async fn try_address(dialer: &PeerDialContext, peer: &PeerEndpoint, address: Hos
     let (incarnation, level) = (peer.incarnation.get().copied(), dialer.log_status.level());
     let target = DialTarget { node: peer.node, incarnation, address: address.clone(), level };
     let is_local = address.to_socket_addr().is_some_and(|address| is_own_network_address(address.ip()));
-    match dialer.connect(target, PeerTrafficClass::Admission, dialer.connect_timeout).await {
+    match dialer.connect(target, PeerTrafficClass::Admission, DialTimeouts::within(dialer.connect_timeout)).await {
         // A peer would move to one of its other addresses, although reaching it from the same computer proves nothing.
         Ok(connection) if is_local && connection.introduction.place.peer != address => Err(()),
         Ok(_) => Ok(address),

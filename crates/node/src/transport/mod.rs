@@ -1,6 +1,6 @@
 //! The node protocol transport. This module manages outbound connections, and `listener.rs` handles inbound ones. A
 //! node has one TLS connection per peer and [`PeerTrafficClass`]. Connections needed by elections or by a new leader
-//! are opened eagerly, and the rest on first use.
+//! are opened eagerly (`dial_schedule.rs`), and the rest on first use.
 
 pub mod dial;
 pub mod dns;
@@ -14,6 +14,7 @@ pub mod tls;
 mod tls_error;
 
 mod connector;
+mod dial_schedule;
 mod handshake_state;
 mod heartbeat;
 pub mod listener;
@@ -62,7 +63,8 @@ use image_cloud_core::membership::Membership;
 use image_cloud_core::network_faults::MessageFaultVerdict;
 
 use self::connector::{PeerConnector, PeerDialContext, PeerEndpoint};
-use self::dial::DialTarget;
+use self::dial::{DialTarget, DialTimeouts};
+use self::dial_schedule::DialLimits;
 use self::handshake_state::PeerRegistry;
 use self::log_position::LogPositionSource;
 use self::peer_addresses::PeerAddresses;
@@ -77,8 +79,11 @@ pub const MUTED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Write timeout for a one-way message.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Connect timeout. It covers three round trips: TCP, TLS and the protocol handshake.
+/// Time within which a peer's host must respond. It exceeds the default lease, the longest usable round trip.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// Time within which a connection must be authenticated.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = DialTimeouts::patient(CONNECT_TIMEOUT).total;
 
 /// Configuration for [`PeerPool`].
 #[derive(Clone, Debug)]
@@ -87,7 +92,7 @@ pub struct TransportConfig {
     /// The configured node protocol address of every other node. Used until the first membership exists, and then as a
     /// fallback when a member is unreachable at its registered address.
     pub peers: BTreeMap<NodeId, HostAndPort>,
-    /// Connect timeout, including the TLS and protocol handshakes (default: 1.5 s).
+    /// Timeout for a TCP connection (default: 1.5 s). With the TLS and protocol handshakes, it may take four times as long.
     pub connect_timeout: Duration,
     /// This node's certificate, private key and trusted CA.
     pub tls: NodeTlsConfig,
@@ -142,6 +147,7 @@ impl PeerPoolState {
             incarnation: Arc::new(incarnation.map_or_else(OnceLock::new, OnceLock::from)),
             dial_error: Arc::default(),
             watchdog: Arc::default(),
+            availability: Arc::default(),
         };
         let connector = |purpose| PeerConnector::new(&self.dialer, &peer, purpose, self.faults.clone());
         let mut tasks = JoinSet::new();
@@ -178,7 +184,8 @@ impl PeerPool {
         let TransportConfig { me: local_id, connect_timeout, .. } = *config;
         let (tls, log_status) = (config.tls.clone(), config.logs.clone());
         let (registry, search_hosts) = (PeerRegistry::new(local_id), Arc::default());
-        let dialer = PeerDialContext { local_id, connect_timeout, tls, log_status, registry, search_hosts };
+        let limits = Arc::new(DialLimits::new(config.peers.len()));
+        let dialer = PeerDialContext { local_id, connect_timeout, tls, log_status, registry, search_hosts, limits };
         let (heartbeat, next_id) = (watch::Sender::new(None), AtomicU64::new(1));
         let (muted_since, peers) = (Mutex::default(), RwLock::default());
         let configured_addresses = config.peers.clone();
@@ -219,9 +226,13 @@ impl PeerPool {
                     adopted.unwrap_or_else(|| shared.connect(member.node, key.1, &addresses.peer))
                 }
             };
+            if !has_same_address(&entry) {
+                entry.peer.availability.reset_backoff();
+            }
             entry.peer.addresses.register(&addresses.peer);
             peers.connections.insert(key, entry);
         }
+        shared.dialer.limits.set_peer_count(peers.connections.len());
         let index_entry =
             |node: NodeId| membership.resolve_member(node).map(|member| (node, (node, Some(member.incarnation))));
         peers.by_node = membership.nodes().into_iter().filter_map(index_entry).collect();
@@ -240,7 +251,8 @@ impl PeerPool {
         timeout: Duration,
     ) -> Result<HandshakeNodeStatus, DialError> {
         let target = DialTarget { node: to, incarnation: None, address, level: version };
-        let connection = self.shared.dialer.connect(target, PeerTrafficClass::Admission, timeout).await?;
+        let connection =
+            self.shared.dialer.connect(target, PeerTrafficClass::Admission, DialTimeouts::within(timeout)).await?;
         Ok(connection.introduction)
     }
 
@@ -281,9 +293,13 @@ impl PeerPool {
         }
     }
 
-    /// Records that `member` has connected from `source`, where it is looked for if it has moved.
+    /// Records that `member` has connected from `source`. It is running, and is looked for there if it has moved.
     pub(crate) fn record_source(&self, member: MemberId, source: IpAddr) {
-        if let Some(entry) = self.shared.peers().connections.get(&(member.node, Some(member.incarnation))) {
+        let peers = self.shared.peers();
+        if let Some(entry) = peers.connections.get(&peers.key(MessageDestination::Member(member))) {
+            entry.peer.availability.reset_backoff();
+        }
+        if let Some(entry) = peers.connections.get(&(member.node, Some(member.incarnation))) {
             entry.peer.addresses.record_source(source);
         }
     }

@@ -17,9 +17,6 @@ use crate::transport::framing::{PeerProtocolError, write_with_timeout};
 /// Maximum number of messages queued per connection.
 pub(crate) const SEND_QUEUE_CAPACITY: usize = 64;
 
-/// Minimum interval between checks for whether an eagerly opened connection can be reopened.
-const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
 /// Write timeout for a frame delayed by fault injection, on top of its transfer time.
 const DELAYED_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -66,11 +63,13 @@ pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut que
         // Connections used by elections and by a new leader are opened eagerly, to keep handshakes out of the failover
         // path.
         let needs_reconnect = connection.is_none() && connector.purpose.is_preconnected();
-        if needs_reconnect && connector.retry_delay().is_zero() && !gate.is_closed() {
-            connection = connector.connect().await.ok();
-        }
         let close_reason = tokio::select! {
-            () = tokio::time::sleep(connector.retry_delay().max(RECONNECT_POLL_INTERVAL)), if connection.is_none() && needs_reconnect => None,
+            _permit = connector.wait_for_turn(&gate), if needs_reconnect => {
+                if !gate.is_closed() {
+                    connection = connector.connect().await.ok();
+                }
+                None
+            }
             outgoing = queue.recv() => {
                 let Some(outgoing) = outgoing else { return };
                 has_dropped_frames |= outgoing.waiter.is_some() && connector.faults.is_outbound_cut(connector.peer_id);
@@ -128,7 +127,7 @@ async fn send(
         return None;
     }
     if connection.is_none() {
-        if !connector.retry_delay().is_zero() {
+        if !connector.may_connect() {
             fail_request(outgoing, "backing off after a failed connection attempt");
             return None;
         }

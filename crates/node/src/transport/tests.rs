@@ -244,3 +244,50 @@ async fn protocol_or_version_mismatch_is_reported() {
         }
     }
 }
+
+/// Accepts connections as node 2. Each handshake waits for `delay`, which gets its number, and the connection stays open.
+/// Returns how many connections have been accepted, and how many handshakes have finished.
+fn serve_slowly(
+    listener: TcpListener,
+    tls: NodeTlsConfig,
+    delay: fn(usize) -> Duration,
+) -> tokio::sync::watch::Receiver<(usize, usize)> {
+    let (counts, receiver) = tokio::sync::watch::channel((0, 0));
+    tokio::spawn(async move {
+        for number in 0.. {
+            let (stream, _) = listener.accept().await.unwrap();
+            counts.send_modify(|(accepted, _)| *accepted += 1);
+            let (tls, counts, welcome) = (tls.clone(), counts.clone(), welcome(listener.local_addr().unwrap()));
+            tokio::spawn(async move {
+                tokio::time::sleep(delay(number)).await;
+                if let Ok(Some(AuthenticatedStream { mut stream, .. })) = tls.accept(stream).await {
+                    let _ = stream.write_all(&welcome).await;
+                    counts.send_modify(|(_, finished)| *finished += 1);
+                    std::future::pending::<()>().await;
+                }
+            });
+        }
+    });
+    receiver
+}
+
+/// The peer is so busy that its first handshake takes longer than the connect timeout.
+#[tokio::test]
+async fn busy_peer_gets_one_handshake_at_first_and_time_to_finish_it() {
+    let (listener, ca) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), new_ca());
+    let config = TransportConfig {
+        me: member(1),
+        peers: BTreeMap::from([(NodeId(2), listener.local_addr().unwrap().into())]),
+        connect_timeout: Duration::from_secs(1),
+        tls: node_tls(&ca, 1),
+        logs: Arc::new(EmptyLogStub),
+    };
+    let delay = |number| Duration::from_millis(if number == 0 { 1_200 } else { 0 });
+    let mut counts = serve_slowly(listener, node_tls(&ca, 2), delay);
+    let _pool = PeerPool::open(&config, FailureGate::default(), NetworkFaults::new([NodeId(2)], 1));
+    let started_at = image_cloud_base::time::now();
+    counts.wait_for(|(accepted, _)| *accepted > 1).await.unwrap();
+    assert!(image_cloud_base::time::now().since(started_at) >= delay(0), "handshakes overlap the first");
+    let all_open = tokio::time::timeout(TEST_TIMEOUT, counts.wait_for(|(_, finished)| *finished == 5)).await;
+    assert_eq!(*all_open.unwrap().unwrap(), (5, 5), "each connection should take one attempt");
+}

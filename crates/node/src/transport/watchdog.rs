@@ -34,11 +34,12 @@ impl PeerWatchdog {
         self.has_heartbeat.store(true, Ordering::Relaxed);
     }
 
-    /// Probes the peer after each `interval` without a heartbeat. Never returns.
+    /// Probes the peer after each `interval` without a heartbeat, while there is a connection to close. Never returns.
     pub async fn run<F: Future<Output = Option<PortProbeOutcome>>>(&self, interval: Duration, probe: impl Fn() -> F) {
         loop {
             tokio::time::sleep(interval).await;
-            if self.has_heartbeat.swap(false, Ordering::Relaxed) {
+            let has_connections = self.unreachable_at.receiver_count() > 0;
+            if self.has_heartbeat.swap(false, Ordering::Relaxed) || !has_connections {
                 continue;
             }
             let started_at = time::now();

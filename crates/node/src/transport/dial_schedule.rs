@@ -1,0 +1,102 @@
+//! Decides when the connections to a peer are opened, so that a large cluster starts without a storm of handshakes.
+//!
+//! The heartbeat connection goes first. The others that elections need follow once it is up, a few at a time. A peer
+//! that is down costs one attempt per backoff for all of them, and ends that backoff by connecting to this node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use image_cloud_base::time::{self, MonotonicTime};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+/// Concurrent handshakes for connections that are not needed yet. This is all of them in a cluster of three.
+const MAX_EAGER_HANDSHAKES: usize = 8;
+
+/// The longest backoff, per peer of this node. Failed attempts then total ten per second, in a cluster of any size.
+const MAX_BACKOFF_PER_PEER: Duration = Duration::from_millis(100);
+
+/// The first backoff is this fraction of the longest: 20 ms in a cluster of three, about the time that a node needs to
+/// start listening.
+const FIRST_BACKOFF_DIVISOR: u32 = 10;
+
+/// The limits that all of a node's outbound connections share.
+#[derive(Debug)]
+pub(crate) struct DialLimits {
+    eager_handshakes: Arc<Semaphore>,
+    peer_count: AtomicU32,
+}
+
+impl DialLimits {
+    pub fn new(peer_count: usize) -> DialLimits {
+        let eager_handshakes = Arc::new(Semaphore::new(MAX_EAGER_HANDSHAKES));
+        DialLimits { eager_handshakes, peer_count: AtomicU32::new(peer_count as u32) }
+    }
+
+    pub fn set_peer_count(&self, count: usize) {
+        self.peer_count.store(count as u32, Ordering::Relaxed);
+    }
+
+    /// Returns the delay after this many earlier failures in a row.
+    pub fn backoff(&self, failures: u32) -> Duration {
+        let longest = MAX_BACKOFF_PER_PEER * self.peer_count.load(Ordering::Relaxed).max(2);
+        longest.min((longest / FIRST_BACKOFF_DIVISOR).saturating_mul(2_u32.saturating_pow(failures)))
+    }
+
+    /// Waits until another eager handshake may start.
+    pub async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
+        self.eager_handshakes.clone().acquire_owned().await.ok()
+    }
+}
+
+/// What the connections to one peer know about its availability.
+#[derive(Debug, Default)]
+pub(crate) struct PeerAvailability(watch::Sender<Availability>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Availability {
+    failures: u32,
+    down_until: MonotonicTime,
+    has_heartbeat_connection: bool,
+}
+
+impl PeerAvailability {
+    /// Records that a connection to or from the peer was opened, or that the peer has another address.
+    pub fn reset_backoff(&self) {
+        self.0.send_modify(|state| (state.failures, state.down_until) = Default::default());
+    }
+
+    /// Records that the peer refused a connection or timed out. A timeout may mean overload, so it starts the longest
+    /// backoff.
+    pub fn record_failure(&self, limits: &DialLimits, is_timeout: bool) {
+        self.0.send_modify(|state| {
+            state.down_until = time::now() + limits.backoff(if is_timeout { u32::MAX } else { state.failures });
+            state.failures = state.failures.saturating_add(1);
+        });
+    }
+
+    pub fn set_heartbeat_connection(&self, is_open: bool) {
+        self.0.send_modify(|state| state.has_heartbeat_connection = is_open);
+    }
+
+    pub fn is_backing_off(&self) -> bool {
+        self.0.borrow().down_until > time::now()
+    }
+
+    /// Waits until the backoff has ended and, if required, the heartbeat connection is open.
+    pub async fn wait_until_dialable(&self, needs_heartbeat_connection: bool) {
+        let mut changes = self.0.subscribe();
+        loop {
+            let state = *changes.borrow_and_update();
+            let is_awaited = needs_heartbeat_connection && !state.has_heartbeat_connection;
+            let backoff = state.down_until.since(time::now());
+            if !is_awaited && backoff.is_zero() {
+                return;
+            }
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = tokio::time::sleep(backoff), if !is_awaited => {}
+            }
+        }
+    }
+}
