@@ -14,7 +14,7 @@ use image_cloud_node::raft::messages::{RaftRequestEnvelope, RaftRpcRequest};
 use openraft::AsyncRuntime;
 use sim::disk::FsyncMode;
 use sim::node_cluster::{EffectObserver, SimCluster, now};
-use sim::raft_cluster::{NODES, NetworkModel, SimMessage, SimMessageBody, SimWorld};
+use sim::raft_cluster::{MAX_NODES, NODES, NetworkModel, SimMessage, SimMessageBody, SimWorld, member};
 use sim::runtime::SimRuntime;
 use testkit::env_or;
 
@@ -35,6 +35,8 @@ struct NetworkConditions {
     drop_raft_from: Option<usize>,
     /// A node whose link holds all messages until this time.
     stall: Option<(usize, MonotonicTime)>,
+    /// The number of heartbeats sent, by sender and receiver.
+    heartbeats: [[usize; MAX_NODES]; MAX_NODES],
 }
 
 #[derive(Default)]
@@ -42,7 +44,9 @@ struct AdjustableNetworkModel(Mutex<NetworkConditions>);
 
 impl NetworkModel for AdjustableNetworkModel {
     fn on_send(&self, message: &SimMessage) -> Option<Duration> {
-        let conditions = self.0.lock().unwrap();
+        let mut conditions = self.0.lock().unwrap();
+        conditions.heartbeats[message.from][message.to] +=
+            usize::from(matches!(message.body, SimMessageBody::Heartbeat(_)));
         let latency = conditions.latency + Duration::from_micros(200 + message.number * 7_919 % 1_500);
         let stall = conditions.stall.filter(|(node, _)| [message.from, message.to].contains(node));
         // Held messages arrive in order, as they do over TCP.
@@ -249,5 +253,34 @@ fn recurring_link_stalls_cause_at_most_one_election() {
         assert!(coordinator.term.0 <= initial.term.0 + 1, "{coordinator:?}");
         stage.world.isolate(usize::from(coordinator.node.0) - 1, true);
         wait_for_coordinator(stage, Some(coordinator), Duration::from_secs(1)).await.unwrap();
+    });
+}
+
+/// One follower's loss of the coordinator is enough to restore the full rate in both directions.
+#[test]
+fn followers_exchange_few_heartbeats_until_one_loses_the_coordinator() {
+    LeaderStabilityFixture::run(2, async |scenario| {
+        let LeaderStabilityFixture { stage, network, leader, followers: [first, second], .. } = scenario;
+        let (leader, first, second) = (*leader, *first, *second);
+        let count_for_a_second = async || {
+            network.0.lock().unwrap().heartbeats = Default::default();
+            run_for(stage, Duration::from_secs(1)).await.unwrap();
+            network.0.lock().unwrap().heartbeats
+        };
+        let sent = count_for_a_second().await;
+        assert!((4..=5).contains(&sent[first][second]) && (4..=5).contains(&sent[second][first]), "{sent:?}");
+        assert!(sent[leader][first] == 50 && sent[first][leader] >= 25, "{sent:?}");
+        assert_eq!(stage.inspect(first, |core| core.election.suspects(member(second).node)), Some(false));
+
+        stage.world.cut_one_way(leader, first);
+        run_for(stage, Duration::from_millis(200)).await.unwrap();
+        let sent = count_for_a_second().await;
+        assert!(sent[first][second] == 50 && sent[second][first] >= 25, "{sent:?}");
+
+        stage.world.heal_network();
+        scenario.assert_converges_on(scenario.initial).await;
+        stage.power_off(second);
+        run_for(stage, Duration::from_millis(700)).await.unwrap();
+        assert_eq!(stage.inspect(first, |core| core.election.suspects(member(second).node)), Some(true));
     });
 }

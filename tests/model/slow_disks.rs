@@ -15,7 +15,7 @@ use testkit::env_or;
 
 type SyncLatency = RangeInclusive<Duration>;
 
-/// Around the time after which a leader steps down (500 ms) and openraft stops waiting for a vote (600 ms).
+/// Around the time after which a leader steps down (500 ms) and a nominee may campaign again (600 ms).
 const SLOW: SyncLatency = Duration::from_millis(500)..=Duration::from_millis(700);
 /// Longer than the nominee timeout (1 s) and the leader lease (1.2 s).
 const VERY_SLOW: SyncLatency = Duration::from_millis(1_500)..=Duration::from_millis(1_500);

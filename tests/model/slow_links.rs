@@ -14,21 +14,23 @@ use testkit::env_or;
 
 use crate::election_simulation::{run_for, wait_for_coordinator};
 
-/// Runs `test` once per seed, on a cluster of three or five nodes with a coordinator. `SEEDS=100` runs more.
-fn with_cluster(seeds: u64, test: impl AsyncFn(&SimCluster, ElectedCoordinator)) {
-    for seed in 0..env_or("SEEDS", seeds) {
-        println!("seed {seed}");
-        let size = if seed % 4 == 3 { 5 } else { 3 };
-        let cluster = SimCluster::new(SimWorld::with_size(size, seed, FsyncMode::Durable), Vec::new(), None);
-        SimRuntime::with_seed(seed).block_on(async {
-            for index in 0..size {
-                cluster.start(index).await;
-            }
-            let coordinator = wait_for_coordinator(&cluster, None, Duration::from_secs(5)).await.unwrap();
-            run_for(&cluster, Duration::from_millis(500)).await.unwrap();
-            test(&cluster, coordinator).await;
-        });
-    }
+/// Runs `test` once per seed, on three or five nodes. `SEEDS=100` runs more.
+fn for_each_seed(seeds: u64, test: impl AsyncFn(&SimCluster, ElectedCoordinator)) {
+    (0..env_or("SEEDS", seeds)).for_each(|seed| with_cluster(if seed % 4 == 3 { 5 } else { 3 }, seed, &test));
+}
+
+/// Runs `test` on a cluster with a coordinator.
+fn with_cluster(size: usize, seed: u64, test: impl AsyncFn(&SimCluster, ElectedCoordinator)) {
+    println!("seed {seed}");
+    let cluster = SimCluster::new(SimWorld::with_size(size, seed, FsyncMode::Durable), Vec::new(), None);
+    SimRuntime::with_seed(seed).block_on(async {
+        for index in 0..size {
+            cluster.start(index).await;
+        }
+        let coordinator = wait_for_coordinator(&cluster, None, Duration::from_secs(5)).await.unwrap();
+        run_for(&cluster, Duration::from_millis(500)).await.unwrap();
+        test(&cluster, coordinator).await;
+    });
 }
 
 /// Raises the round trip of all links from zero, at once or as a queue fills.
@@ -45,7 +47,7 @@ async fn congest(world: &SimWorld, round_trip: Duration) {
 /// Invariant 43. No request is retried.
 #[test]
 fn leader_keeps_writing_and_reading_at_round_trips_up_to_one_second() {
-    with_cluster(4, async |cluster, coordinator| {
+    for_each_seed(4, async |cluster, coordinator| {
         let world = &cluster.world;
         let (leader, _) = world.running_group(index_of(coordinator.node)).unwrap();
         let round_trip = Duration::from_millis(world.random(|rng| rng.random_range(400..1_600).min(1_000)));
@@ -72,7 +74,7 @@ fn leader_keeps_writing_and_reading_at_round_trips_up_to_one_second() {
 /// The log is checked too, because the error promises that the write was not applied.
 #[test]
 fn write_is_rejected_in_time_at_round_trips_beyond_the_lease() {
-    with_cluster(2, async |cluster, coordinator| {
+    for_each_seed(2, async |cluster, coordinator| {
         let (world, index) = (&cluster.world, index_of(coordinator.node));
         let (leader, _) = world.running_group(index).unwrap();
         congest(world, Duration::from_millis(world.random(|rng| rng.random_range(1_250..2_000)))).await;
@@ -84,4 +86,17 @@ fn write_is_rejected_in_time_at_round_trips_beyond_the_lease() {
         run_for(cluster, Duration::from_secs(2)).await.unwrap();
         assert!(leader.propose(test_command(2)).await.is_ok());
     });
+}
+
+/// The election waits for the other silent follower, whose heartbeats were sparse until then.
+#[test]
+fn coordinator_and_follower_that_fall_silent_together_are_detected_within_two_timeouts() {
+    for seed in 0..env_or("SEEDS", 2) {
+        with_cluster(5, seed, async |cluster, coordinator| {
+            let leader = index_of(coordinator.node);
+            run_for(cluster, Duration::from_millis(seed * 37 % 240)).await.unwrap();
+            [leader, (leader + 1) % 5].into_iter().for_each(|index| cluster.power_off(index));
+            wait_for_coordinator(cluster, Some(coordinator), Duration::from_millis(360)).await.unwrap();
+        });
+    }
 }

@@ -20,8 +20,7 @@ pub struct ElectionConfig {
     pub suspicion_ms: u64,
     /// Tick interval of the core state machines, in milliseconds.
     pub tick_ms: u64,
-    /// Raft heartbeat interval, in milliseconds. It is also the heartbeat response timeout, so it must exceed the
-    /// round-trip time between nodes.
+    /// Raft heartbeat interval, in milliseconds.
     pub raft_heartbeat_ms: u64,
     /// Minimum Raft election timeout, in milliseconds.
     pub raft_election_min_ms: u64,

@@ -75,6 +75,8 @@ impl ClusterVersion {
     pub const ADDRESS_REPORTS: ClusterVersion = ClusterVersion(10);
     /// The first version whose heartbeats acknowledge those of the peers.
     pub const HEARTBEAT_ACKS: ClusterVersion = ClusterVersion(11);
+    /// The first version in which two followers exchange fewer heartbeats.
+    pub const SPARSE_HEARTBEATS: ClusterVersion = ClusterVersion(12);
 }
 
 impl Default for ClusterVersion {

@@ -2,6 +2,8 @@
 //!
 //! [`PeerWireFrame`] is public, so it cannot gain variants. Its first unused tag introduces a [`LaterFrame`] instead.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::protocol::codec::{self, CodecError};
@@ -26,6 +28,9 @@ pub enum LaterFrame {
     /// Replaces the other heartbeats from
     /// [`HEARTBEAT_ACKS`](crate::protocol::cluster_version::ClusterVersion::HEARTBEAT_ACKS).
     Heartbeat(Heartbeat, LoadReport, HeartbeatAcks),
+    /// A heartbeat between two followers, with the time within which the next one follows. Requires
+    /// [`SPARSE_HEARTBEATS`](crate::protocol::cluster_version::ClusterVersion::SPARSE_HEARTBEATS).
+    SparseHeartbeat(Heartbeat, LoadReport, HeartbeatAcks, Duration),
 }
 
 impl Serialize for ExtendedFrame {

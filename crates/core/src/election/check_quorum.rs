@@ -4,7 +4,7 @@
 //! electing a replacement, even though this coordinator cannot commit anything.
 //!
 //! Missing heartbeats reveal a cut inbound link, and missing acknowledgments of its own heartbeats a cut outbound link.
-//! Missing Raft acknowledgments take longer, but reveal every cause, such as a long round trip or a stalled disk. They
+//! Missing Raft acknowledgments take longer, but reveal other causes, such as a long round trip or a hung Raft task. They
 //! count only if another node could do better: when all links are congested, an election would not help.
 //!
 //! A muted leader retries now and then. It gets no acknowledgments otherwise, and a voter whose log lags may not even
@@ -109,7 +109,7 @@ impl Election {
             // A link has returned, and its outage explains whatever is still missing.
             _ if missing > was_missing => enter(LossStage::Waiting),
             LossStage::Waiting if missing < was_missing => enter(LossStage::Waiting),
-            // A follower acknowledges nothing during a sync.
+            // A follower acknowledges nothing while it syncs a vote, or any entry before release 0.6.0.
             LossStage::Waiting | LossStage::Retrying if missing == Missing::RaftAcks && self.is_paused() => {
                 enter(stage)
             }
@@ -134,9 +134,11 @@ impl Election {
     /// Delay between suspecting too many peers and muting.
     ///
     /// Suspecting a peer already takes one suspicion timeout, so the total is two suspicion timeouts or three round
-    /// trips, whichever is longer. On a high-latency link, retransmitting a lost packet takes that long.
+    /// trips, whichever is longer. On a high-latency link, retransmitting a lost packet takes that long. The sample
+    /// may come from a single slow follower, so it counts only as far as elections allow for it.
     fn quorum_loss_timeout(&self) -> Duration {
         let suspicion_timeout = self.settings.suspicion;
-        suspicion_timeout.max((3 * self.round_trip).saturating_sub(suspicion_timeout))
+        let round_trip = self.round_trip.min(self.settings.lease / RAFT_HEARTBEATS_PER_LEASE);
+        suspicion_timeout.max((3 * round_trip).saturating_sub(suspicion_timeout))
     }
 }

@@ -204,6 +204,20 @@ impl FailureDetector {
         peer.stalls.record_heartbeat(now, sent_unix_ms, self.settings.suspicion);
     }
 
+    /// Records that the node's latest heartbeat was a sparse one, and that the next follows within `interval`.
+    pub fn expect_sparse_heartbeat(&mut self, node: NodeId, interval: Duration) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.stalls.expect_sparse(interval);
+        }
+    }
+
+    /// Expects heartbeats at the full rate from `start`, because this node has lost the coordinator.
+    pub fn expect_full_rate(&mut self, start: MonotonicTime) {
+        for peer in self.peers.values_mut() {
+            peer.stalls.expect_full_rate(start.since(peer.last_heartbeat.unwrap_or(start)));
+        }
+    }
+
     /// Makes a coordinator subject to suspicion before its first heartbeat. It may be known only from another node's
     /// report, and have failed before this node started.
     pub fn expect_heartbeats(&mut self, now: MonotonicTime, coordinator: NodeId) {

@@ -22,19 +22,40 @@ pub(super) struct StallHistory {
     last_heartbeat: Option<(MonotonicTime, u64)>,
     /// When the timeout was last raised, and by how much.
     raised: Option<(MonotonicTime, Duration)>,
+    /// The interval that the last heartbeat announced. Zero at the full rate.
+    sparse_interval: Duration,
+    /// What that interval adds to the timeout.
+    sparse_allowance: Duration,
 }
 
 impl StallHistory {
     /// Returns the heartbeat timeout, which is at least `configured`.
     pub fn timeout(&self, now: MonotonicTime, configured: Duration) -> Duration {
+        self.sparse_allowance + self.full_rate_timeout(now, configured)
+    }
+
+    pub fn expect_sparse(&mut self, interval: Duration) {
+        self.sparse_interval = interval.min(MAX_TIMEOUT);
+        // TCP resends a lost heartbeat only after its timeout of 200 ms, or once the next one has arrived.
+        self.sparse_allowance = 2 * self.sparse_interval;
+    }
+
+    /// Expects the full rate from this long after the last heartbeat.
+    pub fn expect_full_rate(&mut self, delay: Duration) {
+        self.sparse_allowance = self.sparse_allowance.min(delay);
+    }
+
+    fn full_rate_timeout(&self, now: MonotonicTime, configured: Duration) -> Duration {
         let Some((raised_at, excess)) = self.raised else { return configured };
         configured + excess.mul_f64(DECAY_WINDOW.saturating_sub(now.since(raised_at)).div_duration_f64(DECAY_WINDOW))
     }
 
     pub fn record_heartbeat(&mut self, now: MonotonicTime, sent_unix_ms: u64, configured: Duration) {
+        let announced = std::mem::take(&mut self.sparse_interval);
+        self.sparse_allowance = Duration::ZERO;
         let Some((last_arrival, last_sent_unix_ms)) = self.last_heartbeat.replace((now, sent_unix_ms)) else { return };
-        let gap = now.since(last_arrival);
-        let sender_gap = Duration::from_millis(sent_unix_ms.abs_diff(last_sent_unix_ms));
+        let gap = now.since(last_arrival).saturating_sub(announced);
+        let sender_gap = Duration::from_millis(sent_unix_ms.abs_diff(last_sent_unix_ms)).saturating_sub(announced);
         let is_stall = gap > configured && gap <= MAX_TIMEOUT && sender_gap < gap / 2;
         let timeout = (gap * SAFETY_FACTOR).min(MAX_TIMEOUT);
         if is_stall && timeout > self.timeout(now, configured) {

@@ -123,6 +123,7 @@ impl NodeActor {
         self.components.cores.election.record_quorum_ack_age(raft.group().quorum_ack_age());
         let effects = self.components.cores.tick(now, sample);
         *self.components.shared.heartbeat_acks.lock() = self.components.cores.election.heartbeat_acks(now);
+        *self.components.shared.agreeing_peers.lock() = self.components.cores.agreeing_peers();
         *self.components.shared.quorum_round_trip.lock() = self.components.cores.election.quorum_round_trip();
         self.components.cores.on_load_report(now, self.components.shared.member, report);
         self.perform(effects, context);
@@ -264,6 +265,7 @@ pub(crate) struct DetailedHeartbeatReceived {
     pub heartbeat: HeartbeatReceived,
     pub report: Option<LoadReport>,
     pub acks: Option<HeartbeatAcks>,
+    pub sparse_interval: Option<Duration>,
 }
 
 /// A peer's heartbeat connection closed.
@@ -321,11 +323,14 @@ impl Handler<DetailedHeartbeatReceived> for NodeActor {
     type Result = ();
 
     fn handle(&mut self, message: DetailedHeartbeatReceived, context: &mut Self::Context) {
-        let DetailedHeartbeatReceived { heartbeat, report, acks } = message;
+        let DetailedHeartbeatReceived { heartbeat, report, acks, sparse_interval } = message;
         let (member, at) = (heartbeat.heartbeat.member, heartbeat.at);
         Handler::<HeartbeatReceived>::handle(self, heartbeat, context);
         if let Some(report) = report {
             self.components.cores.on_load_report(at, member, report);
+        }
+        if let Some(interval) = sparse_interval {
+            self.components.cores.on_sparse_interval(member, interval);
         }
         self.components.cores.election.record_acks(at, member, acks.as_ref());
     }

@@ -256,6 +256,18 @@ impl NodeCore {
         effects
     }
 
+    /// Handles the interval that a sparse heartbeat announces. Must be called after the heartbeat.
+    pub fn on_sparse_interval(&mut self, member: MemberId, interval: Duration) {
+        if !self.has_failed() && self.peers.is_current_incarnation(member) {
+            self.liveness.expect_sparse_heartbeat(member.node, interval);
+        }
+    }
+
+    /// Returns the peers that report the same coordinator as this node.
+    pub fn agreeing_peers(&self) -> BTreeSet<NodeId> {
+        self.election.coordinator().map(|coordinator| self.peers.followers_of(coordinator)).unwrap_or_default()
+    }
+
     /// Handles the load report that supplements a peer's heartbeat or this node's tick. Must be called after them.
     pub fn on_load_report(&mut self, now: MonotonicTime, member: MemberId, report: LoadReport) {
         if !self.has_failed() && self.peers.is_current_incarnation(member) {
@@ -377,6 +389,8 @@ impl NodeCore {
                 enqueue(node_lifecycle::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorLost) => {
+                // The other followers see that in this node's next heartbeat, if they have not lost it themselves.
+                self.liveness.expect_full_rate(now + self.election.quorum_round_trip().unwrap_or_default());
                 enqueue(node_lifecycle::NodeRecoveryInput::Coordinator(None).into());
             }
             NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Found { round, node, finding }) => {

@@ -14,7 +14,7 @@ use crate::jobs::LoadSample;
 use crate::panic_injection::panic_if_requested;
 use crate::services::Node;
 
-/// Sends a heartbeat to every peer once per `period`, until Raft stops.
+/// Sends a heartbeat once per `period` to the peers that need one, until Raft stops.
 pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Duration, workers: u32) {
     let raft = &node.ledger.raft;
     let views = raft.views();
@@ -44,17 +44,21 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
             last_log,
             coordinator: view.coordinator,
         };
-        if !filter.admit(&heartbeat) {
-            continue;
-        }
         // The cluster version never decreases, so the replicated state need not be locked again once it is reached.
-        if version < ClusterVersion::HEARTBEAT_ACKS {
+        if version < ClusterVersion::SPARSE_HEARTBEATS {
             version = raft.cluster_version();
+        }
+        let acks = node.shared.heartbeat_acks.lock().delayed_until(time::now());
+        let followers =
+            (version >= ClusterVersion::SPARSE_HEARTBEATS).then(|| node.shared.agreeing_peers.lock().clone());
+        let plan = filter.plan(&heartbeat, &acks, followers.unwrap_or_default());
+        if plan.is_empty() {
+            continue;
         }
         let (links, report) =
             (&node.membership.links, LoadReport { disk_headroom_bytes: Some(raft.disk_headroom()), ..report });
         if version >= ClusterVersion::HEARTBEAT_ACKS {
-            links.heartbeat_with_acks(heartbeat, report, node.shared.heartbeat_acks.lock().delayed_until(time::now()));
+            links.heartbeat_with_acks(heartbeat, report, acks, &plan);
         } else if version >= ClusterVersion::LOAD_REPORTS {
             links.heartbeat_with_load(heartbeat, report);
         } else {

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
@@ -50,7 +51,13 @@ impl InboundPeerHandler {
         log::warn!("node {}: overloaded, dropped {description}", self.node.shared.node());
     }
 
-    fn receive_heartbeat(&self, heartbeat: Heartbeat, report: Option<LoadReport>, acks: Option<HeartbeatAcks>) {
+    fn receive_heartbeat(
+        &self,
+        heartbeat: Heartbeat,
+        report: Option<LoadReport>,
+        acks: Option<HeartbeatAcks>,
+        sparse_interval: Option<Duration>,
+    ) {
         if self.other_host.is_some() && self.node.remote_members().contains(&heartbeat.member) {
             self.node.shared.reachability.reached_at.send_replace(self.other_host);
         }
@@ -59,7 +66,7 @@ impl InboundPeerHandler {
             self.node.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
         }
         let heartbeat = HeartbeatReceived { heartbeat, at: time::now() };
-        if self.node.actor.try_send(DetailedHeartbeatReceived { heartbeat, report, acks }).is_err() {
+        if self.node.actor.try_send(DetailedHeartbeatReceived { heartbeat, report, acks, sparse_interval }).is_err() {
             self.log_dropped("a heartbeat");
         }
     }
@@ -67,15 +74,19 @@ impl InboundPeerHandler {
 
 impl PeerMessageHandler for InboundPeerHandler {
     fn heartbeat(&self, heartbeat: Heartbeat) {
-        self.receive_heartbeat(heartbeat, None, None);
+        self.receive_heartbeat(heartbeat, None, None, None);
     }
 
     fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
-        self.receive_heartbeat(heartbeat, Some(report), None);
+        self.receive_heartbeat(heartbeat, Some(report), None, None);
     }
 
     fn heartbeat_with_acks(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks) {
-        self.receive_heartbeat(heartbeat, Some(report), Some(acks));
+        self.receive_heartbeat(heartbeat, Some(report), Some(acks), None);
+    }
+
+    fn sparse_heartbeat(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks, interval: Duration) {
+        self.receive_heartbeat(heartbeat, Some(report), Some(acks), Some(interval));
     }
 
     fn connected(&self, member: MemberId, source: IpAddr) {

@@ -10,13 +10,15 @@ use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::ledger::{CommandCaller, LedgerWriteCommand};
 use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
+use image_cloud_base::task::spawn;
 
 use super::RaftNode;
 use crate::raft::error::ProposeError;
 use crate::raft::forward_response::{AppliedWrite, ForwardError};
-use crate::raft::handle::REQUEST_TIMEOUT;
+use crate::raft::handle::{REQUEST_TIMEOUT, RaftGroup};
 use crate::raft::messages::{RaftRpcRequest, RaftRpcResponse};
 use crate::raft::network::{self, RaftRpcError};
+use crate::raft::types::Tokio;
 
 /// Commits a write locally if this node is the leader, and otherwise forwards it to the leader.
 pub(super) async fn write(node: &RaftNode, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
@@ -46,6 +48,15 @@ pub(super) async fn read_barrier(node: &RaftNode) -> Result<(), ProposeError> {
         // ReadIndex has no side effects, so the caller can retry on the next leader.
         _ => Err(ProposeError::NotLeader { leader: None }),
     }
+}
+
+/// Opens the connection for forwarded requests, so that the first one does not take three more round trips.
+pub(super) fn connect_to_leader(group: RaftGroup<Tokio>, leader: MemberId) {
+    spawn(async move {
+        let (lane, request) = (RaftConnectionKind::Write, RaftRpcRequest::Position);
+        // If this fails, the first request connects.
+        let _ = network::call(group.transport(), group.me(), leader, lane, request, REQUEST_TIMEOUT).await;
+    });
 }
 
 /// Sends a request to the leader. Aborts on a leader change, because the old leader may be unresponsive.

@@ -123,8 +123,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         }
     }
 
-    /// Promotes the learner `promote` to voter and removes the members in `remove` in a single joint consensus change,
-    /// during which a quorum requires majorities of both the old and the new voters. Leader only.
+    /// Promotes the learner `promote` to voter and removes the members in `remove` in a single change. If it affects
+    /// several voters, it passes through a joint configuration, which needs majorities of both the old and the new ones.
+    /// Leader only.
     pub async fn change_voters(
         &self,
         membership: &Membership,
@@ -202,6 +203,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             }
             ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
             | ClientWriteError::PreconditionFailed(_) => MembershipError::Changed,
+            // This leader has not committed an entry of its own term yet.
+            ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => {
+                MembershipError::NotLeader { leader: None }
+            }
             other => MembershipError::Unknown(other.to_string()),
         }
     }

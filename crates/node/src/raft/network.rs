@@ -402,9 +402,6 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         let delay = move || COMMIT_NOTIFY_DELAY.max(Duration::from_micros(latency_micros.load(Ordering::Relaxed) / 4));
         Box::pin(async move {
             if let Err(error) = self.check_can_append().await {
-                // openraft backs off only when it takes a request from the stream. It takes none here, so without this
-                // delay it would retry in a busy loop.
-                TypeConfig::<R>::sleep(UNREACHABLE_RETRY_DELAY).await;
                 return Err(self.to_rpc_error(error, RPCTypes::AppendEntries, RESPONSE_TIMEOUT));
             }
             stream_append_sequential(self, coalesce_commit_notifications::<R, S>(requests, delay), option).await

@@ -8,6 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
 use super::RaftError;
+use super::forward_to_leader::connect_to_leader;
 use super::handle::RaftGroup;
 use super::types::Tokio;
 
@@ -25,7 +26,7 @@ pub(super) async fn watch_metrics(
 ) {
     let mut metrics = group.raft().metrics();
     let mut server_metrics = group.raft().server_metrics();
-    let mut last_positions = None;
+    let (mut last_positions, mut last_leader) = (None, None);
     loop {
         let running_state = metrics.borrow_watched().running_state.clone();
         // Publish the membership before the view, so that a new voter is reachable by the time it appears. Rebuild it
@@ -39,6 +40,12 @@ pub(super) async fn watch_metrics(
                 *old = membership;
                 changed
             });
+        }
+        let leader = server_metrics.borrow_watched().current_leader;
+        if std::mem::replace(&mut last_leader, leader) != leader
+            && let Some(leader) = leader.filter(|leader| *leader != group.me())
+        {
+            connect_to_leader(group.clone(), leader);
         }
         let view = group.view();
         views.send_if_modified(|old| {

@@ -403,7 +403,7 @@ impl LedgerService {
         let retry = format!("retry it with {} {request_id}", route::REQUEST_ID);
         let detail = match self.slow_network() {
             Some((cause, remedy)) => {
-                format!("the write may or may not be applied ({cause}); hint: {remedy}; then {retry}")
+                format!("the write may or may not be applied ({reason}; {cause}); hint: {remedy}; then {retry}")
             }
             None => format!("the write may or may not be applied ({reason}); hint: {retry}"),
         };
@@ -471,11 +471,16 @@ impl LedgerService {
 
 /// Corrects the error of a read that a quorum has not confirmed in time. Reads do not queue, so less load would not help.
 fn explain_stalled_read(problem: ProblemDetails) -> ProblemDetails {
-    if problem.detail != STALLED_DETAIL {
+    if problem.code != ProblemCode::Overloaded || problem.detail == OVERLOADED_DETAIL {
         return problem;
     }
-    let detail = "no quorum has confirmed the read in time, because replication is stalled; hint: run `client status` \
-                  to look for a slow disk, a slow link or a hung node";
+    let detail = match problem.detail.as_str() {
+        STALLED_DETAIL => {
+            "no quorum has confirmed the read in time, because replication is stalled; hint: run `client status` to \
+             look for a slow disk, a slow link or a hung node"
+        }
+        slow_network => slow_network,
+    };
     ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(OVERLOAD_RETRY_AFTER_MS)
 }
 

@@ -51,6 +51,8 @@ pub struct SharedNodeState {
     last_heartbeats: Mutex<BTreeMap<MemberId, MonotonicTime>>,
     /// The acknowledgments for this node's next heartbeat.
     pub(crate) heartbeat_acks: Mutex<HeartbeatAcks>,
+    /// The peers that report this node's coordinator, as of the actor's last tick.
+    pub(crate) agreeing_peers: Mutex<BTreeSet<NodeId>>,
     /// The time in which a majority acknowledges this node's heartbeats, as of the actor's last tick.
     pub(crate) quorum_round_trip: Mutex<Option<Duration>>,
     pub(crate) reachability: Reachability,
@@ -86,6 +88,7 @@ impl SharedNodeState {
             leaderless_since,
             last_heartbeats: Mutex::default(),
             heartbeat_acks: Mutex::default(),
+            agreeing_peers: Mutex::default(),
             quorum_round_trip: Mutex::default(),
             reachability: Reachability::default(),
             is_syncing: AtomicBool::new(false),

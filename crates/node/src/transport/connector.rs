@@ -155,7 +155,7 @@ impl PeerConnector {
 
     /// Waits for the turn of a connection that is opened ahead of use. Hold the result during the attempt.
     pub async fn wait_for_turn(&self, gate: &FailureGate) -> Option<OwnedSemaphorePermit> {
-        // A peer that is down or hung would keep a permit from the others, so the heartbeat connection takes none.
+        // A peer that is down would keep a permit from the others, so the heartbeat connection takes none.
         let follows_heartbeat = self.purpose != PeerTrafficClass::Heartbeat;
         tokio::time::sleep(self.next_attempt.since(time::now())).await;
         self.availability.wait_until_dialable(follows_heartbeat).await;
@@ -175,6 +175,7 @@ impl PeerConnector {
     /// Makes a single connection attempt.
     pub async fn connect(&mut self) -> Result<OutboundPeerConnection, DialError> {
         let PeerDialContext { local_id, ref registry, .. } = self.dialer;
+        let started_at = time::now();
         let (address, result) = loop {
             let address = self.addresses.current();
             tokio::select! {
@@ -208,7 +209,11 @@ impl PeerConnector {
                 }
             }
             Err(error @ (DialError::Refused { .. } | DialError::Silent { .. })) => {
-                self.availability.record_failure(&self.dialer.limits, matches!(error, DialError::Silent { .. }));
+                self.availability.record_failure(
+                    &self.dialer.limits,
+                    started_at,
+                    matches!(error, DialError::Silent { .. }),
+                );
                 self.log_failure(error);
             }
             Err(error) => {

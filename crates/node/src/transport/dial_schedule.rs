@@ -57,18 +57,24 @@ pub(crate) struct PeerAvailability(watch::Sender<Availability>);
 struct Availability {
     failures: u32,
     down_until: MonotonicTime,
+    reset_at: MonotonicTime,
     has_heartbeat_connection: bool,
 }
 
 impl PeerAvailability {
     /// Records that a connection to or from the peer was opened, or that the peer has another address.
     pub fn reset_backoff(&self) {
-        self.0.send_modify(|state| (state.failures, state.down_until) = Default::default());
+        self.0.send_modify(|state| {
+            *state = Availability { failures: 0, down_until: MonotonicTime::default(), reset_at: time::now(), ..*state }
+        });
     }
 
     /// Records that the peer refused a connection or timed out. A timeout may mean overload, so it starts the longest
-    /// backoff.
-    pub fn record_failure(&self, limits: &DialLimits, is_timeout: bool) {
+    /// backoff. An attempt from before the peer last appeared proves nothing.
+    pub fn record_failure(&self, limits: &DialLimits, started_at: MonotonicTime, is_timeout: bool) {
+        if started_at < self.0.borrow().reset_at {
+            return;
+        }
         self.0.send_modify(|state| {
             state.down_until = time::now() + limits.backoff(if is_timeout { u32::MAX } else { state.failures });
             state.failures = state.failures.saturating_add(1);
@@ -98,5 +104,21 @@ impl PeerAvailability {
                 () = tokio::time::sleep(backoff), if !is_awaited => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_that_connects_ends_the_backoff_of_earlier_attempts() {
+        let (limits, peer, started_at) = (DialLimits::new(300), PeerAvailability::default(), MonotonicTime::default());
+        peer.record_failure(&limits, started_at, true);
+        assert!(peer.is_backing_off());
+        while time::now() == started_at {}
+        peer.reset_backoff();
+        peer.record_failure(&limits, started_at, true);
+        assert!(!peer.is_backing_off());
     }
 }

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::extended_frame::ExtendedFrame;
 use image_cloud_base::protocol::peer_frame::PeerWireFrame;
 use tokio::sync::watch;
 
@@ -14,16 +14,12 @@ use crate::transport::connector::PeerConnector;
 use crate::transport::dial::OutboundPeerConnection;
 use crate::transport::failure_gate::FailureGate;
 use crate::transport::faults::FaultInjector;
-use crate::transport::framing::{encode_frame, write_with_timeout};
+use crate::transport::framing::write_with_timeout;
 
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Runs until the sender of `latest` is dropped.
-pub(crate) async fn run(
-    mut connector: PeerConnector,
-    gate: FailureGate,
-    mut latest: watch::Receiver<Option<ExtendedFrame>>,
-) {
+/// Runs until the sender of `latest`, the encoded frame, is dropped.
+pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut latest: watch::Receiver<Option<Bytes>>) {
     while latest.has_changed().is_ok() {
         connector.wait_for_turn(&gate).await;
         if let Ok(connection) = connector.connect().await {
@@ -42,7 +38,7 @@ async fn send_heartbeats(
     connection: OutboundPeerConnection,
     gate: &FailureGate,
     mut injector: FaultInjector,
-    latest: &mut watch::Receiver<Option<ExtendedFrame>>,
+    latest: &mut watch::Receiver<Option<Bytes>>,
 ) {
     let OutboundPeerConnection { mut reader, mut writer, .. } = connection;
     latest.mark_changed();
@@ -54,8 +50,7 @@ async fn send_heartbeats(
                 }
                 let heartbeat = latest.borrow_and_update().clone();
                 let Some(heartbeat) = heartbeat.filter(|_| !gate.is_closed()) else { continue };
-                let Ok(frame) = encode_frame(&heartbeat) else { continue };
-                injector.submit_once(frame)
+                injector.submit_once(heartbeat.into())
             }
             delayed = injector.next_delayed() => Some(delayed).filter(|_| !gate.is_closed()),
             // The peer never writes to this connection, so close it on any input or EOF.

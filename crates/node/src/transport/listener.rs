@@ -67,6 +67,11 @@ pub trait PeerMessageHandler: Send + Sync + 'static {
         self.heartbeat_with_load(heartbeat, report);
     }
 
+    /// Handles a heartbeat after which the sender may pause for `interval`. By default, the interval is ignored.
+    fn sparse_heartbeat(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks, _interval: Duration) {
+        self.heartbeat_with_acks(heartbeat, report, acks);
+    }
+
     /// Called when `member` has opened a connection from `source`.
     fn connected(&self, _member: MemberId, _source: IpAddr) {}
 
@@ -441,6 +446,10 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             ExtendedFrame::Released(frame) => frame,
             ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat, report, acks)) => {
                 self.handler.heartbeat_with_acks(verified(heartbeat)?, report, acks);
+                return Ok(None);
+            }
+            ExtendedFrame::Later(LaterFrame::SparseHeartbeat(heartbeat, report, acks, interval)) => {
+                self.handler.sparse_heartbeat(verified(heartbeat)?, report, acks, interval);
                 return Ok(None);
             }
         };

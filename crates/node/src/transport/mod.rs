@@ -25,12 +25,14 @@ mod rpc;
 mod tests;
 mod watchdog;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -59,6 +61,7 @@ use image_cloud_base::protocol::status::StaleData;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::failure_detector::PortProbeOutcome;
+use image_cloud_core::heartbeat_filter::{HeartbeatPlan, HeartbeatRate};
 use image_cloud_core::membership::Membership;
 use image_cloud_core::network_faults::MessageFaultVerdict;
 
@@ -112,7 +115,6 @@ struct PeerPoolState {
     faults: NetworkFaults,
     dialer: PeerDialContext,
     configured_addresses: BTreeMap<NodeId, HostAndPort>,
-    heartbeat: watch::Sender<Option<ExtendedFrame>>,
     /// While muted, the time of muting or of the last heartbeat, whichever is later.
     muted_since: Mutex<Option<MonotonicTime>>,
     peers: RwLock<PeerConnectionTable>,
@@ -134,6 +136,8 @@ type PeerIncarnationKey = (NodeId, Option<Incarnation>);
 #[derive(Debug)]
 struct PeerConnections {
     peer: PeerEndpoint,
+    /// The latest heartbeat frame for this peer.
+    heartbeat: watch::Sender<Option<Bytes>>,
     queues: BTreeMap<PeerTrafficClass, mpsc::Sender<OutgoingFrame>>,
     /// The heartbeat, watchdog and locator tasks. The other tasks exit when their queue closes.
     _tasks: JoinSet<()>,
@@ -150,12 +154,8 @@ impl PeerPoolState {
             availability: Arc::default(),
         };
         let connector = |purpose| PeerConnector::new(&self.dialer, &peer, purpose, self.faults.clone());
-        let mut tasks = JoinSet::new();
-        tasks.spawn(heartbeat::run(
-            connector(PeerTrafficClass::Heartbeat),
-            self.gate.clone(),
-            self.heartbeat.subscribe(),
-        ));
+        let (mut tasks, heartbeat) = (JoinSet::new(), watch::Sender::new(None));
+        tasks.spawn(heartbeat::run(connector(PeerTrafficClass::Heartbeat), self.gate.clone(), heartbeat.subscribe()));
         let (watchdog, addresses, timeout) =
             (peer.watchdog.clone(), peer.addresses.clone(), self.dialer.connect_timeout);
         tasks.spawn(async move { watchdog.run(timeout, || probe_host(addresses.current(), timeout)).await });
@@ -170,7 +170,7 @@ impl PeerPoolState {
             spawn(rpc::run(connector(purpose), self.gate.clone(), receiver));
             queues.insert(purpose, sender);
         }
-        PeerConnections { peer, queues, _tasks: tasks }
+        PeerConnections { peer, heartbeat, queues, _tasks: tasks }
     }
 
     fn peers(&self) -> RwLockReadGuard<'_, PeerConnectionTable> {
@@ -186,11 +186,10 @@ impl PeerPool {
         let (registry, search_hosts) = (PeerRegistry::new(local_id), Arc::default());
         let limits = Arc::new(DialLimits::new(config.peers.len()));
         let dialer = PeerDialContext { local_id, connect_timeout, tls, log_status, registry, search_hosts, limits };
-        let (heartbeat, next_id) = (watch::Sender::new(None), AtomicU64::new(1));
+        let next_id = AtomicU64::new(1);
         let (muted_since, peers) = (Mutex::default(), RwLock::default());
         let configured_addresses = config.peers.clone();
-        let shared =
-            PeerPoolState { gate, faults, dialer, configured_addresses, heartbeat, muted_since, peers, next_id };
+        let shared = PeerPoolState { gate, faults, dialer, configured_addresses, muted_since, peers, next_id };
         let keys = config.peers.keys().map(|node| (*node, (*node, None)));
         let connections =
             config.peers.iter().map(|(node, address)| ((*node, None), shared.connect(*node, None, address)));
@@ -329,12 +328,32 @@ impl PeerPool {
         self.broadcast_heartbeat(ExtendedFrame::Released(PeerWireFrame::HeartbeatWithLoad(heartbeat, report)));
     }
 
-    /// Like [`PeerPool::heartbeat_with_load`], with acknowledgments. Requires [`ClusterVersion::HEARTBEAT_ACKS`].
-    pub(crate) fn heartbeat_with_acks(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks) {
-        self.broadcast_heartbeat(ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat, report, acks)));
+    /// Like [`PeerPool::heartbeat_with_load`], with acknowledgments, and only to the peers in `plan`. Requires
+    /// [`ClusterVersion::HEARTBEAT_ACKS`].
+    pub(crate) fn heartbeat_with_acks(
+        &self,
+        heartbeat: Heartbeat,
+        report: LoadReport,
+        acks: HeartbeatAcks,
+        plan: &HeartbeatPlan,
+    ) {
+        let encode = |frame| encode_heartbeat(&ExtendedFrame::Later(frame));
+        let full = LazyCell::new(|| encode(LaterFrame::Heartbeat(heartbeat.clone(), report, acks.clone())));
+        let sparse = LazyCell::new(|| {
+            encode(LaterFrame::SparseHeartbeat(heartbeat.clone(), report, acks.clone(), plan.sparse_interval))
+        });
+        self.send_heartbeats(|peer| match plan.rate(peer)? {
+            HeartbeatRate::Full => full.clone(),
+            HeartbeatRate::Sparse => sparse.clone(),
+        });
     }
 
     fn broadcast_heartbeat(&self, heartbeat: ExtendedFrame) {
+        let frame = encode_heartbeat(&heartbeat);
+        self.send_heartbeats(|_| frame.clone());
+    }
+
+    fn send_heartbeats(&self, frame_for: impl Fn(NodeId) -> Option<Bytes>) {
         if let Some(since) = &mut *self.lock_muted_since() {
             let now = time::now();
             if now.since(*since) < MUTED_HEARTBEAT_INTERVAL {
@@ -342,7 +361,11 @@ impl PeerPool {
             }
             *since = now;
         }
-        self.shared.heartbeat.send_replace(Some(heartbeat));
+        for entry in self.shared.peers().connections.values() {
+            if let Some(frame) = frame_for(entry.peer.node) {
+                entry.heartbeat.send_replace(Some(frame));
+            }
+        }
     }
 
     /// Mutes or unmutes heartbeats. A muted node sends about one per second. A leader without a quorum mutes itself so
@@ -522,6 +545,10 @@ impl PeerPool {
         let queue = entry.queues.get(&purpose).ok_or(RpcError::UnknownNode)?;
         queue.try_send(outgoing).map_err(|_| RpcError::Busy)
     }
+}
+
+fn encode_heartbeat(heartbeat: &ExtendedFrame) -> Option<Bytes> {
+    framing::encode_frame(heartbeat).ok().map(Bytes::from)
 }
 
 /// The destination of a message.

@@ -53,6 +53,15 @@ impl SimCluster {
         SimRuntime::spawn(self.clone().change_members(index, false));
     }
 
+    /// Makes the leader remove several voters at once, in the background. This takes a joint configuration, as any
+    /// change by a leader before release 0.6.0 does.
+    pub(crate) fn remove_jointly(&self, indexes: &[usize]) {
+        let leaves = indexes.iter().map(|index| self.world.member(*index)).collect();
+        if let Some((group, _)) = self.world.leader().and_then(|(leader, _)| self.world.running_group(leader)) {
+            SimRuntime::spawn(async move { group.change_voters(&group.membership(), None, &leaves).await });
+        }
+    }
+
     async fn change_members(self, index: usize, is_addition: bool) -> Option<()> {
         let (world, joining) = (&self.world, self.world.member(index));
         for _ in 0..2 {

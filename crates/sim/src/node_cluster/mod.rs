@@ -17,7 +17,7 @@ use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{BootstrapMode, ElectionSettings};
-use image_cloud_core::heartbeat_filter::HeartbeatFilter;
+use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatRate};
 use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
 use image_cloud_node::actor::executor;
 use image_cloud_node::actor::node_core::{
@@ -363,19 +363,23 @@ impl SimCluster {
             last_log: core.raft.last_log,
             coordinator: core.election.coordinator(),
         });
-        let heartbeat = heartbeat.filter(|heartbeat| filter.admit(heartbeat));
         let Some((heartbeat, (group, _))) = heartbeat.zip(self.world.running_group(index)) else { return };
         let version = self.version.max(group.machine().applied().state.cluster_version());
-        let acks = self
-            .inspect(index, |core| core.election.heartbeat_acks(now()))
-            .filter(|_| version >= ClusterVersion::HEARTBEAT_ACKS);
+        let peer_state = |core: &NodeCore| (core.election.heartbeat_acks(now()), core.agreeing_peers());
+        let Some((acks, mut followers)) = self.inspect(index, peer_state) else { return };
+        followers.retain(|_| version >= ClusterVersion::SPARSE_HEARTBEATS);
+        let plan = filter.plan(&heartbeat, &acks, followers);
+        let acks = Some(acks).filter(|_| version >= ClusterVersion::HEARTBEAT_ACKS);
         for to in self.world.slots().filter(|to| *to != index) {
+            let Some(rate) = plan.rate(self.world.member(to).node) else { continue };
             let (cluster, heartbeat, acks) = (self.clone(), heartbeat.clone(), acks.clone());
+            let sparse_interval = (rate == HeartbeatRate::Sparse).then_some(plan.sparse_interval);
             SimRuntime::spawn(async move {
                 let body = SimMessageBody::Heartbeat(Box::new(heartbeat.clone()));
                 if cluster.deliver(member, to, PeerTrafficClass::Heartbeat, body).await {
                     cluster.drive(to, |core| {
                         let effects = core.on_heartbeat(now(), heartbeat);
+                        sparse_interval.into_iter().for_each(|interval| core.on_sparse_interval(member, interval));
                         core.election.record_acks(now(), member, acks.as_ref());
                         effects
                     });

@@ -119,6 +119,7 @@ impl ScriptedNodes {
                 cluster.add(parse_node(node)).await;
             }
             ["remove", node] => cluster.remove(parse_node(node)),
+            ["remove", first, second] => cluster.remove_jointly(&[parse_node(first), parse_node(second)]),
             [action @ ("pause" | "resume"), node] => cluster.set_paused(parse_node(node), action == "pause"),
             ["recover", node] => cluster.send_input(parse_node(node), FailureInjectorInput::End),
             ["fail", node, time] => {

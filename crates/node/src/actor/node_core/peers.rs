@@ -9,7 +9,7 @@ use std::time::Duration;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::status::{NodeState, PeerStatus};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, PeerStatus};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::membership::Membership;
 
@@ -72,6 +72,13 @@ impl KnownPeers {
     pub fn active(&self, now: MonotonicTime) -> BTreeSet<NodeId> {
         let active = self.fresh_heartbeats(now).filter(|heartbeat| heartbeat.state == NodeState::Active);
         active.map(|heartbeat| heartbeat.member.node).collect()
+    }
+
+    /// Returns the peers whose latest heartbeat named this coordinator.
+    pub(super) fn followers_of(&self, coordinator: ElectedCoordinator) -> BTreeSet<NodeId> {
+        let heartbeats = self.heartbeats.values().map(|(heartbeat, _)| heartbeat);
+        let following = heartbeats.filter(|heartbeat| heartbeat.coordinator == Some(coordinator));
+        following.map(|heartbeat| heartbeat.member.node).collect()
     }
 
     /// Returns the time since each member's last heartbeat.

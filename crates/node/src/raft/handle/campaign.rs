@@ -78,6 +78,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
                 if expected.leader_id() == actual.leader_id() =>
             {
+                if actual.leader_id().voted_for != self.me {
+                    return self.campaign_with_pre_vote().await;
+                }
                 let started = with_timeout::<R, _>(self.raft.trigger().elect(false)).await?;
                 started.map_err(|fatal| self.to_raft_error(&fatal).into())
             }
@@ -92,7 +95,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// a vote, so on a slow disk each repeated pre-vote would start a new term and discard the votes for the previous
     /// one.
     async fn campaign_with_pre_vote(&self) -> Result<(), ElectionCampaignError> {
-        // openraft gives a vote request three quarters of the shortest election timeout.
+        // Votes count however late they are, but a split vote must be retried within the nominee's timeout.
         let vote_timeout = Duration::from_millis(self.raft.config().election_timeout_min) * 3 / 4;
         let awaits_votes = self.raft.with_raft_state(move |state| {
             state.server_state == ServerState::Candidate

@@ -66,7 +66,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         result
     }
 
-    /// openraft rejects writes unless a quorum has acknowledged a message sent within the lease. On slow links or disks
+    /// openraft rejects writes unless a quorum has acknowledged a message sent within the lease. On slow links
     /// that holds only just after an acknowledgment, so the write waits for one. The heartbeat in flight may be too old,
     /// which makes the wait up to two round trips long.
     async fn propose_with(
@@ -74,7 +74,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         command: RaftCommand,
         before_attempt: impl Fn() + Sync,
     ) -> Result<AppliedCommand, ProposeError> {
-        let lease_deadline = TypeConfig::<R>::now() + 2 * self.lease();
+        // This leaves time to commit, or to report that nothing was appended.
+        let lease_deadline = TypeConfig::<R>::now() + (2 * self.lease()).min(REQUEST_TIMEOUT / 2);
         let write = async {
             loop {
                 before_attempt();
