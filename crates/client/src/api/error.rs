@@ -97,6 +97,11 @@ impl NodeRequestError {
         matches!(self, NodeRequestError::Refused(_) | NodeRequestError::Certificate(_))
     }
 
+    /// Returns the message without a claim that the request was not applied. A node vouches only for its own attempt.
+    pub(crate) fn without_outcome(&self) -> String {
+        self.to_string().replace("; the request was not applied", "").replace(", so the request was not applied", "")
+    }
+
     /// Returns the retry delay that the node requested.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
@@ -218,7 +223,7 @@ impl ClientError {
             ClientError::Exchange { address, source }
                 if source.is_retryable() && source.problem_code() != Some(ProblemCode::OutcomeUnknown) =>
             {
-                (address, source.to_string())
+                (address, source.without_outcome())
             }
             ClientError::NobodyAnswers { addresses, .. } => (addresses, "no node responded".to_owned()),
             other => return other,
@@ -227,9 +232,6 @@ impl ClientError {
             Some((cause, hint)) => (cause, format!("{hint}; then ")),
             None => (cause.as_str(), String::new()),
         };
-        // A node vouches only for its own attempt.
-        let cause =
-            cause.trim_end_matches("the request was not applied").trim_end_matches(", so ").trim_end_matches("; ");
         let detail =
             format!("{cause}, but the request may still have been applied; hint: {remedy}retry with {retry_ids}");
         let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)));

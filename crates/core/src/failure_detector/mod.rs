@@ -324,6 +324,9 @@ impl FailureDetector {
                 effects.push(self.probe(node, self.settings.probe_gap));
             }
             PortProbeOutcome::Connected | PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => {
+                if outcome == PortProbeOutcome::Connected {
+                    peer.record_open_port(now);
+                }
                 self.report_alive(now, node, effects);
             }
         }
@@ -344,7 +347,13 @@ impl FailureDetector {
                 effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Gone });
             }
             Some(peer) => {
-                if peer.request_verdict(now, round, attempts) {
+                if !peer.request_verdict(now, round, attempts) {
+                    return;
+                }
+                // On a busy computer, many nodes suspect the coordinator in turn, and each asks all the others.
+                if peer.has_recent_probe(now, self.settings.lease) {
+                    self.report_alive(now, node, effects);
+                } else {
                     effects.push(self.probe(node, Duration::ZERO));
                 }
             }

@@ -23,6 +23,8 @@ pub(super) struct PeerLivenessState {
     pub suspicion: Option<ElectionCause>,
     pub probe_series: Option<PortProbeSeries>,
     connection: PeerConnectionState,
+    /// When a probe last connected, unless the heartbeat connection has closed since.
+    probed_at: Option<MonotonicTime>,
     /// Rounds waiting for a verdict on this peer, with their request times. Only each initiator's latest round is kept.
     pending_rounds: BTreeMap<NodeId, (ElectionRoundId, MonotonicTime)>,
 }
@@ -60,8 +62,19 @@ impl PeerLivenessState {
 
     /// Records that the connection closed and starts a new probe series, replacing any in progress.
     pub fn record_close(&mut self, attempts: u32) {
-        self.connection = PeerConnectionState::Closed;
+        (self.connection, self.probed_at) = (PeerConnectionState::Closed, None);
         self.probe_series = Some(PortProbeSeries { attempts_left: attempts, activity: PeerActivityDuringProbe::Idle });
+    }
+
+    /// Records that the last probe of a series has connected.
+    pub fn record_open_port(&mut self, now: MonotonicTime) {
+        let is_connected = self.last_heartbeat.is_some() && self.connection == PeerConnectionState::Open;
+        self.probed_at = is_connected.then_some(now);
+    }
+
+    /// Whether another probe would tell nothing new: the port cannot close without the heartbeat connection.
+    pub fn has_recent_probe(&self, now: MonotonicTime, ttl: Duration) -> bool {
+        self.probed_at.is_some_and(|probed_at| now.since(probed_at) < ttl)
     }
 
     /// Registers a round as waiting for a verdict. Returns whether a probe must be sent.

@@ -338,3 +338,18 @@ fn raised_timeout_applies_to_verdicts_but_not_to_refused_connections() {
     let refusal = detector.step(ms(440), probe_result(PortProbeOutcome::Refused));
     assert_eq!(refusal, [suspected(ElectionCause::ConnectionRefused)]);
 }
+
+#[test]
+fn rounds_share_a_probe_until_the_connection_closes() {
+    let mut detector = detector_with_live_peer();
+    let ask = |number| FailureDetectorInput::Asked { round: round(number), node: NODE_1 };
+    assert_eq!(detector.step(ms(1), ask(1)), [probe(0)]);
+    let connected = probe_result(PortProbeOutcome::Connected);
+    assert_eq!(detector.step(ms(2), connected), [verdict_effect(1, ProbeVerdict::Alive)]);
+    assert_eq!(detector.step(ms(3), ask(2)), [verdict_effect(2, ProbeVerdict::Alive)]);
+
+    assert_eq!(detector.step(ms(4), FailureDetectorInput::Closed { node: NODE_1 }), [probe(0)]);
+    assert_eq!(detector.step(ms(5), ask(3)), []);
+    let refused = detector.step(ms(6), probe_result(PortProbeOutcome::Refused));
+    assert_eq!(refused, [suspected(ElectionCause::ConnectionRefused), verdict_effect(3, ProbeVerdict::Gone)]);
+}

@@ -55,7 +55,8 @@ impl NodeNetworkStack {
         let transport_config = TransportConfig {
             me: member,
             peers: peer_addresses,
-            connect_timeout: CONNECT_TIMEOUT,
+            // Timeouts that were raised for a slow network make this three of its round trips.
+            connect_timeout: CONNECT_TIMEOUT.max(Duration::from_millis(config.election.raft_election_max_ms) / 4),
             tls: tls.clone(),
             logs: weak_raft.clone(),
         };

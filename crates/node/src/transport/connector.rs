@@ -28,6 +28,9 @@ use crate::transport::watchdog::PeerWatchdog;
 /// evicts the other's, and they would otherwise reconnect in a tight loop.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
+/// The first delay after a rejection, which doubles. A peer rejects a new member only until it has synced one entry.
+const MIN_REJECTION_DELAY: Duration = Duration::from_millis(20);
+
 /// Opens and reopens the connection to one peer for one purpose.
 #[derive(Debug)]
 pub(crate) struct PeerConnector {
@@ -209,15 +212,12 @@ impl PeerConnector {
                 }
             }
             Err(error @ (DialError::Refused { .. } | DialError::Silent { .. })) => {
-                self.availability.record_failure(
-                    &self.dialer.limits,
-                    started_at,
-                    matches!(error, DialError::Silent { .. }),
-                );
+                self.availability.record_failure(started_at, self.dialer.limits.backoff());
                 self.log_failure(error);
             }
             Err(error) => {
-                self.next_attempt = time::now() + self.dialer.limits.backoff(self.failures);
+                self.next_attempt =
+                    time::now() + self.dialer.limits.backoff().min(MIN_REJECTION_DELAY * (1 << self.failures.min(8)));
                 self.failures = self.failures.saturating_add(1);
                 self.log_failure(error);
             }

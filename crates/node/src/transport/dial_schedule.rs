@@ -13,12 +13,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 /// Concurrent handshakes for connections that are not needed yet. This is all of them in a cluster of three.
 const MAX_EAGER_HANDSHAKES: usize = 8;
 
-/// The longest backoff, per peer of this node. Failed attempts then total ten per second, in a cluster of any size.
-const MAX_BACKOFF_PER_PEER: Duration = Duration::from_millis(100);
-
-/// The first backoff is this fraction of the longest: 20 ms in a cluster of three, about the time that a node needs to
-/// start listening.
-const FIRST_BACKOFF_DIVISOR: u32 = 10;
+/// The backoff after a failed attempt, per peer of this node. Failed attempts then total ten per second, in a cluster of
+/// any size.
+const BACKOFF_PER_PEER: Duration = Duration::from_millis(100);
 
 /// The limits that all of a node's outbound connections share.
 #[derive(Debug)]
@@ -37,10 +34,9 @@ impl DialLimits {
         self.peer_count.store(count as u32, Ordering::Relaxed);
     }
 
-    /// Returns the delay after this many earlier failures in a row.
-    pub fn backoff(&self, failures: u32) -> Duration {
-        let longest = MAX_BACKOFF_PER_PEER * self.peer_count.load(Ordering::Relaxed).max(2);
-        longest.min((longest / FIRST_BACKOFF_DIVISOR).saturating_mul(2_u32.saturating_pow(failures)))
+    /// Returns the delay after a failed attempt.
+    pub fn backoff(&self) -> Duration {
+        BACKOFF_PER_PEER * self.peer_count.load(Ordering::Relaxed).max(1)
     }
 
     /// Waits until another eager handshake may start.
@@ -55,7 +51,6 @@ pub(crate) struct PeerAvailability(watch::Sender<Availability>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Availability {
-    failures: u32,
     down_until: MonotonicTime,
     reset_at: MonotonicTime,
     has_heartbeat_connection: bool,
@@ -64,21 +59,14 @@ struct Availability {
 impl PeerAvailability {
     /// Records that a connection to or from the peer was opened, or that the peer has another address.
     pub fn reset_backoff(&self) {
-        self.0.send_modify(|state| {
-            *state = Availability { failures: 0, down_until: MonotonicTime::default(), reset_at: time::now(), ..*state }
-        });
+        self.0.send_modify(|state| (state.down_until, state.reset_at) = (MonotonicTime::default(), time::now()));
     }
 
-    /// Records that the peer refused a connection or timed out. A timeout may mean overload, so it starts the longest
-    /// backoff. An attempt from before the peer last appeared proves nothing.
-    pub fn record_failure(&self, limits: &DialLimits, started_at: MonotonicTime, is_timeout: bool) {
-        if started_at < self.0.borrow().reset_at {
-            return;
+    /// Records that the peer refused a connection or timed out. An attempt from before it last appeared proves nothing.
+    pub fn record_failure(&self, started_at: MonotonicTime, backoff: Duration) {
+        if started_at >= self.0.borrow().reset_at {
+            self.0.send_modify(|state| state.down_until = time::now() + backoff);
         }
-        self.0.send_modify(|state| {
-            state.down_until = time::now() + limits.backoff(if is_timeout { u32::MAX } else { state.failures });
-            state.failures = state.failures.saturating_add(1);
-        });
     }
 
     pub fn set_heartbeat_connection(&self, is_open: bool) {
@@ -113,12 +101,13 @@ mod tests {
 
     #[test]
     fn peer_that_connects_ends_the_backoff_of_earlier_attempts() {
-        let (limits, peer, started_at) = (DialLimits::new(300), PeerAvailability::default(), MonotonicTime::default());
-        peer.record_failure(&limits, started_at, true);
+        let (backoff, peer, started_at) =
+            (Duration::from_mins(1), PeerAvailability::default(), MonotonicTime::default());
+        peer.record_failure(started_at, backoff);
         assert!(peer.is_backing_off());
         while time::now() == started_at {}
         peer.reset_backoff();
-        peer.record_failure(&limits, started_at, true);
+        peer.record_failure(started_at, backoff);
         assert!(!peer.is_backing_off());
     }
 }

@@ -67,7 +67,7 @@ async fn try_address(dialer: &PeerDialContext, peer: &PeerEndpoint, address: Hos
     let (incarnation, level) = (peer.incarnation.get().copied(), dialer.log_status.level());
     let target = DialTarget { node: peer.node, incarnation, address: address.clone(), level };
     let is_local = address.to_socket_addr().is_some_and(|address| is_own_network_address(address.ip()));
-    match dialer.connect(target, PeerTrafficClass::Admission, DialTimeouts::within(dialer.connect_timeout)).await {
+    match dialer.connect(target, PeerTrafficClass::Admission, DialTimeouts::patient(dialer.connect_timeout)).await {
         // A peer would move to one of its other addresses, although reaching it from the same computer proves nothing.
         Ok(connection) if is_local && connection.introduction.place.peer != address => Err(()),
         Ok(_) => Ok(address),

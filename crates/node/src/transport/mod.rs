@@ -311,8 +311,11 @@ impl PeerPool {
     /// Whether `member` responds to a handshake at `address`. It may be this node itself, or a copy of it.
     pub(crate) async fn is_at(&self, member: MemberId, address: &HostAndPort) -> bool {
         let PeerDialContext { log_status, connect_timeout, .. } = &self.shared.dialer;
-        match self.identify(member.node, address.clone(), log_status.level(), *connect_timeout).await {
-            Ok(handshake) => handshake.member == member,
+        let target =
+            DialTarget { node: member.node, incarnation: None, address: address.clone(), level: log_status.level() };
+        let timeouts = DialTimeouts::patient(*connect_timeout);
+        match self.shared.dialer.connect(target, PeerTrafficClass::Admission, timeouts).await {
+            Ok(connection) => connection.introduction.member == member,
             Err(DialError::Unwelcome { refusal: HandshakeRejection::SameNode { node }, .. }) => node == member.node,
             Err(_) => false,
         }

@@ -31,8 +31,9 @@ const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(250);
 /// How long a call is retried before the reason is reported to the caller.
 const WAIT_REPORT_DELAY: Duration = Duration::from_millis(500);
 
-/// A call that reaches its deadline this soon after a rejection reports that rejection instead of a timeout.
-const REJECTION_TTL: Duration = Duration::from_secs(2);
+/// A call that reaches its deadline this soon after a rejection reports that rejection instead of a timeout. A node may
+/// hold the next attempt for this long before it rejects that too.
+const REJECTION_TTL: Duration = Duration::from_secs(5);
 
 /// A call whose progress has extended its deadline gives up after this many interrupted transfers.
 const MAX_INTERRUPTIONS: u32 = 3;

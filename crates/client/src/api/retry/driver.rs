@@ -182,7 +182,7 @@ impl RetryDriver {
     /// Reports why a call is waiting for the cluster, at most once per client.
     fn report_wait_once(&self, reason: &NodeRequestError) {
         if !self.has_reported_wait.swap(true, Ordering::Relaxed) {
-            (self.on_wait)(&reason.to_string());
+            (self.on_wait)(&reason.without_outcome());
         }
     }
 }

@@ -308,3 +308,13 @@ fn not_found_is_not_reported_while_a_node_is_silent() {
     assert_eq!(call.at(2000).judge("a", Liveness::Lost).at(29_999).failure(), None);
     assert_eq!(call.at(30_000).failure(), Some((Some("a"), "timeout".into(), true)));
 }
+
+/// On a slow network, a node holds each attempt for seconds, and its rejection names the cause.
+#[test]
+fn deadline_during_a_slow_attempt_reports_the_previous_rejection() {
+    let mut call =
+        Call::start(RetryRules { deadline: Duration::from_secs(10), hedging: Hedging::Never, ..rules() }, &[]);
+    call.at(6_000).fail("a", busy(50)).at(10_000);
+    let failure = call.failure.unwrap();
+    assert!(failure.outcome_unknown && failure.error.problem_code() == Some(ProblemCode::Busy), "{failure:?}");
+}
