@@ -77,6 +77,7 @@ impl InteractiveShell {
         let UserIdentityArguments { user, keys } = &arguments.user;
         let flags = [
             ("nodes", Some(target.nodes.join(",").into()).filter(|nodes: &OsString| !nodes.is_empty())),
+            ("cluster", target.cluster.clone().map(OsString::from)),
             ("config", path(&target.config)),
             ("ca", path(&target.ca)),
             ("admin-token-file", path(&target.admin_token_file)),

@@ -8,6 +8,7 @@ use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES};
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, ClusterConnectionDetails, SecretsError};
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
+use rustls::pki_types::CertificateDer;
 
 use super::KeyStore;
 use crate::api::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
@@ -69,7 +70,8 @@ impl KeyStore {
 
     /// Asks the nodes at `urls` for the members' addresses, and records them.
     pub(crate) fn refresh(&self, joined: &ClusterConnectionDetails, urls: &[String]) -> Option<Vec<String>> {
-        let (responding, identity) = query_identity(joined, urls)?;
+        let (responding, identity) =
+            query_identity(joined.authorities(), urls).filter(|(_, identity)| identity.cluster_id == joined.cluster)?;
         let mut updated = joined.clone();
         updated.nodes = identity.nodes;
         // The membership may not have recorded a move yet, or a proxy may be in between.
@@ -89,9 +91,12 @@ impl KeyStore {
 }
 
 /// Runs on a thread of its own, because the caller may be inside a runtime.
-fn query_identity(joined: &ClusterConnectionDetails, urls: &[String]) -> Option<(String, ClusterIdentityResponse)> {
+pub(crate) fn query_identity(
+    authorities: Vec<CertificateDer<'static>>,
+    urls: &[String],
+) -> Option<(String, ClusterIdentityResponse)> {
     let nodes = urls.iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect();
-    let credentials = ClientCredentials { authorities: joined.authorities(), ..ClientCredentials::default() };
+    let credentials = ClientCredentials { authorities, ..ClientCredentials::default() };
     let settings = ClientSettings { credentials, query_timeout: REFRESH_TIMEOUT, ..ClientSettings::new(nodes, 0) };
     let query = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
@@ -100,5 +105,5 @@ fn query_identity(joined: &ClusterConnectionDetails, urls: &[String]) -> Option<
         runtime.shutdown_background();
         response
     };
-    std::thread::spawn(query).join().ok()?.filter(|(_, identity)| identity.cluster_id == joined.cluster)
+    std::thread::spawn(query).join().ok()?
 }

@@ -4,10 +4,12 @@
 //! Only TLS clusters are recorded. A plaintext cluster is always local and is discovered automatically.
 
 use std::collections::BTreeSet;
+use std::time::UNIX_EPOCH;
 
 use image_cloud_base::config::secrets::{ClusterConnectionDetails, SecretsError, read_secret};
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
+use image_cloud_base::time::unix_millis;
 
 use super::records::{damaged, is_hex_name};
 use super::{CLUSTER_ID_PREFIX_LEN, KeyStore};
@@ -16,12 +18,11 @@ use crate::api::Cluster;
 /// The suffix of cluster records, which are stored next to each cluster's key directory.
 const FILE_SUFFIX: &str = ".json";
 
-/// Checks that the records refer to at most one cluster. Records that share an address count as one cluster, because
-/// the server was reinstalled or two networks use the same private addresses. The cluster that responds at that address
-/// is then used, whichever of the CAs it has.
+/// Checks that every record shares an address with the first, e.g. because the server was reinstalled or two networks
+/// use the same private addresses. They may still be different clusters, so trust the CA of only one record.
 ///
 /// # Errors
-/// Returns all records if they refer to several clusters.
+/// Returns all records if one of them shares no address with the first.
 pub fn require_single_cluster(
     clusters: Vec<ClusterConnectionDetails>,
 ) -> Result<Vec<ClusterConnectionDetails>, Vec<ClusterConnectionDetails>> {
@@ -50,6 +51,22 @@ impl KeyStore {
         let name = record_name(cluster);
         let joined = self.0.names()?.contains(&name).then(|| self.read_cluster(&name)).transpose()?;
         Ok(joined.filter(|joined| joined.cluster == cluster && !joined.nodes.is_empty()))
+    }
+
+    /// Returns when `cluster` was last joined with an invitation, in Unix milliseconds. Earlier releases did not record
+    /// that, so the time at which its last user directory was created stands in.
+    pub(crate) fn invited_at(&self, cluster: ClusterId) -> u64 {
+        let users = self.0.path(&KeyStore::cluster_dir_name(cluster));
+        let created_at = || users.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok();
+        let text = std::fs::read_to_string(self.0.path(&invited_at_name(cluster))).unwrap_or_default();
+        text.trim().parse().unwrap_or_else(|_| created_at().map_or(0, |time| time.as_millis() as u64))
+    }
+
+    /// Makes `cluster` the latest invitation, even if the clock has been set back.
+    pub(crate) fn record_invitation(&self, cluster: ClusterId) -> Result<(), SecretsError> {
+        let _lock = self.0.lock()?;
+        let latest = self.clusters().unwrap_or_default().iter().map(|joined| self.invited_at(joined.cluster)).max();
+        self.0.write(&invited_at_name(cluster), &unix_millis().max(latest.unwrap_or(0).saturating_add(1)).to_string())
     }
 
     fn read_cluster(&self, name: &str) -> Result<ClusterConnectionDetails, SecretsError> {
@@ -86,6 +103,10 @@ impl KeyStore {
         let _lock = self.0.lock()?;
         self.0.write(&record_name(joined.cluster), &json)
     }
+}
+
+fn invited_at_name(cluster: ClusterId) -> String {
+    format!("{}.invited", KeyStore::cluster_dir_name(cluster))
 }
 
 fn record_name(cluster: ClusterId) -> String {

@@ -42,8 +42,10 @@ pub fn record_start(config: &ClusterConfig, store: Option<&KeyStore>) -> Result<
     if is_needed { record(&directory, last_join) } else { Ok(()) }
 }
 
-/// Makes a cluster that this computer administers the most recent one.
+/// Makes a joined cluster the most recent one, or the most recent invitation if this computer does not administer it.
 pub fn record_join(store: &KeyStore, cluster: ClusterId, local: &ClusterConfig) -> Result<(), SecretsError> {
     let latest = last_join(store).max(Some(selected_at(&local.secrets_directory())));
-    store.admin_directory(cluster).map_or(Ok(()), |directory| record(&directory, latest))
+    store
+        .admin_directory(cluster)
+        .map_or_else(|| store.record_invitation(cluster), |directory| record(&directory, latest))
 }

@@ -1,8 +1,13 @@
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+
 use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES};
 use image_cloud_base::config::secrets::{SecretDirectory, load_or_create};
 use image_cloud_base::id::NodeId;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::*;
 
@@ -46,5 +51,165 @@ fn last_started_or_joined_cluster_is_selected_with_its_own_token() {
                 SecretDirectory::open(&secrets).unwrap().write("selected", &ahead.to_string()).unwrap();
             }
         }
+    }
+}
+
+/// Three clusters, and three addresses at which any of them may respond.
+struct Network {
+    home: tempfile::TempDir,
+    authorities: Vec<CertificateDer<'static>>,
+    urls: Vec<String>,
+    /// The cluster at each address.
+    assignment: Arc<Mutex<[Option<usize>; 3]>>,
+}
+
+fn cluster_id(index: usize) -> ClusterId {
+    ClusterId([0xA0 + index as u8; 32])
+}
+
+fn serve_identity(stream: TcpStream, config: Arc<ServerConfig>, cluster: ClusterId) -> std::io::Result<()> {
+    let mut stream = BufReader::new(StreamOwned::new(ServerConnection::new(config).unwrap(), stream));
+    while stream.read_line(&mut String::new())? > "\r\n".len() {}
+    let body = serde_json::json!({
+        "cluster_id": cluster, "key_id": "", "public_key": "09".repeat(32), "now": 0, "needs_invitation": true,
+    })
+    .to_string();
+    let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close";
+    write!(stream.get_mut(), "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
+    stream.get_mut().flush()
+}
+
+impl Network {
+    fn start() -> Network {
+        let (home, assignment) = (tempfile::tempdir().unwrap(), Arc::new(Mutex::new([None::<usize>; 3])));
+        let (mut authorities, mut configs, mut urls) = (Vec::new(), Vec::new(), Vec::new());
+        for index in 0..3 {
+            let node = load_or_create(&home.path().join(format!("{index}/cluster")), NodeId(1)).unwrap().credentials;
+            let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_no_client_auth()
+                .with_single_cert(vec![node.certificate.clone()], node.key.clone_key());
+            configs.push(Arc::new(config.unwrap()));
+            authorities.push(node.authority.clone());
+        }
+        for address in 0..3 {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            urls.push(format!("https://{}", listener.local_addr().unwrap()));
+            let (assignment, configs) = (assignment.clone(), configs.clone());
+            std::thread::spawn(move || {
+                for stream in listener.incoming().flatten() {
+                    let Some(index) = assignment.lock().unwrap()[address] else { continue };
+                    let config = configs[index].clone();
+                    std::thread::spawn(move || serve_identity(stream, config, cluster_id(index)));
+                }
+            });
+        }
+        Network { home, authorities, urls, assignment }
+    }
+
+    fn client(&self, name: &str) -> (KeyStore, ClusterOptions) {
+        let (data, keys) = (self.home.path().join("no-data"), self.home.path().join(name));
+        let store = KeyStore::open(&keys).unwrap();
+        (store, ClusterOptions { data: Some(data), keys: Some(keys), ..ClusterOptions::default() })
+    }
+
+    /// Returns the addresses whose bits are set in `mask`.
+    fn urls(&self, mask: u8) -> Vec<String> {
+        (0..3).filter(|address| mask >> address & 1 == 1).map(|address: usize| self.urls[address].clone()).collect()
+    }
+
+    fn record(&self, index: usize, mask: u8) -> ClusterConnectionDetails {
+        ClusterConnectionDetails::new(cluster_id(index), self.urls(mask), &self.authorities[index..=index])
+    }
+}
+
+#[test]
+fn one_cluster_is_trusted_whichever_responds() {
+    let (network, mut selected) = (Network::start(), 0);
+    for seed in 0..32 {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let (store, options) = network.client(&format!("keys-{seed}"));
+        let config = options.load_local().unwrap().config;
+        let (mut records, mut recorded) = (Vec::new(), 0);
+        for index in 0..rng.random_range(1..=3) {
+            let mask = rng.random_range(1..8_u8);
+            recorded |= mask;
+            records.push(network.record(index, mask));
+            store.save_cluster(&records[index]).unwrap();
+            if rng.random_bool(0.3) {
+                let files = shared_files::read(&network.home.path().join(format!("{index}/cluster")), CLIENT_FILES);
+                store.save_admin_files(cluster_id(index), &files.unwrap()).unwrap();
+            }
+            // Earlier releases recorded no join time.
+            if rng.random_bool(0.7) {
+                recency::record_join(&store, cluster_id(index), &config).unwrap();
+            }
+        }
+        for nodes in [Vec::new(), network.urls(recorded & rng.random_range(1..8_u8))] {
+            let (options, mut first) = (ClusterOptions { nodes, ..options.clone() }, None);
+            for _ in 0..4 {
+                let assignment = [(); 3].map(|()| Some(rng.random_range(0..4_usize)).filter(|index| *index < 3));
+                *network.assignment.lock().unwrap() = assignment;
+                // A selection may have updated the addresses.
+                records.iter().for_each(|record| store.save_cluster(record).unwrap());
+                let trusted = options.select().ok().map(|selection| selection.credentials.authorities);
+                if let Some(trusted) = &trusted {
+                    assert_eq!(trusted.len(), 1, "seed {seed}: number of trusted CAs");
+                    selected += 1;
+                }
+                assert!(*first.get_or_insert(trusted.clone()) == trusted, "seed {seed}: {assignment:?} changed it");
+            }
+        }
+    }
+    assert!(selected > 100, "only {selected} selections succeeded");
+}
+
+#[test]
+fn latest_invitation_wins_unless_an_id_is_given() {
+    let network = Network::start();
+    let (store, options) = network.client("keys");
+    for index in [0, 1, 0] {
+        store.save_cluster(&network.record(index, 0b001)).unwrap();
+        record_invitation(&store, cluster_id(index)).unwrap();
+        assert_eq!(options.select().unwrap().credentials.authorities, network.authorities[index..=index]);
+    }
+    let selection = options.select().unwrap();
+    assert!(selection.note.is_some() && selection.hints().ends_with("--cluster a1a1a1a1a1a1"));
+    let by_id = |id: &str| ClusterOptions { cluster: Some(id.to_owned()), ..options.clone() }.select();
+    assert_eq!(by_id("A1a1a1").unwrap().credentials.authorities, network.authorities[1..=1]);
+    assert!(matches!(by_id("a"), Err(SelectionError::AmbiguousId { .. })));
+    assert!(matches!(by_id("x"), Err(SelectionError::UnknownId { .. })));
+}
+
+#[test]
+fn unrecorded_address_selects_by_certificate_but_not_across_clusters() {
+    let network = Network::start();
+    let (store, options) = network.client("keys");
+    for index in 0..2 {
+        store.save_cluster(&network.record(index, 1 << index)).unwrap();
+    }
+    *network.assignment.lock().unwrap() = [Some(0), Some(1), Some(1)];
+    let at = |mask| ClusterOptions { nodes: network.urls(mask), ..options.clone() }.select();
+    assert!(matches!(at(0), Err(SelectionError::SeveralInvitations(_))));
+    assert_eq!(at(0b100).unwrap().credentials.authorities, network.authorities[1..=1]);
+    for mask in [0b011, 0b101] {
+        assert!(matches!(at(mask), Err(SelectionError::SeveralOwners(_))), "{mask:b}");
+    }
+}
+
+#[test]
+fn record_with_another_clusters_ca_is_repaired() {
+    let network = Network::start();
+    let (store, options) = network.client("keys");
+    store.save_cluster(&network.record(0, 0b001)).unwrap();
+    let merged = ClusterConnectionDetails::new(cluster_id(1), network.urls(0b001), &network.authorities[..2]);
+    store.save_cluster(&merged).unwrap();
+    record_invitation(&store, cluster_id(1)).unwrap();
+    *network.assignment.lock().unwrap() = [Some(0), None, None];
+    assert!(matches!(options.select(), Err(SelectionError::UnknownCa(_))));
+    for responding in [1, 0] {
+        *network.assignment.lock().unwrap() = [Some(responding), None, None];
+        assert_eq!(options.select().unwrap().credentials.authorities, network.authorities[1..=1]);
     }
 }

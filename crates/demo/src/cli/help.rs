@@ -35,7 +35,7 @@ pub const HEADINGS: &[(&str, &str)] = &[
     ("Load", "clients requests duration rate arrivals warm-up ramp timeout op images seed repeat"),
     ("Failures", "failures fail-for down"),
     ("Nodes and links", "nodes workers delay simulated-load latency bandwidth placement election"),
-    ("Running cluster", "attach cluster-key ca admin-token-file"),
+    ("Running cluster", "attach cluster cluster-key ca admin-token-file"),
     ("Several client machines", "machines assist team wait"),
     ("Results", "verify threshold out keep-running exit no-progress no-page"),
 ];

@@ -31,9 +31,13 @@ fn is_up(url: &str) -> bool {
 
 /// Fills in what `--attach` implies: the cluster's addresses and its secrets, unless they are given.
 pub fn complete_attach(arguments: &mut DemoArguments) -> Result<(), SetupError> {
-    let DemoArguments { attach, cluster_key, admin_token_file, ca, .. } = arguments;
-    let mut options =
-        ClusterOptions { ca: ca.clone(), admin_token_file: admin_token_file.clone(), ..ClusterOptions::from_env() };
+    let DemoArguments { attach, cluster, cluster_key, admin_token_file, ca, .. } = arguments;
+    let mut options = ClusterOptions {
+        cluster: cluster.clone(),
+        ca: ca.clone(),
+        admin_token_file: admin_token_file.clone(),
+        ..ClusterOptions::from_env()
+    };
     let has_addresses = !attach.is_empty();
     if has_addresses {
         options.nodes.clone_from(attach);
@@ -41,7 +45,7 @@ pub fn complete_attach(arguments: &mut DemoArguments) -> Result<(), SetupError> 
     let selection =
         options.select().map_err(|error| SetupError::Usage(error.to_string().replace("--nodes", "--attach")))?;
     selection.note.iter().for_each(|note| eprintln!("note: {note}"));
-    let hints = selection.hints("--attach");
+    let hints = selection.hints();
     *attach = selection.nodes.into_iter().map(|node| node.url).collect();
     let is_plaintext = attach.iter().all(|url| url.starts_with("http:"));
     if has_addresses && (is_plaintext || ca.is_some()) {

@@ -18,6 +18,9 @@ pub const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ClusterConnectionArguments {
+    /// ID of a joined or local cluster; a unique prefix is enough
+    #[arg(long, global = true, value_name = "ID", help_heading = "Cluster")]
+    pub cluster: Option<String>,
     /// Comma-separated node addresses, e.g. 10.0.0.1:8001,10.0.0.2:8001; the port defaults to 8001
     #[arg(
         long,
@@ -80,7 +83,7 @@ impl ClusterConnectionArguments {
     pub fn settings(&self) -> Result<ClientSettings, CommandError> {
         let selection = self.select()?;
         if let Some(note) = &selection.note
-            && self.alternatives.set(selection.hints("--nodes")).is_ok()
+            && self.alternatives.set(selection.hints()).is_ok()
             && !self.is_json
         {
             eprintln!("note: {note}");
@@ -110,13 +113,18 @@ impl ClusterConnectionArguments {
     }
 
     fn select(&self) -> Result<Selection, CommandError> {
-        let (Self { nodes, config, ca, admin_token_file, keys, .. }, defaults) =
+        let (Self { cluster, nodes, config, ca, admin_token_file, keys, .. }, defaults) =
             (self.clone(), ClusterOptions::from_env());
-        let options = ClusterOptions { nodes, config, ca, admin_token_file, keys: keys.or(defaults.keys), ..defaults };
+        let options =
+            ClusterOptions { cluster, nodes, config, ca, admin_token_file, keys: keys.or(defaults.keys), ..defaults };
         options.select().map_err(|error| match error {
             SelectionError::Local(error) => error.into(),
             SelectionError::Secrets(error) => error.into(),
-            SelectionError::SeveralInvitations(_) => CommandError::new(CliExitCode::Usage, error.to_string()),
+            SelectionError::UnknownCa(_) => CommandError::new(CliExitCode::Unavailable, error.to_string()),
+            SelectionError::SeveralInvitations(_)
+            | SelectionError::SeveralOwners(_)
+            | SelectionError::AmbiguousId { .. }
+            | SelectionError::UnknownId { .. } => CommandError::new(CliExitCode::Usage, error.to_string()),
         })
     }
 

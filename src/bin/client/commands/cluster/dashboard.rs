@@ -75,10 +75,10 @@ fn load_run(run: &Path) -> Result<RecordedRun, CommandError> {
     })
 }
 
-/// Returns a callback that kills nodes through the local runner, if there is one. Returns `None` with `--nodes`, since
-/// the runner may not manage those nodes.
+/// Returns a callback that kills nodes through the local runner, if there is one. Returns `None` with `--nodes` or
+/// `--cluster`, since the runner may not manage those nodes.
 async fn kill_callback(target: &ClusterConnectionArguments) -> Option<KillNodeFn> {
-    if !target.nodes.is_empty() {
+    if !target.nodes.is_empty() || target.cluster.is_some() {
         return None;
     }
     let directory = SelectedCluster::load(target.config.as_deref(), None).ok()?.directory();

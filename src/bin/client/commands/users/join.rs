@@ -9,8 +9,9 @@ use image_cloud_base::protocol::invitation::{InvitationCode, encode_secret};
 use image_cloud_base::protocol::join::{JoinCode, PastedCode};
 use image_cloud_client::joining::join_as_administrator;
 use image_cloud_client::joining::read_code::read_code;
+use image_cloud_client::selection::record_invitation;
 use image_cloud_client::sharing::{self, RegistrationOptions};
-use image_cloud_client::{ClientSettings, Cluster};
+use image_cloud_client::{ClientCredentials, ClientSettings, Cluster};
 use serde_json::json;
 
 use crate::commands::users::register::backup_hint;
@@ -65,7 +66,8 @@ async fn administer(
         return Err(CommandError::new(CliExitCode::Usage, message));
     }
     let joined = join_as_administrator(code, &arguments.keys.store()?).await?;
-    let warning = connection_warning(joined.cluster, &joined.nodes, target).await;
+    let trusted = ClientCredentials { authorities: joined.authorities(), ..ClientCredentials::default() };
+    let warning = connection_warning(joined.cluster, &joined.nodes, &trusted, target).await;
     let message = "joined the cluster as an administrator; hint: run `client status`, `client 1 5` or `demo --attach`";
     let fields = json!({ "name": null, "user": null, "cluster": joined.cluster, "nodes": joined.nodes });
     reporter.print(&Report::new("joined", fields).message(message.to_owned()).warnings(warning))
@@ -78,6 +80,7 @@ async fn register(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let settings = target.with_timeout(ClientSettings::from_invitation(invitation).await?);
+    let trusted = settings.credentials.clone();
     let cluster = Cluster::new(ClientSettings { on_wait: warn_waiting, ..settings })?;
     let cluster_identity = fetch_cluster_identity(&cluster).await?;
     let (keys, name) = (&arguments.keys, &*invitation.name);
@@ -92,8 +95,9 @@ async fn register(
     let prompt = |name: &str| keys.passphrase(name);
     let identity = sharing::join(&cluster, &cluster_identity, &store, options, invitation.until, &prompt).await?;
     store.remember_cluster(&cluster, &cluster_identity)?;
+    record_invitation(&store, cluster_identity.cluster_id)?;
     let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
-    let warning = connection_warning(cluster_identity.cluster_id, &urls, target).await;
+    let warning = connection_warning(cluster_identity.cluster_id, &urls, &trusted, target).await;
     let connection = if warning.is_none() { "; `client` will now connect to it automatically" } else { "" };
     let fields =
         json!({ "name": name, "user": identity.user(), "cluster": cluster_identity.cluster_id, "nodes": urls });
@@ -103,12 +107,19 @@ async fn register(
 
 /// Returns a warning if later commands will not use the cluster at `urls` by default. Another cluster, such as a local
 /// one, may take precedence.
-async fn connection_warning(joined: ClusterId, urls: &[String], target: &ClusterConnectionArguments) -> Option<String> {
+async fn connection_warning(
+    joined: ClusterId,
+    urls: &[String],
+    trusted: &ClientCredentials,
+    target: &ClusterConnectionArguments,
+) -> Option<String> {
     let settings = match target.settings() {
         Ok(settings) => settings,
         Err(error) => return error.message,
     };
-    if settings.nodes.iter().any(|node| urls.contains(&node.url)) {
+    if settings.credentials.authorities == trusted.authorities
+        && settings.nodes.iter().any(|node| urls.contains(&node.url))
+    {
         return None;
     }
     // One cluster can have several addresses, e.g. loopback addresses on its own machine.
@@ -117,5 +128,8 @@ async fn connection_warning(joined: ClusterId, urls: &[String], target: &Cluster
     {
         return None;
     }
-    Some(format!("`client` defaults to a different cluster; hint: pass --nodes {} to use this one", urls.first()?))
+    Some(format!(
+        "`client` defaults to a different cluster; hint: pass --cluster {:.12} to use this one",
+        joined.to_string()
+    ))
 }
