@@ -42,7 +42,10 @@ impl MembershipService {
             return Ok(true);
         }
         // A member that responds at both addresses has two of them, or a copy of its data directory is running.
-        let reachability = tokio::join!(self.links.is_at(moved, &recorded.peer), self.links.is_at(moved, &to.peer));
+        let reachability = tokio::join!(
+            self.links.is_eventually_at(moved, &recorded.peer),
+            self.links.is_eventually_at(moved, &to.peer)
+        );
         if reachability != (false, true) {
             return Ok(false);
         }

@@ -310,10 +310,18 @@ impl PeerPool {
 
     /// Whether `member` responds to a handshake at `address`. It may be this node itself, or a copy of it.
     pub(crate) async fn is_at(&self, member: MemberId, address: &HostAndPort) -> bool {
-        let PeerDialContext { log_status, connect_timeout, .. } = &self.shared.dialer;
-        let target =
-            DialTarget { node: member.node, incarnation: None, address: address.clone(), level: log_status.level() };
-        let timeouts = DialTimeouts::patient(*connect_timeout);
+        self.responds_within(member, address, DialTimeouts::within(self.shared.dialer.connect_timeout)).await
+    }
+
+    /// Like [`PeerPool::is_at`], but waits as long as for any connection. No command may wait for this: a port that is
+    /// open but not served yet takes the whole timeout.
+    pub(crate) async fn is_eventually_at(&self, member: MemberId, address: &HostAndPort) -> bool {
+        self.responds_within(member, address, DialTimeouts::patient(self.shared.dialer.connect_timeout)).await
+    }
+
+    async fn responds_within(&self, member: MemberId, address: &HostAndPort, timeouts: DialTimeouts) -> bool {
+        let level = self.shared.dialer.log_status.level();
+        let target = DialTarget { node: member.node, incarnation: None, address: address.clone(), level };
         match self.shared.dialer.connect(target, PeerTrafficClass::Admission, timeouts).await {
             Ok(connection) => connection.introduction.member == member,
             Err(DialError::Unwelcome { refusal: HandshakeRejection::SameNode { node }, .. }) => node == member.node,
