@@ -13,7 +13,7 @@ use clap_complete::aot::Shell;
 
 pub use shell_syntax::ShellSyntax;
 
-use crate::platform::console::terminal_width;
+use crate::terminal::{escape_for, terminal_width};
 use crate::units::format::wrap_text;
 
 /// Separates a message from its next step. Messages stay on one line in logs and JSON.
@@ -29,8 +29,13 @@ pub fn format_warning(message: impl Display) -> String {
     fit_terminal(&format!("warning: {}", split_hints(message)))
 }
 
-/// Wraps text between words, if both output streams are a terminal.
+/// Prepares text for stderr. On a terminal, it is escaped and wrapped.
 pub fn fit_terminal(text: &str) -> String {
+    wrap_for_terminal(&escape_for(&io::stderr(), text))
+}
+
+/// Wraps text between words, if both output streams are a terminal.
+pub fn wrap_for_terminal(text: &str) -> String {
     let Some(columns) = terminal_width().filter(|_| io::stderr().is_terminal()) else { return text.to_owned() };
     text.split('\n').map(|line| wrap_text("", line, columns.into())).collect::<Vec<_>>().join("\n")
 }

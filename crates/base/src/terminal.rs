@@ -1,3 +1,33 @@
-//! Terminal size detection.
+//! Terminal size detection, and escaping of text that a terminal would interpret.
+
+use std::io::IsTerminal;
 
 pub use crate::platform::console::terminal_width;
+
+/// Makes control characters visible if `stream` is a terminal. Tabs and line endings are kept.
+pub fn escape_for(stream: &impl IsTerminal, text: &str) -> String {
+    if stream.is_terminal() { escape(text) } else { text.to_owned() }
+}
+
+/// Each replacement is one column wide, so a table that is already laid out stays aligned.
+fn escape(text: &str) -> String {
+    let to_visible = |(offset, character): (usize, char)| match character {
+        '\n' | '\t' => Some(character),
+        '\r' if text[offset..].starts_with("\r\n") => Some(character),
+        '\0'..' ' => char::from_u32(u32::from('␀') + u32::from(character)),
+        _ => (!character.is_control()).then_some(character),
+    };
+    text.char_indices().map(|item| to_visible(item).unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_are_escaped_only_for_terminals() {
+        let text = "é\u{1b}]0;title\u{7}\u{9b}2J\u{7f}\ra\tb\r\nc\n";
+        assert_eq!(escape(text), "é␛]0;title␇\u{fffd}2J\u{fffd}␍a\tb\r\nc\n");
+        assert_eq!(escape_for(&tempfile::tempfile().unwrap(), text), text);
+    }
+}

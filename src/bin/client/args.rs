@@ -10,6 +10,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
 use image_cloud_base::cli::{split_hints, with_generators, with_short_help};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
+use image_cloud_base::terminal::escape_for;
 
 use crate::commands::cluster::{backup, dashboard, events, members, raft_log, standby, state_hash, status, upgrade};
 use crate::commands::faults::{fail, heal, load, partition, slow};
@@ -372,8 +373,11 @@ fn find_image(matches: &clap::ArgMatches) -> Option<String> {
 /// Prints help to stdout, or a usage error to stderr. `prefix` locates the error, e.g. "line 3: ".
 pub fn print_parse_error(error: &clap::Error, prefix: &str) {
     let text = error.to_string();
+    let escape = |text: &str| escape_for(&std::io::stderr(), text);
+    // Clap quotes arguments verbatim, and a wildcard can put any file name there.
+    let needs_escaping = error.context().map(|(_, value)| value.to_string()).any(|value| escape(&value) != value);
     match text.strip_prefix("error: ").map(|message| format!("error: {prefix}{}", split_hints(message))) {
-        Some(reformatted) if reformatted != text => eprint!("{reformatted}"),
+        Some(reformatted) if reformatted != text || needs_escaping => eprint!("{}", escape(&reformatted)),
         // Keep clap's colors, and ignore a broken pipe.
         _ => drop(error.print()),
     }

@@ -388,3 +388,22 @@ fn small_png() -> Vec<u8> {
     pixels.write_to(&mut file, image::ImageFormat::Png).unwrap();
     file.into_inner()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux's `script`")]
+async fn control_characters_reach_pipes_but_not_terminals() {
+    const TEXT: &str = "name\u{1b}]0;title\u{7}";
+    let cluster = testkit::TestCluster::single("").await;
+    let run_in = |program: &str, flags: &[&str], arguments: &str| {
+        let mut command = Command::new(program);
+        command.args(flags).arg(format!("'{}' {arguments}", env!("CARGO_BIN_EXE_client"))).env("TEXT", TEXT);
+        command.current_dir(cluster.directory()).env("CLOUD_NODES", cluster.url(1)).env("CLOUD_KEYS", "keys");
+        String::from_utf8(command.output().unwrap().stdout).unwrap()
+    };
+    run_in("sh", &["-c"], r#"set "$TEXT" "$TEXT""#);
+    assert_eq!(run_in("sh", &["-c"], r#"get "$TEXT""#), format!("{TEXT}\n"));
+    for arguments in ["list", r#"get "$TEXT""#, r#"get --raw "$TEXT""#, r#"inspect "$TEXT""#, r#"leader "$TEXT""#] {
+        let screen = run_in("script", &["/dev/null", "-qc"], arguments);
+        assert!(screen.contains("name") && !screen.contains("\u{1b}]"), "{arguments}: {screen:?}");
+    }
+}

@@ -9,6 +9,7 @@ use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::terminal::escape_for;
 use image_cloud_client::joining::JoinError;
 use image_cloud_client::keystore::ViewLeaseError;
 use image_cloud_client::node_runner::NodeRunnerError;
@@ -187,7 +188,7 @@ impl CommandError {
         if format == OutputFormat::Table {
             return Some(self.causes.iter().chain([message]).map(format_error).collect::<Vec<_>>().join("\n"));
         }
-        Some(json!({ "error": self.to_json() }).to_string())
+        Some(escape_for(&io::stderr(), &json!({ "error": self.to_json() }).to_string()))
     }
 
     /// Returns the value of the `error` field in JSON output.

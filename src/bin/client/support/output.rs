@@ -9,24 +9,30 @@ use serde_json::Value;
 pub use super::output_format::OutputFormat;
 
 use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::terminal::terminal_width;
+use image_cloud_base::terminal::{escape_for, terminal_width};
 use image_cloud_base::time;
 use image_cloud_base::units::format;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 
-/// Writes a line to stdout. On a broken pipe, the command exits silently.
+/// Writes a line to stdout, escaped if that is a terminal. On a broken pipe, the command exits silently.
 pub fn print_line(text: &str) -> Result<(), CommandError> {
     print_bytes(format!("{text}\n").as_bytes())
 }
 
 /// Writes bytes to stdout, like [`print_line`].
 pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
+    match io::stdout().is_terminal() {
+        true => print_unescaped(escape_for(&io::stdout(), &String::from_utf8_lossy(bytes)).as_bytes()),
+        false => print_unescaped(bytes),
+    }
+}
+
+/// Writes output that has its own escape sequences, such as colors. The caller escapes any text from elsewhere.
+pub fn print_unescaped(bytes: &[u8]) -> Result<(), CommandError> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
         io::ErrorKind::BrokenPipe => CommandError::silent(CliExitCode::Failure),
-        // The Windows console accepts only text.
-        io::ErrorKind::InvalidData => CommandError::from_io("cannot write to stdout", &error, "redirect it to a file"),
         _ => CommandError::new(CliExitCode::Failure, format!("cannot write to stdout: {error}")),
     })
 }

@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use image_cloud_base::cli::{fit_terminal, split_hints};
+use image_cloud_base::cli::{fit_terminal, format_warning, split_hints};
 use image_cloud_base::platform::console;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -25,10 +25,6 @@ pub fn notify(message: impl Display) {
 /// Warns that a request is being retried until the cluster is available.
 pub fn warn_waiting(reason: &str) {
     warn(format!("waiting for the cluster: {reason}"));
-}
-
-fn format_warning(message: impl Display) -> String {
-    fit_terminal(&format!("warning: {}", split_hints(message)))
 }
 
 /// One result of a command, as both text and JSON.

@@ -9,13 +9,13 @@ use comfy_table::{Cell, CellAlignment, Color};
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::protocol::network_faults;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
-use image_cloud_base::terminal::terminal_width;
+use image_cloud_base::terminal::{escape_for, terminal_width};
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::observe::{ClusterOverview, NodeOverview};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
-use crate::support::output::{OutputFormat, TableLayout, fit_table, json_line, new_table, print_line};
+use crate::support::output::{OutputFormat, TableLayout, fit_table, json_line, new_table, print_unescaped};
 
 /// ANSI sequence that clears the screen and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
@@ -73,7 +73,7 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
             }
             OutputFormat::Table => render(&overview, terminal_width()) + buckets::describe(&buckets).as_str(),
         };
-        print_line(&format!("{}{text}", if should_clear { CLEAR_SCREEN } else { "" }))?;
+        print_unescaped(format!("{}{text}\n", if should_clear { CLEAR_SCREEN } else { "" }).as_bytes())?;
         if !arguments.watch {
             return match overview.nodes.iter().any(|row| row.answers) {
                 true => Ok(()),
@@ -122,7 +122,7 @@ fn render(overview: &ClusterOverview, width: Option<u16>) -> String {
     });
     let notes = overview.load_notes().into_iter().chain(overview.advice());
     let footer = problems.chain(faults).chain(notes.map(|line| format!("\n{line}")));
-    format!("{}\n{table}{}", overview.heading(), split_hints(footer.collect::<String>()))
+    format!("{}\n{table}{}", overview.heading(), escape_for(&io::stdout(), &split_hints(footer.collect::<String>())))
 }
 
 fn node_row(row: &NodeOverview, coordinator: Option<ElectedCoordinator>, layout: TableLayout) -> Vec<Cell> {
@@ -160,7 +160,7 @@ fn node_row(row: &NodeOverview, coordinator: Option<ElectedCoordinator>, layout:
     };
     vec![
         Cell::new(row.node.map_or_else(dash, |node| node.to_string())),
-        Cell::new(row.address.as_deref().map_or("-", |address| address.trim_start_matches("http://"))),
+        Cell::new(escape_for(&io::stdout(), row.address.as_deref().unwrap_or("-").trim_start_matches("http://"))),
         Cell::new(state).fg(color),
         Cell::new(role),
         Cell::new(status_field(|status| status.term.to_string())),

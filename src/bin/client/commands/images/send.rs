@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use image_cloud_base::cli::fit_terminal;
+use image_cloud_base::cli::wrap_for_terminal;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::BodyHash;
@@ -94,7 +94,7 @@ pub async fn run(
         "client": client, "requests": requests, "succeeded": succeeded, "failed": requests - succeeded,
         "duration_ms": elapsed.as_millis() as u64, "nodes": nodes, "output": directory.to_string_lossy()
     });
-    reporter.print(&Report::new("summary", fields).output(fit_terminal(&format!(
+    reporter.print(&Report::new("summary", fields).output(wrap_for_terminal(&format!(
         "client {client}: {succeeded} of {requests} requests succeeded in {:.2} s ({}); results in {}",
         elapsed.as_secs_f64(),
         if per_node.is_empty() { "no node".into() } else { per_node.join(", ") },

@@ -12,6 +12,7 @@ use image_cloud_client::sharing::{DecryptedInboxItem, DecryptedShareLink, UserSe
 use crate::support::confirm::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{TableLayout, date};
+use crate::support::report::notify;
 
 /// The inbox items that a command applies to.
 #[derive(Clone, Debug, clap::Args)]
@@ -82,9 +83,9 @@ impl InboxItemsArgument {
         let has_matches = !items.is_empty() || !links.is_empty();
         if !self.yes && has_matches {
             let user_id = session.identity.user();
-            items.iter().for_each(|item| eprintln!("{:<5} {}", item.letter.number, describe_item(item, user_id)));
+            items.iter().for_each(|item| notify(format!("{:<5} {}", item.letter.number, describe_item(item, user_id))));
             for DecryptedShareLink { number, name, pictures, .. } in &links {
-                eprintln!("{number:<5} share link for {}: {pictures}", name.as_deref().unwrap_or("?"));
+                notify(format!("{number:<5} share link for {}: {pictures}", name.as_deref().unwrap_or("?")));
             }
             confirm(&format!("this {verb} all items listed above"), "Continue?").await?;
         }
