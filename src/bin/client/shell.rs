@@ -4,7 +4,7 @@ mod completion;
 mod terminal;
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, BufRead, IsTerminal};
+use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::PathBuf;
 
 use image_cloud_base::cli::ShellSyntax;
@@ -17,9 +17,12 @@ pub use terminal::run_interactive;
 use crate::args;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::output::OutputFormat;
+use crate::support::output::{OutputFormat, format_size};
 use crate::support::report::Reporter;
 use crate::support::user_identity::UserIdentityArguments;
+
+/// Maximum length of a piped line. It leaves room for the two largest values of a `cas`.
+const MAX_LINE_BYTES: usize = 4 << 20;
 
 /// Returns whether stdin and stdout are both terminals.
 pub fn is_interactive() -> bool {
@@ -37,10 +40,15 @@ pub async fn run_piped(
     for number in 1_u64.. {
         let mut line = Vec::new();
         // Release the stdin lock before running the command, which may read the following lines.
-        let read = io::stdin().lock().read_until(b'\n', &mut line);
+        let read = io::stdin().lock().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line);
         let read_error = |error| CommandError::from_io("cannot read standard input", &error, "pipe commands into it");
         if read.map_err(read_error)? == 0 {
             break;
+        }
+        if line.len() > MAX_LINE_BYTES {
+            let limit = format_size(MAX_LINE_BYTES);
+            let message = format!("line {number} is longer than {limit}; hint: pass one command per line");
+            return Err(CommandError::new(CliExitCode::Usage, message));
         }
         // Some editors write a byte order mark before the first line.
         let line = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line);

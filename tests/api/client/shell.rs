@@ -48,6 +48,8 @@ fn piped_commands_run_in_order() {
         assert!(stderr.contains(fragment), "{fragment} is missing from\n{stderr}");
     }
     assert_eq!(run_shell(&node, directory.path(), "leader\nexit\nnonsense\n").0, 0);
+    let (code, _, stderr) = run_shell(&node, directory.path(), &"#".repeat((4 << 20) + 1));
+    assert!(code == 2 && stderr.starts_with("error: line 1 is longer than"), "{stderr}");
 
     let (code, _, stderr) = run_shell(&node, directory.path(), "encrypt - -o locked.png\nmeow");
     assert_eq!(code, 0, "{stderr}");
