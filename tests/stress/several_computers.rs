@@ -91,6 +91,20 @@ fn cluster_survives_swapped_addresses_a_new_network_and_a_lost_node() {
     });
 }
 
+#[test]
+fn new_token_closes_the_listeners_of_a_join_code() {
+    run_test(module_path!(), "new_token_closes_the_listeners_of_a_join_code", async || {
+        let [mut server] = Computer::on_lan(["10.77.0.11"]);
+        server.add_interface("eth1", "10.78.0.11");
+        server.start("cloud-node create", "");
+        server.wait_for_code();
+        for (command, listeners) in [("cloud-node code", 2), ("cloud-node key new-token", 1)].repeat(2) {
+            server.retry(command);
+            eventually(command, || (server.listeners(8001).len() == listeners).then_some(()));
+        }
+    });
+}
+
 /// The default route of each computer leads to a network that the others are not on, and all have the same bridge.
 #[test]
 fn cluster_finds_the_one_network_that_its_computers_share() {

@@ -67,7 +67,7 @@ impl Discovery {
             }
             let is_lost = is_serving && now().since(started_at) >= CONTACT_WINDOW && self.has_lost_peers();
             let mut hosts = Vec::new();
-            if is_lost || self.node.has_join_code() {
+            if is_lost || self.node.has_join_code(&self.http.access.token.token()) {
                 hosts = spawn_blocking(plausible_addresses).await.unwrap_or_default();
             }
             hosts.retain(|host| *host != shared.address.ip());

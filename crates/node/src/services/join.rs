@@ -9,6 +9,7 @@
 //! | a code's secret | The code exists. |
 //! | a code's secret and a constant | The code is bound to an admin token. Codes from releases before 0.5.0 are not. |
 //! | a code's secret and an admin token | The code was issued under this token. |
+//! | a code's expiry time and an admin token | The same, for a node that does not know the secret. |
 //! | a node ID | The ID is reserved for a joining node. |
 //! | a node ID and an address | That node has the reservation, and gets the same ID if it asks again. |
 
@@ -60,6 +61,10 @@ fn token_entry(secret: &str, token: &AdminToken) -> InvitationId {
     entry(&format!("token {} for {secret}", token.secret()))
 }
 
+fn issuer_entry(until: UnixMillis, token: &AdminToken) -> InvitationId {
+    entry(&format!("token {} until {}", token.secret(), until.0))
+}
+
 fn conflict(detail: String) -> ProblemDetails {
     ProblemDetails::new(ProblemCode::Conflict, detail)
 }
@@ -79,7 +84,10 @@ impl Node {
         let until = UnixMillis(self.rights.date().0.saturating_add(for_ms));
         let text = encode_secret(&secret);
         // In this order, a lagging replica that knows the code also knows its token.
-        for invitation in [token_entry(&text, token), bound_entry(&text), code_entry(&text), entry(CURRENT_CODE)] {
+        let issuer = issuer_entry(until, token);
+        for invitation in
+            [issuer, token_entry(&text, token), bound_entry(&text), code_entry(&text), entry(CURRENT_CODE)]
+        {
             self.submit(UserAccountCommand::Invite { invitation, until }).await?;
         }
         self.ledger.read_barrier().await?;
@@ -91,9 +99,11 @@ impl Node {
         self.submit(UserAccountCommand::Invite { invitation: entry(CURRENT_CODE), until: UnixMillis(0) }).await
     }
 
-    /// Whether any join code is valid, according to the local state.
-    pub(crate) fn has_join_code(&self) -> bool {
-        self.expiry(entry(CURRENT_CODE)).is_some_and(|until| until > self.rights.date())
+    /// Whether any join code is valid under `token`, according to the local state.
+    pub(crate) fn has_join_code(&self, token: &AdminToken) -> bool {
+        // Earlier releases record no issuer, but the cluster's first token cannot have ended a code.
+        let is_current = |until| !token.is_replacement() || self.expiry(issuer_entry(until, token)).is_some();
+        self.expiry(entry(CURRENT_CODE)).is_some_and(|until| until > self.rights.date() && is_current(until))
     }
 
     /// Returns the other members whose recorded address does not belong to this computer.
