@@ -13,6 +13,12 @@ use image_cloud_base::units::format::format_size;
 use rustls::CertificateError;
 use thiserror::Error;
 
+use super::settings::NodeAddress;
+
+/// The next step if nodes on other computers do not respond.
+pub(super) const REMOTE_NODES_ADVICE: &str =
+    "check that the nodes are running and reachable from this machine, and pass any changed address with --nodes";
+
 /// The failure of a single attempt at one node.
 #[derive(Clone, Debug, Error)]
 pub enum NodeRequestError {
@@ -152,14 +158,22 @@ fn describe_defect(defect: &CertificateError) -> String {
             format!("the node's certificate has expired {clock}, or renew the certificate")
         }
         CertificateError::UnknownIssuer => format!(
-            "invalid peer certificate: {defect}, so the node belongs to another cluster; hint: run `client join` with \
-             its code, or check that --ca is this cluster's ca.pem"
+            "invalid peer certificate: {defect}, so the node belongs to another cluster; hint: if your cluster has \
+             moved, pass its new address with --nodes, and --cluster ID if you have joined several; hint: to use the \
+             other cluster instead, run `client join` with its code, or pass its ca.pem with --ca"
         ),
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             format!("invalid peer certificate: {defect} (use a host name or address listed in the node's certificate)")
         }
         _ => format!("invalid peer certificate: {defect}"),
     }
+}
+
+/// Returns the hint to append if `error` may mean that the node has left `address`.
+fn address_hint(address: &str, error: &NodeRequestError) -> String {
+    let is_silent = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Timeout(_));
+    let is_remote = address.parse().is_ok_and(|address: NodeAddress| !address.is_local());
+    if is_silent && is_remote { format!("; hint: {REMOTE_NODES_ADVICE}") } else { String::new() }
 }
 
 /// The failure of a call to the cluster. Image jobs use [`JobError`](crate::JobError) instead.
@@ -193,7 +207,7 @@ pub enum ClientError {
     NoCoordinator,
     #[error("no node responded at {addresses} ({why}); hint: {advice}")]
     NobodyAnswers { addresses: String, why: String, advice: &'static str },
-    #[error("node at {address}: {source}")]
+    #[error("node at {address}: {source}{}", address_hint(.address, .source))]
     Exchange { address: String, source: NodeRequestError },
 }
 
@@ -223,9 +237,12 @@ impl ClientError {
             ClientError::Exchange { address, source }
                 if source.is_retryable() && source.problem_code() != Some(ProblemCode::OutcomeUnknown) =>
             {
-                (address, source.without_outcome())
+                let hint = address_hint(&address, &source);
+                (address, source.without_outcome() + hint.as_str())
             }
-            ClientError::NobodyAnswers { addresses, .. } => (addresses, "no node responded".to_owned()),
+            ClientError::NobodyAnswers { addresses, advice, .. } => {
+                (addresses, format!("no node responded; hint: {advice}"))
+            }
             other => return other,
         };
         let (cause, remedy) = match cause.split_once("; hint: ") {
@@ -261,6 +278,20 @@ mod tests {
             let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::NoLeader, detail)));
             let error = ClientError::Exchange { address: "a".to_owned(), source }.into_outcome_unknown("ID 7");
             assert_eq!(error.reason(), format!("no leader, but the request may still have been applied; hint: {hint}"));
+        }
+    }
+
+    #[test]
+    fn errors_at_a_former_address_say_how_to_pass_the_new_one() {
+        let at = |address: &str, source| ClientError::Exchange { address: address.to_owned(), source };
+        let timeout = NodeRequestError::Timeout(Duration::ZERO);
+        assert!(!at("http://127.0.0.1:8001", timeout.clone()).to_string().contains("hint"));
+        let foreign = NodeRequestError::Certificate(describe_defect(&CertificateError::UnknownIssuer));
+        for source in [timeout, NodeRequestError::Connection(String::new()), foreign] {
+            let error = at("https://192.0.2.1:8001", source);
+            for message in [error.to_string(), error.into_outcome_unknown("ID 7").to_string()] {
+                assert_eq!(message.matches("--nodes").count(), 1, "{message}");
+            }
         }
     }
 

@@ -24,7 +24,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::cluster_client::Cluster;
-use super::error::{ClientError, NodeRequestError};
+use super::error::{ClientError, NodeRequestError, REMOTE_NODES_ADVICE};
 use super::http;
 use super::node_state::TrackedNodeState;
 use super::retry::{CallFailure, Liveness};
@@ -409,10 +409,7 @@ impl Cluster {
                 "run `cloud-node up` to start the nodes in this directory, or specify other nodes with --nodes or \
                  CLOUD_NODES"
             }
-            false => {
-                "check that the nodes are running and reachable from this machine, and pass any changed address with \
-                 --nodes"
-            }
+            false => REMOTE_NODES_ADVICE,
         };
         let why = cause.map_or_else(|| "no connection".to_owned(), ToString::to_string);
         ClientError::NobodyAnswers { addresses: addresses.join(", "), why, advice }
