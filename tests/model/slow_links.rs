@@ -61,13 +61,26 @@ fn leader_keeps_writing_and_reading_at_round_trips_up_to_one_second() {
             let result = if is_read {
                 leader.read_barrier().await
             } else {
-                leader.propose(test_command(number)).await.map(drop)
+                leader.propose_timed(test_command(number), 100).await.map(drop)
             };
             assert_eq!(result, Ok(()), "request {number} at a round trip of {round_trip:?}; read: {is_read}");
             let elapsed = now().since(started_at);
             assert!(elapsed < round_trip.mul_f64(3.3), "{elapsed:?} at a round trip of {round_trip:?}");
         }
         assert_eq!(cluster.coordinator(), Some(coordinator));
+    });
+}
+
+#[test]
+fn leader_removes_a_member_at_round_trips_of_one_second() {
+    for_each_seed(4, async |cluster, coordinator| {
+        let (world, index) = (&cluster.world, index_of(coordinator.node));
+        let (leader, _) = world.running_group(index).unwrap();
+        congest(world, Duration::from_secs(1)).await;
+        run_for(cluster, Duration::from_millis(world.random(|rng| rng.random_range(2_000..4_000)))).await.unwrap();
+        let membership = leader.membership();
+        assert_eq!(leader.reachable_members(&membership.voters).await, membership.voters);
+        assert_eq!(leader.change_voters(&membership, None, &[world.member((index + 1) % 3)].into()).await, Ok(()));
     });
 }
 

@@ -35,6 +35,11 @@ pub enum UpgradeError {
     NotCommitted(#[from] ProposeError),
 }
 
+/// How long the leader waits for a node to identify itself. TCP, TLS and the protocol take a round trip each.
+pub(crate) fn handshake_timeout(raft: &RaftNode) -> Duration {
+    CONNECT_TIMEOUT + 3 * raft.group().slowest_round_trip()
+}
+
 /// Raises the cluster version to the newest one that this binary supports. Must be called on the leader.
 pub async fn raise_cluster_version(raft: &RaftNode, peers: &PeerPool) -> Result<ClusterVersion, UpgradeError> {
     let version = max_supported_version();
@@ -45,7 +50,7 @@ pub async fn raise_cluster_version(raft: &RaftNode, peers: &PeerPool) -> Result<
     let others = members.into_iter().filter(|(member, _)| *member != raft.group().me());
     let handshake = |(member, addresses): (MemberId, MemberAddresses)| async move {
         let node = member.node;
-        peers.identify(node, addresses.peer, version, CONNECT_TIMEOUT).await.map_err(|error| match error {
+        peers.identify(node, addresses.peer, version, handshake_timeout(raft)).await.map_err(|error| match error {
             DialError::Wire {
                 error: PeerProtocolError::OtherLevel(VersionMismatchError::TooOldThere { .. }), ..
             } => UpgradeError::OutdatedBinary { node, level: version },

@@ -203,6 +203,9 @@ fn pre_vote_does_not_depose_healthy_leader() {
 fn pre_vote_succeeds_after_lease_expires() {
     let mut cluster = RaftTestCluster::bootstrapped(3);
     let term = cluster.wait_for_leader(1);
+    // Node 3 cannot win with a shorter log than node 2.
+    cluster.commit(1, 1);
+    cluster.wait_for_applied(&[1]);
     cluster.kill(1);
     let killed_at = Instant::now();
     let new_term = campaign_until_elected(&cluster, 3, CampaignKind::PreVote, None);

@@ -186,21 +186,33 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         if log_position(*current.log_id()).length != membership.log_length {
             return Err(MembershipError::Changed);
         }
-        let precondition = Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
-        let request = self.raft().change_membership_if(changes, false, [precondition]);
-        match TypeConfig::<R>::timeout(CHANGE_TIMEOUT, request).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(ApiError::Fatal(fatal))) => Err(self.to_raft_error(&fatal).into()),
-            Ok(Err(ApiError::APIError(error))) => Err(self.to_membership_error(error)),
-            Err(_) => Err(MembershipError::Unknown(format!("no response within {} s", CHANGE_TIMEOUT.as_secs()))),
-        }
+        let (last_membership_log_id, lease_deadline) = (*current.log_id(), self.lease_deadline());
+        let request = async {
+            loop {
+                let precondition = Precondition::LastMembershipLogId { last_membership_log_id };
+                let forward = match self.raft().change_membership_if(changes.clone(), false, [precondition]).await {
+                    Ok(_) => return Ok(()),
+                    Err(ApiError::Fatal(fatal)) => return Err(self.to_raft_error(&fatal).into()),
+                    Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward,
+                    Err(ApiError::APIError(error)) => return Err(Self::to_membership_error(error)),
+                };
+                // A joint change can be rejected at its second entry, and is then completed later.
+                let effective = self.raft().with_raft_state(|state| *state.membership_state.effective().log_id()).await;
+                if effective != Ok(last_membership_log_id) {
+                    return Err(MembershipError::Unknown("the change was interrupted".to_owned()));
+                }
+                if !self.lacks_only_lease(&forward) || TypeConfig::<R>::now() >= lease_deadline {
+                    return Err(MembershipError::NotLeader { leader: self.leader_hint(&forward) });
+                }
+                self.renew_lease().await;
+            }
+        };
+        let timeout_error = |_| MembershipError::Unknown(format!("no response within {} s", CHANGE_TIMEOUT.as_secs()));
+        TypeConfig::<R>::timeout(CHANGE_TIMEOUT, request).await.map_err(timeout_error)?
     }
 
-    fn to_membership_error(&self, error: ClientWriteError<TypeConfig<R>>) -> MembershipError {
+    fn to_membership_error(error: ClientWriteError<TypeConfig<R>>) -> MembershipError {
         match error {
-            ClientWriteError::ForwardToLeader(forward) => {
-                MembershipError::NotLeader { leader: self.leader_hint(&forward) }
-            }
             ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
             | ClientWriteError::PreconditionFailed(_) => MembershipError::Changed,
             // This leader has not committed an entry of its own term yet.

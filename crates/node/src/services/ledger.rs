@@ -504,6 +504,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn slow_round_trip_is_explained_with_the_settings_to_raise() {
+        let explain = |millis| explain_round_trip(Duration::from_millis(millis), Duration::from_millis(1_200));
+        assert_eq!(explain(500), None);
+        assert!(explain(1_450).unwrap().1.contains("raft_election_min_ms = 12000, raft_election_max_ms = 18000"));
+    }
+
+    #[test]
     fn stalled_read_is_reported_as_no_quorum() {
         let problem = explain_stalled_read(ProblemDetails::new(ProblemCode::Overloaded, STALLED_DETAIL));
         // Without a retry delay, clients would give up instead of waiting for replication to resume.

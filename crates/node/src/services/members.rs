@@ -73,12 +73,13 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::ledger::LedgerService;
 use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetLastContact, NodeActor};
+use crate::cluster_upgrade::handshake_timeout;
 use crate::cluster_upgrade::{UpgradeError, raise_cluster_version};
 use crate::console::detail;
 use crate::raft::{MembershipError, ProposeError};
 use crate::state::quorum::lost_majority;
 use crate::transport::framing::PeerProtocolError;
-use crate::transport::{CONNECT_TIMEOUT, DialError, PeerPool};
+use crate::transport::{DialError, PeerPool};
 
 /// Timeout for a departing leader's leadership transfer, which usually takes a few milliseconds.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -351,7 +352,8 @@ impl MembershipService {
             let last_log = self.ledger.raft.views().borrow().last_log;
             return Ok(HandshakeNodeStatus { member: local_member, place: addresses.clone(), last_log });
         }
-        self.links.identify(node, addresses.peer.clone(), self.ledger.raft.cluster_version(), CONNECT_TIMEOUT).await.map_err(|error| {
+        let timeout = handshake_timeout(&self.ledger.raft);
+        self.links.identify(node, addresses.peer.clone(), self.ledger.raft.cluster_version(), timeout).await.map_err(|error| {
             let detail = match error {
                 DialError::Unwelcome { refusal: rejection @ peer_frame::HandshakeRejection::OldCopy { .. }, .. } => rejection.to_string(),
                 DialError::Wire { error: PeerProtocolError::OtherLevel(error), .. } => format!("node {node} is reachable at that address, but {error}"),

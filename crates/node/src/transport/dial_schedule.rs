@@ -64,7 +64,10 @@ impl PeerAvailability {
 
     /// Records that the peer refused a connection or timed out. An attempt from before it last appeared proves nothing.
     pub fn record_failure(&self, started_at: MonotonicTime, backoff: Duration) {
-        if started_at >= self.0.borrow().reset_at {
+        let Availability { reset_at, has_heartbeat_connection, .. } = *self.0.borrow();
+        // A peer with an open connection is probably up, and a vote or a write may need another one.
+        let backoff = if has_heartbeat_connection { backoff.min(BACKOFF_PER_PEER) } else { backoff };
+        if started_at >= reset_at {
             self.0.send_modify(|state| state.down_until = time::now() + backoff);
         }
     }

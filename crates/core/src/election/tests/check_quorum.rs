@@ -36,6 +36,8 @@ fn e8_coordinator_without_quorum_mutes_itself() {
 #[test]
 fn e8_high_latency_extends_timeout_to_three_round_trips() {
     let mut election = coordinator();
+    // The default lease, which allows for this round trip.
+    election.settings.lease = Duration::from_millis(1_200);
     election.step(ms(0), ElectionInput::RoundTrip(Duration::from_millis(200)));
     election.step(ms(150), suspected(2));
     election.step(ms(150), suspected(3));

@@ -95,7 +95,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// a vote, so on a slow disk each repeated pre-vote would start a new term and discard the votes for the previous
     /// one.
     async fn campaign_with_pre_vote(&self) -> Result<(), ElectionCampaignError> {
-        // Votes count however late they are, but a split vote must be retried within the nominee's timeout.
+        // Late votes still count, but a split vote must be retried within the nominee's timeout.
         let vote_timeout = Duration::from_millis(self.raft.config().election_timeout_min) * 3 / 4;
         let awaits_votes = self.raft.with_raft_state(move |state| {
             state.server_state == ServerState::Candidate

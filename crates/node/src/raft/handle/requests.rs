@@ -74,8 +74,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         command: RaftCommand,
         before_attempt: impl Fn() + Sync,
     ) -> Result<AppliedCommand, ProposeError> {
-        // This leaves time to commit, or to report that nothing was appended.
-        let lease_deadline = TypeConfig::<R>::now() + (2 * self.lease()).min(REQUEST_TIMEOUT / 2);
+        let lease_deadline = self.lease_deadline();
         let write = async {
             loop {
                 before_attempt();
@@ -85,7 +84,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                         return Ok(AppliedCommand { position, outcome: response.data });
                     }
                     Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                        if forward.reason != ForwardReason::LeaseExpired || self.is_silent.load(Ordering::Relaxed) {
+                        if !self.lacks_only_lease(&forward) {
                             return Err(ProposeError::NotLeader { leader: self.leader_hint(&forward) });
                         }
                     }
@@ -112,8 +111,18 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         self.raft.server_metrics().borrow_watched().vote.leader_id().term
     }
 
+    /// Until when a write that starts now waits for the lease. This leaves time to commit, or to report that nothing was
+    /// appended.
+    pub(crate) fn lease_deadline(&self) -> R::Instant {
+        TypeConfig::<R>::now() + (2 * self.lease()).min(REQUEST_TIMEOUT / 2)
+    }
+
+    pub(crate) fn lacks_only_lease(&self, rejection: &ForwardToLeader<TypeConfig<R>>) -> bool {
+        rejection.reason == ForwardReason::LeaseExpired && !self.is_silent.load(Ordering::Relaxed)
+    }
+
     /// Requests a heartbeat, and waits briefly for a quorum to acknowledge any message.
-    async fn renew_lease(&self) {
+    pub(crate) async fn renew_lease(&self) {
         let mut metrics = self.raft.data_metrics();
         let acked_at = metrics.borrow_watched().last_quorum_acked;
         // If Raft has stopped, the next write says so.

@@ -1,6 +1,7 @@
 //! Transfers leadership to another voter.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use image_cloud_base::id::{LogPosition, MemberId, Term};
 use image_cloud_base::protocol::membership::MAX_CATCH_UP_LAG;
@@ -39,7 +40,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         }
         // Probe the target first: if it is down, openraft would wait forever and reject all writes meanwhile.
         let not_ready = |reason: String| LeadershipTransferError::NotReady { to, why: reason };
-        let (target_term, target_log) = self.query_position(to).await.map_err(not_ready)?;
+        let (target_term, target_log) = self.query_position(to, PEER_RPC_TIMEOUT).await.map_err(not_ready)?;
         let local_log = log_position(last_log);
         // The target waits for the missing entries before it campaigns, for at most the minimum election timeout.
         let is_caught_up = target_log.length + MAX_CATCH_UP_LAG >= local_log.length;
@@ -86,16 +87,17 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns the reachable subset of `members`, including this node. Probes each one, because a node that just failed
     /// still has a recent heartbeat.
     pub async fn reachable_members(&self, members: &BTreeSet<MemberId>) -> BTreeSet<MemberId> {
+        let timeout = PEER_RPC_TIMEOUT + self.slowest_round_trip();
         let probe = |member: MemberId| async move {
-            let is_reachable = member == self.me || self.query_position(member).await.is_ok();
+            let is_reachable = member == self.me || self.query_position(member, timeout).await.is_ok();
             is_reachable.then_some(member)
         };
         futures::future::join_all(members.iter().copied().map(probe)).await.into_iter().flatten().collect()
     }
 
-    async fn query_position(&self, to: MemberId) -> Result<(Term, LogPosition), String> {
+    async fn query_position(&self, to: MemberId, timeout: Duration) -> Result<(Term, LogPosition), String> {
         let (transport, request) = (self.transport.as_ref(), RaftRpcRequest::Position);
-        match network::call(transport, self.me, to, RaftConnectionKind::Vote, request, PEER_RPC_TIMEOUT).await {
+        match network::call(transport, self.me, to, RaftConnectionKind::Vote, request, timeout).await {
             Ok(RaftRpcResponse::Position { term, last_log }) => Ok((term, last_log)),
             Ok(_) => Err("unexpected response type".to_owned()),
             Err(error) => Err(error.to_string()),
