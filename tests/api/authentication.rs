@@ -322,7 +322,7 @@ async fn bundles_enable_tls_and_require_token_on_all_interfaces() {
     let foreign_ca = init(&cluster, "other").join("operator/ca.pem");
     let output = run_client(&[&["status"], &isolated_args[..], &["--ca", path_str(&foreign_ca)]].concat());
     assert_eq!(output.status.code(), Some(4));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("check that --ca is this cluster's ca.pem"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("pass its ca.pem with --ca"));
     let ca_copy = root.join("ca.pem");
     fs::copy(&ca, &ca_copy).unwrap();
     let output =

@@ -147,7 +147,7 @@ fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
         return Err(usage_error(format!("--assist cannot be used with --{flag}; hint: set it on the first machine")));
     }
     if is_given("attach") {
-        local_nodes::complete_attach(&mut spec.arguments)?;
+        local_nodes::complete_attach(&mut spec.arguments, spec.cluster.clone())?;
         return Ok(spec);
     }
     let (configured, mut warnings) = NodeSettings::load(|name| std::env::var(name).ok())

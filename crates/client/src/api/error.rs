@@ -13,7 +13,7 @@ use image_cloud_base::units::format::format_size;
 use rustls::CertificateError;
 use thiserror::Error;
 
-use super::settings::NodeAddress;
+use super::loopback::is_loopback;
 
 /// The next step if nodes on other computers do not respond.
 pub(super) const REMOTE_NODES_ADVICE: &str =
@@ -172,7 +172,7 @@ fn describe_defect(defect: &CertificateError) -> String {
 /// Returns the hint to append if `error` may mean that the node has left `address`.
 fn address_hint(address: &str, error: &NodeRequestError) -> String {
     let is_silent = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Timeout(_));
-    let is_remote = address.parse().is_ok_and(|address: NodeAddress| !address.is_local());
+    let is_remote = address.parse().is_ok_and(|url| !is_loopback(&url));
     if is_silent && is_remote { format!("; hint: {REMOTE_NODES_ADVICE}") } else { String::new() }
 }
 

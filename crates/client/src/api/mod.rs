@@ -22,6 +22,7 @@ mod kv_watch;
 mod leader;
 mod load;
 mod local_address;
+mod loopback;
 pub mod mailbox;
 mod members;
 mod network_faults;

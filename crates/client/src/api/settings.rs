@@ -1,6 +1,6 @@
 //! Client settings: node addresses, credentials, timeouts and limits.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use reqwest::{RequestBuilder, Url};
 use rustls::pki_types::CertificateDer;
 
 use super::error::ClientError;
+use super::loopback::is_loopback;
 
 /// A node's address and, if known, its ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,14 +86,6 @@ fn with_host_and_port(text: &str) -> String {
     }
     let after_ipv6_host = text.rsplit(']').next().unwrap_or(text);
     if after_ipv6_host.contains(':') { text.to_owned() } else { format!("{text}:{DEFAULT_PORT}") }
-}
-
-fn is_loopback(url: &Url) -> bool {
-    match url.host_str() {
-        Some("localhost") => true,
-        Some(host) => host.trim_matches(['[', ']']).parse().is_ok_and(|address: IpAddr| address.is_loopback()),
-        None => false,
-    }
 }
 
 /// Client settings. Start from [`ClientSettings::new`] and override fields as needed.

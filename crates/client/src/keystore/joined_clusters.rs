@@ -65,8 +65,15 @@ impl KeyStore {
     /// Makes `cluster` the latest invitation, even if the clock has been set back.
     pub(crate) fn record_invitation(&self, cluster: ClusterId) -> Result<(), SecretsError> {
         let _lock = self.0.lock()?;
-        let latest = self.clusters().unwrap_or_default().iter().map(|joined| self.invited_at(joined.cluster)).max();
-        self.0.write(&invited_at_name(cluster), &unix_millis().max(latest.unwrap_or(0).saturating_add(1)).to_string())
+        let mut latest = 0;
+        for other in self.clusters().unwrap_or_default().iter().map(|joined| joined.cluster) {
+            // A time that only stands in would move with the next user.
+            if other != cluster && !self.0.has(&invited_at_name(other)) {
+                self.0.write(&invited_at_name(other), &self.invited_at(other).to_string())?;
+            }
+            latest = latest.max(self.invited_at(other));
+        }
+        self.0.write(&invited_at_name(cluster), &unix_millis().max(latest.saturating_add(1)).to_string())
     }
 
     fn read_cluster(&self, name: &str) -> Result<ClusterConnectionDetails, SecretsError> {

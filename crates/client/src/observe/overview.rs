@@ -214,7 +214,7 @@ impl ClusterOverview {
         former.map(move |node| {
             format!(
                 "node {node} is configured but is not a member; hint: if it was removed, delete its address from the \
-                 configuration or run `{command}`"
+                 configuration or run `{command}`, and keep any --cluster option"
             )
         })
     }

@@ -23,6 +23,7 @@ use image_cloud_base::config::secrets::{
 };
 use image_cloud_base::config::{ClusterConfig, JoinedNode, expand_tilde};
 use image_cloud_base::id::ClusterId;
+use image_cloud_base::protocol::membership::MAX_MEMBERS;
 use image_cloud_base::verbose;
 use rustls::pki_types::CertificateDer;
 
@@ -36,6 +37,9 @@ const CONFIGURED: u64 = u64::MAX;
 
 /// The number of digits with which messages show a cluster ID.
 const SHORT_ID_LEN: usize = 12;
+
+/// The limit of `--nodes`, whose addresses are probed in turn. It allows two for each member of the largest cluster.
+const MAX_ADDRESSES: usize = 2 * MAX_MEMBERS;
 
 /// What the user has specified.
 #[derive(Clone, Debug, Default)]
@@ -76,6 +80,10 @@ pub enum SelectionError {
          CA certificate with --ca"
     )]
     UnknownCa(String),
+    #[error("{} is not the CA of cluster {id}; hint: omit --ca and unset CLOUD_CA, or omit --cluster", .ca.display())]
+    ForeignCa { id: String, ca: PathBuf },
+    #[error("{0} addresses exceed the limit of {MAX_ADDRESSES}; hint: pass only one cluster's addresses with --nodes")]
+    TooManyAddresses(usize),
 }
 
 /// A cluster that this computer has a record of.
@@ -224,6 +232,9 @@ impl ClusterOptions {
     pub fn select(&self) -> Result<Selection, SelectionError> {
         let given = self.nodes.iter().filter(|text| !text.trim().is_empty()).map(|text| text.parse());
         let given: Vec<NodeAddress> = given.collect::<Result<_, _>>().map_err(NodeRunnerError::Client)?;
+        if given.len() > MAX_ADDRESSES {
+            return Err(SelectionError::TooManyAddresses(given.len()));
+        }
         let selected = match self.load_local() {
             // Addresses need no configuration.
             Err(_) if !given.is_empty() => SelectedCluster { config: ClusterConfig::default(), file: None },
@@ -286,7 +297,7 @@ impl ClusterOptions {
             known.retain(|other| {
                 let is_distinct = other.nodes.iter().any(|node| taken.iter().all(|used| used.url != node.url));
                 taken.extend(other.nodes.clone());
-                is_distinct
+                is_distinct || (other.secrets.is_none() && other.invited_at > cluster.selected_at)
             });
             return Ok((cluster, known));
         }
@@ -307,6 +318,12 @@ impl ClusterOptions {
             1 => matches.remove(0),
             _ => return Err(SelectionError::AmbiguousId { prefix, choices: choices(&matches, store.as_ref()) }),
         };
+        if let Some(ca) = &self.ca
+            && !cluster.authorities.is_empty()
+            && !cluster.has_any_ca(&read_certificates(ca)?)
+        {
+            return Err(SelectionError::ForeignCa { id: cluster.short_id(), ca: ca.clone() });
+        }
         let nodes = if given.is_empty() { cluster.nodes.clone() } else { given.to_vec() };
         if cluster.secrets.is_some() {
             cluster.refresh(store.as_ref(), &nodes);
@@ -345,7 +362,7 @@ impl ClusterOptions {
             owners.extend(responding);
         }
         let first = owners.first().copied().unwrap_or(0);
-        if owners.iter().any(|&index| index != first && !known[index].has_any_ca(&known[first].authorities)) {
+        if owners.iter().any(|&index| known[index].authorities != known[first].authorities) {
             let choices = owners.iter().map(|&index| known[index].choice(store.as_ref()));
             return Err(SelectionError::SeveralOwners(choices.collect()));
         }

@@ -30,10 +30,10 @@ fn is_up(url: &str) -> bool {
 }
 
 /// Fills in what `--attach` implies: the cluster's addresses and its secrets, unless they are given.
-pub fn complete_attach(arguments: &mut DemoArguments) -> Result<(), SetupError> {
-    let DemoArguments { attach, cluster, cluster_key, admin_token_file, ca, .. } = arguments;
+pub fn complete_attach(arguments: &mut DemoArguments, cluster: Option<String>) -> Result<(), SetupError> {
+    let DemoArguments { attach, cluster_key, admin_token_file, ca, .. } = arguments;
     let mut options = ClusterOptions {
-        cluster: cluster.clone(),
+        cluster,
         ca: ca.clone(),
         admin_token_file: admin_token_file.clone(),
         ..ClusterOptions::from_env()

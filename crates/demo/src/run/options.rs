@@ -113,10 +113,6 @@ pub struct DemoArguments {
     #[arg(long, value_name = "URL,...", value_delimiter = ',')]
     #[serde(skip)]
     pub attach: Vec<String>,
-    /// With --attach: ID of a joined or local cluster; a unique prefix is enough
-    #[arg(long, value_name = "ID", requires = "attach")]
-    #[serde(skip)]
-    pub cluster: Option<String>,
     /// With --attach: cluster key for verifying encrypted images [default: data/cluster/cluster.key]
     #[arg(long, value_name = "PATH", requires = "attach")]
     #[serde(skip)]

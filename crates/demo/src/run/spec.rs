@@ -26,6 +26,10 @@ pub(crate) struct RunSpec {
     #[command(flatten)]
     #[serde(flatten)]
     pub arguments: DemoArguments,
+    /// With --attach: ID of a joined or local cluster; a unique prefix is enough
+    #[arg(long, value_name = "ID", requires = "attach")]
+    #[serde(skip)]
+    pub cluster: Option<String>,
     /// Election rule [default: load, or as configured]
     #[arg(long, value_enum, value_name = "RULE")]
     pub election: Option<ElectionRule>,
@@ -58,6 +62,7 @@ impl From<DemoArguments> for RunSpec {
     fn from(arguments: DemoArguments) -> RunSpec {
         RunSpec {
             arguments,
+            cluster: None,
             election: None,
             simulated_load: Vec::new(),
             configured: NodeSettings::default(),

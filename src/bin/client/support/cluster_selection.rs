@@ -123,6 +123,8 @@ impl ClusterConnectionArguments {
             SelectionError::UnknownCa(_) => CommandError::new(CliExitCode::Unavailable, error.to_string()),
             SelectionError::SeveralInvitations(_)
             | SelectionError::SeveralOwners(_)
+            | SelectionError::TooManyAddresses(_)
+            | SelectionError::ForeignCa { .. }
             | SelectionError::AmbiguousId { .. }
             | SelectionError::UnknownId { .. } => CommandError::new(CliExitCode::Usage, error.to_string()),
         })
@@ -163,6 +165,7 @@ mod tests {
         let urls: Vec<_> = explicit.iter().map(|node| node.url.as_str()).collect();
         assert_eq!(urls, ["http://127.0.0.1:1", "http://127.0.0.1:2"]);
         assert_eq!(resolve_nodes(&["nonsense::"]).unwrap_err().exit, CliExitCode::Usage);
+        assert_eq!(resolve_nodes(&["127.0.0.1:1"; 5000]).unwrap_err().exit, CliExitCode::Usage);
     }
 
     /// The client must be able to send, read and unseal any image that the configured nodes can seal.
