@@ -31,8 +31,8 @@ Examples:
   cloud-node ready 1 --skip-images      health check
   cloud-node ready 1 --secrets node-1   for a node with a secrets bundle
 
-A node is ready when it accepts requests and has a copy of every shared image. Images that are lost on all nodes are \
-reported, but do not affect the exit code.")]
+A node is ready when it accepts requests and has a copy of every shared image and cluster key. Images that are \
+lost on all nodes are reported, but do not affect the exit code.")]
 pub struct ReadinessCheckArguments {
     /// Node ID, or `all`
     #[arg(default_value = "all")]

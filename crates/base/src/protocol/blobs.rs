@@ -109,7 +109,8 @@ pub enum BlobRequest {
         /// node has the blob.
         from: u64,
     },
-    /// Requests the receiver's cluster keys, if `current` has been rotated out there.
+    /// Names the sender's current key, and requests the receiver's keys. Before cluster version 12, they are sent only
+    /// if `current` has been rotated out there.
     Keys { current: KeyId },
     /// Like `Piece`, for up to [`MAX_BATCH_BLOBS`] blobs and offsets whose chunks total at most [`CHUNK_BYTES`].
     /// Requires [`ClusterVersion::BLOB_BATCHES`](super::cluster_version::ClusterVersion::BLOB_BATCHES).

@@ -77,6 +77,8 @@ impl ClusterVersion {
     pub const HEARTBEAT_ACKS: ClusterVersion = ClusterVersion(11);
     /// The first version in which two followers exchange fewer heartbeats.
     pub const SPARSE_HEARTBEATS: ClusterVersion = ClusterVersion(12);
+    /// The first version in which nodes exchange their whole key rings, and merge them.
+    pub const MERGED_KEY_RINGS: ClusterVersion = ClusterVersion(12);
 }
 
 impl Default for ClusterVersion {

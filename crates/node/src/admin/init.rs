@@ -59,11 +59,16 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
         "The certificates are valid for {NODE_VALIDITY_YEARS} years. Renew them with: cloud-node init --renew --out \
          DIR\n"
     ));
-    line(
-        "Copy each directory to its own machine only, preserving permissions (on Linux and macOS, 0700 for the \
-         directory and 0600 for its files):"
-            .to_owned(),
-    );
+    line(format!(
+        "Copy {} to its own machine only, preserving permissions (on Linux and macOS, 0700 for the directory and 0600 \
+         for its files):",
+        match action {
+            BundleAction::Create => "each directory",
+            // A machine may have cluster keys that its bundle here lacks.
+            BundleAction::Renew | BundleAction::Add =>
+                "node-N.pem and node-N.key, but not the cluster keys, from each directory",
+        }
+    ));
     for ((id, path), node) in bundles.nodes.iter().zip(&config.nodes) {
         line(format!(
             "  {}  to node {id}'s machine ({}), then on that machine run: cloud-node {id} --secrets {}",

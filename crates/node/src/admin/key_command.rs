@@ -47,8 +47,29 @@ pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     };
     text += "Any other member fetches the new key within seconds from a running member that has it. Until then, it \
              rejects images encrypted with that key. If the cluster version is still 0.1.0, members do not fetch keys, \
-             so copy old-keys.toml and then cluster.key to each of them.\n";
+             so run `cloud-node key import` on each of them.\n";
     Ok(text)
+}
+
+/// Merges the keys in the secrets directory `source`, and returns the result for the operator.
+///
+/// # Errors
+/// Fails if they belong to another cluster, or on file errors.
+pub fn import(location: &ClusterKeyLocation, source: &Path) -> Result<String, NodeError> {
+    let (directory, offered) = (location.directory()?, key_ring::list(source)?);
+    let key_id = key_ring::import_directory(&directory, source)?;
+    let mut text = format!("Merged the keys in {}. The current cluster key is {key_id}.\n", source.display());
+    let is_retired = |key: &&key_ring::ClusterKeyMetadata| matches!(key.state, key_ring::ClusterKeyState::Retired(_));
+    for key in key_ring::list(&directory)?.iter().filter(is_retired) {
+        if offered.iter().any(|other| other.id == key.id && !is_retired(&other)) {
+            let _ = writeln!(text, "Key {} stays retired here. To undo that, see docs/security.md.", key.id);
+        }
+    }
+    Ok(text
+        + &match location {
+            ClusterKeyLocation::Directory(path) => apply_locally(path),
+            ClusterKeyLocation::Bundles(out) => update_bundles(out)?,
+        })
 }
 
 /// Retires an old key and returns instructions for the operator.
@@ -69,12 +90,16 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
     text += &match location {
         ClusterKeyLocation::Directory(path) => {
             apply_locally(path)
-                + "Copy old-keys.toml and then cluster.key to each node that has its own directory (--data or \
-                   --secrets).\n"
+                + &format!(
+                    "Run `cloud-node key retire {id}` for each node that has its own directory (--data or --secrets).\n"
+                )
         }
-        ClusterKeyLocation::Bundles(out) => update_bundles(out)?,
+        ClusterKeyLocation::Bundles(out) => {
+            bundles::distribute_keys(out)?;
+            format!("Updated the bundles. On each machine, run `cloud-node key retire {id} --secrets DIR`.\n")
+        }
     };
-    text += "A node that lacks the new files may still open images encrypted with the retired key.\n";
+    text += "Until then, that node still opens images encrypted with the retired key.\n";
     Ok(text)
 }
 
@@ -131,12 +156,13 @@ fn apply_locally(path: &Path) -> String {
 
 /// Copies the operator's keys to each bundle in `out`, and returns instructions for deploying them.
 fn update_bundles(out: &Path) -> Result<String, NodeError> {
-    let mut text =
-        String::from("Copy old-keys.toml and then cluster.key, in that order, from each bundle to its machine:\n");
+    let mut text = String::from(
+        "Copy a bundle to a temporary directory on its machine, and run `cloud-node key import TEMPORARY --secrets DIR` there:\n",
+    );
     for bundle in bundles::distribute_keys(out)? {
-        let _ = writeln!(text, "  {}", format_copy_instruction(&bundle));
+        let _ = writeln!(text, "  {}", bundle.display());
     }
-    Ok(text + "A node that has the new files will pick up the change on its next image job.\n")
+    Ok(text)
 }
 
 fn format_copy_instruction(bundle: &Path) -> String {
@@ -153,6 +179,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn bundle_keeps_its_own_keys_and_retirements() {
+        let root = tempfile::tempdir().unwrap();
+        let (out, nodes) = (root.path().join("secrets"), ClusterConfig::default().nodes);
+        let generate = |action| bundles::generate(&out, &nodes, action);
+        let keys = || read_cluster_keys(&out.join("node-2/cluster.key")).unwrap();
+        generate(bundles::BundleAction::Create).unwrap();
+        let (first, second) = (keys().current.id(), key_ring::rotate(&out.join("node-2")).unwrap());
+        key_ring::retire(&out.join("node-2"), first).unwrap();
+        rotate(&ClusterKeyLocation::Bundles(out.clone())).unwrap();
+        generate(bundles::BundleAction::Renew).unwrap();
+        std::fs::remove_dir_all(out.join("operator")).unwrap();
+        assert!(generate(bundles::BundleAction::Create).is_err());
+        assert!(
+            keys().retired.contains(&first) && keys().old.iter().chain([&keys().current]).any(|key| key.id() == second)
+        );
+    }
+
+    #[test]
     fn key_changes_update_bundles_and_print_instructions() {
         let root = tempfile::tempdir().unwrap();
         let out = root.path().join("secrets");
@@ -161,11 +205,7 @@ mod tests {
         let original_key = load_bundle(&out.join("node-2"), image_cloud_base::id::NodeId(2)).unwrap().cluster_key;
         let location = ClusterKeyLocation::Bundles(out.clone());
         let text = rotate(&location).unwrap().replace(std::path::MAIN_SEPARATOR, "/");
-        assert!(
-            text.contains("Existing images can still be opened")
-                && text.contains("secrets/node-3  to the directory node-3"),
-            "{text}"
-        );
+        assert!(text.contains("Existing images can still be opened") && text.contains("secrets/node-3\n"), "{text}");
         assert!(text.contains("fetches the new key"), "{text}");
         for node in ["operator", "node-1", "node-2", "node-3"] {
             let keys = read_cluster_keys(&out.join(node).join("cluster.key")).unwrap();

@@ -56,7 +56,8 @@ pub fn check_certificate_address(options: &NodeOptions, credentials: &NodeTlsCre
     if config.http.is_tls(&place.http) && network_host(&place.http).is_some_and(|ip| !credentials.is_valid_for(ip)) {
         log::warn!(
             "node {id}: the certificate does not list {0}, so curl, browsers and clients before 0.4.0 reject it; \
-             hint: run `cloud-node init --out secrets --add {id}={0}`, and copy secrets/node-{id} to this computer",
+             hint: run `cloud-node init --out secrets --add {id}={0}`, and copy node-{id}.pem and node-{id}.key \
+             from secrets/node-{id} to this computer",
             place.http
         );
     }

@@ -5,7 +5,6 @@ mod blobs;
 mod health_warnings;
 mod inbox;
 mod join;
-mod key_sync;
 mod ledger;
 mod member_moves;
 mod members;

@@ -177,6 +177,7 @@ impl Node {
         process_stats::refresh().await;
         let mut status = *self.actor.send(GetStatus).await.map_err(stopping_error)?;
         status.warnings.extend(self.kept.report().warnings);
+        status.warnings.extend(self.kept.missing_key_warnings());
         Ok(status)
     }
 
@@ -214,6 +215,9 @@ impl Node {
         }
         if kind != ReadinessKind::Store {
             return Ok(());
+        }
+        if let Some(warning) = self.kept.missing_key_warnings().pop() {
+            return Err(ProblemDetails::new(ProblemCode::NotActive, warning.text).retry_after(RETRY_AFTER_MS));
         }
         let Some(leaderless) = time_without_quorum(&self.shared) else {
             let state = self.shared.ledger_state();

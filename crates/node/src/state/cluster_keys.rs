@@ -119,12 +119,16 @@ impl ClusterKeyFileCache {
         key_ring::export_if_newer(&self.directory, peer_key).ok().flatten()
     }
 
-    /// Replaces the local keys with a peer's.
+    /// Merges a peer's keys into the local ones, and returns the ID of the current key.
     ///
     /// # Errors
-    /// Fails if they are not newer keys of this cluster, or on an I/O error.
+    /// Fails if they are not keys of this cluster, or on an I/O error.
     pub fn adopt(&self, current: &str, old: &str) -> Result<KeyId, SecretsError> {
         key_ring::import(&self.directory, current, old)
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Returns the key used to seal new images.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::certificate_authority::{CertificateAuthority, CertificateValidity};
 use super::cluster_key::{self, CLUSTER_KEY_FILE};
 use super::files::{self, SecretDirectory};
-use super::{ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, OLD_KEYS_FILE, SecretsError, now_s};
+use super::{ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, SecretsError, key_ring, now_s};
 use crate::config::ConfiguredNode;
 use crate::id::NodeId;
 
@@ -52,6 +52,10 @@ pub fn generate(
         }
         BundleAction::Create => {
             SecretDirectory::create(out_dir)?;
+            if let Some(path) = find_bundles(out_dir)?.into_iter().find(|bundle| bundle.join(CLUSTER_KEY_FILE).exists())
+            {
+                return Err(SecretsError::Exists { path });
+            }
             let operator = SecretDirectory::create(&path)?;
             operator.write(CLUSTER_KEY_FILE, &cluster_key::generate()?)?;
             operator.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())?;
@@ -60,16 +64,17 @@ pub fn generate(
         }
         BundleAction::Renew | BundleAction::Add => SecretDirectory::open(&path)?,
     };
+    if !matches!(action, BundleAction::Create) {
+        collect_keys(out_dir)?;
+    }
     let ca = CertificateAuthority::load(&operator)?;
     let validity = CertificateValidity::for_node(now_s());
     let mut node_dirs = Vec::new();
     for node in nodes {
         let path = out_dir.join(format!("node-{}", node.id));
         let bundle = SecretDirectory::create(&path)?;
-        if operator.has(OLD_KEYS_FILE) {
-            copy_secret(&operator, &bundle, OLD_KEYS_FILE)?;
-        }
-        for name in [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, CA_CERT_FILE] {
+        key_ring::copy_or_import(&operator_dir(out_dir), &bundle)?;
+        for name in [ADMIN_TOKEN_FILE, CA_CERT_FILE] {
             copy_secret(&operator, &bundle, name)?;
         }
         ca.issue(node.id, &[node.http.clone(), node.peer_address()], validity)?.store(&bundle, node.id)?;
@@ -83,13 +88,23 @@ pub fn operator_dir(out_dir: &Path) -> PathBuf {
     out_dir.join(OPERATOR_DIR)
 }
 
-/// Copies the operator's cluster keys to every bundle in `out_dir`, and returns the bundle paths.
+/// Applies the operator's cluster keys and retirements to every bundle in `out_dir`, and returns the bundle paths.
 ///
 /// # Errors
 /// Fails if a directory or file is too permissive, corrupt or inaccessible.
 pub fn distribute_keys(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
-    // Copy the old keys first, so that a bundle never lacks a key.
-    distribute(out_dir, &[OLD_KEYS_FILE, CLUSTER_KEY_FILE])
+    collect_keys(out_dir)?;
+    let operator = operator_dir(out_dir);
+    let retired = key_ring::read_cluster_keys(&operator.join(CLUSTER_KEY_FILE))?.retired;
+    for_each_bundle(out_dir, |bundle| {
+        key_ring::copy_or_import(&operator, bundle)?;
+        let old = key_ring::read_cluster_keys(&bundle.path(CLUSTER_KEY_FILE))?.old;
+        // The operator has the one copy that can undo a retirement.
+        old.iter().map(cluster_key::ClusterKeyBytes::id).filter(|id| retired.contains(id)).try_for_each(|id| {
+            key_ring::retire(&bundle.path(""), id)?;
+            bundle.remove(&key_ring::retired_key_file(id))
+        })
+    })
 }
 
 /// Generates a new admin token, copies it to every bundle in `out_dir`, and returns the bundle paths.
@@ -98,18 +113,31 @@ pub fn distribute_keys(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
 /// Same as [`distribute_keys`].
 pub fn rotate_token(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
     AdminToken::renew(&operator_dir(out_dir))?;
-    distribute(out_dir, &[ADMIN_TOKEN_FILE])
+    let operator = SecretDirectory::open(&operator_dir(out_dir))?;
+    for_each_bundle(out_dir, |bundle| copy_secret(&operator, bundle, ADMIN_TOKEN_FILE))
 }
 
-fn distribute(out_dir: &Path, file_names: &[&str]) -> Result<Vec<PathBuf>, SecretsError> {
-    let operator = SecretDirectory::open(&operator_dir(out_dir))?;
+/// Merges the keys of all bundles into the operator's, because a node that runs on its bundle may have more.
+fn collect_keys(out_dir: &Path) -> Result<(), SecretsError> {
+    let mut bundles = find_bundles(out_dir)?.into_iter().filter(|bundle| bundle.join(CLUSTER_KEY_FILE).exists());
+    bundles.try_for_each(|bundle| key_ring::import_directory(&operator_dir(out_dir), &bundle).map(drop))
+}
+
+fn for_each_bundle(
+    out_dir: &Path,
+    update: impl Fn(&SecretDirectory) -> Result<(), SecretsError>,
+) -> Result<Vec<PathBuf>, SecretsError> {
+    let bundles = find_bundles(out_dir)?;
+    bundles.iter().try_for_each(|path| update(&SecretDirectory::open(path)?))?;
+    Ok(bundles)
+}
+
+fn find_bundles(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
     let is_bundle = |name: &str| name.strip_prefix("node-").is_some_and(|id| id.parse::<NodeId>().is_ok());
     let mut bundles = Vec::new();
     for entry in std::fs::read_dir(out_dir).map_err(files::io_error(out_dir))? {
         let path = entry.map_err(files::io_error(out_dir))?.path();
         if path.is_dir() && path.file_name().and_then(|name| name.to_str()).is_some_and(is_bundle) {
-            let bundle = SecretDirectory::open(&path)?;
-            file_names.iter().try_for_each(|name| copy_secret(&operator, &bundle, name))?;
             bundles.push(path);
         }
     }

@@ -3,11 +3,18 @@
 //! Rotation writes this file *before* `cluster.key`, and readers read `cluster.key` first, so a reader always finds a
 //! key that was just rotated out. Retirement moves the key to `retired-ID.key`. That file is never loaded; it exists so
 //! that an accidental retirement can be undone manually.
+//!
+//! Rings only merge: [`import`] takes the union of two, so only [`retire`] drops a key, and only from its own ring. Each
+//! key has a stamp, `made_ms`, later than all others in the ring where it was created. The latest unretired one is
+//! current, so rings converge whatever their clocks say.
+
+#[cfg(test)]
+mod merge_tests;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +47,7 @@ pub struct ClusterKeyRing {
 pub struct ClusterKeyMetadata {
     pub id: KeyId,
     pub state: ClusterKeyState,
-    /// Creation time, in Unix milliseconds.
+    /// Creation time, in Unix milliseconds. If a clock was wrong, it is just after that of the previous key.
     pub made_ms: u64,
 }
 
@@ -85,23 +92,24 @@ pub fn read_cluster_keys(path: &Path) -> Result<ClusterKeyRing, SecretsError> {
 /// Fails if there is no cluster key, if a file is too permissive, corrupt or inaccessible, or if the key limit is
 /// reached.
 pub fn rotate(directory: &Path) -> Result<KeyId, SecretsError> {
+    rotate_at(directory, unix_millis())
+}
+
+fn rotate_at(directory: &Path, now_ms: u64) -> Result<KeyId, SecretsError> {
     let directory = SecretDirectory::open(directory)?;
     let _lock = directory.lock()?;
     let path = directory.existing_path(CLUSTER_KEY_FILE)?;
     let previous_key = read_cluster_key(&path)?;
     let mut ring = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?;
-    // Drop IDs left by an interrupted rotation, whose key was never written to `cluster.key`.
-    ring.keys.retain(|key| key.secret.is_some() || key.retired_ms.is_some() || key.id == previous_key.id());
-    let entry = ring.entry(previous_key.id(), modified_ms(&path)?);
-    if entry.retired_ms.is_none() {
-        entry.secret = Some(HexClusterKey(previous_key));
-    }
+    ring.entry(previous_key.id(), modified_ms(&path)?);
+    let mut ring = ring.with_current(previous_key);
     let new_key = ClusterKeyBytes(files::random_bytes()?);
-    ring.entry(new_key.id(), unix_millis());
+    let latest_ms = ring.keys.iter().map(|key| key.created_ms).max().unwrap_or(0);
+    ring.entry(new_key.id(), now_ms.max(latest_ms.saturating_add(1)));
     if ring.keys.len() > MAX_KEYS {
         return Err(SecretsError::TooManyKeys { path: directory.path(OLD_KEYS_FILE), limit: MAX_KEYS });
     }
-    ring.write(&directory)?;
+    ring.sorted().write(&directory)?;
     directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&new_key.0))?;
     Ok(new_key.id())
 }
@@ -121,24 +129,76 @@ pub fn export_if_newer(directory: &Path, peer_key_id: KeyId) -> Result<Option<(S
     Ok(Some((files::read(&path)?, files::read(&directory.join(OLD_KEYS_FILE))?)))
 }
 
-/// Installs newer key files received from a peer, and returns the new current key ID.
+/// Returns the contents of both key files. The second is empty if the key has never been rotated.
 ///
 /// # Errors
-/// Fails if the files are malformed or do not include this node's current key, or on an I/O error.
+/// Fails if a file is too permissive or inaccessible.
+pub fn export(directory: &Path) -> Result<(String, String), SecretsError> {
+    let (current, old) = (files::read(&directory.join(CLUSTER_KEY_FILE))?, directory.join(OLD_KEYS_FILE));
+    Ok((current, if old.exists() { files::read(&old)? } else { String::new() }))
+}
+
+/// Merges the contents of another node's key files into this ring, and returns the ID of the current key. Writes
+/// nothing if they hold no news.
+///
+/// # Errors
+/// Fails if the files are malformed or share no key with this ring, or on an I/O error.
 pub fn import(directory: &Path, current: &str, old: &str) -> Result<KeyId, SecretsError> {
     let path = directory.join(CLUSTER_KEY_FILE);
+    let rejected = |reason: &str| files::io_error(directory)(io::Error::other(format!("cannot import keys {reason}")));
+    let other = KeyRingFile::parse(current, old).ok_or_else(|| rejected("that are damaged"))?;
     let directory = SecretDirectory::open(directory)?;
-    let _lock = directory.lock()?;
-    let previous_id = read_cluster_key(&path)?.id();
-    let damaged = || SecretsError::Damaged { path: path.clone() };
-    let new_key = ClusterKeyBytes(cluster_key::parse(current).ok_or_else(damaged)?);
-    let ring = toml::from_str::<KeyRingFile>(old).ok().filter(KeyRingFile::is_valid).ok_or_else(damaged)?;
-    if !ring.keys.iter().any(|key| key.id == previous_id && (key.secret.is_some() || key.retired_ms.is_some())) {
-        return Err(damaged());
+    // The directory may be read-only, so it is locked only for a change, and then read again.
+    let mut lock = None;
+    loop {
+        let previous_key = read_cluster_key(&path)?;
+        let own = KeyRingFile::read(&directory.path(OLD_KEYS_FILE))?.with_current(previous_key.clone());
+        let mut merged = own.merge(&other).ok_or_else(|| rejected("of another cluster"))?;
+        let latest = merged.keys.iter().filter(|key| key.secret.is_some()).max_by_key(|key| key.rank());
+        let current_key = latest.and_then(|key| key.secret.clone()).map_or(previous_key.clone(), |secret| secret.0);
+        if merged == own && current_key == previous_key {
+            return Ok(current_key.id());
+        }
+        if lock.is_none() {
+            lock = Some(directory.lock()?);
+            continue;
+        }
+        if merged.keys.len() > MAX_KEYS {
+            return Err(SecretsError::TooManyKeys { path: directory.path(OLD_KEYS_FILE), limit: MAX_KEYS });
+        }
+        merged.entry(current_key.id(), 0).secret = None;
+        merged.sorted().write(&directory)?;
+        if current_key != previous_key {
+            directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&current_key.0))?;
+        }
+        return Ok(current_key.id());
     }
-    ring.write(&directory)?;
-    directory.write(CLUSTER_KEY_FILE, &cluster_key::render(&new_key.0))?;
-    Ok(new_key.id())
+}
+
+/// Like [`import`], with the key files in `source`.
+///
+/// # Errors
+/// Same as [`export`] and [`import`].
+pub fn import_directory(directory: &Path, source: &Path) -> Result<KeyId, SecretsError> {
+    let (current, old) = export(source)?;
+    import(directory, &current, &old)
+}
+
+/// Gives `to` the keys in `from`: a copy if it has none, or else the union.
+pub(super) fn copy_or_import(from: &Path, to: &SecretDirectory) -> Result<(), SecretsError> {
+    let (current, old) = export(from)?;
+    install(to, &current, &old)
+}
+
+/// Like [`import`], for a directory that may have no keys yet.
+pub(super) fn install(directory: &SecretDirectory, current: &str, old: &str) -> Result<(), SecretsError> {
+    if directory.has(CLUSTER_KEY_FILE) {
+        return import(&directory.path(""), current, old).map(drop);
+    }
+    // The current key comes last: its presence marks the ring as complete.
+    let mut files =
+        [(OLD_KEYS_FILE, old), (CLUSTER_KEY_FILE, current)].into_iter().filter(|(_, text)| !text.is_empty());
+    files.try_for_each(|(name, text)| directory.write(name, &format!("{text}\n")))
 }
 
 /// Retires an old key, keeping only its ID in the key ring.
@@ -157,10 +217,14 @@ pub fn retire(directory: &Path, id: KeyId) -> Result<RetireKeyOutcome, SecretsEr
     let key = key.ok_or_else(|| SecretsError::NoSuchKey { path: path.to_owned(), id })?;
     let Some(secret) = key.secret.take() else { return Ok(RetireKeyOutcome::Before) };
     key.retired_ms = Some(unix_millis());
-    let name = format!("retired-{id}.key");
+    let name = retired_key_file(id);
     directory.write(&name, &cluster_key::render(&secret.0.0))?;
     ring.write(&directory)?;
     Ok(RetireKeyOutcome::Done(directory.path(&name)))
+}
+
+pub(super) fn retired_key_file(id: KeyId) -> String {
+    format!("retired-{id}.key")
 }
 
 /// Lists key metadata: the current key first, then the others from newest to oldest.
@@ -192,7 +256,7 @@ fn modified_ms(path: &Path) -> Result<u64, SecretsError> {
 }
 
 /// The contents of `old-keys.toml`.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[serde(rename = "Record")]
 struct KeyRingFile {
@@ -203,7 +267,7 @@ struct KeyRingFile {
 
 /// An entry in `old-keys.toml`. An old key has a secret, a retired key has a retirement time, and the current key has
 /// neither.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[serde(rename = "Key")]
 struct KeyRingFileEntry {
@@ -216,7 +280,13 @@ struct KeyRingFileEntry {
     secret: Option<HexClusterKey>,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+impl KeyRingFileEntry {
+    fn rank(&self) -> (u64, KeyId) {
+        (self.created_ms, self.id)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 struct HexClusterKey(ClusterKeyBytes);
 
@@ -247,6 +317,54 @@ impl KeyRingFile {
         ring.filter(KeyRingFile::is_valid).ok_or_else(|| SecretsError::DamagedRing { path: path.to_owned() })
     }
 
+    /// Parses the result of [`export`] into a complete ring.
+    fn parse(current: &str, old: &str) -> Option<KeyRingFile> {
+        let ring = match old {
+            "" => KeyRingFile { version: FORMAT_VERSION, keys: Vec::new() },
+            old => toml::from_str(old).ok().filter(KeyRingFile::is_valid)?,
+        };
+        Some(ring.with_current(ClusterKeyBytes(cluster_key::parse(current)?)))
+    }
+
+    /// Completes the ring with its current key, so that every key has a secret or is retired.
+    fn with_current(mut self, current: ClusterKeyBytes) -> KeyRingFile {
+        let (id, count) = (current.id(), self.keys.len());
+        // Drop the ID of a key that an interrupted command never wrote to `cluster.key`.
+        self.keys.retain(|key| key.secret.is_some() || key.retired_ms.is_some() || key.id == id);
+        let was_interrupted = self.keys.len() < count;
+        // Releases before 0.6.0 trusted the clock, but listed the keys in the order of their creation.
+        for index in 1..self.keys.len() {
+            let previous = self.keys[index - 1].rank();
+            if self.keys[index].rank() < previous {
+                self.keys[index].created_ms = previous.0.saturating_add(1);
+            }
+        }
+        let latest = self.keys.iter().filter(|key| key.id != id).map(KeyRingFileEntry::rank).max();
+        // A key that was never rotated has no stamp, and ranks below any successor.
+        let entry = self.entry(id, 0);
+        entry.secret = entry.retired_ms.is_none().then_some(HexClusterKey(current));
+        // The current key stays current, unless it was being replaced.
+        if let Some((latest_ms, _)) = latest.filter(|latest| *latest > entry.rank() && !was_interrupted) {
+            entry.created_ms = latest_ms.saturating_add(1);
+        }
+        self
+    }
+
+    /// Returns the union of two complete rings, without the other's retirements. Returns `None` if they have no key in
+    /// common, as the rings of one cluster always have.
+    fn merge(&self, other: &KeyRingFile) -> Option<KeyRingFile> {
+        let is_known = |key: &KeyRingFileEntry| self.keys.iter().any(|own| own.id == key.id);
+        let mut merged = other.keys.iter().any(is_known).then(|| self.clone())?;
+        for key in other.keys.iter().filter(|key| key.secret.is_some() || is_known(key)) {
+            let entry = merged.entry(key.id, 0);
+            entry.created_ms = entry.created_ms.max(key.created_ms);
+            if entry.retired_ms.is_none() && key.secret.is_some() {
+                entry.secret.clone_from(&key.secret);
+            }
+        }
+        Some(merged)
+    }
+
     fn is_valid(&self) -> bool {
         let ids: BTreeSet<KeyId> = self.keys.iter().map(|key| key.id).collect();
         let is_valid_entry = |key: &KeyRingFileEntry| {
@@ -266,6 +384,12 @@ impl KeyRingFile {
             self.keys.len() - 1
         });
         &mut self.keys[index]
+    }
+
+    /// Only a complete ring may be sorted, because the order of an older release's file corrects its stamps.
+    fn sorted(mut self) -> KeyRingFile {
+        self.keys.sort_by_key(KeyRingFileEntry::rank);
+        self
     }
 
     fn write(&self, directory: &SecretDirectory) -> Result<(), SecretsError> {

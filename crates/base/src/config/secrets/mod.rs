@@ -73,8 +73,8 @@ pub enum SecretsError {
     )]
     Damaged { path: PathBuf },
     #[error(
-        "{path} is not a valid version 1 key ring file; hint: restore the file from a backup, together with \
-         cluster.key"
+        "{path} is not a valid version 1 key ring file; hint: restore the file from another node or a backup, \
+         but keep cluster.key, which may be newer"
     )]
     DamagedRing { path: PathBuf },
     /// `cluster.key` contains a retired key, which means that an outdated backup was restored.
@@ -209,16 +209,14 @@ pub fn join_local_cluster(cluster_dir: &Path, node_dir: &Path, node: NodeId) -> 
     }
     let cluster_dir = SecretDirectory::open(cluster_dir)?;
     let node_dir = SecretDirectory::create(node_dir)?;
+    key_ring::copy_or_import(&cluster_dir.path(""), &node_dir)?;
     let _lock = node_dir.lock()?;
     let certificate =
         CertificateAuthority::load(&cluster_dir)?.issue(node, &[], CertificateValidity::for_node(now_s()))?;
     certificate.store(&node_dir, node)?;
     // Copy the CA certificate last: its presence marks the directory as complete.
-    for name in [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, CA_CERT_FILE] {
+    for name in [ADMIN_TOKEN_FILE, CA_CERT_FILE] {
         bundles::copy_secret(&cluster_dir, &node_dir, name)?;
-        if name == CLUSTER_KEY_FILE && cluster_dir.has(OLD_KEYS_FILE) {
-            bundles::copy_secret(&cluster_dir, &node_dir, OLD_KEYS_FILE)?;
-        }
     }
     load(&node_dir, node)
 }
@@ -234,11 +232,14 @@ pub fn is_bundle(directory: &Path) -> bool {
 }
 
 /// Restores a backup of single-machine secrets, or of the cluster keys alone, into a directory without secrets. The
-/// first node to start creates anything missing.
+/// first node to start creates anything missing. A directory that has cluster keys only gains those of the backup.
 ///
 /// # Errors
 /// Fails if a directory or file is too permissive, corrupt or inaccessible.
 pub fn restore_backup(backup: &Path, destination: &Path) -> Result<(), SecretsError> {
+    if destination.join(CLUSTER_KEY_FILE).exists() {
+        return key_ring::import_directory(destination, backup).map(drop);
+    }
     let destination = SecretDirectory::create(destination)?;
     // Write the current key last: its presence marks the directory as complete.
     for name in [OLD_KEYS_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE] {

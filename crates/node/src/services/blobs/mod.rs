@@ -24,6 +24,7 @@ mod directory;
 mod disk_guard;
 mod download;
 mod gc;
+mod key_sync;
 mod layout;
 mod lost;
 mod maintenance;
@@ -105,6 +106,7 @@ pub struct BlobService {
     repair_window: Arc<Semaphore>,
     /// New uploads that are being replicated to this node.
     arriving: Mutex<BTreeSet<BlobRef>>,
+    missing_keys: Mutex<key_sync::MissingKeys>,
 }
 
 /// A permit for one upload or download, released on drop.
@@ -138,6 +140,7 @@ impl BlobService {
             monitor,
             repair_window: Arc::new(Semaphore::new(MAX_REPAIR_CHUNKS)),
             arriving: Mutex::default(),
+            missing_keys: Mutex::default(),
         }
     }
 

@@ -10,7 +10,6 @@ use futures::{StreamExt, TryStreamExt};
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES, MAX_BATCH_BLOBS};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::task::spawn_blocking;
 use tokio::sync::Semaphore;
 
 use super::BlobService;
@@ -152,11 +151,7 @@ impl BlobService {
             },
             // A non-member must never receive a rotated key, even if its certificate is valid.
             BlobRequest::Keys { .. } if !self.members().contains(&caller) => BlobResponse::Missing,
-            BlobRequest::Keys { current } => {
-                let keys = self.keys.clone();
-                let newer = spawn_blocking(move || keys.newer_than(current)).await.ok().flatten();
-                newer.map_or(BlobResponse::Missing, |(current, old)| BlobResponse::Keys { current, old })
-            }
+            BlobRequest::Keys { current } => self.share_keys(caller.node, current).await,
             BlobRequest::Piece { file, from } => match self.read_chunks(vec![(file, from)]).await.pop() {
                 Some(BlobChunk::Data(chunk)) => BlobResponse::Piece(chunk),
                 Some(BlobChunk::Absent) => BlobResponse::Missing,
