@@ -19,6 +19,7 @@ mod demo_report;
 #[cfg(target_os = "linux")] // Injects Linux error numbers.
 mod disk_faults;
 mod disk_use;
+mod interrupted_commands;
 mod invitations;
 mod join_hints;
 mod lan;

@@ -60,7 +60,7 @@ pub enum DataDirError {
     #[error("{path} is not a node's data directory; hint: pass a data directory, e.g. data/node-1")]
     NoDataDirectory { path: PathBuf },
     #[error(
-        "{path} is in use by {}; hint: stop that node first (run `cloud-node down` if it was started by \
+        "{path} is in use by {}; hint: stop it first (run `cloud-node down` if it was started by \
          `cloud-node up`)",
         describe_process(.pid)
     )]
@@ -149,12 +149,14 @@ impl DataDir {
         Ok(DataDir { path: path.to_owned(), member, version: AtomicU16::new(version.0), lock: Mutex::new(Some(lock)) })
     }
 
-    /// Opens the data directory of `node` if it exists. Modifies only the lock file and the directory's permissions.
+    /// Opens the data directory of `node` if it exists. Modifies only the lock file and the directory's permissions. A
+    /// directory whose creation was interrupted counts as missing.
     ///
     /// # Errors
     /// Returns [`DataDirError::NotOurs`] if the directory has no identity file.
     pub fn open_existing(path: &Path, node: NodeId) -> Result<Option<DataDir>, DataDirError> {
-        if !path.try_exists().map_err(|error| DataDirError::Io { what: "access", path: path.to_owned(), error })? {
+        let io_error = |error| DataDirError::Io { what: "access", path: path.to_owned(), error };
+        if !path.try_exists().map_err(io_error)? || is_unfinished(path) {
             return Ok(None);
         }
         if !path.join(IDENTITY_FILE).is_file() {
@@ -235,13 +237,12 @@ impl DataDir {
         sync_parent_directory(&self.path).map_err(io_error("sync the parent of"))
     }
 
-    /// Renames the directory and syncs its parent. `to` must be missing or empty. On Windows, the lock is released.
+    /// Renames the directory and syncs its parent. `to` must hold no data. On Windows, the lock is released.
     pub fn rename(&self, to: &Path) -> Result<(), DataDirError> {
         let io_error = |operation| move |error| DataDirError::Io { what: operation, path: self.path.clone(), error };
         self.prepare_rename();
-        if !to.is_symlink() {
-            // Not every file system can rename onto an empty directory.
-            let _ = fs::remove_dir(to);
+        if !to.is_symlink() && is_unfinished(to) {
+            let _ = remove_dir_all(to);
         }
         rename(&self.path, to).map_err(io_error("move"))?;
         sync_parent_directory(&self.path).map_err(io_error("sync the parent of"))
@@ -256,11 +257,8 @@ impl DataDir {
 
     /// Deletes the directory. It is renamed first, so that a node cannot start from a partially deleted one.
     pub fn delete(self) -> Result<(), DataDirError> {
-        let trash_path = self.path.with_extension("deleted");
-        // Clean up after an interrupted deletion.
-        remove_dir_if_exists(&trash_path)?;
-        self.rename(&trash_path)?;
-        remove_dir_if_exists(&trash_path)
+        self.prepare_rename();
+        delete_directory(&self.path)
     }
 
     /// Writes a marker that flags this directory's data as stale. The marker persists until the directory is deleted.
@@ -318,6 +316,30 @@ impl DataDir {
 /// Describes the holder of a lock from the `pid` of [`DataDirError::AlreadyRunning`].
 pub(crate) fn describe_process(pid: &str) -> String {
     if pid == "?" { "another process".to_owned() } else { format!("process {pid}") }
+}
+
+/// Whether the directory holds no more than [`DataDir::open`] writes before the identity.
+fn is_unfinished(path: &Path) -> bool {
+    let is_temporary = |name: &str| matches!(name, LOCK_FILE | "node.toml.new") || is_file_manager_metadata(name);
+    fs::read_dir(path).is_ok_and(|mut entries| {
+        entries.all(|entry| entry.is_ok_and(|entry| is_temporary(&entry.file_name().to_string_lossy())))
+    })
+}
+
+/// The extension of a directory that is being deleted.
+pub(crate) const TRASH_EXTENSION: &str = "deleted";
+
+/// Deletes a directory, if it exists, and the remains of an interrupted attempt. Its path never holds only a part of it.
+/// Symbolic links are not followed.
+pub(crate) fn delete_directory(path: &Path) -> Result<(), DataDirError> {
+    let trash = path.with_added_extension(TRASH_EXTENSION);
+    remove_dir_if_exists(&trash)?;
+    match rename(path, &trash).and_then(|()| sync_parent_directory(path)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(DataDirError::Io { what: "delete", path: path.to_owned(), error })
+        }
+        _ => remove_dir_if_exists(&trash),
+    }
 }
 
 fn swap_by_renaming(first: &Path, second: &Path) -> io::Result<()> {

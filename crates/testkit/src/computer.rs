@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 use image_cloud_base::protocol::join::CODE_PREFIX;
 
@@ -103,9 +103,25 @@ impl Computer {
 
     /// Starts a background process with a command line such as `cloud-node join`, after killing the previous one.
     pub fn start(&mut self, line: &str, input: &str) {
+        self.start_with(line, input, &[]);
+    }
+
+    /// Like [`start`](Self::start), but the process is killed once it has created, renamed or removed `changes` files.
+    pub fn start_until(&mut self, changes: usize, line: &str, input: &str) {
+        let environment = [
+            ("LD_PRELOAD", crate::ld_preload::file_io_library()),
+            ("WATCHED_ROOT", self.home.path().to_owned()),
+            ("CLOUD_DATA", self.path("data")),
+            ("KILL_AFTER", changes.to_string().into()),
+        ];
+        self.start_with(line, input, &environment);
+    }
+
+    fn start_with(&mut self, line: &str, input: &str, environment: &[(&str, PathBuf)]) {
         self.kill();
         let (mut command, arguments) = self.command(line);
         set_home(&mut command, self.home.path());
+        command.envs(environment.iter().cloned());
         let [stdout, stderr] = ["stdout", "log"].map(|name| File::create(self.path(name)).unwrap());
         let command = command.args(arguments.split_whitespace()).stdin(Stdio::piped()).stdout(stdout).stderr(stderr);
         self.node.insert(command.spawn().unwrap()).stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
@@ -143,8 +159,12 @@ impl Computer {
         })
     }
 
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.node.as_mut().unwrap().try_wait().unwrap()
+    }
+
     pub fn wait_for_exit(&mut self) -> Option<i32> {
-        eventually("the node exits", || self.node.as_mut().unwrap().try_wait().unwrap()).code()
+        eventually("the node exits", || self.exit_status()).code()
     }
 }
 

@@ -14,7 +14,7 @@ use image_cloud_base::protocol::join::PastedCode;
 use image_cloud_base::units::format::{format_duration, pluralize};
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::joining::read_code::read_code;
-use image_cloud_client::joining::{self, JoinError, MakeRoom, NodeLocation};
+use image_cloud_client::joining::{self, ExistingData, JoinError, NodeLocation};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::start_over::StoppedCluster;
@@ -33,7 +33,7 @@ pub struct NewNodeArguments {
     /// Port for clients; other nodes use this port + 1000 [default: 8001, or the next free port]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=63_535))]
     port: Option<u16>,
-    /// Move another cluster's data to a subdirectory of the data directory; nothing is deleted
+    /// Move the data of another cluster or a removed node to a subdirectory of the data directory; nothing is deleted
     #[arg(long)]
     start_over: bool,
     #[command(flatten)]
@@ -80,21 +80,22 @@ impl NewNodeArguments {
         Ok(NodeLocation { host, is_explicit: self.address.is_some(), port: self.port })
     }
 
-    /// Returns how to move the previous cluster away, if the user asks for it or no other computer needs that cluster.
-    fn make_room<'a>(&self, config: &'a ClusterConfig) -> Result<Option<MakeRoom<'a>>, JoinError> {
+    /// Locks the data directory. Its cluster may be moved if the user asks for it, or no other computer needs it.
+    fn lock_data<'a>(&self, config: &'a ClusterConfig) -> Result<ExistingData<'a>, JoinError> {
         let usage_error = |error: NodeError| JoinError::Usage(error.to_string());
-        let previous = match StoppedCluster::open(config) {
-            Ok(Some(previous)) if self.start_over || !previous.may_be_needed() => previous,
+        let mut previous = match StoppedCluster::open(config) {
+            Ok(previous) => previous,
             Err(error) if self.start_over => return Err(usage_error(error)),
-            _ => return Ok(None),
+            Err(error) => return Ok(ExistingData::unavailable(error.to_string())),
         };
-        Ok(Some(Box::new(move || {
+        let can_move = !previous.is_empty() && (self.start_over || !previous.may_be_needed());
+        Ok(ExistingData::locked(previous.members(), can_move, move || {
             let path = previous.move_aside().map_err(usage_error)?.display().to_string();
             eprintln!(
                 "note: moved the previous cluster to {path}\nhint: to use it again later, set CLOUD_DATA to that directory"
             );
             Ok(())
-        })))
+        }))
     }
 }
 
@@ -105,7 +106,7 @@ fn block_on<T>(task: impl Future<Output = Result<T, JoinError>>) -> Result<T, Jo
 /// Prepares the first node, and returns its ID.
 pub fn create(arguments: &NewNodeArguments) -> Result<NodeId, JoinError> {
     let config = arguments.paths.select_cluster()?.config;
-    let node = joining::prepare_first_node(&config, arguments.location()?, arguments.make_room(&config)?)?;
+    let node = joining::prepare_first_node(&config, arguments.location()?, arguments.lock_data(&config)?)?;
     if node.stage == JoinStage::Done {
         let scope = if arguments.address.is_some() { "only that address" } else { "any of this computer's addresses" };
         eprintln!("note: continuing the existing cluster, on {scope}\nhint: for a new cluster, add --start-over");
@@ -133,9 +134,16 @@ pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinErro
             &code,
             arguments.node.location()?,
             arguments.replace,
-            arguments.node.make_room(&config)?,
+            arguments.node.lock_data(&config)?,
         )
         .await?;
+        if arguments.node.start_over && node.stage == JoinStage::Done {
+            eprintln!(
+                "note: continuing as node {}, because the cluster has not confirmed its removal\nhint: if it was removed, \
+                 repeat this command with a new join code",
+                node.id()
+            );
+        }
         Ok((node.id(), if is_resumed { hosts } else { Vec::new() }))
     })
 }

@@ -24,6 +24,7 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use image_cloud_base::cli::{format_error, run_generator, with_generators, with_headings, with_short_help};
+use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
 use image_cloud_base::id::{KeyId, NodeId};
@@ -146,6 +147,12 @@ Examples:
 enum ClusterKeySubcommand {
     /// Create a new current key; images that are already encrypted remain readable
     Rotate,
+    /// Add the keys of another secrets directory of this cluster; no key is dropped
+    Import {
+        /// Directory with cluster.key and old-keys.toml
+        #[arg(value_name = "DIR")]
+        source: std::path::PathBuf,
+    },
     /// Retire an old key; images encrypted with it can no longer be opened
     Retire {
         /// Key ID, as shown by `cloud-node key list`
@@ -174,14 +181,15 @@ struct ClusterKeyArguments {
 }
 
 impl ClusterKeyArguments {
-    fn location(&self) -> Result<ClusterKeyLocation, NodeError> {
+    fn location(&self) -> Result<(ClusterKeyLocation, Option<DataLock>), NodeError> {
         if let Some(out) = &self.out {
-            return Ok(ClusterKeyLocation::Bundles(out.clone()));
+            return Ok((ClusterKeyLocation::Bundles(out.clone()), None));
         }
         let mut config = ClusterConfig::load(self.config.as_deref())?;
         config.data = self.data.clone().unwrap_or(config.data);
         config.secrets = self.secrets.clone().or(config.secrets);
-        Ok(ClusterKeyLocation::Directory(config.secrets_directory()))
+        let lock = config.secrets.is_none().then(|| DataLock::shared(&config.data)).transpose()?;
+        Ok((ClusterKeyLocation::Directory(config.secrets_directory()), lock))
     }
 }
 
@@ -217,10 +225,11 @@ fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
             migrate_images::migrate(arguments).map(|text| print_output(&text))
         }
         (Some(NodeSubcommand::Key { action, paths: place }), _) => {
-            let location = place.location()?;
+            let (location, _lock) = place.location()?;
             print_output(&match action {
                 ClusterKeySubcommand::Rotate => key_command::rotate(&location)?,
                 ClusterKeySubcommand::Retire { id } => key_command::retire(&location, *id)?,
+                ClusterKeySubcommand::Import { source } => key_command::import(&location, source)?,
                 ClusterKeySubcommand::List => key_command::list(&location)?,
                 ClusterKeySubcommand::NewToken => key_command::rotate_admin_token(&location)?,
             });

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::cli::format_warning;
+use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, SecretDirectory, is_bundle};
 use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
 use image_cloud_base::id::NodeId;
@@ -87,6 +88,7 @@ struct ClusterRecoveryContext<'a> {
     file: Option<PathBuf>,
     data: Option<&'a Path>,
     bundle: Option<&'a Path>,
+    _lock: DataLock,
 }
 
 impl<'a> ClusterRecoveryContext<'a> {
@@ -101,7 +103,7 @@ impl<'a> ClusterRecoveryContext<'a> {
         let data = location.data.as_deref();
         config.data = data.map_or(config.data, Path::to_owned);
         config.secrets = bundle.map(Path::to_owned).or(config.secrets);
-        Ok(ClusterRecoveryContext { config, file, data, bundle })
+        Ok(ClusterRecoveryContext { _lock: DataLock::shared(&config.data)?, config, file, data, bundle })
     }
 
     /// Returns each node's configured addresses, falling back to its former ones. The recovered `node` comes first if
@@ -129,7 +131,7 @@ impl<'a> ClusterRecoveryContext<'a> {
         if JoinedNode::exists(&self.config) {
             return format!(
                 "Next:\n  cloud-node {node}{location_flags}\n  cloud-node code{location_flags}\nThen, on each other \
-                 server:\n  cloud-node reset all --yes\n  cloud-node join\n"
+                 server:\n  cloud-node join --start-over\n"
             );
         }
 

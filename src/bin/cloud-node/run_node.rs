@@ -42,11 +42,9 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> 
     {
         join::finish_in_background(SelectedCluster { config: options.config.clone(), file: None }, &joined, is_create);
     }
-    // The parent records its own start, and a restart after a crash is not the user's choice.
-    if !options.exit_with_parent {
-        record_start(&options.config);
-    }
     let mut roaming = RoamingOptions::default();
+    // The parent records its own start, and a restart after a crash is not the user's choice.
+    roaming.on_start = (!options.exit_with_parent).then_some(record_start);
     roaming.follows_computer = arguments.listen.is_none() && arguments.peer_listen.is_none();
     roaming.via.clone_from(&arguments.via);
     image_cloud_node::daemon::run_roaming(options, &roaming)

@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn listing_round_trips_as_config_file() {
-        let text = "data = \"a 'b' # \\u001b\"\nsecrets = \"s\"\nelection.prefer = [2, 1]\n[jobs]\nworkers = 3\n[[nodes]]\n\
+        let text = "data = \"a 'b' # \\u0022\"\nsecrets = \"s\"\nelection.prefer = [2, 1]\n[jobs]\nworkers = 3\n[[nodes]]\n\
              id = 1\nhttp = \"localhost:8002\"\n[[nodes]]\nid = 2\nhttp = \"[::1]:1\"\npeer = \"[::1]:2\"\n";
         let mut config = parse(text).unwrap();
         config.origins.record("nodes.2", "--listen");

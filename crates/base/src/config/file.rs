@@ -8,6 +8,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::bounded_file::{MAX_TEXT_FILE_BYTES, read_bounded};
 use super::bucket_url::BucketUrl;
 use super::http::HttpConfig;
 use super::secrets::{self, NodeSecrets, SecretsError};
@@ -31,7 +32,7 @@ const BUNDLE_CONFIG: &str = "cluster.toml";
 /// An error in loading or validating the configuration.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    #[error("cannot read configuration file {path}: {source}; hint: pass an existing file with --config")]
+    #[error("cannot read configuration file {path}: {source}; hint: pass an existing TOML file with --config")]
     Unreadable { path: PathBuf, source: std::io::Error },
     #[error("{path}: {reason}")]
     Invalid {
@@ -160,6 +161,10 @@ fn resolve_config_path(explicit_path: Option<&Path>) -> Option<&Path> {
     explicit_path.or_else(|| [DEFAULT_CONFIG, BUNDLE_CONFIG].map(Path::new).into_iter().find(|path| path.exists()))
 }
 
+fn read_config_file(path: &Path) -> Result<Vec<u8>, ConfigError> {
+    read_bounded(path, MAX_TEXT_FILE_BYTES).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })
+}
+
 impl ClusterConfig {
     /// Loads the configuration from `explicit_path`. Without a path, tries [`DEFAULT_CONFIG`], then `cluster.toml` in
     /// the working directory, and finally uses the defaults.
@@ -168,7 +173,7 @@ impl ClusterConfig {
     /// Fails if the given file is missing, a key is unknown, or the values are inconsistent.
     pub fn load(explicit_path: Option<&Path>) -> Result<ClusterConfig, ConfigError> {
         let Some(path) = resolve_config_path(explicit_path) else { return Ok(ClusterConfig::default()) };
-        let file = std::fs::read(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
+        let file = read_config_file(path)?;
         let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
         let text = decode_text_file::decode(&file).map_err(|error| invalid(error.to_string()))?;
         let file: toml::Table =
@@ -199,9 +204,7 @@ impl ClusterConfig {
         let mut table = match resolve_config_path(explicit_path) {
             None => toml::Table::new(),
             Some(path) => {
-                let file = std::fs::read(path);
-                let file = file.map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
-                let text = decode_text_file::decode(&file).unwrap_or_default();
+                let text = decode_text_file::decode(&read_config_file(path)?).unwrap_or_default();
                 toml::from_str(&text).unwrap_or_default()
             }
         };

@@ -2,9 +2,11 @@
 //!
 //! Also contains helpers shared by the CLIs: `--version`, tilde expansion and terminal width.
 
+mod bounded_file;
 mod bucket_url;
 mod build_id;
 mod cluster_version;
+pub mod data_lock;
 mod decode_text_file;
 mod effective_settings;
 pub mod env;
@@ -19,6 +21,7 @@ mod tilde;
 mod toml_errors;
 mod validate;
 
+pub use bounded_file::read_bounded;
 pub use bucket_url::BucketUrl;
 pub use build_id::with_build_id;
 pub use cluster_version::max_supported_version;

@@ -274,3 +274,14 @@ fn unknown_node_error_lists_configured_nodes() {
     let error = ClusterConfig::default().node(NodeId(9)).unwrap_err().to_string();
     assert!(error.contains("1, 2, 3"), "{error}");
 }
+
+#[test]
+fn mistyped_paths_are_rejected_with_their_cause() {
+    for key in ["data", "secrets", "kept", "jobs.cover"] {
+        for (path, cause) in [("", "empty path"), (r"D:\temp\nodes", "single quotes")] {
+            let error = parse(&format!("{key} = \"{path}\"")).unwrap_err().to_string();
+            assert!(error.contains(key) && error.contains(cause), "{error}");
+        }
+        parse(&format!(r"{key} = 'D:\temp\nodes'")).unwrap();
+    }
+}

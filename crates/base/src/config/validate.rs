@@ -40,6 +40,7 @@ impl ClusterConfig {
     /// Returns [`ConfigError::Contradiction`], naming the out-of-range or conflicting values.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check_nodes(&self.nodes)?;
+        check_paths(self)?;
         check_milliseconds(self)?;
         check_timeouts(&self.election)?;
         check_preferred(&self.election, &self.nodes)?;
@@ -55,6 +56,26 @@ impl ClusterConfig {
         check_seconds(self)?;
         check_sizes(self)
     }
+}
+
+/// Rejects paths that can only be typing errors.
+fn check_paths(ClusterConfig { data, secrets, kept, jobs, .. }: &ClusterConfig) -> Result<(), ConfigError> {
+    let paths = [
+        ("data", Some(data)),
+        ("secrets", secrets.as_ref()),
+        ("kept", kept.as_ref()),
+        ("jobs.cover", jobs.cover.as_ref()),
+    ];
+    paths.into_iter().try_for_each(|(key, path)| match path.map(|path| path.to_string_lossy()) {
+        Some(path) if path.is_empty() => invalid(format!(
+            "{key} is an empty path; hint: remove the setting to use the default, or write \".\" for the working directory"
+        )),
+        Some(path) if path.contains(char::is_control) => invalid(format!(
+            "{key} = {path:?} contains a control character, because a backslash starts an escape sequence in double \
+             quotes; hint: put the path in single quotes"
+        )),
+        _ => Ok(()),
+    })
 }
 
 /// Checks that the base URL for share links is an HTTP or HTTPS URL.

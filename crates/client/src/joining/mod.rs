@@ -5,6 +5,7 @@
 //! start can complete it.
 
 mod contact;
+mod existing_data;
 mod node;
 pub mod read_code;
 
@@ -16,7 +17,8 @@ use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::{ClusterConnectionDetails, SecretsError};
 use image_cloud_base::protocol::join::JoinCode;
 
-pub use self::node::{MakeRoom, NodeLocation, finish_joining, prepare_first_node, prepare_node};
+pub use self::existing_data::ExistingData;
+pub use self::node::{NodeLocation, finish_joining, prepare_first_node, prepare_node};
 use crate::keystore::KeyStore;
 use crate::node_runner::{NodeRunnerError, SelectedCluster};
 use crate::{ClientCredentials, ClientError, ClientSettings, Cluster, selection};
@@ -33,6 +35,9 @@ pub enum JoinError {
     Usage(String),
     #[error("{0}")]
     Network(String),
+    /// The data directory is in use or damaged.
+    #[error("{0}")]
+    Unavailable(String),
     #[error("cannot read the code from {}: {source}; hint: pass a file that contains it, or paste it at the prompt", .path.display())]
     Input { path: PathBuf, source: io::Error },
 }

@@ -4,13 +4,12 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::time::Duration;
 
 use futures::future::join_all;
+use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::config::secrets::shared_files::{self, NODE_FILES};
-use image_cloud_base::config::secrets::{CA_CERT_FILE, SecretDirectory, read_certificates};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinStage, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::invitation::CertificateFingerprint;
 use image_cloud_base::protocol::join::{JoinCode, JoiningNode, RELEASE};
 use image_cloud_base::protocol::membership::{
     MAX_MEMBERS, MemberAddresses, MemberStatus, MembershipChangeKind, MembershipChangeRequest,
@@ -19,8 +18,9 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::contact::contact;
+use super::existing_data::{ExistingData, copy_earlier_keys, earlier_nodes, is_same_cluster, occupied};
 use super::{JoinError, connect};
-use crate::node_runner::{NodeRunnerError, SelectedCluster};
+use crate::node_runner::SelectedCluster;
 use crate::{ClientSettings, Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
 
 /// The HTTP port of the first node on a computer.
@@ -51,9 +51,6 @@ impl NodeLocation {
     }
 }
 
-/// Moves another cluster out of the data directory. It is called once all checks have passed.
-pub type MakeRoom<'a> = Box<dyn FnOnce() -> Result<(), JoinError> + 'a>;
-
 /// Prepares node 1 of a new cluster, or resumes it.
 ///
 /// # Errors
@@ -61,10 +58,11 @@ pub type MakeRoom<'a> = Box<dyn FnOnce() -> Result<(), JoinError> + 'a>;
 pub fn prepare_first_node(
     config: &ClusterConfig,
     location: NodeLocation,
-    make_room: Option<MakeRoom<'_>>,
+    mut data: ExistingData<'_>,
 ) -> Result<JoinedNode, JoinError> {
-    match if make_room.is_some() { None } else { JoinedNode::load(config)? } {
+    match if data.can_move { None } else { JoinedNode::load(config)? } {
         Some(joined) if joined.stage == JoinStage::Create || can_repeat_create(config, &joined, location) => {
+            data.require_lock()?;
             return resume(config, joined, location, None, &[]);
         }
         Some(joined) => {
@@ -75,7 +73,7 @@ pub fn prepare_first_node(
                 id = joined.id()
             )));
         }
-        None => require_empty(config, make_room.is_some())?,
+        None => data.require_room(config)?,
     }
     let (addresses, _sockets) = bind(config, location, &[])?;
     let node = configured_node(NodeId(1), addresses);
@@ -85,8 +83,7 @@ pub fn prepare_first_node(
         preferred: node.clone(),
         nodes: vec![node],
     };
-    make_room.map(|make_room| make_room()).transpose()?;
-    shared_files::create_atomically(&config.secrets_directory(), |directory| joined.save(directory))?;
+    data.replace(config, |directory| joined.save(directory))?;
     Ok(joined)
 }
 
@@ -99,7 +96,7 @@ fn can_repeat_create(config: &ClusterConfig, joined: &JoinedNode, location: Node
 }
 
 /// Prepares a node for the cluster in `code`, as a new member or in place of a lost one. If the data directory already
-/// holds a node of that cluster, that node is resumed.
+/// holds a node of that cluster, that node is resumed, unless it may be moved and is no longer a member.
 ///
 /// # Errors
 /// Fails if the node cannot join. Nothing is changed then.
@@ -108,31 +105,42 @@ pub async fn prepare_node(
     code: &JoinCode,
     location: NodeLocation,
     replaces: Option<NodeId>,
-    make_room: Option<MakeRoom<'_>>,
+    mut data: ExistingData<'_>,
 ) -> Result<JoinedNode, JoinError> {
-    let authorities = read_certificates(&config.secrets_directory().join(CA_CERT_FILE)).unwrap_or_default();
-    let is_same_cluster = authorities.iter().any(|ca| CertificateFingerprint::from_certificate(ca) == code.authority);
-    let existing = if is_same_cluster { JoinedNode::load(config)? } else { None };
+    let existing = if is_same_cluster(&config.secrets_directory(), code) { JoinedNode::load(config)? } else { None };
+    let is_obsolete = match existing.as_ref().filter(|_| data.can_move) {
+        None => false,
+        Some(joined) if joined.stage == JoinStage::Done && replaces == Some(joined.id()) => true,
+        // Without a response, the node is resumed: the cluster may need it for a quorum.
+        Some(_) => list_members(code).await.is_ok_and(|members| !data.belongs_to_any(&members)),
+    };
+    let existing = existing.filter(|_| !is_obsolete);
     match &existing {
-        None => require_empty(config, make_room.is_some())?,
+        None => data.require_room(config)?,
         Some(joined) if can_resume(config, joined, replaces)? => {
+            data.require_lock()?;
             // A voter finds its peers by itself, and they may be waiting for it.
             let reached = if joined.stage == JoinStage::Done { None } else { contact(code).await.ok() };
             return resume(config, joined.clone(), location, reached.and_then(|(_, host)| host), &code.nodes);
         }
-        Some(_) => {}
+        Some(_) => data.require_lock()?,
     }
     let (cluster, host) = contact(code).await?;
     let location = location.corrected_by(host);
     let mut members = cluster.redeem(code, None).await?.members;
-    if let Some(id) = existing.as_ref().map(JoinedNode::id)
-        && replaces.is_none()
-        && members.iter().any(|member| member.node == id)
-    {
-        let data = config.data.display();
-        return Err(JoinError::Usage(format!(
-            "the data of node {id} is missing from {data}; hint: run `cloud-node join --replace {id}`"
-        )));
+    if replaces.is_none() {
+        // A member with an earlier node's ID may also be its replacement, on another computer.
+        let earlier = if data.can_move { earlier_nodes(config, code) } else { Vec::new() };
+        let is_own = |member: &ConfiguredNode| match &existing {
+            Some(joined) => joined.id() == member.id,
+            None => earlier.contains(member) && member.http.to_socket_addr().is_some_and(|at| net::is_local(at.ip())),
+        };
+        if let Some(ConfiguredNode { id, .. }) = members.iter().filter_map(parse_member).find(is_own) {
+            let (option, data) = (if data.can_move { " --start-over" } else { "" }, config.data.display());
+            return Err(JoinError::Usage(format!(
+                "the data of node {id} is missing from {data}; hint: run `cloud-node join --replace {id}{option}`"
+            )));
+        }
     }
     members.retain(|member| Some(member.node) != replaces);
     let members: Vec<ConfiguredNode> = members.iter().filter_map(parse_member).collect();
@@ -157,12 +165,17 @@ pub async fn prepare_node(
     };
     match existing {
         None => {
-            make_room.map(|make_room| make_room()).transpose()?;
-            shared_files::create_atomically(&config.secrets_directory(), fill)?;
+            data.replace(config, |directory| {
+                copy_earlier_keys(config, code, directory).and_then(|()| fill(directory))
+            })?;
         }
         Some(_) => fill(&SecretDirectory::open(&config.secrets_directory())?)?,
     }
     Ok(joined)
+}
+
+async fn list_members(code: &JoinCode) -> Result<Vec<MemberStatus>, JoinError> {
+    Ok(contact(code).await?.0.redeem(code, None).await?.members)
 }
 
 /// Whether `joined` continues as it is. Otherwise it has lost its data, and joins again.
@@ -202,30 +215,6 @@ fn resume(
     }
     joined.save(&SecretDirectory::open(&config.secrets_directory())?)?;
     Ok(joined)
-}
-
-fn require_empty(config: &ClusterConfig, can_make_room: bool) -> Result<(), JoinError> {
-    if let Some(bundle) = &config.secrets {
-        return Err(JoinError::Usage(format!(
-            "the configuration names the secrets bundle {}; hint: run this command in another directory",
-            bundle.display()
-        )));
-    }
-    let nodes =
-        config.node_directories().map_err(|source| NodeRunnerError::File { path: config.data.clone(), source })?;
-    if can_make_room || (nodes.is_empty() && !config.secrets_directory().exists()) {
-        Ok(())
-    } else {
-        Err(occupied(config))
-    }
-}
-
-fn occupied(config: &ClusterConfig) -> JoinError {
-    JoinError::Usage(format!(
-        "{} belongs to another cluster; hint: stop its nodes and add --start-over, which keeps the old data, or run this \
-         command in another directory",
-        config.data.display()
-    ))
 }
 
 /// Listens on the new node's ports, avoiding those that are recorded for `members`.
@@ -339,7 +328,7 @@ async fn request_admission(
     for report in cluster.status().await.iter().filter(|report| report.address != selected.config.url(node)) {
         if report.result.as_ref().is_ok_and(|status| status.node == node.id && !status.is_outsider) {
             return Err(JoinError::Usage(format!(
-                "node {} is already running at {}; hint: run `cloud-node reset all --yes`, and then `cloud-node join`",
+                "node {} is already running at {}; hint: run `cloud-node join --start-over`",
                 node.id, report.address
             )));
         }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use image_cloud_base::config::ConfigError;
+use image_cloud_base::config::data_lock::DataInUseError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
@@ -72,8 +73,8 @@ pub enum NodeError {
         "node {node} stopped because it was removed from the cluster or replaced, so its data in {directory} is \
          obsolete; hint: to rejoin, delete that directory, start the node with --join, and run `client members \
          replace {node} ADDRESS` if `client members` lists node {node}, or otherwise `client members add {node} \
-         ADDRESS`; hint: if it was set up with `cloud-node create` or `join`, run `cloud-node reset all --yes` and \
-         `cloud-node join` instead"
+         ADDRESS`; hint: if it was set up with `cloud-node create` or `join`, run `cloud-node join --start-over` \
+         with a new join code instead"
     )]
     Removed { node: NodeId, directory: PathBuf },
     #[error(
@@ -117,6 +118,13 @@ fn format_lan_addresses(addresses: &[IpAddr]) -> String {
         String::new()
     } else {
         format!(" (found {} on the home network)", addresses.join(" and "))
+    }
+}
+
+impl From<DataInUseError> for NodeError {
+    fn from(error: DataInUseError) -> NodeError {
+        let (path, pid) = (error.path, "?".to_owned());
+        crate::data_dir::DataDirError::AlreadyRunning { path, pid }.into()
     }
 }
 

@@ -1,16 +1,17 @@
 //! `cloud-node reset`: deletes the data of one node or all nodes, after safety checks.
 
-use std::ffi::OsString;
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
 
+use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::id::NodeId;
-use image_cloud_base::platform::fs::remove_dir_all;
-use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::units::format::{self, format_size};
 
 use super::error::NodeError;
-use crate::data_dir::{DataDir, DataDirError};
+use super::start_over::{StoppedCluster, find_links, measure_blobs};
+use crate::data_dir::{DataDir, DataDirError, TRASH_EXTENSION, delete_directory};
 
 /// Deletes the local log, snapshots and incarnation of node `id`, but not its secrets. Returns a message for the
 /// operator.
@@ -23,10 +24,16 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
     // since.
     let configured = config.node(id).map(|node| node.http.clone());
     let path = config.node_directory(id);
+    let _lock = DataLock::shared(&config.data)?;
+    let links = describe_links(&path) + &describe_links(&path.with_extension(TRASH_EXTENSION));
     let Some(directory) = DataDir::open_existing(&path, id)? else {
-        return match configured {
-            Ok(_) => Ok(format!("{} does not exist; nothing to delete\n", path.display())),
-            Err(_) => Err(NodeError::NothingToReset { id, path }),
+        let has_remains =
+            [&path, &path.with_extension(TRASH_EXTENSION)].iter().any(|path| path.symlink_metadata().is_ok());
+        return match (has_remains, configured) {
+            (true, _) if !confirmed => Err(NodeError::NotConfirmed { id, path, bytes: 0 }),
+            (true, _) => Ok(delete_directory(&path).map(|()| format!("deleted {}\n{links}", path.display()))?),
+            (false, Ok(_)) => Ok(format!("{} does not exist; nothing to delete\n", path.display())),
+            (false, Err(_)) => Err(NodeError::NothingToReset { id, path }),
         };
     };
     let address = configured.map_or_else(|_| "ADDRESS".to_owned(), |address| address.to_string());
@@ -45,7 +52,7 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
         ),
     };
     Ok(format!(
-        "deleted {} ({}, incarnation {})\nThe cluster no longer recognizes this node. {next_steps}\n",
+        "deleted {} ({}, incarnation {})\n{links}The cluster no longer recognizes this node. {next_steps}\n",
         path.display(),
         format_size(bytes),
         member.incarnation
@@ -59,45 +66,54 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
 /// running. Nothing is deleted in either case.
 pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, NodeError> {
     let data = &config.data;
-    let io_error = |operation: &'static str| {
-        let path = data.clone();
-        move |error| DataDirError::Io { what: operation, path, error }
-    };
     if !data.exists() {
         return Ok(format!("{} does not exist; nothing to delete\n{}", data.display(), describe_blobs_left(config)));
     }
-    let mut nodes = Vec::new();
-    for (id, path) in config.node_directories().map_err(io_error("read"))? {
-        nodes.extend(DataDir::open_existing(&path, id)?);
-    }
+    let StoppedCluster { nodes, lock: _lock, .. } = StoppedCluster::open(config)?;
     let bytes = nodes.iter().map(DataDir::size_bytes).sum::<Result<u64, _>>()?;
     if !confirmed {
         return Err(NodeError::NotConfirmedAll { data: data.clone(), nodes: nodes.len(), bytes });
     }
-    let count = nodes.len() as u64;
-    nodes.into_iter().try_for_each(DataDir::delete)?;
-    // Secrets stored elsewhere, such as in a bundle, were not generated on this machine and are left alone.
-    for subdirectory in ["cluster", "cluster.new", "run"] {
-        match remove_dir_all(&data.join(subdirectory)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(io_error("delete")(error).into()),
-            _ => {}
+    let entries = fs::read_dir(data).map_err(|error| DataDirError::Io { what: "read", path: data.clone(), error })?;
+    let names: BTreeSet<String> = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    let (mut doomed, mut preserved, mut remains) = (Vec::<PathBuf>::new(), Vec::new(), String::new());
+    // In this order, the secrets go last.
+    for entry in names.iter().rev() {
+        let name = entry.strip_suffix(&format!(".{TRASH_EXTENSION}")).unwrap_or(entry);
+        let is_node = name.strip_prefix("node-").is_some_and(|id| id.parse::<NodeId>().is_ok());
+        if is_node || ["cluster", "cluster.new", "run"].contains(&name) {
+            remains += &describe_links(&data.join(entry));
+            doomed.push(data.join(name));
+        } else if name.starts_with("node-") || name.starts_with("old-") {
+            preserved.insert(0, data.join(entry).display().to_string());
         }
     }
-    let is_node_directory = |name: &OsString| name.to_string_lossy().starts_with("node-");
-    let leftovers = std::fs::read_dir(data).map_err(io_error("read"))?.flatten().map(|entry| entry.file_name());
-    let leftovers: Vec<String> =
-        leftovers.filter(is_node_directory).map(|name| data.join(name).display().to_string()).collect();
-    let leftover_note = match leftovers.is_empty() {
-        true => String::new(),
-        false => format!("Data preserved by `cloud-node rescue` was not deleted: {}\n", format::format_list(leftovers)),
-    };
+    let count = format::pluralize(nodes.len() as u64, "node", "nodes");
+    let scope = if remains.is_empty() { "" } else { ", except behind symbolic links" };
+    nodes.into_iter().try_for_each(DataDir::delete)?;
+    doomed.iter().try_for_each(|path| delete_directory(path))?;
+    if !preserved.is_empty() {
+        let preserved = format::format_list(preserved);
+        remains += &format!("Data preserved by `cloud-node rescue`, `create` or `join` was not deleted: {preserved}\n");
+    }
+    if let Some(bundle) = config.secrets.as_ref().filter(|bundle| bundle.exists()) {
+        remains += &format!("The secrets bundle was not deleted: {}\n", bundle.display());
+    }
     Ok(format!(
-        "deleted the data for {} ({}) and the cluster secrets; the next start will create a new cluster\n\
-         {leftover_note}{}",
-        format::pluralize(count, "node", "nodes"),
+        "deleted the data for {count} ({}) and the cluster secrets{scope}; the next start will create a new cluster\n\
+         {remains}{}",
         format_size(bytes),
         describe_blobs_left(config)
     ))
+}
+
+/// Names the target of each symbolic link at or below `path`, because deleting a link leaves its target.
+fn describe_links(path: &Path) -> String {
+    let describe = |link: PathBuf| {
+        let target = fs::canonicalize(&link).or_else(|_| link.read_link()).unwrap_or_default();
+        format!("{} was a symbolic link, and its target was not deleted: {}\n", link.display(), target.display())
+    };
+    find_links(path).into_iter().map(describe).collect()
 }
 
 /// Describes the blob directory, which a reset keeps because a backup may need it and other clusters may share it.
@@ -115,22 +131,31 @@ fn describe_blobs_left(config: &ClusterConfig) -> String {
     }
 }
 
-/// Returns the number and total size of the blobs in a directory and its subdirectories.
-pub(super) fn measure_blobs(directory: &Path) -> (u64, u64) {
-    let measure = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => measure_blobs(&entry.path()),
-        Ok(metadata) if entry.file_name().to_string_lossy().parse::<FileHash>().is_ok() => (1, metadata.len()),
-        _ => (0, 0),
-    };
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.map(measure).fold((0, 0), |total, entry| (total.0 + entry.0, total.1 + entry.1))
-}
-
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use image_cloud_base::platform::fs::link_directory;
 
     use super::*;
+
+    /// Ignores the lock file that Windows needs.
+    fn count_entries(data: &Path) -> usize {
+        fs::read_dir(data).unwrap().filter(|entry| entry.as_ref().unwrap().file_name() != "data.lock").count()
+    }
+
+    #[test]
+    fn reset_all_names_what_remains_behind_links() {
+        for link in ["node-1", "node-1/raft", "cluster"] {
+            let root = tempfile::tempdir().unwrap();
+            let (config, disk) = (test_config(&root.path().join("data")), root.path().join("other-disk"));
+            DataDir::open(&config.node_directory(NodeId(1)), NodeId(1)).unwrap();
+            fs::create_dir_all(config.data.join(link).join("raft")).unwrap();
+            fs::rename(config.data.join(link), &disk).unwrap();
+            link_directory(&disk, &config.data.join(link)).unwrap();
+            let output = reset_all(&config, true).unwrap();
+            assert!(output.contains("other-disk") && disk.join("raft").exists(), "{link}: {output}");
+            assert_eq!(count_entries(&config.data), 0);
+        }
+    }
 
     fn test_config(root: &std::path::Path) -> ClusterConfig {
         ClusterConfig { data: root.to_owned(), ..ClusterConfig::default() }
@@ -154,7 +179,7 @@ mod tests {
 
         let output = reset(&config, NodeId(1), true).unwrap();
         assert!(output.lines().any(|line| line.ends_with(": client members replace 1 127.0.0.1:8001")), "{output}");
-        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
+        assert_eq!(count_entries(root.path()), 0);
         assert!(reset(&config, NodeId(1), true).unwrap().contains("nothing to delete"));
         assert_ne!(DataDir::open(&path, NodeId(1)).unwrap().member(), first, "the node should get a new incarnation");
     }
@@ -213,9 +238,9 @@ mod tests {
             error.is_usage() && error.to_string().contains("encrypted images could no longer be opened"),
             "{error}"
         );
-        assert_eq!(fs::read_dir(&data).unwrap().count(), 4, "nothing should be deleted");
+        assert_eq!(count_entries(&data), 4, "nothing should be deleted");
         assert!(reset_all(&config, true).unwrap().contains("2 nodes"));
-        assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "unrelated files should be left alone");
+        assert_eq!(count_entries(&data), 1, "unrelated files should be left alone");
     }
 
     #[test]

@@ -7,7 +7,6 @@
 //! ensure that the cluster is not running anywhere else.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{self, CLUSTER_KEY_FILE, ClusterKeyBytes, read_cluster_keys};
@@ -133,7 +132,9 @@ impl DisasterRecoveryPlan {
         check_keys(&description.keys, secrets)?;
         let local_secrets = config.secrets_directory();
         let has_local_secrets = local_secrets.join(CLUSTER_KEY_FILE).exists();
-        if has_local_secrets {
+        // The rings of one cluster share a key, and are merged.
+        let is_same_cluster = has_local_secrets && !known_keys(secrets)?.is_disjoint(&known_keys(&local_secrets)?);
+        if has_local_secrets && !is_same_cluster {
             check_keys(&description.keys, &local_secrets).map_err(|error| match error {
                 NodeError::SoleMember(DisasterRecoveryError::MissingKey { path, key }) => {
                     DisasterRecoveryError::ForeignSecrets { path, key }.into()
@@ -142,11 +143,11 @@ impl DisasterRecoveryPlan {
             })?;
         }
         let path = config.node_directory(id);
-        if has_data(&path, id)? {
+        if DataDir::open_existing(&path, id)?.is_some() {
             return Err(DisasterRecoveryError::HasData { path, id }.into());
         }
         let addresses = resolve_addresses(id, config, &replica.members)?;
-        let secrets = (!has_local_secrets).then(|| (secrets.to_owned(), local_secrets));
+        let secrets = (!has_local_secrets || is_same_cluster).then(|| (secrets.to_owned(), local_secrets));
         let source = DisasterRecoverySource::Backup { created_unix_ms: description.made_unix_ms, secrets };
         Ok(DisasterRecoveryPlan {
             node: id,
@@ -354,22 +355,20 @@ fn format_node_ids(peers: &[(MemberId, ExportedState)]) -> String {
 /// Checks that the secrets contain every required key. Keys retired since the backup are accepted, because the secrets
 /// still list their IDs.
 fn check_keys(required: &[KeyId], secrets: &Path) -> Result<(), NodeError> {
-    let file = secrets.join(CLUSTER_KEY_FILE);
-    let mut known = BTreeSet::new();
-    if file.exists() {
-        let keys = read_cluster_keys(&file)?;
-        known.extend(keys.old.iter().chain([&keys.current]).map(ClusterKeyBytes::id).chain(keys.retired));
-    }
+    let known = known_keys(secrets)?;
     match required.iter().find(|key| !known.contains(key)) {
         None => Ok(()),
         Some(key) => Err(DisasterRecoveryError::MissingKey { path: secrets.to_owned(), key: *key }.into()),
     }
 }
 
-/// Returns whether the directory contains node data. An empty directory does not.
-fn has_data(path: &Path, id: NodeId) -> Result<bool, DataDirError> {
-    let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
-    Ok(!is_empty && DataDir::open_existing(path, id)?.is_some())
+fn known_keys(secrets: &Path) -> Result<BTreeSet<KeyId>, NodeError> {
+    let file = secrets.join(CLUSTER_KEY_FILE);
+    if !file.exists() {
+        return Ok(BTreeSet::new());
+    }
+    let keys = read_cluster_keys(&file)?;
+    Ok(keys.old.iter().chain([&keys.current]).map(ClusterKeyBytes::id).chain(keys.retired).collect())
 }
 
 /// Returns the node's advertised addresses: the configured ones, falling back to its previous ones. The previous

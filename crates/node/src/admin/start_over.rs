@@ -3,31 +3,43 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::fs::create_directory;
+use image_cloud_base::id::MemberId;
 use image_cloud_base::platform::fs::{rename, sync_directory};
+use image_cloud_base::protocol::blobs::FileHash;
 
 use super::NodeError;
-use super::reset::measure_blobs;
 use crate::data_dir::DataDir;
 
-/// A cluster in the data directory, whose nodes cannot start while this value exists.
+/// The contents of the data directory, which no node or other command can use while this value exists.
 pub struct StoppedCluster<'a> {
     config: &'a ClusterConfig,
-    nodes: Vec<DataDir>,
+    pub(super) nodes: Vec<DataDir>,
+    pub(super) lock: DataLock,
 }
 
 impl<'a> StoppedCluster<'a> {
-    /// Returns `None` if the data directory holds no cluster.
-    ///
     /// # Errors
-    /// Fails if one of its nodes is running.
-    pub fn open(config: &'a ClusterConfig) -> Result<Option<Self>, NodeError> {
+    /// Fails if the data directory is in use, or a node's directory is damaged.
+    pub fn open(config: &'a ClusterConfig) -> Result<Self, NodeError> {
+        let lock = DataLock::exclusive(&config.data);
+        // The error for a running node is the better one, because it names the process.
         let mut nodes = Vec::new();
         for (id, path) in config.node_directories().map_err(NodeError::system)? {
             nodes.extend(DataDir::open_existing(&path, id)?);
         }
-        Ok((!nodes.is_empty() || config.secrets_directory().exists()).then_some(StoppedCluster { config, nodes }))
+        Ok(StoppedCluster { config, nodes, lock: lock? })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        !self.config.secrets_directory().exists() && self.config.node_directories().is_ok_and(|nodes| nodes.is_empty())
+    }
+
+    /// Returns the members whose data is here.
+    pub fn members(&self) -> Vec<MemberId> {
+        self.nodes.iter().map(DataDir::member).collect()
     }
 
     /// Whether other computers may depend on it, because it has members there or stores shared images.
@@ -44,12 +56,23 @@ impl<'a> StoppedCluster<'a> {
     ///
     /// # Errors
     /// Fails on an I/O error, after moving the files back.
-    pub fn move_aside(self) -> Result<PathBuf, NodeError> {
+    pub fn move_aside(&mut self) -> Result<PathBuf, NodeError> {
         let data = &self.config.data;
         // The images come first, because they may be a mount point. The secrets mark the directory as occupied.
         let mut paths = ["kept", "run", "link-address", "Caddyfile"].map(|name| data.join(name)).to_vec();
-        // This releases the locks, without which Windows renames nothing.
-        paths.extend(self.nodes.into_iter().map(|node| node.path().to_owned()).chain([data.join("cluster")]));
+        // This releases the nodes' own locks, without which Windows renames nothing.
+        self.nodes.clear();
+        paths.extend(
+            self.config.node_directories().map_err(NodeError::system)?.into_values().chain([data.join("cluster")]),
+        );
+        let is_fragile = |link: &PathBuf| !link.exists() || link.read_link().is_ok_and(|target| target.is_relative());
+        if let Some(link) = paths.iter().flat_map(|path| find_links(path)).find(is_fragile) {
+            return Err(NodeError::System(format!(
+                "cannot move {}, a symbolic link whose target is relative or missing; hint: make it absolute and connect \
+                 its disk, or run this command in another directory",
+                link.display()
+            )));
+        }
         paths.retain(|path| path.exists());
         let inside = |directory: &Path, path: &Path| directory.join(path.file_name().unwrap_or_default());
         // This also completes the directory of an attempt that was killed.
@@ -68,4 +91,23 @@ impl<'a> StoppedCluster<'a> {
             target.display()
         )))
     }
+}
+
+/// Returns the symbolic links at or below `path`, without following them.
+pub(super) fn find_links(path: &Path) -> Vec<PathBuf> {
+    if path.is_symlink() {
+        return vec![path.to_owned()];
+    }
+    std::fs::read_dir(path).into_iter().flatten().flatten().flat_map(|entry| find_links(&entry.path())).collect()
+}
+
+/// Returns the number and total size of the blobs in a directory and its subdirectories.
+pub(super) fn measure_blobs(directory: &Path) -> (u64, u64) {
+    let measure = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => measure_blobs(&entry.path()),
+        Ok(metadata) if entry.file_name().to_string_lossy().parse::<FileHash>().is_ok() => (1, metadata.len()),
+        _ => (0, 0),
+    };
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.map(measure).fold((0, 0), |total, entry| (total.0 + entry.0, total.1 + entry.1))
 }

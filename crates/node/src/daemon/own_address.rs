@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use image_cloud_base::config::{HttpTlsMode, JoinedNode};
+use image_cloud_base::config::{ClusterConfig, HttpTlsMode, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
@@ -17,7 +17,7 @@ use crate::transport::lan_addresses::address_toward;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How a node deals with changing addresses.
+/// Further options of a node, mainly for changing addresses.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RoamingOptions {
@@ -25,6 +25,8 @@ pub struct RoamingOptions {
     pub follows_computer: bool,
     /// The new addresses of other members' computers, for when all addresses have changed.
     pub via: Vec<IpAddr>,
+    /// Called once, when the start can no longer fail. It may block.
+    pub on_start: Option<fn(&ClusterConfig)>,
 }
 
 /// Chooses the address of a node that follows its computer.

@@ -1,4 +1,4 @@
-//! The node's entry point: binds the ports, opens the data directory, loads the secrets, and alternates between active
+//! The node's entry point: locks the data directory, binds the ports, loads the secrets, and alternates between active
 //! and standby modes.
 
 use std::net::{IpAddr, TcpListener};
@@ -6,8 +6,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use actix::System;
+use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, NodeSecrets};
-use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode, read_bounded};
 use image_cloud_base::platform::net;
 use image_cloud_base::protocol::invitation::CertificateFingerprint;
 use image_cloud_image::CoverImage;
@@ -48,6 +49,7 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
 /// See [`run`].
 pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result<(), NodeError> {
     let _output = NonBlockingOutput::begin();
+    let _lock = DataLock::shared(&options.config.data)?;
     let joined = JoinedNode::load(&options.config)?;
     let exposure_warning = bind_policy::check(&options.config, options.config.node(options.id)?)?;
     let file_warning = options.config.origins.warning().map(str::to_owned);
@@ -60,6 +62,9 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     let bucket = options.config.blob_bucket()?.as_ref().map(Bucket::connect).transpose()?;
     let mut chooser = AddressChooser::new(&options, roaming, joined.as_ref());
     let data_path = options.config.node_directory(options.id);
+    // An existing directory is locked before any wait. A new one is created only once the ports are bound.
+    let open_directory = |id| DataDir::open(&data_path, id);
+    let existing = data_path.exists().then(|| open_directory(options.id)).transpose()?;
     let parent = options.exit_with_parent.then(ParentProcess::listen);
     // Moves to `host`, or to the best address. Returns `false` if the process must exit while the computer is offline.
     let relocate = |options: &mut NodeOptions, chooser: Option<&AddressChooser>, host: Option<IpAddr>| {
@@ -71,11 +76,12 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
         Ok(host.map(|host| move_to(options, host)).is_some())
     };
     // On the first start, a configured address that this computer lacks is a mistake.
-    if (joined.is_some() || data_path.exists()) && !relocate(&mut options, chooser.as_ref(), None)? {
+    if (joined.is_some() || existing.is_some()) && !relocate(&mut options, chooser.as_ref(), None)? {
         return Ok(());
     }
     let (mut http_socket, mut peer_socket) = (bind_http_socket(&options)?, bind_peer_socket(&options)?);
-    let directory = Arc::new(DataDir::open(&data_path, options.id)?);
+    let directory = Arc::new(existing.map_or_else(|| open_directory(options.id), Ok)?);
+    let mut on_start = roaming.on_start;
     // One iteration per active period. After standby or a move, the node starts like a new process.
     loop {
         let configured = options.config.node(options.id)?.clone();
@@ -105,6 +111,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
             bucket: bucket.clone(),
             chooser: chooser.clone(),
             via: roaming.via.clone(),
+            on_start: on_start.take(),
         };
         let mut outcome = run_in_system(run_member(process, worker_context, listeners))?;
         http_socket = loop {
@@ -217,7 +224,7 @@ fn build_worker_context(config: &ClusterConfig, keys: ClusterKeyFileCache) -> Re
         None => CoverImage::access_denied(),
         Some(path) => {
             let cover_error = |reason: String| NodeError::Cover { path: path.clone(), reason };
-            let file = std::fs::read(path).map_err(|error| cover_error(error.to_string()))?;
+            let file = read_bounded(path, limits.original_bytes).map_err(|error| cover_error(error.to_string()))?;
             CoverImage::from_file(&file, &limits).map_err(|error| cover_error(error.to_string()))?
         }
     };

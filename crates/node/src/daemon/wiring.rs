@@ -64,6 +64,7 @@ pub struct ProcessContext {
     pub(super) chooser: Option<AddressChooser>,
     /// Hosts at which to look for peers that have moved.
     pub via: Vec<IpAddr>,
+    pub on_start: Option<fn(&ClusterConfig)>,
 }
 
 /// The node's HTTP and peer listeners, with their access settings.
@@ -117,6 +118,10 @@ pub async fn run_member(
     let listeners = iter::once(HttpListener { listener: http_socket, settings: http }).chain(lan).collect();
     let mut servers = http::serve(listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
     servers.extend(share_link_listener::serve(&node, &process.options.config)?);
+    if let Some(on_start) = process.on_start {
+        let config = process.options.config.clone();
+        let _ = image_cloud_base::task::spawn_blocking(move || on_start(&config)).await;
+    }
 
     let supervisor = Supervisor::current();
     let outcome = tokio::select! {

@@ -4,12 +4,14 @@
  * RECORD_TO: the trace file. One line per operation; the data of a write follows its line:
  *     create PATH | mkdir PATH | write PATH OFFSET LENGTH | truncate PATH LENGTH | sync PATH | rename FROM TO | remove PATH
  * FAULT_FROM: a file with the errno to inject. EIO fails one sync (the next succeeds, as on Linux), ENOSPC fails writes after a
- * partial write, and EROFS fails every modification. */
+ * partial write, and EROFS fails every modification.
+ * KILL_AFTER: the process is killed after it has created, renamed or removed this many files and directories. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <pthread.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -23,11 +25,12 @@
 
 static pthread_mutex_t one_at_a_time = PTHREAD_MUTEX_INITIALIZER;
 static const char *root, *fault_from;
-static int record = -1;
+static int record = -1, kill_after;
 
 __attribute__((constructor)) static void begin(void) {
     root = getenv("WATCHED_ROOT");
     fault_from = getenv("FAULT_FROM");
+    if (getenv("KILL_AFTER")) kill_after = atoi(getenv("KILL_AFTER"));
     const char *record_to = getenv("RECORD_TO");
     if (record_to) record = syscall(SYS_openat, AT_FDCWD, record_to, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
 }
@@ -58,6 +61,10 @@ static void put(const char *bytes, size_t length) {
     }
 }
 
+static void count_change(void) {
+    if (kill_after > 0 && --kill_after == 0) kill(getpid(), SIGKILL);
+}
+
 static void tell(const char *format, ...) {
     char line[2 * PATH_MAX + 64];
     va_list arguments;
@@ -65,6 +72,7 @@ static void tell(const char *format, ...) {
     int length = vsnprintf(line, sizeof line, format, arguments);
     va_end(arguments);
     put(line, length);
+    if (strncmp(line, "write", 5) && strncmp(line, "sync", 4) && strncmp(line, "truncate", 8)) count_change();
 }
 
 /* Returns the errno of the active fault, or 0. */
@@ -238,6 +246,15 @@ int unlink(const char *path) {
     pthread_mutex_lock(&one_at_a_time);
     int result = syscall(SYS_unlinkat, AT_FDCWD, path, 0);
     if (name && result == 0) tell("remove %s\n", name);
+    pthread_mutex_unlock(&one_at_a_time);
+    return result;
+}
+
+/* Removes the entries of a directory tree. These calls are counted, but not recorded. */
+int unlinkat(int directory, const char *name, int flags) {
+    pthread_mutex_lock(&one_at_a_time);
+    int result = syscall(SYS_unlinkat, directory, name, flags);
+    if (result == 0) count_change();
     pthread_mutex_unlock(&one_at_a_time);
     return result;
 }

@@ -34,7 +34,9 @@ pub fn slow_sync_library() -> PathBuf {
 fn build(name: &str) -> PathBuf {
     crate::require_linux("LD_PRELOAD");
     // Build under a unique name and then rename, because another test process may have the library loaded.
-    let (temporary, target) = (artifact(&format!("{name}.{}", std::process::id())), artifact(&format!("{name}.so")));
+    // Process IDs are not unique across namespaces.
+    let directory = tempfile::tempdir_in(artifact("")).unwrap();
+    let (temporary, target) = (directory.path().join(name), artifact(&format!("{name}.so")));
     compiler::build(&format!("ld_preload/{name}.c"), &["-shared", "-fPIC"], &temporary);
     std::fs::rename(temporary, &target).unwrap();
     target

@@ -15,9 +15,9 @@ use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{CombinedNodeLog, NodeRunnerError, SelectedCluster};
 
 use super::runner::{build_runner_when_clock_is_set, log_error, log_path, open_log};
-use super::{StartNodesArguments, print_next_commands};
+use super::{StartNodesArguments, finish_background_start};
 use crate::lan;
-use crate::local_cluster::{EXIT_FAILED, EXIT_NOT_READY, cluster_for, print_error, send_to_runner};
+use crate::local_cluster::{EXIT_FAILED, cluster_for, print_error, send_to_runner};
 
 /// Time allowed for a new background runner to respond on its control socket.
 const RUNNER_START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,8 +60,7 @@ pub(super) async fn detach(
     print_address_changes(selected, &nodes).await?;
     eprintln!("log: {}", log_path(selected).display());
     lan::startup_notice(selected, home).iter().for_each(|notice| eprintln!("{notice}"));
-    print_next_commands(selected, &arguments.paths);
-    Ok(if succeeded { 0 } else { EXIT_NOT_READY })
+    Ok(finish_background_start(selected, &arguments.paths, succeeded))
 }
 
 /// Describes why a background runner did not start, using the error and hints that it wrote to its log. The first

@@ -5,6 +5,7 @@ mod runner;
 
 use clap::value_parser;
 use image_cloud_base::cli::format_warning;
+use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_client::selection::record_start;
@@ -62,6 +63,13 @@ pub struct StartNodesArguments {
 
 pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
     let StartNodesArguments { count, nodes, paths: place, .. } = arguments;
+    let _lock = match DataLock::shared(&place.select_cluster()?.config.data) {
+        Ok(lock) => lock,
+        Err(error) => {
+            print_error(error);
+            return Ok(EXIT_FAILED);
+        }
+    };
     let selected = match count {
         Some(count) => SelectedCluster::with_nodes(place.config.as_deref(), place.data.as_deref(), *count)?,
         None => place.select_cluster()?,
@@ -82,7 +90,6 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         if arguments.in_background {
             return run_in_background(arguments, selected).await;
         }
-        record_start(&selected.config);
         // Running nodes read a new link address only when they start.
         if arguments.links.apply(&selected.config)?
             && send_to_runner(&selected.directory(), &RunnerControlRequest::Restart(None)).await? == Some(false)
@@ -110,8 +117,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
                                running; hint: stop them with `cloud-node down`, then start them with --failures";
                 eprintln!("{}", format_warning(warning));
             }
-            print_next_commands(&selected, place);
-            return Ok(if succeeded { 0 } else { EXIT_NOT_READY });
+            return Ok(finish_background_start(&selected, place, succeeded));
         }
         let home = home.as_deref();
         match arguments.detach {
@@ -121,8 +127,8 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
     })
 }
 
-/// Prints the follow-up commands for nodes running in the background.
-fn print_next_commands(selected: &SelectedCluster, paths: &ClusterPathArguments) {
+/// Prints the follow-up commands for nodes running in the background, and returns the exit code.
+fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArguments, succeeded: bool) -> u8 {
     link_address::startup_notice(&selected.config).iter().for_each(|notice| eprintln!("{notice}"));
     eprintln!("next: client status      stop: cloud-node down");
     for (variable, path) in [("CLOUD_CONFIG", &paths.config), ("CLOUD_DATA", &paths.data)] {
@@ -130,4 +136,9 @@ fn print_next_commands(selected: &SelectedCluster, paths: &ClusterPathArguments)
             eprintln!("hint: for these commands, set {variable} to {}", path.display());
         }
     }
+    if !succeeded {
+        return EXIT_NOT_READY;
+    }
+    record_start(&selected.config);
+    0
 }

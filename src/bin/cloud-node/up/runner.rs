@@ -19,6 +19,7 @@ use image_cloud_client::node_runner::control_socket::ControlServer;
 use image_cloud_client::node_runner::{
     CombinedNodeLog, NodeRunner, NodeRunnerConfig, NodeRunnerError, RotatingLogFile, SelectedCluster,
 };
+use image_cloud_client::selection::record_start;
 use tokio::sync::mpsc::channel;
 
 use super::StartNodesArguments;
@@ -49,6 +50,7 @@ pub(super) async fn run_in_foreground(
         };
         let (is_success, ()) = tokio::join!(start_nodes, print_progress);
         if is_success {
+            record_start(&selected.config);
             lan::startup_notice(&selected, home).iter().for_each(|notice| log.write_runner_line(notice));
             link_address::startup_notice(&selected.config).iter().for_each(|notice| log.write_runner_line(notice));
             log.write_runner_line("run `client status` to see the cluster; press Ctrl-C to stop the nodes");

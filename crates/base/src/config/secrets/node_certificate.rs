@@ -11,6 +11,7 @@ use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use super::files::{self, SecretDirectory, io_error};
 use super::{CA_CERT_FILE, SecretsError};
+use crate::config::bounded_file::{MAX_TEXT_FILE_BYTES, read_bounded};
 use crate::config::decode_text_file;
 use crate::id::NodeId;
 
@@ -193,7 +194,7 @@ pub(super) fn key_file(node: NodeId) -> String {
 /// # Errors
 /// Fails if the file is unreadable or contains no certificates.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, SecretsError> {
-    let bytes = std::fs::read(path).map_err(io_error(path))?;
+    let bytes = read_bounded(path, MAX_TEXT_FILE_BYTES).map_err(io_error(path))?;
     let text = decode_text_file::decode(&bytes).unwrap_or_default();
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {

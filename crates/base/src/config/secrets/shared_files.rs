@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::files::{self, SecretDirectory, io_error};
-use super::{ADMIN_TOKEN_FILE, CA_CERT_FILE, CA_KEY_FILE, CLUSTER_KEY_FILE, OLD_KEYS_FILE, SecretsError};
+use super::{ADMIN_TOKEN_FILE, CA_CERT_FILE, CA_KEY_FILE, CLUSTER_KEY_FILE, OLD_KEYS_FILE, SecretsError, key_ring};
 use crate::fs::sync_parent_directory;
 use crate::platform::fs::{remove_dir_all, rename};
 
@@ -25,7 +25,8 @@ pub fn read(directory: &Path, names: &[&str]) -> Result<BTreeMap<String, String>
     names.map(|name| Ok(((*name).to_owned(), files::read(&directory.existing_path(name)?)?))).collect()
 }
 
-/// Writes those of `contents` that have these names. Only the old keys may be missing.
+/// Writes those of `contents` that have these names. Only the old keys may be missing. Cluster keys are merged with those
+/// that the directory has.
 ///
 /// # Errors
 /// Fails if a file is missing from `contents`, or on an I/O error.
@@ -34,9 +35,10 @@ pub fn write(
     names: &[&str],
     contents: &BTreeMap<String, String>,
 ) -> Result<(), SecretsError> {
-    names.iter().try_for_each(|&name| match contents.get(name) {
+    let old_keys = contents.get(OLD_KEYS_FILE).map_or("", String::as_str);
+    names.iter().filter(|name| **name != OLD_KEYS_FILE).try_for_each(|&name| match contents.get(name) {
+        Some(text) if name == CLUSTER_KEY_FILE => key_ring::install(directory, text, old_keys),
         Some(text) => directory.write(name, &format!("{text}\n")),
-        None if name == OLD_KEYS_FILE => Ok(()),
         None => Err(SecretsError::Missing { path: directory.path(name) }),
     })
 }
@@ -45,14 +47,14 @@ pub fn write(
 ///
 /// # Errors
 /// Fails if the directory exists and is not empty, or on an I/O error.
-pub fn create_atomically(
+pub fn create_atomically<E: From<SecretsError>>(
     path: &Path,
-    fill: impl FnOnce(&SecretDirectory) -> Result<(), SecretsError>,
-) -> Result<(), SecretsError> {
+    fill: impl FnOnce(&SecretDirectory) -> Result<(), E>,
+) -> Result<(), E> {
     let partial = path.with_extension("new");
     if partial.exists() {
         remove_dir_all(&partial).map_err(io_error(&partial))?;
     }
-    fill(&SecretDirectory::create(&partial)?)?;
-    rename(&partial, path).and_then(|()| sync_parent_directory(path)).map_err(io_error(path))
+    fill(&SecretDirectory::create(&partial)?).inspect_err(|_| _ = remove_dir_all(&partial))?;
+    Ok(rename(&partial, path).and_then(|()| sync_parent_directory(path)).map_err(io_error(path))?)
 }

@@ -35,6 +35,12 @@ pub fn open_private_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(PRIVATE_FILE_MODE).open(path)
 }
 
+/// Opens the file whose lock stands for a directory. Here, that is the directory itself.
+pub fn open_directory_lock(path: &Path) -> io::Result<File> {
+    // Without the dot, opening a named pipe would block.
+    File::open(path.join("."))
+}
+
 /// Revokes other users' access to a directory. Some file systems silently ignore this.
 pub fn restrict_directory(path: &Path) -> io::Result<()> {
     set_mode(path, fs::metadata(path)?.mode() & !0o077)

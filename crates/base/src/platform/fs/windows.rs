@@ -245,6 +245,11 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Windows cannot lock a directory.
+pub fn open_directory_lock(path: &Path) -> io::Result<File> {
+    open_private_file(&path.join("data.lock"))
+}
+
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     retry_while_in_use(|| fs::rename(from, to))
 }
