@@ -160,7 +160,7 @@ fn native_elections_do_not_interrupt_slow_votes() {
 
 #[test]
 fn cluster_bootstraps_on_slow_disks() {
-    SlowDiskFixture::run(1, async |fixture| {
+    SlowDiskFixture::run(2, async |fixture| {
         fixture.slow_down(0..NODES);
         let (first, _) = fixture.start().await;
         assert!(first.term.0 <= 2, "{first:?}");

@@ -93,10 +93,13 @@ fn write_is_rejected_in_time_at_round_trips_beyond_the_lease() {
         congest(world, Duration::from_millis(world.random(|rng| rng.random_range(1_250..2_000)))).await;
         run_for(cluster, Duration::from_secs(4)).await.unwrap();
         let last_log = world.last_log(index);
-        assert_eq!(leader.propose(test_command(1)).await, Err(ProposeError::NoQuorum));
+        // After a sudden rise, the leader may still be muted.
+        let result = leader.propose(test_command(1)).await;
+        assert!(matches!(result, Err(ProposeError::NoQuorum | ProposeError::NotLeader { leader: None })), "{result:?}");
         assert_eq!(world.last_log(index), last_log);
         world.heal_network();
         run_for(cluster, Duration::from_secs(2)).await.unwrap();
+        let (leader, _) = world.running_group(index_of(cluster.coordinator().unwrap().node)).unwrap();
         assert!(leader.propose(test_command(2)).await.is_ok());
     });
 }

@@ -352,8 +352,8 @@ impl NodeRecovery {
         *in_flight = match next {
             _ if coordinator == Some(local_id) => {
                 // First wait for the entry that every leader appends at the start of its term, which may be sufficient
-                // proof.
-                if in_flight.is_some() {
+                // proof. So is any pending entry, and adding more would keep a slow cluster from ever catching up.
+                if in_flight.is_some() && self.log.is_none_or(|log| log.length <= self.applied) {
                     effects.push(NodeRecoveryEffect::ProveLeadership);
                 }
                 Some((local_id, now))
