@@ -120,6 +120,7 @@ const PURE_MODULES: &[&str] = &[
     "base/protocol",
     "base/units",
     "node/actor/node_core",
+    "node/jobs/queue_state",
     "client/api/cluster_view",
     "client/api/retry/call",
     "client/api/retry/budget",

@@ -16,7 +16,7 @@ use image_cloud_core::failure_detector::{FailureDetectorEffect, FailureDetectorI
 use image_cloud_core::failure_injection::FailureInjectorEffect;
 use image_cloud_core::node_lifecycle::{NodeRecoveryEffect, NodeRecoveryInput};
 
-use super::node_core::{NodeCoreEffect, NodeCoreInput};
+use super::node_core::{NodeCoreEffect, NodeCoreInput, RaftTimings};
 use crate::raft::RaftCommand;
 use crate::raft::handle::RaftGroup;
 use crate::raft::types::AsyncRuntime;
@@ -134,5 +134,16 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
         | ElectionEffect::HandOverRefused { .. }
         | ElectionEffect::Alarm(_)
         | ElectionEffect::Waiting { .. } => {}
+    }
+}
+
+/// Reads what a tick needs to know about Raft. `disk_wait` is the duration of the fsync in progress.
+pub fn raft_timings<R: AsyncRuntime>(group: &RaftGroup<R>, disk_wait: Duration) -> RaftTimings {
+    RaftTimings {
+        last_append: group.last_append(),
+        disk_wait,
+        quorum_wait: group.quorum_wait_time(),
+        quorum_ack_age: group.quorum_ack_age(),
+        round_trip: group.round_trip(),
     }
 }

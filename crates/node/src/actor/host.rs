@@ -11,14 +11,14 @@ use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::task::spawn;
 use image_cloud_core::failure_detector::PortProbeOutcome;
 
+use super::NodeActor;
 use super::executor::NodeHost;
 use super::node_core::NodeCoreInput;
-use super::{NodeActor, NodeActorComponents};
 use crate::raft::handle::RaftGroup;
 use crate::raft::types::Tokio;
 
 pub(super) struct ActorHost<'a> {
-    pub node: &'a NodeActorComponents,
+    pub node: &'a NodeActor,
     pub context: &'a Context<NodeActor>,
 }
 
@@ -50,13 +50,13 @@ impl NodeHost for ActorHost<'_> {
             ElectionMessage::Coordinator { .. } => "coordinator",
             ElectionMessage::HandingOver { .. } => "handing_over",
         });
-        if let Err(error) = self.node.links.election(to, message) {
+        if let Err(error) = self.node.peers.election(to, message) {
             verbose!("node {node}: dropped a message to node {to}: {error}");
         }
     }
 
     fn probe(&self, node: NodeId, timeout: Duration) -> BoxFuture<'static, PortProbeOutcome> {
-        let peers = self.node.links.clone();
+        let peers = self.node.peers.clone();
         Box::pin(async move { peers.probe(node, timeout).await })
     }
 
@@ -66,7 +66,7 @@ impl NodeHost for ActorHost<'_> {
         request: StateSync,
         timeout: Duration,
     ) -> BoxFuture<'static, Option<StateSyncResponse>> {
-        let peers = self.node.links.clone();
+        let peers = self.node.peers.clone();
         Box::pin(async move {
             let response = peers.state_sync(peer, request, timeout).await;
             response.inspect_err(|error| verbose!("StateSync request to node {peer} failed: {error}")).ok()
@@ -77,12 +77,12 @@ impl NodeHost for ActorHost<'_> {
         if member == self.node.shared.member {
             return Some(self.node.shared.place.clone());
         }
-        let (known, addresses) = self.node.links.peer_identity(member.node)?;
+        let (known, addresses) = self.node.peers.peer_identity(member.node)?;
         (known == member).then_some(addresses)
     }
 
     fn set_muted(&self, is_muted: bool) {
-        self.node.links.set_muted(is_muted);
+        self.node.peers.set_muted(is_muted);
     }
 
     fn set_failed(&self, is_failed: bool) {

@@ -1,9 +1,10 @@
 //! Pure composition of a node's state machines.
 //!
 //! Each state machine makes one kind of decision. This module delivers their inputs in order and routes the effects of
-//! each to the others. `executor.rs` executes the resulting effects, on real and on simulated nodes.
+//! each to the others. Real and simulated nodes call one method per event, and `executor.rs` executes the effects.
 
 mod election_history;
+mod events;
 mod peers;
 mod tick_schedule;
 
@@ -25,6 +26,7 @@ use image_cloud_core::membership::Membership;
 use image_cloud_core::node_lifecycle::{self, NodeRecovery};
 
 use election_history::UnrecordedElections;
+pub use events::{HeartbeatDetails, RaftTimings};
 pub use peers::KnownPeers;
 
 /// The state machines of one node.
@@ -37,6 +39,7 @@ pub struct NodeCore {
     pub peers: KnownPeers,
     /// The most recently reported Raft state.
     pub raft: RaftView,
+    member: MemberId,
     last_append: Option<MonotonicTime>,
     /// The latest parts of each node's load, including this node's.
     load_parts: BTreeMap<NodeId, LoadParts>,
@@ -101,6 +104,7 @@ impl NodeCore {
     pub fn new(now: MonotonicTime, seed: u64, settings: NodeCoreSettings) -> NodeCore {
         NodeCore {
             schedule: tick_schedule::TickSchedule::new(settings.liveness.tick),
+            member: settings.election.me,
             ticked_state: NodeState::Recovering,
             peers: KnownPeers::new(settings.election.me.node, settings.configured),
             election: Election::new(settings.election, seed),
@@ -254,13 +258,6 @@ impl NodeCore {
         let mut effects = self.step(now, failure_detector::FailureDetectorInput::Heard { node });
         self.dispatch(now, election::ElectionInput::Heartbeat(heartbeat), &mut effects);
         effects
-    }
-
-    /// Handles the interval that a sparse heartbeat announces. Must be called after the heartbeat.
-    pub fn on_sparse_interval(&mut self, member: MemberId, interval: Duration) {
-        if !self.has_failed() && self.peers.is_current_incarnation(member) {
-            self.liveness.expect_sparse_heartbeat(member.node, interval);
-        }
     }
 
     /// Returns the peers that report the same coordinator as this node.

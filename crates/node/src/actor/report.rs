@@ -20,7 +20,7 @@ use crate::output::print_line;
 impl NodeActor {
     /// Reports one effect. `coordinator` is the one that was known before the input that caused it.
     pub(super) fn report(&self, effect: NodeCoreEffect, coordinator: Option<ElectedCoordinator>) {
-        let (shared, node_id) = (&self.components.shared, self.node_id());
+        let (shared, node_id) = (&self.shared, self.node_id());
         match effect {
             // A muted leader retries every few seconds. That is not logged, and its success is a `CoordinatorKnown` event.
             NodeCoreEffect::Election(ElectionEffect::FallSilent | ElectionEffect::SpeakAgain)
@@ -47,7 +47,7 @@ impl NodeActor {
     }
 
     fn report_election(&self, effect: ElectionEffect) {
-        let shared = &self.components.shared;
+        let shared = &self.shared;
         match effect {
             // The candidacy itself is logged once Raft has started it, which a rejected pre-vote prevents.
             ElectionEffect::Campaign { campaign: CampaignKind::PreVote, term, .. } => {
@@ -84,7 +84,7 @@ impl NodeActor {
                     print_line(&result.to_string());
                 }
                 shared.record(Level::Info, NodeEventKind::Elected(result.clone()));
-                shared.record_load_parts(result.coordinator, self.components.cores.candidate_load_parts(&result));
+                shared.record_load_parts(result.coordinator, self.core.candidate_load_parts(&result));
             }
             ElectionEffect::CampaignRefused { term, why: reason } => {
                 let event = NodeEventKind::CampaignRefused { campaign_term: term, why: reason };
@@ -96,7 +96,7 @@ impl NodeActor {
                 shared.record(Level::Warn, event);
             }
             // A terminal has said once which nodes are missing.
-            ElectionEffect::Alarm(text) if is_concise() && describe_wait(now(), &self.components.cores).is_some() => {
+            ElectionEffect::Alarm(text) if is_concise() && describe_wait(now(), &self.core).is_some() => {
                 shared.record(Level::Debug, NodeEventKind::Alarm { text });
             }
             ElectionEffect::Alarm(text) => shared.record(Level::Error, NodeEventKind::Alarm { text }),

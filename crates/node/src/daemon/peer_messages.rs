@@ -14,6 +14,7 @@ use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time;
 
+use crate::actor::node_core::HeartbeatDetails;
 use crate::actor::{
     DetailedHeartbeatReceived, ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed,
 };
@@ -66,7 +67,8 @@ impl InboundPeerHandler {
             self.node.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
         }
         let heartbeat = HeartbeatReceived { heartbeat, at: time::now() };
-        if self.node.actor.try_send(DetailedHeartbeatReceived { heartbeat, report, acks, sparse_interval }).is_err() {
+        let details = HeartbeatDetails { report, acks, sparse_interval };
+        if self.node.actor.try_send(DetailedHeartbeatReceived { heartbeat, details }).is_err() {
             self.log_dropped("a heartbeat");
         }
     }

@@ -2,7 +2,7 @@
 
 mod buffers;
 mod queue;
-mod queue_state;
+pub mod queue_state;
 mod workers;
 
 pub(crate) use queue::{Admission, JobStageTimes, ResponseMemoryGuard};

@@ -4,6 +4,7 @@
 //! The state is behind a mutex, because an actor would cost each upload two thread switches for a few map operations.
 //! A job enters the workers' mailbox only when its turn has come, because a mailbox is unbounded and cannot be reordered.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -18,10 +19,10 @@ use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::job_admission::{CompletedJob, JobAdmissionSettings, JobCounters};
 use image_cloud_core::job_scheduler::{JobTerms, Ticket};
 use image_cloud_image::{ImageSizeLimits, ImageTask};
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::queue_state::{AdmissionOutcome, CachedJobResponse, JobQueueState, LoadSample, Turn};
+use super::queue_state::{AdmissionOutcome, JobQueueState, LoadSample, Turn};
 
 /// Decode memory represented by one semaphore permit. One permit per byte would overflow tokio's 32-bit permit count.
 const BYTES_PER_PERMIT: u64 = 1024;
@@ -73,10 +74,37 @@ pub struct QueuedImageJob {
     pub permit: OwnedSemaphorePermit,
 }
 
+/// A job's output and the request that produced it, so that a different request that reuses the ID can be detected.
+#[derive(Clone)]
+struct CachedJobResponse {
+    output: CompletedJob,
+    task: ImageTask,
+    bytes: u64,
+    checksum: u32,
+}
+
+/// The queue's state, and the requests that wait for their turn.
+struct SharedQueue {
+    state: JobQueueState<CachedJobResponse>,
+    waiting: BTreeMap<Ticket, oneshot::Sender<Turn>>,
+}
+
+impl SharedQueue {
+    /// Changes the state, and signals its decisions.
+    fn update<T>(&mut self, change: impl FnOnce(&mut JobQueueState<CachedJobResponse>) -> T) -> T {
+        let result = change(&mut self.state);
+        for (ticket, turn) in self.state.take_turns() {
+            // If the request is gone, its permit is about to end the job.
+            let _ = self.waiting.remove(&ticket).map(|request| request.send(turn));
+        }
+        result
+    }
+}
+
 /// A node's job queue. Clones share the same state.
 #[derive(Clone)]
 pub struct JobQueue {
-    state: Arc<Mutex<JobQueueState>>,
+    shared: Arc<Mutex<SharedQueue>>,
     finished: Arc<Notify>,
     decode_memory: Arc<Semaphore>,
     decode_bytes: u64,
@@ -94,7 +122,10 @@ impl JobQueue {
         workers: Recipient<QueuedImageJob>,
     ) -> Self {
         JobQueue {
-            state: Arc::new(Mutex::new(JobQueueState::new(settings, time::now()))),
+            shared: Arc::new(Mutex::new(SharedQueue {
+                state: JobQueueState::new(settings, time::now()),
+                waiting: BTreeMap::new(),
+            })),
             finished: Arc::new(Notify::new()),
             decode_memory: Arc::new(Semaphore::new((decode_bytes / BYTES_PER_PERMIT) as usize)),
             decode_bytes,
@@ -146,9 +177,17 @@ impl JobQueue {
         loop {
             // Subscribe before checking, to avoid a lost wakeup.
             let (finished, admitted_at) = (self.finished.notified(), time::now());
-            let outcome = self.state().admit(admitted_at, request.id, request.size(), terms);
+            let (sender, turn) = oneshot::channel();
+            let outcome = {
+                let mut shared = self.shared.lock();
+                let outcome = shared.update(|state| state.admit(admitted_at, request.id, request.size(), terms));
+                if let AdmissionOutcome::Admitted(ticket) = outcome {
+                    shared.waiting.insert(ticket, sender);
+                }
+                outcome
+            };
             match outcome {
-                AdmissionOutcome::Admitted(ticket, turn) => {
+                AdmissionOutcome::Admitted(ticket) => {
                     let permit = JobPermit {
                         queue: self.clone(),
                         ticket,
@@ -187,8 +226,8 @@ impl JobQueue {
         ResponseMemoryGuard { queue: self.clone(), bytes }
     }
 
-    fn state(&self) -> MutexGuard<'_, JobQueueState> {
-        self.state.lock()
+    fn state(&self) -> MappedMutexGuard<'_, JobQueueState<CachedJobResponse>> {
+        MutexGuard::map(self.shared.lock(), |shared| &mut shared.state)
     }
 }
 
@@ -196,7 +235,7 @@ impl JobQueue {
 pub(crate) struct AdmittedJob {
     permit: JobPermit,
     task: ImageTask,
-    turn: Turn,
+    turn: oneshot::Receiver<Turn>,
 }
 
 impl AdmittedJob {
@@ -220,7 +259,7 @@ impl AdmittedJob {
             }
         };
         let (admitted_at, queued_at) = (job_permit.admitted_at, time::now());
-        queue.state().enqueue(queued_at, job_permit.ticket);
+        queue.shared.lock().update(|state| state.enqueue(queued_at, job_permit.ticket));
         turn.await.map_err(|_| stopping())??;
         // An image that exceeds the whole budget takes all of it and runs alone. Every image within the limits is thus
         // eventually processed, and memory use is bounded by `decode_bytes` or the largest image.
@@ -274,7 +313,11 @@ impl JobPermit {
 
 impl Drop for JobPermit {
     fn drop(&mut self) {
-        self.queue.state().end(time::now(), self.ticket, self.cached.take());
+        let size = self.cached.as_ref().map(|cached| cached.output.image.len() as u64);
+        let mut shared = self.queue.shared.lock();
+        shared.waiting.remove(&self.ticket);
+        shared.update(|state| state.end(time::now(), self.ticket, self.cached.take().zip(size)));
+        drop(shared);
         self.queue.finished.notify_waiters();
     }
 }

@@ -1,5 +1,4 @@
-//! The state behind the job queue's mutex. It keeps the cores consistent, and signals the scheduler's decisions to the
-//! requests that wait for them.
+//! The pure state of a node's job queue: composes admission, scheduling and the measurement of load and speed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,20 +10,18 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::external_load::ExternalLoad;
 use image_cloud_core::job_admission::{
-    AdmissionController, CompletedJob, JobAdmissionDecision, JobAdmissionSettings, JobCounters, JobPhase,
+    AdmissionController, JobAdmissionDecision, JobAdmissionSettings, JobCounters, JobPhase,
 };
 use image_cloud_core::job_scheduler::{JobScheduler, JobTerms, SchedulerEffect, Ticket};
 use image_cloud_core::service_time::ServiceTimeEstimator;
-use image_cloud_image::ImageTask;
-use tokio::sync::oneshot;
 
 const TOO_LATE: &str = "the job would not finish before its deadline";
 
-/// Resolves when a worker is free for the job, or when the job is rejected after all.
-pub(super) type Turn = oneshot::Receiver<Result<(), ProblemDetails>>;
+/// Either a worker is free for an admitted job, or the job is rejected after all.
+pub type Turn = Result<(), ProblemDetails>;
 
 /// A node's load at one instant.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct LoadSample {
     /// The smoothed load, for elections.
     pub load: NodeLoad,
@@ -35,19 +32,10 @@ pub struct LoadSample {
     pub added: Option<AddedLoad>,
 }
 
-/// A job's output and the request that produced it, so that a different request that reuses the ID can be detected.
-#[derive(Clone)]
-pub(super) struct CachedJobResponse {
-    pub output: CompletedJob,
-    pub task: ImageTask,
-    pub bytes: u64,
-    pub checksum: u32,
-}
-
-pub(super) enum AdmissionOutcome {
-    Admitted(Ticket, Turn),
+pub enum AdmissionOutcome<R> {
+    Admitted(Ticket),
     InProgress,
-    Repeated(Box<CachedJobResponse>),
+    Repeated(R),
     Rejected(ProblemDetails),
 }
 
@@ -56,11 +44,11 @@ struct OpenJob {
     bytes: u64,
     work: JobWork,
     started_at: Option<MonotonicTime>,
-    turn: Option<oneshot::Sender<Result<(), ProblemDetails>>>,
 }
 
-pub(super) struct JobQueueState {
-    pub admission: AdmissionController<CachedJobResponse>,
+/// `R` is a response, which is cached for retries.
+pub struct JobQueueState<R> {
+    pub admission: AdmissionController<R>,
     pub external_load: ExternalLoad,
     scheduler: JobScheduler,
     service_time: ServiceTimeEstimator,
@@ -69,9 +57,10 @@ pub(super) struct JobQueueState {
     simulated_load: NodeLoad,
     /// The workers' time on the jobs that have ended.
     worked: Duration,
+    turns: Vec<(Ticket, Turn)>,
 }
 
-impl JobQueueState {
+impl<R: Clone> JobQueueState<R> {
     pub fn new(settings: JobAdmissionSettings, now: MonotonicTime) -> Self {
         JobQueueState {
             workers: settings.workers.max(1),
@@ -82,7 +71,13 @@ impl JobQueueState {
             service_time: ServiceTimeEstimator::default(),
             jobs: BTreeMap::new(),
             worked: Duration::ZERO,
+            turns: Vec::new(),
         }
+    }
+
+    /// Returns the decisions since the last call. Call it after `admit`, `enqueue` and `end`.
+    pub fn take_turns(&mut self) -> Vec<(Ticket, Turn)> {
+        std::mem::take(&mut self.turns)
     }
 
     /// Decides on a job whose image has not been read yet. An admitted job must end with [`JobQueueState::end`].
@@ -92,13 +87,13 @@ impl JobQueueState {
         id: RequestId,
         (bytes, work): (u64, JobWork),
         terms: JobTerms,
-    ) -> AdmissionOutcome {
+    ) -> AdmissionOutcome<R> {
         let is_too_late = self.scheduler.is_too_late(now, terms, work, |work| self.service_time.min_time(work));
         loop {
             let busy = match self.admission.try_admit(now, id, bytes) {
                 JobAdmissionDecision::Admitted => break,
                 JobAdmissionDecision::InProgress => return AdmissionOutcome::InProgress,
-                JobAdmissionDecision::Repeated(response) => return AdmissionOutcome::Repeated(Box::new(response)),
+                JobAdmissionDecision::Repeated(response) => return AdmissionOutcome::Repeated(response),
                 JobAdmissionDecision::Busy(busy) => busy,
             };
             let error = busy_error(&format!("limit on {} reached", busy.bound), busy.retry_after);
@@ -111,9 +106,9 @@ impl JobQueueState {
             self.admission.finish(now, id, bytes, JobPhase::Queued, None);
             return AdmissionOutcome::Rejected(busy_error(TOO_LATE, self.admission.record_rejection()));
         }
-        let (ticket, (sender, turn)) = (self.scheduler.add(now, terms, work), oneshot::channel());
-        self.jobs.insert(ticket, OpenJob { id, bytes, work, started_at: None, turn: Some(sender) });
-        AdmissionOutcome::Admitted(ticket, turn)
+        let ticket = self.scheduler.add(now, terms, work);
+        self.jobs.insert(ticket, OpenJob { id, bytes, work, started_at: None });
+        AdmissionOutcome::Admitted(ticket)
     }
 
     /// Records that a job's upload is complete.
@@ -131,8 +126,8 @@ impl JobQueueState {
         }
     }
 
-    /// Ends a job, unless it has been rejected. Its `response`, if any, is cached.
-    pub fn end(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<CachedJobResponse>) {
+    /// Ends a job, unless it has been rejected. Its `response`, if any, is cached, and has the given size.
+    pub fn end(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<(R, u64)>) {
         self.release(now, ticket, response);
         self.dispatch(now);
     }
@@ -183,10 +178,7 @@ impl JobQueueState {
     fn dispatch(&mut self, now: MonotonicTime) {
         for effect in self.scheduler.dispatch(now, |work| self.service_time.min_time(work)) {
             match effect {
-                SchedulerEffect::Start(ticket) => {
-                    // If the request is gone, its permit is about to end the job.
-                    let _ = self.jobs.get_mut(&ticket).and_then(|job| job.turn.take()).map(|turn| turn.send(Ok(())));
-                }
+                SchedulerEffect::Start(ticket) => self.turns.push((ticket, Ok(()))),
                 SchedulerEffect::Reject(ticket) => {
                     let error = busy_error(TOO_LATE, self.admission.record_rejection());
                     self.reject(now, ticket, error);
@@ -204,23 +196,19 @@ impl JobQueueState {
 
     /// Rejects a job that has been admitted.
     fn reject(&mut self, now: MonotonicTime, ticket: Ticket, error: ProblemDetails) {
-        let _ = self.release(now, ticket, None).and_then(|job| job.turn).map(|turn| turn.send(Err(error)));
+        self.release(now, ticket, None);
+        self.turns.push((ticket, Err(error)));
     }
 
-    fn release(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<CachedJobResponse>) -> Option<OpenJob> {
+    fn release(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<(R, u64)>) {
         self.scheduler.remove(ticket);
-        let job = self.jobs.remove(&ticket)?;
+        let Some(job) = self.jobs.remove(&ticket) else { return };
         self.worked += now.since(job.started_at.unwrap_or(now));
         // A failed job would make a broken node seem the fastest, and a paused job would make a healthy node seem slow.
         let was_paused = job.started_at.is_some_and(|start| self.external_load.was_paused_since(now, start));
         self.service_time.finish(now, ticket, response.is_some() && !was_paused);
         let phase = job.started_at.map_or(JobPhase::Queued, |start| JobPhase::Running { took: now.since(start) });
-        let response = response.map(|response| {
-            let size = response.output.image.len() as u64;
-            (response, size)
-        });
         self.admission.finish(now, job.id, job.bytes, phase, response);
-        Some(job)
     }
 }
 
@@ -246,19 +234,19 @@ mod tests {
             simulated_load: 0.0,
             smoothing: Duration::from_millis(500),
         };
-        let mut state = JobQueueState::new(settings, NOW);
+        let mut state = JobQueueState::<()>::new(settings, NOW);
         state.admission.begin_sending(500);
         let mut admit = |id, client, bytes| {
             let terms = JobTerms { client, ..JobTerms::default() };
             match state.admit(NOW, RequestId([id; 16]), (bytes, JobWork(bytes)), terms) {
-                AdmissionOutcome::Admitted(_, turn) => Some(turn),
+                AdmissionOutcome::Admitted(ticket) => Some(ticket),
                 _ => None,
             }
         };
-        let mut bulk: Vec<Turn> = (0..5).map(|id| admit(id, 7, 100).unwrap()).collect();
+        let bulk: Vec<Ticket> = (0..5).map(|id| admit(id, 7, 100).unwrap()).collect();
         assert!(admit(5, 7, 100).is_none() && admit(6, 8, 600).is_none() && admit(7, 8, 150).is_some());
-        let is_evicted = bulk.iter_mut().map(|turn| turn.try_recv().is_ok_and(|turn| turn.is_err()));
-        assert_eq!(Vec::from_iter(is_evicted), [false, false, false, true, true]);
+        let turns = state.take_turns().into_iter().map(|(ticket, turn)| (ticket, turn.is_ok()));
+        assert_eq!(Vec::from_iter(turns), [(bulk[4], false), (bulk[3], false)]);
         assert_eq!((state.admission.counters().queued, state.admission.counters().refused), (4, 4));
     }
 }

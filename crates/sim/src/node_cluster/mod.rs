@@ -20,9 +20,8 @@ use image_cloud_core::election::{BootstrapMode, ElectionSettings};
 use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatRate};
 use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
 use image_cloud_node::actor::executor;
-use image_cloud_node::actor::node_core::{
-    NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings, NodeTickMeasurements,
-};
+use image_cloud_node::actor::node_core::{HeartbeatDetails, NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings};
+use image_cloud_node::jobs::LoadSample;
 use image_cloud_node::raft::RaftCommand;
 use image_cloud_node::transport::MUTED_HEARTBEAT_INTERVAL;
 use openraft::AsyncRuntime;
@@ -185,6 +184,12 @@ impl SimCluster {
         node.core.take().is_some()
     }
 
+    /// Begins a graceful shutdown.
+    pub fn stop(&self, index: usize, reason: &str) {
+        let load = self.load(index).into();
+        self.drive(index, |core| core.on_stop(now(), reason, load));
+    }
+
     /// Suspends or resumes the process, as SIGSTOP and SIGCONT do.
     pub fn set_paused(&self, index: usize, is_paused: bool) {
         self.world.set_paused(index, is_paused);
@@ -315,20 +320,9 @@ impl SimCluster {
         let Some((group, _)) = self.world.running_group(index) else { return };
         self.sync_raft_view(index, epoch);
         let load = self.sample_load(index);
-        let measurements = NodeTickMeasurements {
-            load,
-            pressure: load,
-            workers: 1,
-            jobs_accepted: 0,
-            last_append: group.last_append(),
-            disk_waits: self.world.sample_disk(index),
-            unconfirmed: group.quorum_wait_time(),
-            round_trip: group.round_trip(),
-        };
-        self.drive(index, |core| {
-            core.election.record_quorum_ack_age(group.quorum_ack_age());
-            core.tick(now(), measurements)
-        });
+        let sample = LoadSample { load, pressure: load, ..LoadSample::default() };
+        let timings = executor::raft_timings(&group, self.world.sample_disk(index));
+        self.drive(index, |core| core.on_tick(now(), 1, &sample, timings));
     }
 
     fn sample_load(&self, index: usize) -> NodeLoad {
@@ -377,12 +371,8 @@ impl SimCluster {
             SimRuntime::spawn(async move {
                 let body = SimMessageBody::Heartbeat(Box::new(heartbeat.clone()));
                 if cluster.deliver(member, to, PeerTrafficClass::Heartbeat, body).await {
-                    cluster.drive(to, |core| {
-                        let effects = core.on_heartbeat(now(), heartbeat);
-                        sparse_interval.into_iter().for_each(|interval| core.on_sparse_interval(member, interval));
-                        core.election.record_acks(now(), member, acks.as_ref());
-                        effects
-                    });
+                    let details = HeartbeatDetails { report: None, acks, sparse_interval };
+                    cluster.drive(to, |core| core.on_detailed_heartbeat(now(), heartbeat, details));
                 }
             });
         }
@@ -394,11 +384,8 @@ impl SimCluster {
         if std::mem::replace(&mut self.nodes.lock().unwrap()[index].membership_positions, positions) != positions {
             self.drive(index, |core| core.on_membership_change(now(), group.membership()));
         }
-        if let Some(core) = &mut self.nodes.lock().unwrap()[index].core {
-            core.recovery.record_log(view.last_log.length, group.overwritten_entries());
-        }
         if self.inspect(index, |core| core.raft != view) == Some(true) {
-            self.drive(index, |core| core.on_raft_change(now(), view));
+            self.drive(index, |core| core.on_raft_state(now(), view, group.overwritten_entries()));
         }
     }
 }

@@ -12,7 +12,6 @@ use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_core::election::{ElectionRule, ElectionStrategy};
 use image_cloud_core::failure_injection::FailureInjectorInput;
-use image_cloud_core::node_lifecycle::NodeRecoveryInput;
 use image_cloud_node::actor::node_core::NodeCore;
 use image_cloud_node::raft::RaftCommand;
 use openraft::AsyncRuntime;
@@ -125,9 +124,7 @@ impl ScriptedNodes {
             ["fail", node, time] => {
                 cluster.send_input(parse_node(node), FailureInjectorInput::Command(parse_duration(time)));
             }
-            ["stop", node] => {
-                cluster.send_input(parse_node(node), NodeRecoveryInput::Stop { why: "shutdown".to_owned() });
-            }
+            ["stop", node] => cluster.stop(parse_node(node), "shutdown"),
             ["upgrade", node] => {
                 let (world, index) = (world.clone(), parse_node(node));
                 SimRuntime::spawn(async move { world.commit(index, RaftCommand::Level(ClusterVersion::NEWEST)).await });

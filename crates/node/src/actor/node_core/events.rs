@@ -1,0 +1,123 @@
+//! The events that take several steps of the [`NodeCore`], in the order that those steps require.
+
+use std::time::Duration;
+
+use image_cloud_base::completion_time::JobSize;
+use image_cloud_base::id::NodeLoad;
+use image_cloud_base::protocol::election::Heartbeat;
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
+use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse};
+use image_cloud_base::protocol::load::LoadReport;
+use image_cloud_base::protocol::placement::PlacementHints;
+use image_cloud_base::time::MonotonicTime;
+use image_cloud_core::election::{ElectionInput, RaftView};
+use image_cloud_core::node_lifecycle::NodeRecoveryInput;
+
+use super::{NodeCore, NodeCoreEffect, NodeTickMeasurements};
+use crate::jobs::LoadSample;
+
+/// Raft's measurements at one tick.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RaftTimings {
+    pub(crate) last_append: Option<MonotonicTime>,
+    pub(crate) disk_wait: Duration,
+    pub(crate) quorum_wait: Duration,
+    pub(crate) quorum_ack_age: Option<Duration>,
+    pub(crate) round_trip: Duration,
+}
+
+/// What later cluster versions add to a heartbeat.
+#[derive(Clone, Debug, Default)]
+pub struct HeartbeatDetails {
+    pub report: Option<LoadReport>,
+    pub acks: Option<HeartbeatAcks>,
+    /// The time until the next heartbeat, if the peer sends them sparsely.
+    pub sparse_interval: Option<Duration>,
+}
+
+impl NodeCore {
+    /// Handles the timer that [`schedule_tick`](Self::schedule_tick) has requested.
+    pub fn on_tick(
+        &mut self,
+        now: MonotonicTime,
+        workers: u32,
+        jobs: &LoadSample,
+        raft: RaftTimings,
+    ) -> Vec<NodeCoreEffect> {
+        let measurements = NodeTickMeasurements {
+            load: jobs.load,
+            pressure: jobs.pressure,
+            workers,
+            jobs_accepted: jobs.counters.accepted,
+            last_append: raft.last_append,
+            disk_waits: raft.disk_wait,
+            unconfirmed: raft.quorum_wait,
+            round_trip: raft.round_trip,
+        };
+        self.election.record_quorum_ack_age(raft.quorum_ack_age);
+        let effects = self.tick(now, measurements);
+        self.on_load_report(now, self.member, jobs.report);
+        effects
+    }
+
+    /// Handles Raft's current state. `overwritten` counts the log entries that leaders have replaced.
+    pub fn on_raft_state(&mut self, now: MonotonicTime, view: RaftView, overwritten: u64) -> Vec<NodeCoreEffect> {
+        self.recovery.record_log(view.last_log.length, overwritten);
+        self.on_raft_change(now, view)
+    }
+
+    /// Handles a peer's heartbeat.
+    pub fn on_detailed_heartbeat(
+        &mut self,
+        now: MonotonicTime,
+        heartbeat: Heartbeat,
+        details: HeartbeatDetails,
+    ) -> Vec<NodeCoreEffect> {
+        if self.has_failed() {
+            return Vec::new();
+        }
+        let member = heartbeat.member;
+        let effects = self.on_heartbeat(now, heartbeat);
+        if let Some(report) = details.report {
+            self.on_load_report(now, member, report);
+        }
+        if let Some(interval) = details.sparse_interval.filter(|_| self.peers.is_current_incarnation(member)) {
+            self.liveness.expect_sparse_heartbeat(member.node, interval);
+        }
+        self.election.record_acks(now, member, details.acks.as_ref());
+        effects
+    }
+
+    /// Responds to a client's announcement with this node's instantaneous `load`. The coordinator also places the jobs.
+    pub fn on_announcement(
+        &mut self,
+        now: MonotonicTime,
+        requests: &[EncryptionRequest],
+        mut hints: PlacementHints,
+        load: NodeLoad,
+    ) -> Vec<EncryptionResponse> {
+        let mut responses = self.unplaced_responses(requests, load);
+        if self.election.coordinator().is_some_and(|coordinator| coordinator.node == self.member.node) {
+            let mut chosen = std::mem::take(&mut hints.chosen).into_iter();
+            for (request, response) in requests.iter().zip(&mut responses) {
+                let size = JobSize::new(request.operation, request.size_bytes);
+                // A job that the client has already sent is not pending: the node's heartbeats count it.
+                response.placement = chosen.next().flatten().or_else(|| self.placement.place(now, size, &mut hints));
+            }
+        }
+        responses
+    }
+
+    pub(crate) fn unplaced_responses(&self, requests: &[EncryptionRequest], load: NodeLoad) -> Vec<EncryptionResponse> {
+        let (node, state, coordinator) = (self.member.node, self.recovery.state(), self.election.coordinator());
+        let response = |request_id| EncryptionResponse { request_id, node, state, load, coordinator, placement: None };
+        requests.iter().map(|request| response(request.request_id)).collect()
+    }
+
+    /// Begins a graceful shutdown. The election learns of it immediately, so that a coordinator transfers leadership.
+    pub fn on_stop(&mut self, now: MonotonicTime, reason: &str, load: NodeLoad) -> Vec<NodeCoreEffect> {
+        let mut effects = self.step(now, NodeRecoveryInput::Stop { why: reason.to_owned() });
+        self.dispatch(now, ElectionInput::Own { load, state: self.recovery.state_for_elections() }, &mut effects);
+        effects
+    }
+}
