@@ -11,9 +11,9 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use reqwest::{Method, Response};
 use tokio::time::timeout;
 
+use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
-use super::retry::Hedging;
 
 /// The download fails if the node sends no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);

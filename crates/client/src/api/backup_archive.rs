@@ -11,10 +11,10 @@ use reqwest::{Method, Response};
 
 use super::backup::{BackupDownload, exchange_error};
 use super::blobs::recovery;
+use super::client_core::{NodeUrl, RetryRules};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::retry::{NodeUrl, RetryRules, select_first};
 
 /// A blob's download fails after this many consecutive connections that delivered no data.
 const MAX_STALLED_ATTEMPTS: u32 = 5;
@@ -55,7 +55,7 @@ impl Cluster {
         let path = format!("{}?hash={}&bytes={}&from={offset}", route::BLOB, blob.hash, blob.bytes);
         let get = |url: NodeUrl| http::send(self.unsigned_request(Method::GET, &format!("{url}{path}")));
         let rules = RetryRules::new(&self.shared.settings, recovery);
-        let result = self.shared.retry.run(rules, &self.shared.urls_from_random_start(), None, select_first, get).await;
+        let result = self.shared.driver.request(rules, self.shared.random_url(), get).await;
         result.map(|(_, response)| response).map_err(|failure| self.call_error(failure))
     }
 

@@ -1,11 +1,9 @@
 //! Blob upload, download and status.
 
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::blobs::{BlobRef, BlobStatus, LostShareList, route};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
@@ -14,14 +12,15 @@ use image_cloud_base::protocol::user::BodyHash;
 use image_cloud_base::time::now;
 use reqwest::{Method, Response};
 
+use super::client_core::{
+    Attempt, CONNECTION_LIMIT, CallKind, CallSpec, ClientInput, Health, Hedging, Progress, Recovery, ResponseHead,
+    RetryRules,
+};
 use super::cluster_client::Cluster;
+use super::driver::Registration;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::request_signer::{UserRequestSigner, new_request_id};
-use super::retry::{
-    CONNECTION_LIMIT, Demand, Hedging, Liveness, NodeUrl, Recovery, RetryRules, Transfer, Upload, UploadHooks,
-    select_first,
-};
 
 /// The maximum time without data from a live node during a download.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -39,27 +38,22 @@ impl Cluster {
         let transfer_time = Duration::from_secs(blob.len() as u64 / MIN_UPLOAD_BYTES_PER_SEC);
         let (rules, has_stall_timeout) = (RetryRules::new(&self.shared.settings, recovery), self.has_stall_timeout);
         let deadline = if has_stall_timeout { rules.deadline } else { rules.deadline.saturating_add(transfer_time) };
-        let demand = Demand::new(now(), blob.len(), (!has_stall_timeout).then_some(deadline));
-        let upload = &Upload::new(&self.shared.retry.monitor, demand, transfer_time);
-        let put = |url: NodeUrl| {
+        let driver = &self.shared.driver;
+        let put = |Attempt { id: attempt, url, .. }| {
             let authorization = signer.authorization("PUT", route::BLOBS, hash, id);
             let request = self.shared.http.put(format!("{url}{}", route::BLOBS));
             let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
-            let (transfer, blob) = (upload.take().zip(self.shared.index_of(&url)), blob.clone());
+            let request = driver.with_upload(request, attempt, blob.clone());
             async move {
-                let (transfer, node) = transfer.ok_or(NodeRequestError::NoNode)?;
-                let start = now();
-                let result = http::send_for_json(transfer.start(node, request, blob)).await;
-                let stored = result.map_err(|error| transfer.explain(error))?;
-                // The node does not say how long it took to replicate the blob.
-                transfer.record_response(0, (Duration::ZERO, now().since(start)));
+                let stored = http::send_for_json(request).await?;
+                driver.step(ClientInput::Progress(attempt, Progress::Response(ResponseHead::default())));
                 Ok(stored)
             }
         };
         // A connection can die while its node stays reachable, e.g. when this computer's address changes.
         let hedging = Hedging::OnSilenceOrAfter((rules.deadline / 4).max(self.shared.settings.attempt_timeout));
-        let hooks = UploadHooks { upload, better_node: pending().boxed() };
-        self.call_blob_store(RetryRules { deadline, hedging, has_stall_timeout, ..rules }, Some(hooks), put).await
+        let kind = CallKind::Upload { bytes: blob.len() as u64, processing_time: transfer_time };
+        self.call_blob_store(RetryRules { deadline, hedging, has_stall_timeout, ..rules }, kind, put).await
     }
 
     /// Downloads the blob of an offer, starting at a byte offset. Tries each node until one has it.
@@ -74,12 +68,12 @@ impl Cluster {
     ) -> Result<Response, ClientError> {
         let path = format!("{}?letter={item_number}&from={offset}", route::BLOBS);
         let id = new_request_id();
-        let get = |url: NodeUrl| {
+        let get = |Attempt { url, .. }| {
             let authorization = signer.authorization("GET", &path, BodyHash::from_body(&[]), id);
             let request = self.shared.http.get(format!("{url}{path}"));
             http::send(request.header("authorization", authorization).header(REQUEST_ID, id.to_string()))
         };
-        self.call_blob_store(RetryRules::new(&self.shared.settings, recovery), None, get).await
+        self.call_blob_store(RetryRules::new(&self.shared.settings, recovery), CallKind::Request, get).await
     }
 
     /// Returns how many of the referenced blobs a node stores, or `None` if its release does not report that.
@@ -124,16 +118,15 @@ impl Cluster {
     /// caller can resume at another one.
     pub(crate) async fn read_blob_chunk(&self, response: &mut Response) -> Result<Option<Bytes>, NodeRequestError> {
         let url = response.url().origin().ascii_serialization();
-        let monitor = &self.shared.retry.monitor;
-        if response.extensions().get::<Arc<Transfer>>().is_none()
-            && let Some((node, bytes)) = self.shared.index_of(&url).zip(response.content_length())
-        {
-            response.extensions_mut().insert(Arc::new(Transfer::download(monitor, node, bytes)));
+        let driver = &self.shared.driver;
+        if let (None, Some(bytes)) = (response.extensions().get::<Arc<Registration>>(), response.content_length()) {
+            let download = driver.register(|id| ClientInput::Download(id, url.as_str().into(), bytes));
+            response.extensions_mut().insert(Arc::new(download));
         }
         let chunk = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
-        let chunk = monitor.run_until(&url, Liveness::Silent, READ_TIMEOUT, chunk).await?;
-        if let Some((transfer, chunk)) = response.extensions().get::<Arc<Transfer>>().zip(chunk.as_ref()) {
-            transfer.record_received(chunk.len());
+        let chunk = driver.run_until(&url, Health::Silent, READ_TIMEOUT, chunk).await?;
+        if let Some((download, chunk)) = response.extensions().get::<Arc<Registration>>().zip(chunk.as_ref()) {
+            driver.step(ClientInput::Progress(download.id, Progress::Received(chunk.len() as u64)));
         }
         Ok(chunk)
     }
@@ -154,19 +147,19 @@ impl Cluster {
     async fn call_blob_store<T, F>(
         &self,
         rules: RetryRules,
-        hooks: Option<UploadHooks<'_>>,
-        send: impl Fn(NodeUrl) -> F + Sync,
+        kind: CallKind,
+        send: impl Fn(Attempt) -> F + Sync,
     ) -> Result<T, ClientError>
     where
         T: Send,
         F: Future<Output = Result<T, NodeRequestError>> + Send,
     {
-        let nodes = self.shared.urls_from_random_start();
-        let result = self.shared.retry.run_with_hooks(rules, &nodes, None, hooks, select_first, send).await;
+        let spec = CallSpec { kind, rules, started_at: now(), preferred: self.shared.random_url() };
+        let (result, _) = self.shared.driver.call(spec, send).await;
         result.map(|(_, response)| response).map_err(|failure| match &failure.error {
             // The nodes did respond, so the usual advice would be wrong.
             NodeRequestError::Broken(cause) if cause.contains(CONNECTION_LIMIT) => {
-                ClientError::Exchange { address: nodes.join(", "), source: failure.error }
+                ClientError::Exchange { address: self.shared.address_list(), source: failure.error }
             }
             _ => self.call_error(failure),
         })

@@ -12,10 +12,10 @@ use image_cloud_base::protocol::join::{
 use image_cloud_base::protocol::sharing_api::{self, ClusterIdentityResponse};
 use reqwest::Method;
 
+use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::ClientError;
 use super::http;
-use super::retry::Hedging;
 use super::settings::ClientSettings;
 
 /// Deadline for redeeming a code, so that a cluster without a quorum is reported within seconds.
@@ -63,7 +63,8 @@ impl Cluster {
 
     /// Asks all nodes at once for the cluster's identity. Returns the first response and its node's URL.
     pub(crate) async fn first_identity(&self) -> Option<(String, ClusterIdentityResponse)> {
-        let requests = self.shared.urls.iter().map(|url| {
+        let nodes = self.shared.nodes();
+        let requests = nodes.iter().map(|node| &node.url).map(|url| {
             let identity = self.get(url, sharing_api::route::IDENTITY);
             identity.map(|identity| identity.map(|identity| (url.to_string(), identity))).boxed()
         });

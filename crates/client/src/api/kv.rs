@@ -18,12 +18,12 @@ use reqwest::header::HeaderMap;
 use reqwest::{Method, Response};
 use serde::de::DeserializeOwned;
 
+use super::client_core::{Health, Hedging};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::leader::{HEDGE_DELAY, RetriesExhausted};
 use super::node_calls::NodeStatusResult;
-use super::retry::{Hedging, Liveness};
 
 /// Minimum timeout for hashing a node's state or reading its log, which take longer than other queries.
 const MIN_INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -207,7 +207,7 @@ impl Cluster {
         report.result.as_ref().map_err(String::clone)?;
         let request = http::send_for_json(self.unsigned_request(Method::GET, &format!("{}{path}", report.address)));
         let limit = self.shared.settings.query_timeout.max(MIN_INSPECTION_TIMEOUT);
-        let result = self.shared.retry.monitor.run_until(&report.address, Liveness::Lost, limit, request).await;
+        let result = self.shared.driver.run_until(&report.address, Health::Lost, limit, request).await;
         result.map_err(|error| error.to_string())
     }
 }

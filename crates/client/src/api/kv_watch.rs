@@ -8,10 +8,10 @@ use image_cloud_base::time::{MonotonicTime, now};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, Response};
 
+use super::client_core::{Health, NodeUrl, Recovery, RetryRules};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::retry::{Liveness, NodeUrl, Recovery, RetryRules, select_first};
 
 /// Even a node that responds to probes is left if it sends nothing for this long.
 /// Nodes send more than two keepalives in this time.
@@ -91,7 +91,7 @@ impl KvWatchStream {
             let url = self.address();
             let Some(response) = &mut self.response else { continue };
             let chunk = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
-            let result = self.cluster.shared.retry.monitor.run_until(&url, Liveness::Silent, READ_TIMEOUT, chunk).await;
+            let result = self.cluster.shared.driver.run_until(&url, Health::Silent, READ_TIMEOUT, chunk).await;
             match result {
                 Ok(Some(chunk)) => {
                     // The two newlines that end an event may be split across chunks, so rescan the last byte.
@@ -136,7 +136,7 @@ impl KvWatchStream {
             |error: &NodeRequestError| if error.is_retryable() { Recovery::NextNode } else { Recovery::Fail };
         let send = |url: NodeUrl| http::send(cluster.unsigned_request(Method::GET, &format!("{url}{path}")));
         let (rules, first) = (RetryRules::new(&shared.settings, recovery), Some(self.address().into()));
-        match shared.retry.run(rules, &shared.urls, first, select_first, send).await {
+        match shared.driver.request(rules, first, send).await {
             Ok((url, response)) => {
                 self.node_index = shared.index_of(&url).unwrap_or_default();
                 (self.response, self.connected_at) = (Some(response), Some(now()));
@@ -148,7 +148,7 @@ impl KvWatchStream {
     }
 
     fn address(&self) -> String {
-        let nodes = &self.cluster.shared.nodes;
+        let nodes = self.cluster.shared.nodes();
         nodes[self.node_index % nodes.len()].url.clone()
     }
 

@@ -6,10 +6,10 @@ use image_cloud_base::protocol::job::route as job_route;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use reqwest::{RequestBuilder, Response};
 
+use super::client_core::{Health, Hedging, NodeUrl, Recovery, RetryRules};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::retry::{Hedging, Liveness, NodeUrl, Recovery, RetryRules, select_first};
 
 /// How long a request waits at a live node before it is also sent to another one. A leader that is cut off from its
 /// peers still responds to probes, and by then the others have replaced it.
@@ -39,22 +39,22 @@ impl Cluster {
         let (shared, build, read) = (&*self.shared, &build, &read);
         let rules = RetryRules::new(&shared.settings, recovery);
         // The jitter does not grow, because every millisecond of it prolongs a failover.
-        let rules = RetryRules { hedging, backoff_cap: rules.backoff_base.min(rules.backoff_cap), ..rules };
+        let rules = RetryRules { hedging, backoff_cap: shared.settings.back_off_base.min(rules.backoff_cap), ..rules };
         let send = move |url: NodeUrl| async move {
             let request = http::send(build(&url));
             let response = match hedging {
                 // Without a hedge, the only way to leave a hung node is to abandon the attempt.
-                Hedging::Never => shared.retry.monitor.run_until(&url, Liveness::Lost, rules.deadline, request).await,
+                Hedging::Never => shared.driver.run_until(&url, Health::Lost, rules.deadline, request).await,
                 _ => request.await,
             };
             let response = response.map_err(|error| self.on_leader_error(&url, error))?;
             let leader = response.headers().get(job_route::LEADER).and_then(|leader| leader.to_str().ok());
             // Cache only a configured address, because others may be unreachable from this client.
-            let leader = leader.and_then(|leader| shared.index_of(leader)).map(|index| shared.urls[index].clone());
+            let leader = leader.filter(|leader| shared.index_of(leader).is_some()).map(NodeUrl::from);
             Ok((leader, read(response).await?))
         };
         let hint = shared.leader_url.lock().clone();
-        match shared.retry.run(rules, &shared.urls, hint, select_first, send).await {
+        match shared.driver.request(rules, hint, send).await {
             Ok((url, (leader, value))) => {
                 *shared.leader_url.lock() = Some(leader.unwrap_or(url));
                 Ok(value)

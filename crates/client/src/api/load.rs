@@ -49,7 +49,8 @@ impl Cluster {
     /// # Errors
     /// Fails if no node responds.
     pub async fn election_details(&self) -> Result<Vec<ElectionDetails>, ClientError> {
-        let queries = self.shared.nodes.iter().map(|node| self.get_list_lenient(&node.url, route::ELECTIONS));
+        let nodes = self.shared.nodes();
+        let queries = nodes.iter().map(|node| self.get_list_lenient(&node.url, route::ELECTIONS));
         let mut histories: Vec<Vec<ElectionDetails>> = join_all(queries).await.into_iter().flatten().collect();
         histories.sort_by_key(|history| history.last().map(|details| details.result.coordinator.term));
         let mut latest = histories.pop().ok_or_else(|| self.unavailable_error())?;

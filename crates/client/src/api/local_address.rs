@@ -12,7 +12,7 @@ impl Cluster {
     /// are any others.
     pub async fn local_addresses(&self) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
-        for node in &self.shared.nodes {
+        for node in &self.shared.nodes() {
             addresses.extend(local_address_for(&node.url).await.filter(|address| !addresses.contains(address)));
         }
         if addresses.iter().any(|address| !address.is_loopback()) {

@@ -7,10 +7,10 @@ use image_cloud_base::protocol::membership::{MemberList, MembershipChangeRequest
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use reqwest::Method;
 
+use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
-use super::retry::Hedging;
 
 /// Timeout for a membership change, on top of the time allowed for a new member to catch up.
 pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,7 +30,7 @@ impl Cluster {
 
     /// Returns the URL of the member at `address`. All nodes of a cluster use the same scheme.
     pub fn url_of(&self, address: &HostAndPort) -> String {
-        let scheme = self.shared.urls.first().and_then(|url| url.split("://").next()).unwrap_or("http");
+        let scheme = self.shared.settings.nodes.first().and_then(|node| node.url.split("://").next()).unwrap_or("http");
         format!("{scheme}://{address}")
     }
 

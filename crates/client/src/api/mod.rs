@@ -2,20 +2,19 @@
 //!
 //! [`Cluster`] (`cluster_client.rs`) holds the state shared by all calls. `node_calls.rs` has the calls that target a
 //! specific node. `leader.rs` routes requests to the leader for `kv.rs`, `members.rs`, `backup.rs`, `upgrade.rs` and
-//! `sharing.rs`. `retry/` is the retry policy of all calls. `job_announcer.rs` announces image jobs to one node, and
-//! `cluster_view.rs` holds what the client knows for placing them. `restore_guard.rs` checks whether a cluster that
-//! is presumed lost is still running.
+//! `sharing.rs`. `client_core/` decides when and where each call is sent, and `driver/` sends it. `restore_guard.rs`
+//! checks whether a cluster that is presumed lost is still running.
 
 mod backup;
 mod backup_archive;
 mod blobs;
+pub mod client_core;
 mod closed_ports;
 pub(crate) mod cluster_client;
-pub(crate) mod cluster_view;
+pub(crate) mod driver;
 mod error;
 pub(crate) mod http;
 mod inbox;
-pub(crate) mod job_announcer;
 mod join;
 mod kv;
 mod kv_watch;
@@ -29,13 +28,11 @@ mod network_faults;
 mod node_calls;
 mod node_identity;
 pub mod node_poll;
-pub(crate) mod node_state;
 mod pinned_ca;
 pub(crate) mod placement_policy;
 mod relay;
 mod request_signer;
 mod restore_guard;
-pub(crate) mod retry;
 mod scheme_probe;
 mod settings;
 mod share_links;
@@ -45,6 +42,7 @@ mod upgrade;
 
 pub use backup::BackupDownload;
 pub use backup_archive::{BackupArchiveDownload, BackupArchiveSummary};
+pub use client_core::LinkStatus;
 pub use cluster_client::Cluster;
 pub use error::{ClientError, NodeRequestError};
 pub use kv::{KvLookupResult, ReadConsistency, VersionedValue};
@@ -54,7 +52,6 @@ pub use network_faults::NetworkLinkFaults;
 pub use node_calls::{NodeStatusResult, SimulatedFailureTarget, confirmed_coordinator};
 pub use request_signer::{UserRequestSigner, new_request_id};
 pub use restore_guard::RunningNode;
-pub use retry::LinkStatus;
 pub use scheme_probe::{detect_scheme as find_scheme, is_node_at, is_reachable};
 pub use settings::{ClientCredentials, ClientSettings, NodeAddress, credentials_directory};
 pub use standby::{NodeRestartOutcome, RemainingVoters};

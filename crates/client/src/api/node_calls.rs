@@ -23,11 +23,10 @@ use reqwest::{Method, RequestBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::client_core::{CallFailure, Health};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError, REMOTE_NODES_ADVICE};
 use super::http;
-use super::node_state::TrackedNodeState;
-use super::retry::{CallFailure, Liveness};
 use super::settings::{ClientSettings, NodeAddress};
 
 /// A status query gives up on a silent node after this time if the node's peers have lost contact with it too.
@@ -87,9 +86,9 @@ pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<ElectedCoordina
 }
 
 /// Whether `peers` includes `node`, and shows no recent heartbeat from it.
-fn have_lost_contact(peers: &[PeerStatus], node: &TrackedNodeState) -> bool {
+fn have_lost_contact(peers: &[PeerStatus], node: &NodeAddress) -> bool {
     let address = node.url.split_once("://").map(|(_, address)| address);
-    let reports = peers.iter().filter(|peer| Some(peer.node) == node.id() || peer.address.as_deref() == address);
+    let reports = peers.iter().filter(|peer| Some(peer.node) == node.node || peer.address.as_deref() == address);
     reports.map(|peer| peer.last_seen_ms.unwrap_or(u64::MAX)).min().is_some_and(|age_ms| age_ms >= LOST_CONTACT_MS)
 }
 
@@ -116,9 +115,8 @@ impl Cluster {
         // Peers may know the node ID of an unresponsive address.
         for report in reports.iter_mut().filter(|report| report.node.is_none()) {
             report.node = advertised.iter().find(|(_, address)| **address == report.address).map(|(node, _)| *node);
-            let known_node = self.shared.nodes.iter().find(|known_node| known_node.url == report.address);
-            if let (Some(known_node), Some(node)) = (known_node, report.node) {
-                known_node.set_id(node);
+            if let Some(node) = report.node {
+                self.shared.set_id(&report.address, node);
             }
         }
         let query = async |(node, address): (NodeId, String)| {
@@ -147,28 +145,28 @@ impl Cluster {
 
     async fn query_configured_nodes(&self) -> Vec<NodeStatusResult> {
         let peers: Mutex<Vec<PeerStatus>> = Mutex::default();
-        let query = async |node: &TrackedNodeState| {
+        let query = async |node: &NodeAddress| {
             let result = self.query_status(node, &peers).await;
             NodeStatusResult {
                 address: node.url.clone(),
-                node: node.id(),
+                node: result.as_ref().map_or(node.node, |status| Some(status.node)),
                 result: result.map_err(|error| error.to_string()),
             }
         };
-        join_all(self.shared.nodes.iter().map(|node| query(node))).await
+        join_all(self.shared.nodes().iter().map(query)).await
     }
 
     /// Queries one node's status. `peers` collects what the nodes report about each other, which distinguishes a hung
     /// node from one whose link to this client is slow.
     async fn query_status(
         &self,
-        node: &TrackedNodeState,
+        node: &NodeAddress,
         peers: &Mutex<Vec<PeerStatus>>,
     ) -> Result<NodeStatus, NodeRequestError> {
         let start = now();
         let hang = async {
             tokio::time::sleep(HUNG_NODE_TIMEOUT).await;
-            self.shared.retry.monitor.wait_for(&node.url, Liveness::Silent).await;
+            self.shared.driver.wait_for(&node.url, Health::Silent).await;
             let is_confirmed = have_lost_contact(&peers.lock(), node);
             if !is_confirmed {
                 pending::<()>().await;
@@ -179,11 +177,11 @@ impl Cluster {
             result = self.get::<NodeStatus>(&node.url, route::STATUS) => result?,
             () = hang => {
                 let error = NodeRequestError::Timeout(now().since(start));
-                *node.last_error.lock() = Some(error.clone());
+                self.shared.query_errors.lock().insert(node.url.clone(), error.clone());
                 return Err(error);
             }
         };
-        node.set_id(status.node);
+        self.shared.set_id(&node.url, status.node);
         peers.lock().extend_from_slice(&status.peers);
         Ok(status)
     }
@@ -193,8 +191,9 @@ impl Cluster {
     /// # Errors
     /// Returns [`ClientError::NobodyAnswers`] if no node responds.
     pub async fn ping_any(&self) -> Result<(), ClientError> {
+        let nodes = self.shared.nodes();
         let mut requests: FuturesUnordered<_> =
-            self.shared.nodes.iter().map(|node| self.get::<NodeStatus>(&node.url, route::STATUS)).collect();
+            nodes.iter().map(|node| self.get::<NodeStatus>(&node.url, route::STATUS)).collect();
         while let Some(result) = requests.next().await {
             if matches!(result, Ok(_) | Err(NodeRequestError::Refused(_))) {
                 return Ok(());
@@ -387,9 +386,9 @@ impl Cluster {
 
     /// Returns the URL and error of each node whose last query failed.
     fn last_errors(&self) -> impl Iterator<Item = (String, NodeRequestError)> {
-        self.shared.nodes.iter().filter_map(|node| {
-            let error = node.last_error.lock().clone()?;
-            Some((node.url.clone(), error))
+        self.shared.nodes().into_iter().filter_map(|node| {
+            let error = self.shared.query_errors.lock().get(&node.url)?.clone();
+            Some((node.url, error))
         })
     }
 
@@ -403,7 +402,6 @@ impl Cluster {
 
     /// Builds the error that lists all node addresses and one underlying cause.
     pub(super) fn unreachable_error(&self, cause: Option<&NodeRequestError>) -> ClientError {
-        let addresses: Vec<&str> = self.shared.nodes.iter().map(|node| node.url.as_str()).collect();
         let advice = match self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
             true => {
                 "run `cloud-node up` to start the nodes in this directory, or specify other nodes with --nodes or \
@@ -412,7 +410,7 @@ impl Cluster {
             false => REMOTE_NODES_ADVICE,
         };
         let why = cause.map_or_else(|| "no connection".to_owned(), ToString::to_string);
-        ClientError::NobodyAnswers { addresses: addresses.join(", "), why, advice }
+        ClientError::NobodyAnswers { addresses: self.shared.address_list(), why, advice }
     }
 
     /// Returns a node's URL, querying all nodes for their IDs if it is not known yet.
@@ -421,9 +419,9 @@ impl Cluster {
             let moved = self.shared.discovered_urls.lock().get(&node).cloned();
             moved.or_else(|| {
                 self.shared
-                    .nodes
+                    .nodes()
                     .iter()
-                    .find(|known_node| known_node.id() == Some(node))
+                    .find(|known_node| known_node.node == Some(node))
                     .map(|known_node| known_node.url.clone())
             })
         };
@@ -437,7 +435,7 @@ impl Cluster {
         if reports.iter().all(|report| report.result.is_err()) {
             return Err(self.unavailable_error());
         }
-        let mut known: Vec<NodeId> = self.shared.nodes.iter().filter_map(|known| known.id()).collect();
+        let mut known: Vec<NodeId> = self.shared.nodes().iter().filter_map(|known| known.node).collect();
         known.sort();
         let known = known.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
         Err(ClientError::UnknownNode { node, known })
@@ -451,9 +449,12 @@ impl Cluster {
     pub(super) async fn get<T: DeserializeOwned>(&self, url: &str, route: &str) -> Result<T, NodeRequestError> {
         let request = self.unsigned_request(Method::GET, &format!("{url}{route}"));
         let result = self.query(url, http::send_for_json(request)).await;
-        if let Some(node) = self.shared.nodes.iter().find(|node| node.url == url) {
-            *node.last_error.lock() = result.as_ref().err().cloned();
-        }
+        match &result {
+            Err(error) if self.shared.index_of(url).is_some() => {
+                self.shared.query_errors.lock().insert(url.to_owned(), error.clone())
+            }
+            _ => self.shared.query_errors.lock().remove(url),
+        };
         result
     }
 
@@ -463,6 +464,6 @@ impl Cluster {
         url: &str,
         request: impl Future<Output = Result<T, NodeRequestError>>,
     ) -> Result<T, NodeRequestError> {
-        self.shared.retry.monitor.run_until(url, Liveness::Lost, self.shared.settings.query_timeout, request).await
+        self.shared.driver.run_until(url, Health::Lost, self.shared.settings.query_timeout, request).await
     }
 }

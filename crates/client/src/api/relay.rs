@@ -11,11 +11,11 @@ use image_cloud_base::protocol::user::BodyHash;
 use reqwest::Upgraded;
 use reqwest::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
 
+use super::client_core::{Health, NodeUrl, Recovery, RetryRules};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::request_signer::{UserRequestSigner, new_request_id};
-use super::retry::{Liveness, NodeUrl, Recovery, RetryRules, select_first};
 
 /// Timeout for opening a relay. The node waits a few seconds for the other party.
 const RELAY_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -24,12 +24,12 @@ impl Cluster {
     /// Picks a node on which the signer can wait for relayed connections: the first configured node that responds,
     /// starting from a random one.
     pub async fn pick_relay_node(&self, signer: &UserRequestSigner) -> Option<NodeId> {
-        let (shared, nodes) = (&self.shared, self.shared.urls_from_random_start());
+        let shared = &self.shared;
         // Reading a node's status requires the admin token, but the relay handshake also returns the node ID.
         let open = move |url: NodeUrl| async move { self.open_relay_at(&url, signer, None).await };
         let rules = RetryRules::new(&shared.settings, |_| Recovery::NextNode);
-        let (url, (node, _)) = shared.retry.run(rules, &nodes, None, select_first, open).await.ok()?;
-        shared.nodes[shared.index_of(&url)?].set_id(node);
+        let (url, (node, _)) = shared.driver.request(rules, shared.random_url(), open).await.ok()?;
+        shared.set_id(&url, node);
         Some(node)
     }
 
@@ -42,12 +42,12 @@ impl Cluster {
         node: NodeId,
         item_number: Option<u64>,
     ) -> Result<Upgraded, ClientError> {
-        let known = self.shared.nodes.iter().map(|known| known.url.as_str()).collect::<Vec<_>>().join(", ");
+        let known = self.shared.address_list();
         let mut last_error = ClientError::UnknownNode { node, known };
-        for known_node in &self.shared.nodes {
+        for known_node in &self.shared.nodes() {
             // A node rejects the request immediately if the owner is not waiting there, so it is cheap to try nodes
             // with unknown IDs.
-            if known_node.id().map_or(item_number.is_some(), |id| id == node) {
+            if known_node.node.map_or(item_number.is_some(), |id| id == node) {
                 match self.open_relay_at(&known_node.url, signer, item_number).await {
                     Ok((_, stream)) => return Ok(stream),
                     Err(source) => last_error = ClientError::Exchange { address: known_node.url.clone(), source },
@@ -81,6 +81,6 @@ impl Cluster {
             let stream = response.upgrade().await.map_err(|error| NodeRequestError::from_transport(&error))?;
             Ok((node, stream))
         };
-        self.shared.retry.monitor.run_until(address, Liveness::Lost, RELAY_OPEN_TIMEOUT, upgrade).await
+        self.shared.driver.run_until(address, Health::Lost, RELAY_OPEN_TIMEOUT, upgrade).await
     }
 }

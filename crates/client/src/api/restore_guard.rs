@@ -52,7 +52,7 @@ impl Cluster {
             };
             node.map(|node| RunningNode { address: address.clone(), node })
         };
-        join_all(self.shared.nodes.iter().map(|node| probe(&node.url))).await.into_iter().flatten().collect()
+        join_all(self.shared.nodes().iter().map(|node| probe(&node.url))).await.into_iter().flatten().collect()
     }
 
     /// Waits for the whole query timeout even if the node is silent, because mistaking it for stopped is unsafe.

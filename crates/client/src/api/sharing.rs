@@ -16,11 +16,11 @@ use reqwest::{Method, RequestBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http::{self, to_json};
 use super::request_signer::UserRequestSigner;
-use super::retry::Hedging;
 
 impl Cluster {
     /// Returns the cluster's identity, which a client needs before it can sign requests.
@@ -185,7 +185,7 @@ impl Cluster {
         if let Ok((responder, _)) | Err(ClientError::Exchange { address: responder, .. }) = &result {
             move_responder_last(&mut attempted_urls, responder);
         }
-        let node = |url: &String| self.shared.nodes.iter().find(|node| node.url == *url).and_then(|node| node.id());
+        let node = |url: &String| self.shared.nodes().iter().find(|node| node.url == *url).and_then(|node| node.node);
         (attempted_urls.iter().map(node).collect(), result.map(|(_, response)| response))
     }
 

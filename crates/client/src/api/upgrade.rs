@@ -4,10 +4,10 @@ use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::status::ClusterUpgradeResponse;
 use reqwest::Method;
 
+use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::ClientError;
 use super::http;
-use super::retry::Hedging;
 
 impl Cluster {
     /// Raises the cluster version to that of the newest release in the cluster.

@@ -9,13 +9,12 @@
 //!   │ 6 ◀───────────────────────────────────────────── PNG, x-node, x-job-micros│
 //! ```
 //!
-//! A job first waits in the client until the link has room for it (`api/retry/window.rs`).
+//! The [`client_core`](crate::api::client_core) decides each step. A job first waits until the link has room for it.
 //!
 //! 1. The client announces the request (ID, operation, size) to **all** nodes, with its measurements of the links.
-//!    Requests that arrive during an announcement are batched into the next one (`api/job_announcer.rs`).
 //! 2. Each node responds with its load and its current coordinator. The coordinator's response includes the placement
 //!    (`image_cloud_core::job_placement`). If waiting for it would not pay, or it is late, the client chooses with the
-//!    same estimate (`api/cluster_view.rs`, `announce_round.rs`). The baseline policies skip both steps (`placement.rs`).
+//!    same estimate. The baseline policies skip both steps.
 //! 3. The client uploads the image to the chosen node only, with the request ID as `Idempotency-Key` (`upload.rs`).
 //! 4. The node runs admission control before reading the image. If it is overloaded, it returns `Busy` with a retry
 //!    delay (`image_cloud_core::job_admission`). Clients take turns in its queue (`image_cloud_core::job_scheduler`).
@@ -23,16 +22,11 @@
 //!    that request.
 //! 6. The response body is the output PNG. Nodes serve duplicate IDs from a small bounded cache.
 //!
-//! The client waits at a live node, unless another one would be much faster (`second_copy.rs`). If the node falls
-//! silent, the client repeats these steps with another node and the same ID, and takes the first response (`run.rs`,
-//! `api/retry/`). It then closes the other connection, which cancels the job there unless it is already running.
-//! Rejected attempts are retried until the deadline.
+//! If another attempt would finish much sooner, the client sends the job again with the same ID, and takes the first
+//! response. It then closes the other connection, which cancels the job there unless it is already running. Rejected
+//! attempts are retried until the deadline.
 
-mod announce_round;
-mod attempt_log;
-mod placement;
 mod run;
-mod second_copy;
 mod upload;
 
 pub use upload::ImageOwnershipTerms;
@@ -42,13 +36,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind, ImageLabel, SealedImageEncoding};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_base::protocol::job::{ImageJobKind, ImageLabel, SealedImageEncoding};
 
+pub use crate::api::client_core::{JobAttempt, JobPlacementSource};
 pub use crate::api::placement_policy::PlacementPolicy;
-use crate::api::retry::Demand;
 use crate::api::{NodeRequestError, UserRequestSigner};
 
 /// A logical request, which may take several attempts.
@@ -61,20 +53,6 @@ pub struct Job {
     /// The file name, stored in the sealed payload.
     pub name: String,
     pub work: JobSpec,
-}
-
-impl Job {
-    fn size(&self) -> JobSize {
-        JobSize::new(self.work.operation(), self.image.len() as u64)
-    }
-
-    fn demand(&self, now: MonotonicTime, limit: Option<Duration>) -> Demand {
-        Demand { has_download: true, ..Demand::new(now, self.image.len(), limit) }
-    }
-
-    fn announcement(&self) -> EncryptionRequest {
-        EncryptionRequest { request_id: self.id, operation: self.work.operation(), size_bytes: self.image.len() as u64 }
-    }
 }
 
 /// A job's operation and parameters.
@@ -106,42 +84,6 @@ impl JobSpec {
             JobSpec::Seal(_) | JobSpec::Label(_) => None,
         }
     }
-}
-
-/// The source of a placement decision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum JobPlacementSource {
-    /// The coordinator assigned the node.
-    Coordinator,
-    /// The client chose the node, because waiting for the coordinator would not pay or it did not respond in time.
-    Client,
-}
-
-impl JobPlacementSource {
-    /// The name used in headers and reports.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            JobPlacementSource::Coordinator => "coordinator",
-            JobPlacementSource::Client => "client",
-        }
-    }
-}
-
-/// The record of a single attempt, for reporting.
-#[derive(Clone, Debug)]
-pub struct JobAttempt {
-    /// The target node, or `None` if no node responded to the announcement.
-    pub node: Option<NodeId>,
-    pub placed_by: JobPlacementSource,
-    /// Total duration, including the announcement.
-    pub took: Duration,
-    /// The portion of `took` spent choosing a node.
-    pub announce: Duration,
-    /// The error code if the attempt failed: `busy`, `connection`, `not_active`, `dropped`, `no_node`, etc. An attempt
-    /// that was still open when the job ended has `timeout`, or `cancelled` if an earlier attempt succeeded or the job
-    /// moved to a faster node.
-    pub failure: Option<String>,
 }
 
 /// The result of a successful job.

@@ -8,16 +8,13 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
-use image_cloud_base::time::{MonotonicTime, now};
 use reqwest::Url;
 use reqwest::header::HeaderMap;
 
-use super::placement::Placement;
 use super::{Job, JobSpec};
+use crate::api::client_core::{Attempt, ClientInput, Progress, ResponseHead};
 use crate::api::cluster_client::ClusterClientState;
-use crate::api::cluster_view::NodeIndex;
-use crate::api::job_announcer::parse_node_report;
-use crate::api::retry::Transfer;
+use crate::api::driver::parse_node_report;
 use crate::api::{NodeRequestError, UserRequestSigner, http};
 
 /// The owner and access terms of a sealed image.
@@ -46,40 +43,12 @@ pub(super) struct JobUploadResponse {
     pub queue_and_work: Option<(Duration, Duration)>,
 }
 
-/// Uploads `job` to the node of its `placement` and reads the output image. The client's view learns from the result.
 pub(super) async fn upload(
     shared: &ClusterClientState,
-    placement: Placement,
     job: &Job,
-    deadline: Option<MonotonicTime>,
-    transfer: Transfer,
+    attempt: Attempt,
 ) -> Result<JobUploadResponse, NodeRequestError> {
-    let index = placement.job.node;
-    let result = exchange(shared, index, job, deadline, &transfer).await.map_err(|error| transfer.explain(error));
-    match &result {
-        Ok(JobUploadResponse { queue_and_work: Some((queue, work)), .. }) => {
-            shared.view.lock().record_response(now(), &placement.job, *queue + *work);
-        }
-        Err(NodeRequestError::Connection(_) | NodeRequestError::Broken(_)) => {
-            shared.view.lock().record_unavailable(index);
-        }
-        Err(error) if error.problem_code() == Some(ProblemCode::NotActive) => {
-            shared.view.lock().record_unavailable(index);
-        }
-        _ => {}
-    }
-    result
-}
-
-async fn exchange(
-    shared: &ClusterClientState,
-    index: NodeIndex,
-    job: &Job,
-    deadline: Option<MonotonicTime>,
-    transfer: &Transfer,
-) -> Result<JobUploadResponse, NodeRequestError> {
-    let (base, settings, monitor) = (&shared.urls[index], &shared.settings, &shared.retry.monitor);
-    let url = job_url(base, job)?;
+    let (settings, driver, url) = (&shared.settings, &shared.driver, job_url(&attempt.url, job)?);
     let request = shared.http.post(url.clone());
     let request = match signature(&url, job) {
         Some(signature) => request.header("authorization", signature),
@@ -87,29 +56,24 @@ async fn exchange(
     };
     let mut request = request
         .header(route::REQUEST_ID, job.id.to_string())
-        .header(route::CLIENT_ID, &shared.client_id)
+        .header(route::CLIENT_ID, &driver.client_id)
         .header(route::CANCEL_ON_CLOSE, "true")
         .header("content-type", "application/octet-stream");
-    if let Some(deadline) = deadline {
-        // The result is useful only if there is time to download it.
-        let left = deadline.since(now());
-        let limit = left - monitor.download_time(job.image.len() as u64).min(left / 2);
+    if let Some(limit) = attempt.time_limit {
         request = request.header(route::TIMEOUT_MS, limit.as_millis() as u64);
     }
-    let response = http::send(transfer.start(index, request, job.image.clone())).await?;
+    let response = http::send(driver.with_upload(request, attempt.id, job.image.clone())).await?;
     let headers = response.headers();
     let node = header(headers, route::NODE).and_then(|text| text.parse().ok());
     let time = |name| header(headers, name).and_then(|text| text.parse().ok()).map(Duration::from_micros);
     let job_time = time(route::JOB_MICROS).unwrap_or_default();
     let queue_and_work = time(route::QUEUE_MICROS).zip(time(route::WORK_MICROS));
-    if let Some(report) = parse_node_report(headers) {
-        shared.view.lock().record_report(now(), index, report);
-    }
     let repeated = header(headers, route::REPEATED) == Some("true");
     let bytes = response.content_length().unwrap_or(job.image.len() as u64);
-    transfer.record_response(bytes, queue_and_work.unwrap_or((job_time, Duration::ZERO)));
-    let image =
-        http::read_body_with_progress(response, settings.answer_limit, |bytes| transfer.record_received(bytes)).await?;
+    let report = |progress| driver.step(ClientInput::Progress(attempt.id, progress));
+    report(Progress::Response(ResponseHead { bytes, node, report: parse_node_report(headers), queue_and_work }));
+    let on_chunk = |bytes| report(Progress::Received(bytes as u64));
+    let image = http::read_body_with_progress(response, settings.answer_limit, on_chunk).await?;
     Ok(JobUploadResponse { image, node, job_time, repeated, queue_and_work })
 }
 

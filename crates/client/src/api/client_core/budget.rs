@@ -1,0 +1,55 @@
+//! A token bucket that limits hedges and trials to a fraction of the successful calls, as in gRPC and Finagle.
+
+/// The number of successful calls that earn one speculative attempt, which keeps the extra load within 5%.
+pub(super) const CALLS_PER_ATTEMPT: u32 = 20;
+
+/// The number of speculative attempts that a full bucket allows: the jobs that one laptop's workers can hold.
+const MAX_BURST: u32 = 10;
+
+/// One client's budget for speculative attempts. It starts full.
+#[derive(Debug, Default)]
+pub(super) struct RetryBudget {
+    /// The number of successful calls that would refill the bucket.
+    debt: u32,
+}
+
+impl RetryBudget {
+    pub fn record_success(&mut self) {
+        self.debt = self.debt.saturating_sub(1);
+    }
+
+    pub fn allows_hedge(&self) -> bool {
+        self.debt <= (MAX_BURST - 1) * CALLS_PER_ATTEMPT
+    }
+
+    /// Trials leave half of the bucket to hedges, for which a caller waits.
+    pub fn allows_trial(&self) -> bool {
+        self.debt < MAX_BURST / 2 * CALLS_PER_ATTEMPT
+    }
+
+    pub fn spend(&mut self) {
+        self.debt += CALLS_PER_ATTEMPT;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl RetryBudget {
+        pub fn try_spend(&mut self) -> bool {
+            self.allows_hedge().then(|| self.spend()).is_some()
+        }
+    }
+
+    #[test]
+    fn allows_a_burst_and_then_one_attempt_per_twenty_successes() {
+        let mut budget = RetryBudget::default();
+        let drain = |budget: &mut RetryBudget| (0..1000).filter(|_| budget.try_spend()).count();
+        assert_eq!(drain(&mut budget), 10);
+        (0..59).for_each(|_| budget.record_success());
+        assert_eq!(drain(&mut budget), 2);
+        (0..1000).for_each(|_| budget.record_success());
+        assert_eq!(drain(&mut budget), 10);
+    }
+}

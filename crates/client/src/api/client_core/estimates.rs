@@ -1,0 +1,128 @@
+//! Predicts when each node would complete a job, with the model that the coordinator uses too
+//! ([`image_cloud_base::completion_time`]). A client knows its own open jobs and its links exactly. Each node's reports
+//! add its speed and the jobs of other clients.
+
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use image_cloud_base::completion_time::{Candidate, CompletionModel, JobSize, Prediction};
+use image_cloud_base::id::NodeLoad;
+use image_cloud_base::protocol::load::{JobWork, WorkReport};
+use image_cloud_base::protocol::placement::NodeHint;
+use image_cloud_base::time::MonotonicTime;
+
+use super::budget::CALLS_PER_ATTEMPT;
+use super::contact::Health;
+use super::link::{MEMORY, RECENT};
+use super::nodes::{Node, NodeIndex, NodeTable};
+
+impl Node {
+    fn candidate(&self, now: MonotonicTime) -> Candidate {
+        let others = self.report.others;
+        let jobs = others.jobs.saturating_add(self.open_jobs.len() as u32);
+        Candidate {
+            workers: self.report.workers,
+            backlog: WorkReport { jobs, work: JobWork(others.work.0.saturating_add(self.open_work)), ..others },
+            extra_load: self.report.extra_load,
+            link: self.link.estimate(now, self.contact.announcement_age(now)),
+            last_used_at: self.last_job_at,
+        }
+    }
+
+    /// What the coordinator needs to know to place this client's jobs.
+    pub fn hint(&self, now: MonotonicTime) -> Option<NodeHint> {
+        let is_down = self.contact.is_silent() || (self.reported_at.is_some() && !self.report.is_active);
+        Some(NodeHint {
+            node: self.id?,
+            link: self.candidate(now).link,
+            open_jobs: self.open_jobs.len() as u32,
+            open_work: JobWork(self.open_work),
+            jobs_ended: self.report.jobs_ended,
+            avoided_from: if is_down { Some(JobWork(0)) } else { self.failing_from(now) },
+        })
+    }
+}
+
+impl NodeTable {
+    pub fn active(&self) -> impl Iterator<Item = (NodeIndex, &Node)> + Clone {
+        self.listed_from(self.first).filter(|(_, node)| node.report.is_active && !node.contact.is_silent())
+    }
+
+    /// Whether the reports suffice to place a job.
+    pub fn is_current(&self, now: MonotonicTime) -> bool {
+        let mut times = self.active().map(|(_, node)| node.reported_at);
+        times.clone().all(|time| time.is_some()) && times.any(|time| time >= Some(now - RECENT))
+    }
+
+    /// Returns the Active node among `allowed` that would complete the job first. A failing one is the last resort.
+    pub fn best(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Option<(NodeIndex, Prediction)> {
+        let model = self.model();
+        // Other nodes may only look idle between the jobs of other clients. A worker that this client has just freed
+        // is certain, so it wins a tie.
+        let certain = self.freed.filter(|_| self.shared_at.is_some_and(|time| now.since(time) < 2 * MEMORY));
+        let candidate = |(index, node): (NodeIndex, &Node)| {
+            let mut candidate = node.candidate(now);
+            if certain == Some(index) && candidate.backlog.jobs < candidate.workers {
+                candidate.last_used_at = MonotonicTime::default();
+            }
+            (index, candidate)
+        };
+        [Health::Late, Health::Failing].into_iter().find_map(|worst| {
+            let is_usable = |index| allowed.contains(&index) && self.health_for(now, index, job.work) <= worst;
+            model.choose(self.active().filter(|(index, _)| is_usable(*index)).map(candidate), job)
+        })
+    }
+
+    /// Predicts the seconds until the job with this attempt ID is complete, or returns zero if it has a worker.
+    pub fn queue_time(&self, now: MonotonicTime, index: NodeIndex, id: u64, job: JobSize) -> f64 {
+        let node = &self[index];
+        let (others, mut ahead) = (node.report.others, node.candidate(now));
+        let mut jobs = node.report.jobs_ahead;
+        let mut work = (others.work.0 / u64::from(others.jobs.max(1))).saturating_mul(jobs.into());
+        for (_, earlier) in node.open_jobs.range(..id) {
+            (jobs, work) = (jobs.saturating_add(1), work.saturating_add(earlier.0));
+        }
+        (ahead.backlog.jobs, ahead.backlog.work, ahead.extra_load) = (jobs, JobWork(work), NodeLoad::default());
+        // The upload is over, and moving the job is no cure for one slow measurement.
+        ahead.link.micros_per_mb = ahead.link.micros_per_mb.min(node.link.assumed_micros_per_mb);
+        if jobs < ahead.workers { 0.0 } else { self.model().predict(&ahead, job).completion }
+    }
+
+    /// Returns a node that should get a copy of a job. A node that seems slow gets no jobs, and so cannot show otherwise.
+    /// Unlike the job itself, a copy keeps nobody waiting.
+    pub fn due_trial(&self, now: MonotonicTime, job: JobSize) -> Option<NodeIndex> {
+        // If one link has slowed down, the others may have changed too.
+        let slowed_at = self.all.iter().map(|node| node.link.slowed_at).max()?;
+        // On a busy computer, every node is short of CPU time.
+        let shared_load = self.active().map(|(_, node)| node.report.extra_load.hundredths()).min()?;
+        let is_due = |(index, node): &(NodeIndex, &Node)| {
+            let (unused, is_outdated) =
+                (now.since(node.last_job_at), node.last_job_at.max(node.link.slowed_at) < slowed_at);
+            let is_idle = node.open_jobs.is_empty() && node.report.extra_load.hundredths() - shared_load < 100;
+            let is_usable = || node.reported_at.is_some() && self.health_for(now, *index, job.work) == Health::Live;
+            if !is_idle || (unused < RECENT && !is_outdated) || !is_usable() {
+                return false;
+            }
+            let model = self.model();
+            let predict = |node: &Node| model.predict(&node.candidate(now), job);
+            let (own, best) =
+                (predict(node), self.active().map(|(_, node)| predict(node).alone).fold(f64::MAX, f64::min));
+            // Routine trials take half of the budget, and half of the node's time.
+            let is_routine = self.jobs_since_trial >= 2 * CALLS_PER_ATTEMPT && unused >= seconds(2.0 * own.alone);
+            own.is_slower_than(best) && (is_routine || is_outdated)
+        };
+        self.active().filter(is_due).min_by_key(|(_, node)| node.last_job_at).map(|(index, _)| index)
+    }
+
+    fn model(&self) -> CompletionModel {
+        let times: Vec<_> = self.active().filter_map(|(_, node)| node.report.others.service_time).collect();
+        CompletionModel::new(times.iter().copied())
+    }
+}
+
+/// Converts a predicted time, which a faulty node can make arbitrarily long.
+pub(super) fn seconds(time: f64) -> Duration {
+    Duration::from_micros((time * 1e6) as u32 as u64)
+}

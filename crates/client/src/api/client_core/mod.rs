@@ -1,0 +1,221 @@
+//! Every decision about a client's calls, as one pure state machine. `api/driver/` executes its effects over HTTP, and
+//! the simulator executes them in virtual time.
+//!
+//! Start with `advance_call` in `flow.rs`, which takes a call through these questions:
+//!
+//! | Question | Module |
+//! |---|---|
+//! | Does the call need an attempt, and which nodes may get it? | `call` after an error, `hedge` and `budget` while one is open |
+//! | Does the link have room? | `window`, fed by `transfers` |
+//! | Which node gets a job? | `placement`, with an `announcer` per node and the predictions of `estimates` |
+//!
+//! All of them read one table of `nodes`, which holds each node's `health` and `link`.
+
+mod announcer;
+mod budget;
+mod call;
+mod contact;
+mod estimates;
+mod flow;
+mod health;
+mod hedge;
+mod link;
+mod link_status;
+mod messages;
+mod nodes;
+mod placement;
+mod rules;
+mod transfers;
+mod window;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::upload_progress::UploadReport;
+use image_cloud_base::time::MonotonicTime;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+
+use self::announcer::Announcer;
+use self::budget::RetryBudget;
+use self::call::Call;
+pub use self::contact::Health;
+use self::health::TICK_INTERVAL;
+pub use self::link::RECORD_BYTES;
+pub(crate) use self::link_status::CONNECTION_LIMIT;
+pub use self::link_status::LinkStatus;
+pub use self::messages::*;
+pub use self::nodes::NodeUrl;
+use self::nodes::{NodeIndex, NodeTable};
+pub use self::rules::{Hedging, Recovery, RetryRules};
+use self::transfers::Transfers;
+use crate::api::error::NodeRequestError;
+use crate::api::settings::{ClientSettings, NodeAddress};
+
+pub struct ClientCore {
+    settings: Arc<ClientSettings>,
+    nodes: NodeTable,
+    announcers: BTreeMap<NodeIndex, Announcer>,
+    transfers: Transfers,
+    budget: RetryBudget,
+    calls: BTreeMap<CallId, Box<Call>>,
+    watches: BTreeMap<CallId, (NodeIndex, Health)>,
+    /// The calls to advance at the end of this step, and when to advance each of the others.
+    ready: BTreeSet<CallId>,
+    timers: BTreeSet<(MonotonicTime, CallId)>,
+    tick_at: Option<MonotonicTime>,
+    announce_at: Option<MonotonicTime>,
+    round_robin_turn: usize,
+    last_id: u64,
+    rng: SmallRng,
+    effects: Vec<ClientEffect>,
+}
+
+impl ClientCore {
+    /// IDs count up from `first_id`. Nodes tell the uploads of different clients apart only by them, so it must be random.
+    pub fn new(settings: Arc<ClientSettings>, first_id: u64) -> ClientCore {
+        // Separate processes start at different nodes.
+        let first_node = (settings.seed % settings.nodes.len().max(1) as u64) as usize;
+        let mut nodes = NodeTable::new(first_node, settings.probe_interval);
+        settings.nodes.iter().for_each(|address| nodes.add(&address.url, address.node));
+        ClientCore {
+            nodes,
+            announcers: BTreeMap::new(),
+            transfers: Transfers::new(&settings),
+            budget: RetryBudget::default(),
+            calls: BTreeMap::new(),
+            watches: BTreeMap::new(),
+            ready: BTreeSet::new(),
+            timers: BTreeSet::new(),
+            tick_at: None,
+            announce_at: None,
+            round_robin_turn: first_node,
+            // IDs also order the calls, so they must not wrap around.
+            last_id: first_id / 2,
+            rng: SmallRng::seed_from_u64(settings.seed),
+            effects: Vec::new(),
+            settings,
+        }
+    }
+
+    /// Returns an unused ID for a call or an exchange.
+    pub fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Adds a node, or records the ID of a known one.
+    pub fn add_node(&mut self, url: &str, id: Option<NodeId>) {
+        self.nodes.add(url, id);
+    }
+
+    pub fn addresses(&self) -> Vec<NodeAddress> {
+        self.nodes.listed().map(|(_, node)| NodeAddress { node: node.id, url: node.url.to_string() }).collect()
+    }
+
+    pub fn has_budget(&self) -> bool {
+        self.budget.allows_hedge()
+    }
+
+    /// Returns when the core needs [`ClientInput::Time`], which may be immediately. Call it after every step.
+    pub fn wake_at(&self) -> Option<MonotonicTime> {
+        earliest(earliest(self.tick_at, self.announce_at), self.timers.first().map(|(time, _)| *time))
+    }
+
+    pub fn step(&mut self, now: MonotonicTime, input: ClientInput) -> Vec<ClientEffect> {
+        let is_time = matches!(input, ClientInput::Time);
+        if !is_time && !matches!(input, ClientInput::Probed(..)) {
+            self.nodes.used_at = now;
+        }
+        self.transfers.advance(now);
+        match input {
+            ClientInput::Call(id, spec) => {
+                let preferred = spec.preferred.as_ref().map(|url| self.nodes.track(url));
+                self.calls.insert(id, Box::new(Call::new(id, *spec, preferred)));
+                self.ready.insert(id);
+            }
+            ClientInput::Watch(id, url, health) => {
+                let node = self.nodes.track(&url);
+                self.nodes[node].contact.watchers += 1;
+                self.watches.insert(id, (node, health));
+            }
+            ClientInput::Download(id, url, bytes) => {
+                self.transfers.add_download(now, id, self.nodes.track(&url), bytes, &self.nodes);
+            }
+            ClientInput::Dropped(id) => self.forget(id),
+            ClientInput::Observed(url, result) => {
+                if let Some(node) = self.nodes.find(&url) {
+                    self.nodes.record_result(now, node, &result);
+                }
+            }
+            ClientInput::Announced(id, result) => self.on_announced(now, id, result),
+            ClientInput::Probed(url, result) => self.on_probed(now, &url, result),
+            ClientInput::Progress(id, progress) => self.transfers.on_progress(now, id, progress, &mut self.nodes),
+            ClientInput::Ended(call, id, result) => self.on_ended(now, call, id, result),
+            ClientInput::Time => self.on_time(now),
+        }
+        self.advance_ready_calls(now);
+        // Announcements wait for the timer even if they are due, so that calls that start together share one.
+        if is_time {
+            self.send_announcements(now);
+        }
+        if self.tick_at.is_none() && (self.transfers.is_active() || self.nodes.needs_ticks() || self.is_announcing()) {
+            self.tick_at = Some(now + TICK_INTERVAL);
+        }
+        std::mem::take(&mut self.effects)
+    }
+
+    fn on_time(&mut self, now: MonotonicTime) {
+        while let Some(&(_, call)) = self.timers.first().filter(|(time, _)| *time <= now) {
+            self.timers.pop_first();
+            self.ready.insert(call);
+        }
+        if self.tick_at.is_some_and(|time| time > now) {
+            return;
+        }
+        self.tick_at = None;
+        // A call may now want its node probed.
+        self.advance_ready_calls(now);
+        let mut probed = self.nodes.tick(now);
+        probed.extend(self.transfers.tick(now, &mut self.nodes));
+        for index in probed {
+            let (uploads, timeout) = (self.transfers.query(index), self.nodes.probe_timeout(now));
+            self.effects.push(ClientEffect::Probe(Probe { url: self.nodes[index].url.clone(), uploads, timeout }));
+        }
+        self.check_announcements(now);
+        while let Some((&id, &(node, _))) =
+            self.watches.iter().find(|(_, (node, health))| self.nodes.health(now, *node) >= *health)
+        {
+            self.forget(id);
+            let result = Ok(self.nodes[node].url.clone());
+            let outcome = CallOutcome { result, attempts: Vec::new(), link_wait: Default::default(), trial: None };
+            self.effects.push(ClientEffect::Finish(id, Box::new(outcome)));
+        }
+    }
+
+    fn on_probed(&mut self, now: MonotonicTime, url: &str, result: Result<Option<UploadReport>, NodeRequestError>) {
+        let node = self.nodes.track(url);
+        self.nodes.record_probe(now, node, &result);
+        if let Ok(report) = result {
+            self.transfers.on_report(now, node, report, &mut self.nodes);
+        }
+    }
+
+    fn forget(&mut self, id: CallId) {
+        if let Some(mut call) = self.calls.remove(&id) {
+            self.release(&mut call);
+        } else if let Some((node, _)) = self.watches.remove(&id) {
+            self.nodes[node].contact.watchers -= 1;
+        } else {
+            self.transfers.end(id);
+        }
+    }
+}
+
+fn earliest(first: Option<MonotonicTime>, second: Option<MonotonicTime>) -> Option<MonotonicTime> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(first.min(second)),
+        (time, None) | (None, time) => time,
+    }
+}

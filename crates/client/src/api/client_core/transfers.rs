@@ -1,0 +1,439 @@
+//! Follows each of a client's transfers, from its wait for the link to its last byte.
+//!
+//! Progress is what has arrived: a node reports the received bytes of uploads in its probe responses, and the client
+//! counts those of downloads. This one measure feeds the [`Window`], and each node's health and link. Nodes before 0.5.0
+//! report nothing, so an upload to them counts when its response begins.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use image_cloud_base::protocol::upload_progress::{MAX_QUERIED_UPLOADS, UploadReport};
+use image_cloud_base::time::MonotonicTime;
+
+use super::estimates::seconds;
+use super::health::{JITTER, TICK_INTERVAL};
+use super::link::{RECENT, RECORD_BYTES, STALL_TIMEOUT};
+use super::messages::{CallId, ExchangeId, Progress, ResponseHead};
+use super::nodes::{NodeIndex, NodeTable};
+use super::window::{Demand, Lane, Room, Running, Window};
+use crate::api::settings::ClientSettings;
+
+/// A transfer that is still moving after the time of a failover shows that the link is congested.
+const SLOW_TRANSFER: Duration = Duration::from_millis(500);
+
+/// With this many responses per [`STALL_TIMEOUT`], each of three nodes shows a sign of life in every probe interval. A
+/// slow transfer is then no reason to delay a failover, and is often caused by busy processors.
+const FREQUENT_RESPONSES: usize = 45;
+
+/// While the window is full, a probe is sent whenever the link has carried this much. Its 400 bytes cost 1% of that.
+const BYTES_PER_PROBE: f64 = 40_000.0;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    #[default]
+    Waiting,
+    /// The upload has room in the window, but no node yet.
+    Admitted,
+    Uploading,
+    AtNode,
+    Downloading,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Transfer {
+    pub phase: Phase,
+    pub started_at: MonotonicTime,
+    pub phase_started_at: MonotonicTime,
+    pub moved_at: MonotonicTime,
+    /// The age at which the upload was last seen unfinished.
+    pub upload_time: Duration,
+    pub time_at_node: Option<Duration>,
+    /// The size of the current phase's body, and how much of it has arrived.
+    pub total: u64,
+    pub arrived: u64,
+    call: CallId,
+    node: NodeIndex,
+    demand: Demand,
+    processing_time: Duration,
+    link_wait: Duration,
+    /// Whether the upload was admitted for another lane, and has not got one.
+    is_extra_lane: bool,
+    first_buffered_at: Option<MonotonicTime>,
+    /// Whether the transfer leaves its room to others, because it has stalled or its node is silent.
+    is_suspended: bool,
+    was_suspended: bool,
+    /// The start of the current link sample, and the link's byte count at that time.
+    sample_start: (MonotonicTime, u64),
+}
+
+impl Transfer {
+    /// Adds the transfer to the window, or removes it if `sign` is -1.
+    fn count(&self, window: &mut Window, sign: i64) {
+        if self.is_suspended || self.phase == Phase::Waiting {
+            return;
+        }
+        let remaining = sign * (self.total - self.arrived) as i64;
+        let add_to =
+            |lane: &mut Lane| (lane.transfers, lane.backlog) = (lane.transfers + sign, lane.backlog + remaining);
+        let lane = self.node % window.up.lanes.len();
+        match self.phase {
+            Phase::Admitted => add_to(&mut window.reserved),
+            Phase::Uploading => {
+                add_to(&mut window.up.lanes[lane]);
+                window.misplaced_uploads += sign * i64::from(self.is_extra_lane);
+            }
+            Phase::Downloading => return add_to(&mut window.down.lanes[lane]),
+            Phase::Waiting | Phase::AtNode => {}
+        }
+        window.awaited_bytes += if self.demand.has_download { sign * self.demand.bytes as i64 } else { 0 };
+    }
+
+    fn remaining(&self) -> Option<Running> {
+        let bytes = self.total - self.arrived;
+        let (upload, download) = if self.phase == Phase::Downloading { (0, Some(bytes)) } else { (bytes, None) };
+        let running = Running { demand: self.demand, started_at: self.started_at, upload, download };
+        (!self.is_suspended && self.phase != Phase::Waiting).then_some(running)
+    }
+
+    /// 0 is up, and 1 is down.
+    fn direction(&self) -> usize {
+        usize::from(self.phase == Phase::Downloading)
+    }
+
+    fn enter(&mut self, now: MonotonicTime, phase: Phase, nodes: &NodeTable) {
+        (self.phase, self.phase_started_at) = (phase, now);
+        self.sample_start = (now, nodes[self.node].link.carried[self.direction()]);
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Transfers {
+    pub window: Window,
+    /// The nodes' `http.connection_s`.
+    pub connection_limit: Option<Duration>,
+    /// Whether a node has responded to a probe without a report.
+    has_older_node: bool,
+    waiting: BTreeMap<(MonotonicTime, ExchangeId), Demand>,
+    open: BTreeMap<ExchangeId, Transfer>,
+    /// The uploads that each node's open probe asks about.
+    queried: BTreeMap<NodeIndex, Vec<ExchangeId>>,
+    /// Whether the window has refused the waiting uploads, and little has changed since.
+    is_full: bool,
+    /// When any transfer last moved.
+    moved_at: MonotonicTime,
+    busy_at: MonotonicTime,
+    recent_responses: VecDeque<MonotonicTime>,
+    /// How long the last complete upload took. A new client assumes a slow link.
+    last_upload_time: Duration,
+}
+
+impl Transfers {
+    pub fn new(settings: &ClientSettings) -> Transfers {
+        Transfers {
+            window: Window::new(settings.nodes.len(), settings.request_deadline),
+            connection_limit: None,
+            has_older_node: false,
+            waiting: BTreeMap::new(),
+            open: BTreeMap::new(),
+            queried: BTreeMap::new(),
+            is_full: false,
+            moved_at: MonotonicTime::default(),
+            busy_at: MonotonicTime::default(),
+            recent_responses: VecDeque::new(),
+            last_upload_time: STALL_TIMEOUT,
+        }
+    }
+
+    pub fn is_active(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    pub fn get(&self, id: ExchangeId) -> Option<&Transfer> {
+        self.open.get(&id)
+    }
+
+    /// Whether another upload would probably start immediately.
+    pub fn has_room(&self) -> bool {
+        self.waiting.is_empty() && self.window.room().is_some()
+    }
+
+    /// The last time at which a transfer was not stalled. One that waits for the window is stalled only if all are.
+    pub fn active_at(&self, now: MonotonicTime, id: ExchangeId) -> MonotonicTime {
+        self.get(id).map_or(MonotonicTime::default(), |transfer| match transfer.phase {
+            Phase::Waiting => self.moved_at,
+            Phase::AtNode => now.min(transfer.moved_at + transfer.processing_time),
+            Phase::Uploading if self.has_older_node => {
+                now.min(transfer.moved_at.max(transfer.started_at) + transfer.processing_time)
+            }
+            _ => transfer.moved_at,
+        })
+    }
+
+    /// A transfer may be moving without a recent sign of it: on a congested link, and while it may be causing the
+    /// congestion that delays its first report.
+    pub fn may_be_moving(&self, now: MonotonicTime, id: ExchangeId, nodes: &NodeTable) -> bool {
+        self.get(id).is_some_and(|transfer| {
+            transfer.phase != Phase::AtNode
+                && (nodes.is_congested(now)
+                    || now < transfer.started_at + self.last_upload_time.min(STALL_TIMEOUT)
+                    || now < transfer.moved_at + nodes.probe_interval + transfer.upload_time.min(SLOW_TRANSFER))
+        })
+    }
+
+    /// Tells each link with how many bytes another job would share it. Fast transfers are not followed that closely.
+    pub fn update_link_queues(&self, now: MonotonicTime, nodes: &mut NodeTable) {
+        nodes.all.iter_mut().for_each(|node| node.link.queue = 0);
+        if !nodes.is_congested(now) {
+            return;
+        }
+        for transfer in self.open.values().filter(|transfer| transfer.phase != Phase::Admitted) {
+            let Some(Running { demand, upload, download, .. }) = transfer.remaining() else { continue };
+            // Sharing the uplink costs three delays: of the new upload, of this one, and of its response.
+            let response = download.unwrap_or((demand.bytes as f64 * self.window.response_ratio()) as u64);
+            nodes[transfer.node].link.queue += 3 * upload + response;
+        }
+    }
+
+    /// Must be called before anything else changes.
+    pub fn advance(&mut self, now: MonotonicTime) {
+        self.window.advance(now);
+        if !self.window.is_idle() {
+            self.busy_at = now;
+        }
+    }
+
+    /// Adds an upload, which waits for [`admit`](Self::admit).
+    pub fn request(
+        &mut self,
+        now: MonotonicTime,
+        call: CallId,
+        id: ExchangeId,
+        demand: Demand,
+        processing_time: Duration,
+    ) {
+        self.open.insert(
+            id,
+            Transfer { call, demand, processing_time, total: demand.bytes, started_at: now, ..Transfer::default() },
+        );
+        self.waiting.insert((demand.since, id), demand);
+        self.is_full = false;
+    }
+
+    /// Gives room to one waiting upload, if the window has any, and returns its call.
+    pub fn admit(&mut self, now: MonotonicTime) -> Option<CallId> {
+        if self.waiting.is_empty() || std::mem::replace(&mut self.is_full, true) {
+            return None;
+        }
+        let Some(room) = self.window.room() else {
+            self.window.record_saturation(now);
+            return None;
+        };
+        let waiting = self.waiting.iter().map(|(key, demand)| (*key, *demand));
+        let running = self.open.values().filter_map(Transfer::remaining);
+        // A caller's next job arrives within this time, and is preferred to one that would be late.
+        let has_been_idle = self.window.is_idle() && now.since(self.busy_at) >= 2 * TICK_INTERVAL;
+        let key @ (_, id) = self.window.choose(now, room, waiting, running, has_been_idle)?;
+        self.waiting.remove(&key);
+        self.is_full = false;
+        let link_moved_at = self.moved_at;
+        let admitted = self.update(id, |transfer| {
+            (transfer.phase, transfer.link_wait) = (Phase::Admitted, now.since(transfer.started_at));
+            transfer.moved_at = if transfer.started_at < now { link_moved_at } else { transfer.moved_at };
+            transfer.started_at = now;
+            transfer.is_extra_lane = room != Room::InWindow;
+        });
+        admitted.map(|transfer| transfer.call)
+    }
+
+    /// Starts an admitted upload, and returns how long it has waited for its room.
+    pub fn start(&mut self, now: MonotonicTime, id: ExchangeId, node: NodeIndex, nodes: &NodeTable) -> Duration {
+        let is_full = self.window.is_full(node % self.window.up.lanes.len());
+        let started = self.update(id, |transfer| {
+            transfer.is_extra_lane &= is_full;
+            (transfer.node, transfer.started_at) = (node, now);
+            transfer.enter(now, Phase::Uploading, nodes);
+        });
+        started.map_or(Duration::ZERO, |transfer| transfer.link_wait)
+    }
+
+    /// Starts a download, which may follow an upload with the same ID.
+    pub fn add_download(&mut self, now: MonotonicTime, id: ExchangeId, node: NodeIndex, bytes: u64, nodes: &NodeTable) {
+        self.open.entry(id).or_insert(Transfer { node, started_at: now, ..Transfer::default() });
+        self.update(id, |transfer| {
+            // A node can claim any size, and sums must not overflow.
+            (transfer.total, transfer.arrived) = (bytes.min(u32::MAX.into()), 0);
+            (transfer.moved_at, transfer.is_suspended, transfer.was_suspended) = (now, false, false);
+            transfer.enter(now, Phase::Downloading, nodes);
+        });
+    }
+
+    /// Frees a transfer's room until it moves again.
+    pub fn suspend(&mut self, id: ExchangeId) {
+        self.is_full &= self.get(id).is_none_or(|transfer| transfer.is_suspended);
+        self.update(id, |transfer| transfer.is_suspended = true);
+    }
+
+    pub fn end(&mut self, id: ExchangeId) {
+        if let Some(transfer) = self.open.remove(&id) {
+            transfer.count(&mut self.window, -1);
+            self.waiting.remove(&(transfer.demand.since, id));
+            self.is_full = false;
+        }
+    }
+
+    pub fn on_progress(&mut self, now: MonotonicTime, id: ExchangeId, progress: Progress, nodes: &mut NodeTable) {
+        let Some(transfer) = self.open.get_mut(&id) else { return };
+        match progress {
+            // Even a hung node's kernel accepts the first bytes.
+            Progress::Buffered if now.since(*transfer.first_buffered_at.get_or_insert(now)) < JITTER => {}
+            Progress::Buffered => self.record_arrival(now, id, 0, now, nodes),
+            Progress::Received(bytes) => {
+                self.record_arrival(now, id, bytes, now, nodes);
+                self.sample_link(now, id, nodes);
+            }
+            Progress::Response(ResponseHead { bytes, node: node_id, report, queue_and_work }) => {
+                transfer.time_at_node = queue_and_work.map(|(queue, work)| queue + work);
+                let Transfer { node, phase, demand, started_at, time_at_node, .. } = *transfer;
+                nodes[node].id = node_id.or(nodes[node].id);
+                report.into_iter().for_each(|report| nodes.record_report(now, node, report));
+                self.recent_responses.truncate(FREQUENT_RESPONSES - 1);
+                self.recent_responses.push_front(now);
+                self.is_full = false;
+                if phase == Phase::Uploading {
+                    self.record_arrival(
+                        now,
+                        id,
+                        demand.bytes,
+                        time_at_node.map_or(started_at, |time| now - time),
+                        nodes,
+                    );
+                }
+                if demand.has_download {
+                    let (queue, work) = queue_and_work.unwrap_or_default();
+                    self.window.record_job(demand.bytes, bytes.min(u32::MAX.into()), queue.min(STALL_TIMEOUT), work);
+                    self.add_download(now, id, node, bytes, nodes);
+                }
+            }
+        }
+    }
+
+    /// Returns the uploads that a probe of this node should ask about.
+    pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
+        let uploads = self.open.iter().filter(|(_, open)| open.node == node && open.phase == Phase::Uploading);
+        let ids: Vec<ExchangeId> = uploads.map(|(id, _)| *id).take(MAX_QUERIED_UPLOADS).collect();
+        self.queried.insert(node, ids.clone());
+        ids
+    }
+
+    /// Handles the response to that probe.
+    pub fn on_report(
+        &mut self,
+        now: MonotonicTime,
+        node: NodeIndex,
+        report: Option<UploadReport>,
+        nodes: &mut NodeTable,
+    ) {
+        let ids = self.queried.remove(&node).unwrap_or_default();
+        self.has_older_node |= report.is_none() && !ids.is_empty();
+        let UploadReport { received, limits } = report.unwrap_or_default();
+        if let Some(limits) = limits {
+            self.connection_limit = Some(Duration::from_millis(limits.connection_ms));
+            self.window.upload_time_limit =
+                Duration::from_millis(limits.upload_ms.min(limits.connection_ms)).max(JITTER);
+        }
+        let mut unfinished = None;
+        for (id, received) in ids.into_iter().zip(received) {
+            let Some(transfer) = self.open.get_mut(&id) else { continue };
+            let Some(received) = received.filter(|bytes| *bytes > 0 && transfer.phase == Phase::Uploading) else {
+                continue;
+            };
+            unfinished = unfinished.or((received < transfer.total).then_some(id));
+            if let bytes @ 1.. = received.saturating_sub(transfer.arrived) {
+                self.record_arrival(now, id, bytes, now, nodes);
+                self.is_full = false;
+            }
+        }
+        unfinished.into_iter().for_each(|id| self.sample_link(now, id, nodes));
+    }
+
+    /// Frees the room of stalled transfers, and returns the nodes to probe for progress.
+    pub fn tick(&mut self, now: MonotonicTime, nodes: &mut NodeTable) -> Vec<NodeIndex> {
+        let live = nodes.listed().filter(|(_, node)| !node.contact.is_silent());
+        self.window.round_trip = live.map(|(_, node)| node.link.current_round_trip).max().unwrap_or_default();
+        self.is_full = false;
+        let probed_nodes = (self.window.up.transfers() as usize).clamp(1, nodes.all.len().max(1)) as f64;
+        let urgent = self.window.up.rate().map_or(0.0, |rate| probed_nodes * BYTES_PER_PROBE / rate);
+        let interval = if self.has_room() { nodes.probe_interval } else { seconds(urgent).min(nodes.probe_interval) };
+        let mut probed = Vec::new();
+        for transfer in self.open.values_mut().filter(|open| !matches!(open.phase, Phase::Waiting | Phase::Admitted)) {
+            let contact = &mut nodes[transfer.node].contact;
+            // A transfer that does not move although its node responds is not waiting for the link.
+            let stall = contact.heard_at.unwrap_or_default().since(transfer.moved_at.max(transfer.phase_started_at));
+            if contact.is_silent() || stall >= STALL_TIMEOUT {
+                transfer.count(&mut self.window, -1);
+                (transfer.is_suspended, transfer.was_suspended) = (true, true);
+            }
+            let is_due = transfer.phase == Phase::Uploading && now.since(transfer.started_at) >= interval / 2;
+            if is_due && contact.start_probe(now, interval) {
+                probed.push(transfer.node);
+            }
+        }
+        probed
+    }
+
+    /// Changes a transfer, unless it has ended, and keeps the window's sums consistent.
+    fn update(&mut self, id: ExchangeId, change: impl FnOnce(&mut Transfer)) -> Option<&Transfer> {
+        let transfer = self.open.get_mut(&id)?;
+        transfer.count(&mut self.window, -1);
+        change(transfer);
+        transfer.count(&mut self.window, 1);
+        Some(transfer)
+    }
+
+    /// Records that `bytes` more had arrived by `arrived_at`.
+    fn record_arrival(
+        &mut self,
+        now: MonotonicTime,
+        id: ExchangeId,
+        bytes: u64,
+        arrived_at: MonotonicTime,
+        nodes: &mut NodeTable,
+    ) {
+        let Some(transfer) = self.open.get_mut(&id) else { return };
+        if std::mem::take(&mut transfer.is_suspended) {
+            transfer.count(&mut self.window, 1);
+        }
+        let bytes = bytes.min(transfer.total - transfer.arrived);
+        [&mut self.window.up, &mut self.window.down][transfer.direction()].record_delivery(bytes);
+        nodes[transfer.node].link.carried[transfer.direction()] += bytes;
+        nodes.record_result(now, transfer.node, &Ok(()));
+        transfer.count(&mut self.window, -1);
+        (transfer.arrived, transfer.moved_at, self.moved_at) = (transfer.arrived + bytes, now, now);
+        if transfer.phase == Phase::Uploading && transfer.arrived == transfer.total {
+            (transfer.phase, self.last_upload_time) = (Phase::AtNode, arrived_at.since(transfer.started_at));
+        } else if transfer.phase == Phase::Uploading {
+            transfer.upload_time = now.since(transfer.started_at);
+        }
+        transfer.count(&mut self.window, 1);
+        if !transfer.was_suspended && arrived_at.since(transfer.phase_started_at) >= SLOW_TRANSFER {
+            if self.recent_responses.get(FREQUENT_RESPONSES - 1).is_none_or(|time| now.since(*time) > STALL_TIMEOUT) {
+                nodes.congested_at = Some(now);
+            }
+            self.window.record_saturation(now);
+        }
+    }
+
+    /// Measures a node's link by all bytes that it has carried while this transfer kept it busy.
+    fn sample_link(&mut self, now: MonotonicTime, id: ExchangeId, nodes: &mut NodeTable) {
+        let Some(transfer) = self.open.get_mut(&id).filter(|transfer| !transfer.was_suspended) else { return };
+        let carried = nodes[transfer.node].link.carried[transfer.direction()];
+        let (time, bytes) = (now.since(transfer.sample_start.0), carried - transfer.sample_start.1);
+        if time >= if bytes >= RECORD_BYTES { JITTER } else { RECENT } {
+            transfer.sample_start = (now, carried);
+            nodes.measure_link(now, transfer.node, |link| link.record_progress(now, bytes, time));
+        }
+    }
+}

@@ -1,0 +1,84 @@
+use super::*;
+
+const RESPONSE: ResponseHead =
+    ResponseHead { bytes: 10_000, node: None, report: None, queue_and_work: Some((Duration::ZERO, Duration::ZERO)) };
+
+fn at(milliseconds: u64) -> MonotonicTime {
+    MonotonicTime::from_millis(10_000 + milliseconds)
+}
+
+fn one_node() -> (Transfers, NodeTable) {
+    let settings = ClientSettings::new(vec!["8001".parse().unwrap()], 0);
+    let mut nodes = NodeTable::new(0, settings.probe_interval);
+    nodes.add("a", None);
+    (Transfers::new(&settings), nodes)
+}
+
+impl Transfers {
+    /// Requests a job, and returns whether it starts.
+    fn try_start(&mut self, now: MonotonicTime, id: ExchangeId, bytes: u64, nodes: &NodeTable) -> bool {
+        let demand = Demand { bytes, has_download: true, since: now, deadline: Some(now + Duration::from_secs(30)) };
+        self.advance(now);
+        self.request(now, id, id, demand, Duration::ZERO);
+        self.admit(now).map(|id| self.start(now, id, 0, nodes)).is_some()
+    }
+
+    fn run_small_job(&mut self, start: MonotonicTime, end: MonotonicTime, nodes: &mut NodeTable) {
+        assert!(self.try_start(start, 0, RESPONSE.bytes, nodes));
+        self.advance(end);
+        self.on_progress(end, 0, Progress::Response(RESPONSE), nodes);
+        self.on_progress(end, 0, Progress::Received(RESPONSE.bytes), nodes);
+        self.end(0);
+    }
+}
+
+#[test]
+fn small_jobs_do_not_make_the_link_seem_too_slow_for_a_large_one() {
+    let (mut transfers, mut nodes) = one_node();
+    (0..100).for_each(|round| transfers.run_small_job(at(25 * round), at(25 * round + 25), &mut nodes));
+    assert!(transfers.try_start(at(2500), 1, 20_000_000, &nodes));
+}
+
+#[test]
+fn slow_transfer_delays_failover_only_while_responses_are_rare() {
+    for (other_jobs, is_congested) in [(3, true), (100, false)] {
+        let (mut transfers, mut nodes) = one_node();
+        (0..other_jobs).for_each(|job| transfers.run_small_job(at(job), at(job + 1), &mut nodes));
+        transfers.add_download(at(0), 1, 0, 1000, &nodes);
+        transfers.on_progress(at(600), 1, Progress::Received(500), &mut nodes);
+        assert_eq!(nodes.is_congested(at(600)), is_congested);
+    }
+}
+
+#[test]
+fn unreported_upload_counts_as_moving_unless_the_link_is_known_to_be_fast() {
+    for (earlier_upload_ms, is_moving) in [(None, true), (Some(900), true), (Some(20), false)] {
+        let (mut transfers, mut nodes) = one_node();
+        earlier_upload_ms.into_iter().for_each(|ms| transfers.run_small_job(at(0), at(ms), &mut nodes));
+        transfers.try_start(at(20_000), 1, 220_000, &nodes);
+        assert_eq!(transfers.may_be_moving(at(20_400), 1, &nodes), is_moving, "{earlier_upload_ms:?}");
+    }
+}
+
+#[test]
+fn only_an_upload_that_has_arrived_or_whose_node_has_failed_leaves_the_window() {
+    for (received, has_failed, next) in
+        [(Some(16_000), false, None), (Some(1_000_000), false, Some(2)), (None, false, None), (None, true, Some(2))]
+    {
+        let (mut transfers, mut nodes) = one_node();
+        assert_eq!([1, 2].map(|id| transfers.try_start(at(0), id, 1_000_000, &nodes)), [true, false]);
+        transfers.query(0);
+        transfers.advance(at(50));
+        transfers.on_report(
+            at(50),
+            0,
+            received.map(|_| UploadReport { received: vec![received], limits: None }),
+            &mut nodes,
+        );
+        if has_failed {
+            nodes[0].contact.verdict = crate::api::client_core::Health::Silent;
+        }
+        transfers.tick(at(50), &mut nodes);
+        assert_eq!(transfers.admit(at(50)), next, "{received:?}");
+    }
+}

@@ -1,0 +1,56 @@
+//! A request body that reports when the connection accepts more of it.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+use image_cloud_base::protocol::upload_progress::UPLOAD_ID;
+use reqwest::RequestBuilder;
+
+use super::Driver;
+use crate::api::client_core::{ClientInput, ExchangeId, Progress, RECORD_BYTES};
+
+/// The HTTP client queues 16 frames of a body without sending any.
+const BUFFERED_BYTES: u64 = 16 * RECORD_BYTES;
+
+impl Driver {
+    /// Adds the body to an attempt's request, so that its progress is followed.
+    pub fn with_upload(self: &Arc<Self>, request: RequestBuilder, id: ExchangeId, bytes: Bytes) -> RequestBuilder {
+        request.header(UPLOAD_ID, id).body(match bytes.len() as u64 {
+            ..=BUFFERED_BYTES => bytes.into(),
+            _ => reqwest::Body::wrap(TrackedBody { remaining: bytes, accepted: 0, driver: self.clone(), id }),
+        })
+    }
+}
+
+struct TrackedBody {
+    remaining: Bytes,
+    accepted: u64,
+    driver: Arc<Driver>,
+    id: ExchangeId,
+}
+
+impl Body for TrackedBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let length = self.remaining.len().min(RECORD_BYTES as usize);
+        self.accepted += length as u64;
+        if self.accepted > BUFFERED_BYTES {
+            self.driver.step(ClientInput::Progress(self.id, Progress::Buffered));
+        }
+        Poll::Ready((length > 0).then(|| Ok(Frame::data(self.remaining.split_to(length)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.remaining.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.remaining.len() as u64)
+    }
+}
