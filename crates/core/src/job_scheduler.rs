@@ -14,7 +14,7 @@ use image_cloud_base::protocol::load::{JobWork, WorkReport};
 use image_cloud_base::time::MonotonicTime;
 
 /// An upload that takes longer is not part of the backlog, because the workers may have long to wait for it.
-const SLOW_UPLOAD: Duration = Duration::from_secs(1);
+pub const SLOW_UPLOAD: Duration = Duration::from_secs(1);
 
 /// A job starts only if this multiple of its predicted time remains.
 const DEADLINE_MARGIN: f64 = 1.25;
@@ -61,6 +61,10 @@ struct ScheduledJob {
 impl ScheduledJob {
     fn round(&self) -> Option<u64> {
         if let Phase::Waiting { round } = self.phase { Some(round) } else { None }
+    }
+
+    fn is_slow_upload(&self, now: MonotonicTime) -> bool {
+        matches!(self.phase, Phase::Uploading { since } if now.since(since) > SLOW_UPLOAD)
     }
 
     fn is_late(&self, starts_at: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> bool {
@@ -136,6 +140,10 @@ impl JobScheduler {
         self.waiting.insert((round, ticket));
     }
 
+    pub fn is_slow_upload(&self, now: MonotonicTime, ticket: Ticket) -> bool {
+        self.jobs.get(&ticket).is_some_and(|job| job.is_slow_upload(now))
+    }
+
     pub fn remove(&mut self, ticket: Ticket) {
         match self.jobs.remove(&ticket).map(|job| job.phase) {
             Some(Phase::Waiting { round }) => _ = self.waiting.remove(&(round, ticket)),
@@ -166,9 +174,8 @@ impl JobScheduler {
 
     /// Returns the number and size of the jobs that need a worker now or soon, apart from those of an `excluded` process.
     pub fn backlog(&self, now: MonotonicTime, excluded: Option<u64>) -> WorkReport {
-        let is_slow_upload = |phase| matches!(phase, Phase::Uploading { since } if now.since(since) > SLOW_UPLOAD);
         let mut backlog = WorkReport::default();
-        for job in self.jobs.values().filter(|job| Some(job.terms.process) != excluded && !is_slow_upload(job.phase)) {
+        for job in self.jobs.values().filter(|job| Some(job.terms.process) != excluded && !job.is_slow_upload(now)) {
             backlog.jobs += 1;
             backlog.work.0 += job.work.0;
         }

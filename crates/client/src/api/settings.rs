@@ -95,8 +95,8 @@ pub struct ClientSettings {
     pub nodes: Vec<NodeAddress>,
     /// Overall deadline for a request, including retries and the wait for the link.
     pub request_deadline: Duration,
-    /// Minimum time that an image job waits at a live node before it is also sent to another one. Half of the request
-    /// deadline is used if that is longer.
+    /// Minimum time that an image job waits at a live node before it counts as overdue, and may be sent again. That
+    /// happens after half of the request deadline at the latest.
     pub attempt_timeout: Duration,
     /// Time to wait for the coordinator's placement while the client has no measurements of its own. A node that takes
     /// longer to respond to an announcement is considered slow.

@@ -17,7 +17,7 @@ use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::job_admission::{CompletedJob, JobAdmissionSettings, JobCounters};
-use image_cloud_core::job_scheduler::{JobTerms, Ticket};
+use image_cloud_core::job_scheduler::{JobTerms, SLOW_UPLOAD, Ticket};
 use image_cloud_image::{ImageSizeLimits, ImageTask};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -202,7 +202,8 @@ impl JobQueue {
                 }
                 AdmissionOutcome::Repeated(_) => return Err(ProblemDetails::reused_id(request.id)),
                 AdmissionOutcome::Rejected(error) => return Err(error),
-                AdmissionOutcome::InProgress => finished.await,
+                // The other upload may become slow enough to be superseded.
+                AdmissionOutcome::InProgress => _ = tokio::time::timeout(SLOW_UPLOAD / 2, finished).await,
             }
         }
     }

@@ -92,6 +92,7 @@ impl<R: Clone> JobQueueState<R> {
         loop {
             let busy = match self.admission.try_admit(now, id, bytes) {
                 JobAdmissionDecision::Admitted => break,
+                JobAdmissionDecision::InProgress if self.supersede(now, id) => continue,
                 JobAdmissionDecision::InProgress => return AdmissionOutcome::InProgress,
                 JobAdmissionDecision::Repeated(response) => return AdmissionOutcome::Repeated(response),
                 JobAdmissionDecision::Busy(busy) => busy,
@@ -185,6 +186,17 @@ impl<R: Clone> JobQueueState<R> {
                 }
             }
         }
+    }
+
+    /// Ends an unfinished upload with this ID, whose connection has probably died. One that has only just begun is a
+    /// concurrent duplicate, and both requests get its result.
+    fn supersede(&mut self, now: MonotonicTime, id: RequestId) -> bool {
+        let is_stuck =
+            |(ticket, job): &(&Ticket, &OpenJob)| job.id == id && self.scheduler.is_slow_upload(now, **ticket);
+        let Some((&ticket, _)) = self.jobs.iter().find(is_stuck) else { return false };
+        let detail = "a newer upload with the same request ID has replaced this one; hint: use its response";
+        self.reject(now, ticket, ProblemDetails::new(ProblemCode::Dropped, detail));
+        true
     }
 
     /// Returns the next job to evict, if evictions can make enough room. Running jobs and responses also hold memory.

@@ -48,6 +48,8 @@ pub(super) struct OpenAttempt {
     pub concurrency: usize,
     /// Whether it has taken longer than a healthy node would.
     pub is_overdue: bool,
+    /// Its place in the node's queue, which is 0 on a worker, and when it last advanced.
+    pub place: (u32, MonotonicTime),
     /// Its position in the call's log.
     pub entry: usize,
 }

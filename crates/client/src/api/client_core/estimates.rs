@@ -75,8 +75,9 @@ impl NodeTable {
         })
     }
 
-    /// Predicts the seconds until the job with this attempt ID is complete, or returns zero if it has a worker.
-    pub fn queue_time(&self, now: MonotonicTime, index: NodeIndex, id: u64, job: JobSize) -> f64 {
+    /// Returns the place in the node's queue of the job with this attempt ID, and the seconds until it is complete. Both
+    /// are zero if it has a worker.
+    pub fn queue_place(&self, now: MonotonicTime, index: NodeIndex, id: u64, job: JobSize) -> (u32, f64) {
         let node = &self[index];
         let (others, mut ahead) = (node.report.others, node.candidate(now));
         let mut jobs = node.report.jobs_ahead;
@@ -87,7 +88,8 @@ impl NodeTable {
         (ahead.backlog.jobs, ahead.backlog.work, ahead.extra_load) = (jobs, JobWork(work), NodeLoad::default());
         // The upload is over, and moving the job is no cure for one slow measurement.
         ahead.link.micros_per_mb = ahead.link.micros_per_mb.min(node.link.assumed_micros_per_mb);
-        if jobs < ahead.workers { 0.0 } else { self.model().predict(&ahead, job).completion }
+        let place = jobs.saturating_add(1).saturating_sub(ahead.workers);
+        (place, if place == 0 { 0.0 } else { self.model().predict(&ahead, job).completion })
     }
 
     /// Returns a node that should get a copy of a job. A node that seems slow gets no jobs, and so cannot show otherwise.

@@ -9,6 +9,7 @@ use image_cloud_base::time::MonotonicTime;
 use super::ClientCore;
 use super::call::{Call, Failure, LogEntry, OpenAttempt};
 use super::hedge::NextAttempt;
+use super::link::MAX_SAMPLES;
 use super::messages::{
     Attempt, CallFailure, CallId, CallKind, CallOutcome, ClientEffect, ExchangeId, JobAttempt, JobPlacementSource,
 };
@@ -113,6 +114,11 @@ impl ClientCore {
             call.granted_hedges = call.open.len();
         }
         call.hedged.extend(call.open.iter().filter(|attempt| attempt.is_overdue).map(|attempt| (attempt.node, id)));
+        if let Some(stuck) = call.open.iter().copied().find(|attempt| attempt.node == node) {
+            self.effects.push(ClientEffect::Cancel(Some(call.id), stuck.id));
+            self.fail_attempt(now, call, &stuck, NodeRequestError::Timeout(now.since(stuck.sent_at)));
+            call.granted_hedges = call.granted_hedges.min(call.open.len());
+        }
         (call.next, call.round, call.preferred) = (None, None, None);
         call.cursor = if self.nodes[node].is_listed { node + 1 } else { call.cursor };
         call.link_wait += self.transfers.start(now, id, node, &self.nodes);
@@ -130,6 +136,7 @@ impl ClientCore {
             is_watched: false,
             concurrency,
             is_overdue: false,
+            place: (0, now),
             entry,
         });
         call.wake_at = call.wake_at.min(now + self.settings.probe_interval / 2);
@@ -192,6 +199,11 @@ impl ClientCore {
                 link.record_job(now, winner.sent_at, at_node, size.bytes, concurrency);
             });
             self.nodes.freed = Some(winner.node);
+            // A job that was late at every node shows that the earlier ones no longer apply.
+            let kept =
+                if call.open.len() > 1 && call.open.iter().all(|open| open.is_overdue) { 0 } else { MAX_SAMPLES - 1 };
+            self.precedents.truncate(kept);
+            self.precedents.push_front((size.work, now.since(winner.sent_at)));
         }
         for (node, (_, error)) in call.log.iter().filter_map(|entry| entry.node.zip(entry.failure.as_ref())) {
             // A full queue, a missed deadline or an outage says nothing about later jobs.

@@ -1,13 +1,19 @@
 //! Decides whether a call starts an attempt. While one is open, the question is always the same: would another attempt
 //! finish much sooner, and does the budget allow it?
+//!
+//! The new attempt goes to another node, or replaces one whose connection is stuck: after an outage, TCP may wait as
+//! long again before it retransmits.
 
+use std::time::Duration;
+
+use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::time::MonotonicTime;
 
 use super::ClientCore;
 use super::call::{Call, Failure, OpenAttempt};
 use super::contact::Health;
 use super::health::{JITTER, TICK_INTERVAL};
-use super::link::RECENT;
+use super::link::{RECENT, STALL_TIMEOUT};
 use super::messages::CallKind;
 use super::nodes::NodeIndex;
 use super::rules::Hedging;
@@ -44,21 +50,17 @@ impl ClientCore {
     fn hedge(&mut self, now: MonotonicTime, call: &mut Call, mut candidates: Vec<NodeIndex>) -> Option<NextAttempt> {
         // Asking again adds at most a quarter to the call's age.
         call.has_reached(now, now + (now.since(call.started_at) / 4).clamp(JITTER, RECENT / 2));
-        let mut remaining = f64::INFINITY;
-        for position in 0..call.open.len() {
-            let attempt = call.open[position];
-            let (queued, overdue) = self.remaining_time(now, call, &attempt)?;
-            call.open[position].is_overdue = overdue > queued || self.health_of(now, &attempt) > Health::Live;
-            remaining = remaining.min(queued.max(overdue));
-        }
-        let is_speculative = call.open.len() > call.granted_hedges && !self.have_nodes_failed(now, call);
+        let times = (0..call.open.len()).map(|position| self.remaining_time(now, call, position));
+        let remaining = times.fold(f64::INFINITY, f64::min);
+        let is_stuck = |attempt: &&OpenAttempt| attempt.is_overdue && self.transfers.is_stuck(attempt.id, &self.nodes);
+        candidates.extend(call.open.iter().filter(is_stuck).map(|attempt| attempt.node));
+        let is_overdue = call.open.iter().all(|attempt| attempt.is_overdue);
         let is_chosen = remaining.is_finite();
         if is_chosen {
-            self.renew_reports(now, call);
             candidates = vec![self.much_faster_node(now, call, remaining, candidates)?];
         }
+        let is_speculative = call.open.len() > call.granted_hedges && !self.have_nodes_failed(now, call);
         // A job that only waits in a queue is not worth delaying others on a full link.
-        let is_overdue = call.open.iter().all(|attempt| attempt.is_overdue);
         if (is_speculative && !self.budget.allows_hedge()) || !(is_overdue || self.transfers.has_room()) {
             return None;
         }
@@ -68,27 +70,40 @@ impl ClientCore {
         Some(NextAttempt { candidates, is_chosen, is_speculative })
     }
 
-    /// Estimates the seconds that an attempt still needs, by its place in the node's queue and by how late it is.
-    /// Returns `None` if it makes progress, or nothing is known.
-    fn remaining_time(&self, now: MonotonicTime, call: &mut Call, attempt: &OpenAttempt) -> Option<(f64, f64)> {
-        let moved_at = attempt.sent_at.max(self.transfers.active_at(now, attempt.id));
-        let hedging = call.rules.hedging;
+    /// Estimates the seconds that an open attempt still needs, or returns zero if nothing suggests a long time.
+    fn remaining_time(&mut self, now: MonotonicTime, call: &mut Call, position: usize) -> f64 {
+        let (attempt @ OpenAttempt { id, node, sent_at, .. }, hedging) = (call.open[position], call.rules.hedging);
+        let (health, moved_at) = (self.health_of(now, &attempt), sent_at.max(self.transfers.active_at(now, id)));
         let is_too_late =
             matches!(hedging, Hedging::OnSilenceOrAfter(limit) if call.has_reached(now, moved_at + limit));
-        if is_too_late || self.health_of(now, attempt) >= Health::Silent {
-            return Some((0.0, f64::INFINITY));
+        call.open[position].is_overdue = is_too_late || health >= Health::Silent;
+        if call.open[position].is_overdue {
+            return f64::INFINITY;
         }
-        let ((_, size), node) = (call.balanced_job()?, &self.nodes[attempt.node]);
-        if node.reported_at.is_none() || self.transfers.may_be_moving(now, attempt.id, &self.nodes) {
-            return None;
+        let Some((_, size)) = call.balanced_job().filter(|_| self.nodes[node].reported_at.is_some()) else {
+            return 0.0;
+        };
+        let (place, mut queued) = self.nodes.queue_place(now, node, id, size);
+        let advanced_at = if place < attempt.place.0 { now } else { attempt.place.1 };
+        let mut overdue = Duration::ZERO;
+        if now.since(sent_at) >= self.settings.attempt_timeout {
+            overdue = self.transfers.expected_delay(now, id, advanced_at, &self.nodes);
         }
-        let is_known = self.has_fresh_report(now, attempt.node) || self.health_of(now, attempt) == Health::Late;
-        let queued = if is_known { self.nodes.queue_time(now, attempt.node, attempt.id, size) } else { 0.0 };
-        Some((queued, node.lateness(now).as_secs_f64()))
+        let may_be_moving = self.transfers.may_be_moving(now, id, &self.nodes);
+        if !may_be_moving || !overdue.is_zero() {
+            self.renew_reports(now, call);
+            overdue = overdue.max(self.nodes[node].lateness(now));
+        }
+        if may_be_moving || (health == Health::Live && !self.has_fresh_report(now, node)) {
+            queued = 0.0;
+        }
+        call.open[position].place = (place, advanced_at);
+        call.open[position].is_overdue = overdue > 2 * JITTER;
+        queued.max(overdue.as_secs_f64())
     }
 
     fn much_faster_node(
-        &mut self,
+        &self,
         now: MonotonicTime,
         call: &Call,
         remaining: f64,
@@ -96,14 +111,24 @@ impl ClientCore {
     ) -> Option<NodeIndex> {
         // Each of the two times may be off by the jitter.
         let limit = (remaining / MIN_SPEEDUP).min(remaining - 2.0 * JITTER.as_secs_f64());
-        let size = call.job_size().filter(|_| limit > 0.0)?;
+        let (size, last) = call.job_size().filter(|_| limit > 0.0).zip(call.open.last())?;
         candidates.retain(|node| {
             self.has_fresh_report(now, *node) && self.nodes.health_for(now, *node, size.work) == Health::Live
         });
         let (node, prediction) = self.nodes.best(now, size, &candidates)?;
         // The slow link may be the client's own, so another upload takes at least as long as the last one.
-        let upload_time = self.transfers.get(call.open.last()?.id)?.upload_time;
-        (prediction.completion.max(upload_time.as_secs_f64()) <= limit).then_some(node)
+        let mut time = prediction.completion.max(self.transfers.get(last.id)?.upload_time.as_secs_f64());
+        // An idle node's measurements may be missing, or date from a fault. After a long wait, it is assumed to be as fast
+        // as any recent job was.
+        if last.is_overdue && now.since(last.sent_at) >= STALL_TIMEOUT && prediction.worker_wait == 0.0 {
+            let scale = |(work, time): &(JobWork, Duration)| {
+                time.as_secs_f64() * (size.work.0 as f64 / work.0.max(1) as f64).max(1.0)
+            };
+            let is_new = self.nodes[node].report.others.service_time.is_none() && !self.nodes.is_congested(now);
+            let guess = if is_new { RECENT.as_secs_f64() } else { time };
+            time = time.min(self.precedents.iter().map(scale).reduce(f64::min).unwrap_or(guess));
+        }
+        (time <= limit).then_some(node)
     }
 
     /// Leaving failed nodes is free. A congested link makes healthy nodes seem late or silent.

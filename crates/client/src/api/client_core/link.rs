@@ -22,7 +22,7 @@ pub(super) const RECENT: Duration = Duration::from_secs(1);
 pub const RECORD_BYTES: u64 = 16 << 10;
 
 /// Averaging this many samples leaves an eighth of their noise, which is about the precision of placement.
-const MAX_SAMPLES: usize = 64;
+pub(super) const MAX_SAMPLES: usize = 64;
 
 /// A link that has not been measured for this long is unknown again. The nodes' default limit for one upload is as long.
 const MAX_AGE: Duration = Duration::from_secs(60);

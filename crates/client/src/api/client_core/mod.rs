@@ -28,10 +28,12 @@ mod rules;
 mod transfers;
 mod window;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::protocol::upload_progress::UploadReport;
 use image_cloud_base::time::MonotonicTime;
 use rand::SeedableRng;
@@ -59,6 +61,8 @@ pub struct ClientCore {
     announcers: BTreeMap<NodeIndex, Announcer>,
     transfers: Transfers,
     budget: RetryBudget,
+    /// The sizes and times of the latest jobs, newest first.
+    precedents: VecDeque<(JobWork, Duration)>,
     calls: BTreeMap<CallId, Box<Call>>,
     watches: BTreeMap<CallId, (NodeIndex, Health)>,
     /// The calls to advance at the end of this step, and when to advance each of the others.
@@ -84,6 +88,7 @@ impl ClientCore {
             announcers: BTreeMap::new(),
             transfers: Transfers::new(&settings),
             budget: RetryBudget::default(),
+            precedents: VecDeque::new(),
             calls: BTreeMap::new(),
             watches: BTreeMap::new(),
             ready: BTreeSet::new(),
@@ -189,7 +194,7 @@ impl ClientCore {
         {
             self.forget(id);
             let result = Ok(self.nodes[node].url.clone());
-            let outcome = CallOutcome { result, attempts: Vec::new(), link_wait: Default::default(), trial: None };
+            let outcome = CallOutcome { result, attempts: Vec::new(), link_wait: Duration::ZERO, trial: None };
             self.effects.push(ClientEffect::Finish(id, Box::new(outcome)));
         }
     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use image_cloud_base::protocol::upload_progress::{MAX_QUERIED_UPLOADS, UploadReport};
 use image_cloud_base::time::MonotonicTime;
 
+use super::contact::Contact;
 use super::estimates::seconds;
 use super::health::{JITTER, TICK_INTERVAL};
 use super::link::{RECENT, RECORD_BYTES, STALL_TIMEOUT};
@@ -61,6 +62,10 @@ pub(super) struct Transfer {
     link_wait: Duration,
     /// Whether the upload was admitted for another lane, and has not got one.
     is_extra_lane: bool,
+    /// Whether the node no longer has the request, so that its response must be on the way.
+    has_left_node: bool,
+    /// When the node was last asked about it.
+    queried_at: MonotonicTime,
     first_buffered_at: Option<MonotonicTime>,
     /// Whether the transfer leaves its room to others, because it has stalled or its node is silent.
     is_suspended: bool,
@@ -101,6 +106,13 @@ impl Transfer {
     /// 0 is up, and 1 is down.
     fn direction(&self) -> usize {
         usize::from(self.phase == Phase::Downloading)
+    }
+
+    /// How long it has not moved, although its node responded. Only a probe can show that an upload has moved.
+    fn stall(&self, contact: &Contact) -> Duration {
+        let checked_at =
+            if self.phase == Phase::Uploading { contact.last_probe.map(|(time, _)| time) } else { contact.heard_at };
+        checked_at.unwrap_or_default().since(self.moved_at.max(self.phase_started_at))
     }
 
     fn enter(&mut self, now: MonotonicTime, phase: Phase, nodes: &NodeTable) {
@@ -181,6 +193,45 @@ impl Transfers {
                     || now < transfer.started_at + self.last_upload_time.min(STALL_TIMEOUT)
                     || now < transfer.moved_at + nodes.probe_interval + transfer.upload_time.min(SLOW_TRANSFER))
         })
+    }
+
+    /// Whether a new connection to the same node could help: the node responds, but this transfer does not move.
+    pub fn is_stuck(&self, id: ExchangeId, nodes: &NodeTable) -> bool {
+        self.get(id).is_some_and(|transfer| {
+            let contact = &nodes[transfer.node].contact;
+            self.is_on_link(transfer) && !contact.is_silent() && transfer.stall(contact) >= RECENT
+        })
+    }
+
+    fn is_on_link(&self, transfer: &Transfer) -> bool {
+        match transfer.phase {
+            Phase::Uploading => !self.has_older_node,
+            phase => phase == Phase::Downloading || transfer.has_left_node,
+        }
+    }
+
+    /// Estimates from its past how much longer a job takes. It last advanced in the node's queue at `advanced_at`.
+    pub fn expected_delay(
+        &self,
+        now: MonotonicTime,
+        id: ExchangeId,
+        advanced_at: MonotonicTime,
+        nodes: &NodeTable,
+    ) -> Duration {
+        let Some(transfer) = self.get(id) else { return Duration::ZERO };
+        let is_doubtful = self.may_be_moving(now, id, nodes) || (transfer.has_left_node && nodes.is_congested(now));
+        let stall = transfer.stall(&nodes[transfer.node].contact);
+        let stall = if is_doubtful && stall < STALL_TIMEOUT { Duration::ZERO } else { stall };
+        if !self.is_on_link(transfer) {
+            // Job times vary, so only half of the wait counts.
+            return stall.min(now.since(advanced_at)) / 2;
+        }
+        // So do rates. TCP's pauses double, so a stall counts fully.
+        let left =
+            transfer.total - transfer.arrived + if transfer.phase == Phase::Uploading { transfer.total } else { 0 };
+        let pace = transfer.moved_at.since(transfer.phase_started_at).as_secs_f64() / transfer.arrived.max(1) as f64;
+        let is_measured = transfer.arrived > 0 && now.since(transfer.started_at) >= STALL_TIMEOUT;
+        stall.max(if is_measured { seconds(pace * left as f64 / 2.0) } else { Duration::ZERO })
     }
 
     /// Tells each link with how many bytes another job would share it. Fast transfers are not followed that closely.
@@ -322,7 +373,10 @@ impl Transfers {
 
     /// Returns the uploads that a probe of this node should ask about.
     pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
-        let uploads = self.open.iter().filter(|(_, open)| open.node == node && open.phase == Phase::Uploading);
+        let uploads = self
+            .open
+            .iter()
+            .filter(|(_, open)| open.node == node && matches!(open.phase, Phase::Uploading | Phase::AtNode));
         let ids: Vec<ExchangeId> = uploads.map(|(id, _)| *id).take(MAX_QUERIED_UPLOADS).collect();
         self.queried.insert(node, ids.clone());
         ids
@@ -344,9 +398,13 @@ impl Transfers {
             self.window.upload_time_limit =
                 Duration::from_millis(limits.upload_ms.min(limits.connection_ms)).max(JITTER);
         }
-        let mut unfinished = None;
+        let (mut unfinished, sent_at) = (None, nodes[node].contact.probed_at.unwrap_or(now));
         for (id, received) in ids.into_iter().zip(received) {
             let Some(transfer) = self.open.get_mut(&id) else { continue };
+            if received.is_none() && transfer.phase == Phase::AtNode && !transfer.has_left_node {
+                (transfer.has_left_node, transfer.phase_started_at) = (true, transfer.queried_at);
+            }
+            transfer.queried_at = sent_at;
             let Some(received) = received.filter(|bytes| *bytes > 0 && transfer.phase == Phase::Uploading) else {
                 continue;
             };
@@ -367,16 +425,19 @@ impl Transfers {
         let probed_nodes = (self.window.up.transfers() as usize).clamp(1, nodes.all.len().max(1)) as f64;
         let urgent = self.window.up.rate().map_or(0.0, |rate| probed_nodes * BYTES_PER_PROBE / rate);
         let interval = if self.has_room() { nodes.probe_interval } else { seconds(urgent).min(nodes.probe_interval) };
+        // Without reports, an upload is invisible for as long as it takes.
+        let unseen = self.window.up.rate().filter(|_| self.has_older_node).map(|rate| self.window.up.backlog() / rate);
+        let stall_timeout = STALL_TIMEOUT + seconds(2.0 * unseen.unwrap_or(0.0));
         let mut probed = Vec::new();
         for transfer in self.open.values_mut().filter(|open| !matches!(open.phase, Phase::Waiting | Phase::Admitted)) {
             let contact = &mut nodes[transfer.node].contact;
             // A transfer that does not move although its node responds is not waiting for the link.
-            let stall = contact.heard_at.unwrap_or_default().since(transfer.moved_at.max(transfer.phase_started_at));
-            if contact.is_silent() || stall >= STALL_TIMEOUT {
+            if contact.is_silent() || transfer.stall(contact) >= stall_timeout {
                 transfer.count(&mut self.window, -1);
                 (transfer.is_suspended, transfer.was_suspended) = (true, true);
             }
-            let is_due = transfer.phase == Phase::Uploading && now.since(transfer.started_at) >= interval / 2;
+            let interval = if transfer.phase == Phase::Uploading { interval } else { RECENT };
+            let is_due = transfer.phase != Phase::Downloading && now.since(transfer.started_at) >= interval / 2;
             if is_due && contact.start_probe(now, interval) {
                 probed.push(transfer.node);
             }
