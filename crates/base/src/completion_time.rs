@@ -108,6 +108,12 @@ impl CompletionModel {
         self.mean_job_time(time) > self.best_time + imprecision(self.best_time)
     }
 
+    /// The age at which the measurements of a slow node expire, in seconds. A recovered node must get its share within
+    /// the longer of 10 s and 20 job times, and this leaves half of that to measure it again.
+    pub fn expiry(&self) -> f64 {
+        (10.0 * self.best_time).max(5.0)
+    }
+
     pub fn predict(&self, node: &Candidate, job: JobSize) -> Prediction {
         let (job_time, work) = (self.mean_job_time(node.backlog.service_time), job.work.0.max(1) as f64);
         let (service, transfer) = (job_time * self.cost(1.0, work), node.link.transfer_time(job.bytes));

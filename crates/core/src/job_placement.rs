@@ -7,8 +7,8 @@
 //! counts toward its node's load until a report reflects it. Reports include the node's accepted job count for this
 //! purpose.
 //!
-//! A slow node may receive no jobs at all, and then cannot show that it has recovered. After an idle period, it is
-//! therefore assumed to be fast for one job, called a trial. A client that sends many jobs runs its own trials instead.
+//! A slow node may receive no jobs at all, and then cannot show that it has recovered. Its measurements therefore
+//! expire, and it counts as fast for one job, called a trial. A client that sends many jobs runs its own trials instead.
 
 mod pending;
 
@@ -24,16 +24,6 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
 use self::pending::PendingPlacements;
-
-/// Idle time before each successive trial of a slow node, as a multiple of its service time. A single client thus spends
-/// less than a tenth of its time on trials, and about 1% in the long run.
-const TRIAL_BACKOFF: [u32; 4] = [10, 20, 40, 80];
-
-/// Replaces [`TRIAL_BACKOFF`] while jobs queue on all other nodes, because the cluster then needs the capacity.
-const CONGESTED_TRIAL_BACKOFF: u32 = 2;
-
-/// Maximum idle time before a trial.
-const MAX_TRIAL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Placement settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,8 +93,6 @@ struct NodeLoadEntry {
     last_placed_at: MonotonicTime,
     /// When the node last reported a job.
     last_busy_at: MonotonicTime,
-    /// Number of trials since the node became slow.
-    trials: usize,
 }
 
 impl NodeLoadEntry {
@@ -141,15 +129,12 @@ impl NodeLoadEntry {
     }
 
     /// Whether the node, if it is slow, has been idle for long enough to get a trial.
-    fn is_trial_due(&self, now: MonotonicTime, is_congested: bool) -> bool {
+    fn is_trial_due(&self, now: MonotonicTime, model: &CompletionModel, is_congested: bool) -> bool {
         let Some(service_time) = self.service_time() else { return false };
-        let backoff = match is_congested {
-            true => CONGESTED_TRIAL_BACKOFF,
-            false => TRIAL_BACKOFF[self.trials.min(TRIAL_BACKOFF.len() - 1)],
-        };
-        let interval = Duration::from_micros(service_time.mean_micros).saturating_mul(backoff);
-        self.pending.len() == 0
-            && now.since(self.last_busy_at.max(self.last_placed_at)) >= interval.min(MAX_TRIAL_INTERVAL)
+        // While jobs queue on all other nodes, the cluster needs the capacity, and a trial may take a third of its time.
+        let early = if is_congested { 2e-6 * service_time.mean_micros as f64 } else { f64::INFINITY };
+        let idle_time = now.since(self.last_busy_at.max(self.last_placed_at));
+        self.pending.len() == 0 && idle_time.as_secs_f64() >= model.expiry().min(early)
     }
 }
 
@@ -229,18 +214,14 @@ impl NodeLoadTable {
         for (node, node_entry) in &mut self.nodes {
             node_entry.pending.remove_older_than(now - self.settings.arrival_limit);
             node_entry.record_ended(hint_for(hints, *node).jobs_ended);
-            if !model.is_slow(node_entry.service_time()) {
-                node_entry.trials = 0;
-            }
         }
-        let (node, is_trial) = self.choose(now, &model, job, hints)?;
+        let node = self.choose(now, &model, job, hints)?;
         let node_entry = self.nodes.entry(node).or_default();
         if node_entry.pending.len() == self.settings.uncovered_limit {
             node_entry.pending.remove_oldest(1);
         }
         node_entry.pending.push(now, job.work);
         node_entry.last_placed_at = now.max(MonotonicTime(node_entry.last_placed_at.0 + 1));
-        node_entry.trials += usize::from(is_trial);
         if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == node) {
             hint.open_jobs = hint.open_jobs.saturating_add(1);
             hint.open_work.0 = hint.open_work.0.saturating_add(job.work.0);
@@ -266,14 +247,14 @@ impl NodeLoadTable {
         CompletionModel::new(self.active_nodes().filter_map(|(_, node_entry)| node_entry.service_time()))
     }
 
-    /// Returns the best node for a job, and whether the job is a trial.
+    /// Returns the best node for a job.
     fn choose(
         &self,
         now: MonotonicTime,
         model: &CompletionModel,
         job: JobSize,
         hints: &PlacementHints,
-    ) -> Option<(NodeId, bool)> {
+    ) -> Option<NodeId> {
         let is_slow = |node_entry: &NodeLoadEntry| model.is_slow(node_entry.service_time());
         let is_congested = self.active_nodes().all(|(_, node_entry)| {
             is_slow(node_entry) || node_entry.candidate(&NodeHint::default()).backlog.jobs >= 2 * node_entry.workers
@@ -282,10 +263,11 @@ impl NodeLoadTable {
         let is_avoidable = !self.active_nodes().all(|(node, _)| is_avoided(*node));
         let usable = self.active_nodes().filter(|(node, _)| !(is_avoidable && is_avoided(**node)));
         let candidates = usable.map(|(node, node_entry)| {
-            let is_trial = !hints.runs_trials && is_slow(node_entry) && node_entry.is_trial_due(now, is_congested);
+            let is_trial =
+                !hints.runs_trials && is_slow(node_entry) && node_entry.is_trial_due(now, model, is_congested);
             let mut candidate = node_entry.candidate(&hint_for(hints, *node));
             candidate.backlog.service_time.take_if(|_| is_trial);
-            ((*node, is_trial), candidate)
+            (*node, candidate)
         });
         model.choose(candidates, job).map(|(choice, _)| choice)
     }

@@ -19,12 +19,8 @@ const DEFAULT_VARIABLE_SHARE: f64 = 0.5;
 /// The relative variance of job sizes at which the measured share and the default have equal weight.
 const MIN_SIZE_VARIANCE: f64 = 0.01;
 
-/// An estimate is stale after the node has been idle for one mean job time, or for this long.
+/// An estimate spans about this time, so it has expired once the node has been idle for as long.
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A stale estimate is discarded if a job is faster than predicted by this factor. A slow node receives few jobs, so
-/// one job has to prove that it has recovered.
-const RECOVERY_FACTOR: f64 = 2.0;
 
 /// Moving averages of the sizes and times of jobs. Times are in seconds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -66,7 +62,7 @@ impl JobTimeRegression {
 struct RunningJob {
     work: JobWork,
     started_at: MonotonicTime,
-    /// Whether the estimate was stale when the job started.
+    /// Whether the estimate had expired when the job started.
     follows_idle_period: bool,
 }
 
@@ -81,9 +77,7 @@ pub struct ServiceTimeEstimator {
 impl ServiceTimeEstimator {
     /// Records that a worker started a job, which must end with [`ServiceTimeEstimator::finish`].
     pub fn start(&mut self, now: MonotonicTime, id: u64, work: JobWork) {
-        let idle_time = now.since(self.last_completed_at);
-        let is_stale = idle_time >= MAX_IDLE_INTERVAL || idle_time.as_secs_f64() >= self.completed.mean_time;
-        let follows_idle_period = is_stale && self.running.is_empty();
+        let follows_idle_period = now.since(self.last_completed_at) >= MAX_IDLE_INTERVAL && self.running.is_empty();
         self.running.insert(id, RunningJob { work, started_at: now, follows_idle_period });
     }
 
@@ -91,8 +85,12 @@ impl ServiceTimeEstimator {
     pub fn finish(&mut self, now: MonotonicTime, id: u64, is_representative: bool) {
         let Some(job) = self.running.remove(&id).filter(|_| is_representative) else { return };
         let time = now.since(job.started_at);
-        if job.follows_idle_period && time.as_secs_f64() * RECOVERY_FACTOR < self.completed.predict(job.work) {
-            self.completed = JobTimeRegression::default();
+        // A slow node receives few jobs, so one job has to prove that it has recovered. The line keeps its shape.
+        let factor = time.as_secs_f64() / self.completed.predict(job.work);
+        if job.follows_idle_period && factor < 1.0 {
+            self.completed.mean_time *= factor;
+            self.completed.covariance *= factor;
+            self.completed.samples = self.completed.samples.min(WINDOW_JOBS.0);
         }
         self.completed.add(job.work, time);
         self.last_completed_at = now;

@@ -155,7 +155,7 @@ impl ClientCore {
                 .listed()
                 .filter_map(|(index, node)| node.hint(now).filter(|hint| is_current(index, hint)))
                 .collect();
-            hints.runs_trials = self.nodes.is_current(now);
+            hints.runs_trials = self.nodes.is_current(now) && self.budget.allows_trial();
         }
         let requests = announcer.batch.iter().map(|item| item.job.request.clone()).collect();
         let (url, timeout) = (self.nodes[node].url.clone(), self.settings.announce_hang.max(MEMORY));

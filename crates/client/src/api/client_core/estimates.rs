@@ -113,7 +113,7 @@ impl NodeTable {
                 (predict(node), self.active().map(|(_, node)| predict(node).alone).fold(f64::MAX, f64::min));
             // Routine trials take half of the budget, and half of the node's time.
             let is_routine = self.jobs_since_trial >= 2 * CALLS_PER_ATTEMPT && unused >= seconds(2.0 * own.alone);
-            own.is_slower_than(best) && (is_routine || is_outdated)
+            own.is_slower_than(best) && (is_routine || is_outdated || unused >= seconds(model.expiry()))
         };
         self.active().filter(is_due).min_by_key(|(_, node)| node.last_job_at).map(|(index, _)| index)
     }
