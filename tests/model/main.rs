@@ -12,6 +12,7 @@ mod election_scripts;
 mod election_simulation;
 mod fuzz_corpus;
 mod imports;
+mod job_simulation;
 mod leader_stability;
 mod linearizability_checkers;
 mod openraft_conformance;

@@ -62,8 +62,8 @@ impl JobTimeRegression {
 struct RunningJob {
     work: JobWork,
     started_at: MonotonicTime,
-    /// Whether the estimate had expired when the job started.
-    follows_idle_period: bool,
+    /// How long the node had been idle.
+    idle_time: Duration,
 }
 
 /// Measures the jobs that one node's workers run.
@@ -77,8 +77,8 @@ pub struct ServiceTimeEstimator {
 impl ServiceTimeEstimator {
     /// Records that a worker started a job, which must end with [`ServiceTimeEstimator::finish`].
     pub fn start(&mut self, now: MonotonicTime, id: u64, work: JobWork) {
-        let follows_idle_period = now.since(self.last_completed_at) >= MAX_IDLE_INTERVAL && self.running.is_empty();
-        self.running.insert(id, RunningJob { work, started_at: now, follows_idle_period });
+        let idle_time = if self.running.is_empty() { now.since(self.last_completed_at) } else { Duration::ZERO };
+        self.running.insert(id, RunningJob { work, started_at: now, idle_time });
     }
 
     /// Ends a job, and measures it if its time `is_representative` of the node's speed.
@@ -87,7 +87,9 @@ impl ServiceTimeEstimator {
         let time = now.since(job.started_at);
         // A slow node receives few jobs, so one job has to prove that it has recovered. The line keeps its shape.
         let factor = time.as_secs_f64() / self.completed.predict(job.work);
-        if job.follows_idle_period && factor < 1.0 {
+        let is_expired = job.idle_time >= MAX_IDLE_INTERVAL;
+        let is_far_off = factor < 0.5 && job.idle_time.as_secs_f64() >= self.completed.mean_time / 2.0;
+        if (is_expired && factor < 1.0) || is_far_off {
             self.completed.mean_time *= factor;
             self.completed.covariance *= factor;
             self.completed.samples = self.completed.samples.min(WINDOW_JOBS.0);

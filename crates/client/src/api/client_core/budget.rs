@@ -22,9 +22,9 @@ impl RetryBudget {
         self.debt <= (MAX_BURST - 1) * CALLS_PER_ATTEMPT
     }
 
-    /// Trials leave half of the bucket to hedges, for which a caller waits.
+    /// Trials leave one hedge for each of two faulty nodes. Once a hedge has won, other calls leave that node for free.
     pub fn allows_trial(&self) -> bool {
-        self.debt < MAX_BURST / 2 * CALLS_PER_ATTEMPT
+        self.debt <= (MAX_BURST - 3) * CALLS_PER_ATTEMPT
     }
 
     pub fn spend(&mut self) {

@@ -100,8 +100,10 @@ impl NodeTable {
         // On a busy computer, every node is short of CPU time.
         let shared_load = self.active().map(|(_, node)| node.report.extra_load.hundredths()).min()?;
         let is_due = |(index, node): &(NodeIndex, &Node)| {
-            let (unused, is_outdated) =
-                (now.since(node.last_job_at), node.last_job_at.max(node.link.slowed_at) < slowed_at);
+            let (unused, is_outdated) = (
+                now.since(node.last_job_at),
+                node.last_job_at.max(node.link.slowed_at) < slowed_at && !self.is_congested(now),
+            );
             let is_idle = node.open_jobs.is_empty() && node.report.extra_load.hundredths() - shared_load < 100;
             let is_usable = || node.reported_at.is_some() && self.health_for(now, *index, job.work) == Health::Live;
             if !is_idle || (unused < RECENT && !is_outdated) || !is_usable() {
@@ -113,7 +115,8 @@ impl NodeTable {
                 (predict(node), self.active().map(|(_, node)| predict(node).alone).fold(f64::MAX, f64::min));
             // Routine trials take half of the budget, and half of the node's time.
             let is_routine = self.jobs_since_trial >= 2 * CALLS_PER_ATTEMPT && unused >= seconds(2.0 * own.alone);
-            own.is_slower_than(best) && (is_routine || is_outdated || unused >= seconds(model.expiry()))
+            own.is_slower_than(best)
+                && (is_routine || is_outdated || unused >= seconds(model.expiry().max(10.0 * best)))
         };
         self.active().filter(is_due).min_by_key(|(_, node)| node.last_job_at).map(|(index, _)| index)
     }

@@ -32,7 +32,7 @@ impl ClientCore {
             return Ok(());
         };
         // 2. An upload waits until the link has room for it.
-        let Some(id) = self.reserve_link(now, call) else { return Ok(()) };
+        let Some(id) = self.reserve_link(now, call, &next) else { return Ok(()) };
         // 3. A job is announced to all nodes, and may wait for the coordinator's placement.
         let started_at = call.round.as_ref().map_or(now, |round| round.started_at);
         let entry = |node, placed_by, failure| LogEntry { node, placed_by, started_at, sent_at: now, failure };
@@ -85,7 +85,7 @@ impl ClientCore {
     }
 
     /// Returns the ID of the next attempt, once it has room.
-    fn reserve_link(&mut self, now: MonotonicTime, call: &mut Call) -> Option<ExchangeId> {
+    fn reserve_link(&mut self, now: MonotonicTime, call: &mut Call, next: &NextAttempt) -> Option<ExchangeId> {
         let (bytes, processing_time, has_download) = match &call.kind {
             CallKind::Request => return Some(self.next_id()),
             CallKind::Upload { bytes, processing_time } => (*bytes, *processing_time, false),
@@ -93,7 +93,16 @@ impl ClientCore {
         };
         if call.next.is_none() {
             let deadline = (!call.rules.has_stall_timeout).then(|| call.deadline());
-            let (id, demand) = (self.next_id(), Demand { bytes, has_download, since: call.started_at, deadline });
+            let (id, demand) = (
+                self.next_id(),
+                Demand {
+                    bytes,
+                    has_download,
+                    is_hedge: next.is_speculative && next.is_chosen,
+                    since: call.started_at,
+                    deadline,
+                },
+            );
             self.transfers.request(now, call.id, id, demand, processing_time);
             call.next = Some(id);
             self.ready.extend(self.transfers.admit(now).filter(|admitted| *admitted != call.id));
@@ -199,11 +208,10 @@ impl ClientCore {
                 link.record_job(now, winner.sent_at, at_node, size.bytes, concurrency);
             });
             self.nodes.freed = Some(winner.node);
-            // A job that was late at every node shows that the earlier ones no longer apply.
-            let kept =
-                if call.open.len() > 1 && call.open.iter().all(|open| open.is_overdue) { 0 } else { MAX_SAMPLES - 1 };
-            self.precedents.truncate(kept);
-            self.precedents.push_front((size.work, now.since(winner.sent_at)));
+            if call.balanced_job().is_some() {
+                self.precedents.truncate(MAX_SAMPLES - 1);
+                self.precedents.push_front((size.work, now.since(winner.sent_at)));
+            }
         }
         for (node, (_, error)) in call.log.iter().filter_map(|entry| entry.node.zip(entry.failure.as_ref())) {
             // A full queue, a missed deadline or an outage says nothing about later jobs.

@@ -17,7 +17,7 @@ use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::time::MonotonicTime;
 
 use super::contact::{Health, Silence};
-use super::link::{HANDSHAKE_ROUND_TRIPS, MEMORY, STALL_TIMEOUT};
+use super::link::{HANDSHAKE_ROUND_TRIPS, MEMORY};
 use super::nodes::{Node, NodeIndex, NodeTable};
 use crate::api::error::NodeRequestError;
 
@@ -73,12 +73,6 @@ impl NodeTable {
 
     pub fn is_congested(&self, now: MonotonicTime) -> bool {
         self.congested_at.is_some_and(|time| now.since(time) < MEMORY)
-    }
-
-    /// After this time, a probe is replaced by one on another connection. On a congested link, each step of its
-    /// handshake can stall.
-    pub fn probe_timeout(&self, now: MonotonicTime) -> Duration {
-        if self.is_congested(now) { STALL_TIMEOUT * HANDSHAKE_ROUND_TRIPS } else { STALL_TIMEOUT }
     }
 
     pub fn needs_ticks(&self) -> bool {

@@ -6,12 +6,14 @@
 
 use std::time::Duration;
 
+use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::time::MonotonicTime;
 
 use super::ClientCore;
 use super::call::{Call, Failure, OpenAttempt};
 use super::contact::Health;
+use super::estimates::seconds;
 use super::health::{JITTER, TICK_INTERVAL};
 use super::link::{RECENT, STALL_TIMEOUT};
 use super::messages::CallKind;
@@ -32,7 +34,10 @@ pub(super) struct NextAttempt {
 
 impl ClientCore {
     pub(super) fn next_attempt(&mut self, now: MonotonicTime, call: &mut Call) -> Result<Option<NextAttempt>, Failure> {
-        let may_hedge = call.rules.hedging != Hedging::Never && !matches!(call.kind, CallKind::Trial(_));
+        if let (CallKind::Trial(_), &[attempt]) = (&call.kind, &call.open[..]) {
+            return self.check_trial(now, call, attempt).map(|()| None);
+        }
+        let may_hedge = call.rules.hedging != Hedging::Never;
         if !call.has_reached(now, call.not_before) || !(call.open.is_empty() || may_hedge) {
             return Ok(None);
         }
@@ -65,7 +70,11 @@ impl ClientCore {
             return None;
         }
         if is_overdue && !candidates.is_empty() {
-            call.open.iter().for_each(|attempt| self.transfers.suspend(attempt.id));
+            for attempt in &call.open {
+                if self.is_halted(now, attempt) {
+                    self.transfers.suspend(attempt.id);
+                }
+            }
         }
         Some(NextAttempt { candidates, is_chosen, is_speculative })
     }
@@ -116,19 +125,38 @@ impl ClientCore {
             self.has_fresh_report(now, *node) && self.nodes.health_for(now, *node, size.work) == Health::Live
         });
         let (node, prediction) = self.nodes.best(now, size, &candidates)?;
-        // The slow link may be the client's own, so another upload takes at least as long as the last one.
-        let mut time = prediction.completion.max(self.transfers.get(last.id)?.upload_time.as_secs_f64());
-        // An idle node's measurements may be missing, or date from a fault. After a long wait, it is assumed to be as fast
-        // as any recent job was.
-        if last.is_overdue && now.since(last.sent_at) >= STALL_TIMEOUT && prediction.worker_wait == 0.0 {
-            let scale = |(work, time): &(JobWork, Duration)| {
-                time.as_secs_f64() * (size.work.0 as f64 / work.0.max(1) as f64).max(1.0)
-            };
-            let is_new = self.nodes[node].report.others.service_time.is_none() && !self.nodes.is_congested(now);
-            let guess = if is_new { RECENT.as_secs_f64() } else { time };
-            time = time.min(self.precedents.iter().map(scale).reduce(f64::min).unwrap_or(guess));
-        }
+        let (target, usual) = (&self.nodes[node], self.usual_time(size));
+        let time = if last.is_overdue && !self.is_halted(now, last) {
+            // The slow link may be the client's own. The latest job and the other link's measurement would both show that.
+            let on_link = 2.0 * target.link.estimate(now, Duration::ZERO).transfer_time(size.bytes);
+            usual?.max(on_link.min(self.precedents.front()?.1.as_secs_f64())) + prediction.worker_wait
+        } else if last.is_overdue && now.since(last.sent_at) >= STALL_TIMEOUT && prediction.worker_wait == 0.0 {
+            // An idle node's measurements may be missing, or date from a fault. After a long wait, it is worth a try.
+            let is_new = target.report.others.service_time.is_none() && !self.nodes.is_congested(now);
+            prediction.completion.min(usual.unwrap_or(if is_new { RECENT.as_secs_f64() } else { f64::MAX }))
+        } else {
+            prediction.completion.max(self.transfers.get(last.id)?.upload_time.as_secs_f64())
+        };
         (time <= limit).then_some(node)
+    }
+
+    /// The median time of the latest jobs in seconds, scaled up to this size.
+    fn usual_time(&self, size: JobSize) -> Option<f64> {
+        let scale = |(work, time): &(JobWork, Duration)| {
+            time.as_secs_f64() * (size.work.0 as f64 / work.0.max(1) as f64).max(1.0)
+        };
+        let mut times: Vec<f64> = self.precedents.iter().map(scale).collect();
+        times.sort_by(f64::total_cmp);
+        times.get(times.len().saturating_sub(1) / 2).copied()
+    }
+
+    /// Ends a trial whose link is still slow or stuck, because it takes room and prevents the next one.
+    fn check_trial(&self, now: MonotonicTime, call: &mut Call, attempt: OpenAttempt) -> Result<(), Failure> {
+        let usual = call.job_size().and_then(|size| self.usual_time(size));
+        let is_slow = usual.is_some_and(|usual| now.since(attempt.sent_at) >= seconds(MIN_SPEEDUP * usual).max(RECENT));
+        call.has_reached(now, now + RECENT);
+        let is_on_link = self.transfers.get(attempt.id).is_some_and(|transfer| self.transfers.is_on_link(transfer));
+        if is_slow && is_on_link { Err(call.timeout(now)) } else { Ok(()) }
     }
 
     /// Leaving failed nodes is free. A congested link makes healthy nodes seem late or silent.
@@ -140,11 +168,16 @@ impl ClientCore {
             // Another call has shown that waiting at this node does not pay.
             _ => {
                 is_first_hedge
-                    && attempt.is_overdue
+                    && self.is_halted(now, attempt)
                     && self.nodes[attempt.node].contact.overtaken_at >= Some(attempt.sent_at)
             }
         };
         call.open.iter().all(has_failed)
+    }
+
+    /// Whether an attempt is overdue, and not merely on a slow link.
+    fn is_halted(&self, now: MonotonicTime, attempt: &OpenAttempt) -> bool {
+        attempt.is_overdue && !(self.nodes.is_congested(now) && self.transfers.has_just_moved(now, attempt.id))
     }
 
     /// A node that was tried as the last resort gets a probe interval to respond.

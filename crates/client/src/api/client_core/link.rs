@@ -49,7 +49,8 @@ impl<T: Copy> Samples<T> {
 #[derive(Debug, Default)]
 pub(super) struct Link {
     round_trips: Samples<Duration>,
-    /// The distance to the node, without queues.
+    /// The distance to the node: the shortest round trip since the link was last unknown.
+    base_round_trip: Duration,
     pub shortest_round_trip: Duration,
     pub longest_round_trip: Duration,
     pub last_round_trip: Duration,
@@ -73,9 +74,16 @@ pub(super) struct Link {
 
 impl Link {
     pub fn record_round_trip(&mut self, now: MonotonicTime, time: Duration) {
+        let is_known = self.round_trips.0.back().is_some_and(|(last, _)| now.since(*last) <= MAX_AGE);
+        self.base_round_trip = if is_known { self.base_round_trip.min(time) } else { time };
         self.current_round_trip = std::mem::replace(&mut self.last_round_trip, time).min(time);
         (self.shortest_round_trip, self.longest_round_trip) =
             self.round_trips.push(now, time).fold((time, time), |(min, max), time| (min.min(time), max.max(time)));
+    }
+
+    /// What a queue has added to all recent round trips.
+    pub fn queue_delay(&self) -> Duration {
+        self.shortest_round_trip.min(self.current_round_trip).saturating_sub(self.base_round_trip)
     }
 
     /// Records a job that spent `at_node` in the node's queue and on its worker. Concurrent jobs share the link, so each

@@ -185,7 +185,7 @@ impl ClientCore {
         let mut probed = self.nodes.tick(now);
         probed.extend(self.transfers.tick(now, &mut self.nodes));
         for index in probed {
-            let (uploads, timeout) = (self.transfers.query(index), self.nodes.probe_timeout(now));
+            let (uploads, timeout) = (self.transfers.query(index), self.transfers.probe_timeout(now, &self.nodes));
             self.effects.push(ClientEffect::Probe(Probe { url: self.nodes[index].url.clone(), uploads, timeout }));
         }
         self.check_announcements(now);

@@ -16,10 +16,10 @@ use image_cloud_base::time::MonotonicTime;
 use super::contact::Contact;
 use super::estimates::seconds;
 use super::health::{JITTER, TICK_INTERVAL};
-use super::link::{RECENT, RECORD_BYTES, STALL_TIMEOUT};
+use super::link::{HANDSHAKE_ROUND_TRIPS, RECENT, RECORD_BYTES, STALL_TIMEOUT};
 use super::messages::{CallId, ExchangeId, Progress, ResponseHead};
 use super::nodes::{NodeIndex, NodeTable};
-use super::window::{Demand, Lane, Room, Running, Window};
+use super::window::{Demand, Mark, Running, Window};
 use crate::api::settings::ClientSettings;
 
 /// A transfer that is still moving after the time of a failover shows that the link is congested.
@@ -60,10 +60,10 @@ pub(super) struct Transfer {
     demand: Demand,
     processing_time: Duration,
     link_wait: Duration,
-    /// Whether the upload was admitted for another lane, and has not got one.
-    is_extra_lane: bool,
     /// Whether the node no longer has the request, so that its response must be on the way.
     has_left_node: bool,
+    /// The time without reports before the last progress, which may thus be that much older than it seems.
+    outage: Duration,
     /// When the node was last asked about it.
     queried_at: MonotonicTime,
     first_buffered_at: Option<MonotonicTime>,
@@ -72,6 +72,8 @@ pub(super) struct Transfer {
     was_suspended: bool,
     /// The start of the current link sample, and the link's byte count at that time.
     sample_start: (MonotonicTime, u64),
+    /// When the window last counted its bytes.
+    mark: Mark,
 }
 
 impl Transfer {
@@ -80,20 +82,17 @@ impl Transfer {
         if self.is_suspended || self.phase == Phase::Waiting {
             return;
         }
-        let remaining = sign * (self.total - self.arrived) as i64;
-        let add_to =
-            |lane: &mut Lane| (lane.transfers, lane.backlog) = (lane.transfers + sign, lane.backlog + remaining);
-        let lane = self.node % window.up.lanes.len();
-        match self.phase {
-            Phase::Admitted => add_to(&mut window.reserved),
-            Phase::Uploading => {
-                add_to(&mut window.up.lanes[lane]);
-                window.misplaced_uploads += sign * i64::from(self.is_extra_lane);
-            }
-            Phase::Downloading => return add_to(&mut window.down.lanes[lane]),
-            Phase::Waiting | Phase::AtNode => {}
+        let (transfers, backlog) = match self.phase {
+            Phase::Admitted => (&mut window.reserved_uploads, &mut window.reserved_bytes),
+            Phase::Uploading => (&mut window.up.transfers, &mut window.up.backlog),
+            Phase::Downloading => (&mut window.down.transfers, &mut window.down.backlog),
+            Phase::Waiting | Phase::AtNode => (&mut 0, &mut 0),
+        };
+        (*transfers, *backlog) = (*transfers + sign, *backlog + sign * (self.total - self.arrived) as i64);
+        if self.demand.has_download && self.phase != Phase::Downloading {
+            window.awaited_jobs += sign;
+            window.awaited_bytes += sign * self.demand.bytes as i64;
         }
-        window.awaited_bytes += if self.demand.has_download { sign * self.demand.bytes as i64 } else { 0 };
     }
 
     fn remaining(&self) -> Option<Running> {
@@ -112,11 +111,12 @@ impl Transfer {
     fn stall(&self, contact: &Contact) -> Duration {
         let checked_at =
             if self.phase == Phase::Uploading { contact.last_probe.map(|(time, _)| time) } else { contact.heard_at };
-        checked_at.unwrap_or_default().since(self.moved_at.max(self.phase_started_at))
+        let stall = checked_at.unwrap_or_default().since(self.moved_at.max(self.phase_started_at));
+        if stall >= JITTER { stall + self.outage } else { stall }
     }
 
-    fn enter(&mut self, now: MonotonicTime, phase: Phase, nodes: &NodeTable) {
-        (self.phase, self.phase_started_at) = (phase, now);
+    fn enter(&mut self, now: MonotonicTime, phase: Phase, mark: Mark, nodes: &NodeTable) {
+        (self.phase, self.phase_started_at, self.mark, self.outage) = (phase, now, mark, Duration::ZERO);
         self.sample_start = (now, nodes[self.node].link.carried[self.direction()]);
     }
 }
@@ -145,7 +145,7 @@ pub(super) struct Transfers {
 impl Transfers {
     pub fn new(settings: &ClientSettings) -> Transfers {
         Transfers {
-            window: Window::new(settings.nodes.len(), settings.request_deadline),
+            window: Window::new(settings.request_deadline),
             connection_limit: None,
             has_older_node: false,
             waiting: BTreeMap::new(),
@@ -169,7 +169,7 @@ impl Transfers {
 
     /// Whether another upload would probably start immediately.
     pub fn has_room(&self) -> bool {
-        self.waiting.is_empty() && self.window.room().is_some()
+        self.waiting.is_empty() && self.window.has_room()
     }
 
     /// The last time at which a transfer was not stalled. One that waits for the window is stalled only if all are.
@@ -203,7 +203,8 @@ impl Transfers {
         })
     }
 
-    fn is_on_link(&self, transfer: &Transfer) -> bool {
+    /// Whether the transfer is known to wait for the network, and not for its node.
+    pub fn is_on_link(&self, transfer: &Transfer) -> bool {
         match transfer.phase {
             Phase::Uploading => !self.has_older_node,
             phase => phase == Phase::Downloading || transfer.has_left_node,
@@ -229,9 +230,10 @@ impl Transfers {
         // So do rates. TCP's pauses double, so a stall counts fully.
         let left =
             transfer.total - transfer.arrived + if transfer.phase == Phase::Uploading { transfer.total } else { 0 };
-        let pace = transfer.moved_at.since(transfer.phase_started_at).as_secs_f64() / transfer.arrived.max(1) as f64;
-        let is_measured = transfer.arrived > 0 && now.since(transfer.started_at) >= STALL_TIMEOUT;
-        stall.max(if is_measured { seconds(pace * left as f64 / 2.0) } else { Duration::ZERO })
+        let time = nodes[transfer.node].link.estimate(now, Duration::ZERO).transfer_time(left);
+        let is_measured =
+            transfer.arrived > 0 && now.since(transfer.started_at) >= STALL_TIMEOUT && !self.window.has_queue;
+        stall.max(if is_measured { seconds(time / 2.0) } else { Duration::ZERO })
     }
 
     /// Tells each link with how many bytes another job would share it. Fast transfers are not followed that closely.
@@ -278,15 +280,11 @@ impl Transfers {
         if self.waiting.is_empty() || std::mem::replace(&mut self.is_full, true) {
             return None;
         }
-        let Some(room) = self.window.room() else {
-            self.window.record_saturation(now);
-            return None;
-        };
         let waiting = self.waiting.iter().map(|(key, demand)| (*key, *demand));
         let running = self.open.values().filter_map(Transfer::remaining);
         // A caller's next job arrives within this time, and is preferred to one that would be late.
         let has_been_idle = self.window.is_idle() && now.since(self.busy_at) >= 2 * TICK_INTERVAL;
-        let key @ (_, id) = self.window.choose(now, room, waiting, running, has_been_idle)?;
+        let key @ (_, id) = self.window.choose(now, waiting, running, has_been_idle)?;
         self.waiting.remove(&key);
         self.is_full = false;
         let link_moved_at = self.moved_at;
@@ -294,31 +292,36 @@ impl Transfers {
             (transfer.phase, transfer.link_wait) = (Phase::Admitted, now.since(transfer.started_at));
             transfer.moved_at = if transfer.started_at < now { link_moved_at } else { transfer.moved_at };
             transfer.started_at = now;
-            transfer.is_extra_lane = room != Room::InWindow;
         });
         admitted.map(|transfer| transfer.call)
     }
 
     /// Starts an admitted upload, and returns how long it has waited for its room.
     pub fn start(&mut self, now: MonotonicTime, id: ExchangeId, node: NodeIndex, nodes: &NodeTable) -> Duration {
-        let is_full = self.window.is_full(node % self.window.up.lanes.len());
+        let mark = self.window.up.mark;
         let started = self.update(id, |transfer| {
-            transfer.is_extra_lane &= is_full;
             (transfer.node, transfer.started_at) = (node, now);
-            transfer.enter(now, Phase::Uploading, nodes);
+            transfer.enter(now, Phase::Uploading, mark, nodes);
         });
         started.map_or(Duration::ZERO, |transfer| transfer.link_wait)
     }
 
     /// Starts a download, which may follow an upload with the same ID.
     pub fn add_download(&mut self, now: MonotonicTime, id: ExchangeId, node: NodeIndex, bytes: u64, nodes: &NodeTable) {
+        let mark = self.window.down.mark;
         self.open.entry(id).or_insert(Transfer { node, started_at: now, ..Transfer::default() });
         self.update(id, |transfer| {
             // A node can claim any size, and sums must not overflow.
             (transfer.total, transfer.arrived) = (bytes.min(u32::MAX.into()), 0);
             (transfer.moved_at, transfer.is_suspended, transfer.was_suspended) = (now, false, false);
-            transfer.enter(now, Phase::Downloading, nodes);
+            transfer.enter(now, Phase::Downloading, mark, nodes);
         });
+    }
+
+    pub fn has_just_moved(&self, now: MonotonicTime, id: ExchangeId) -> bool {
+        self.get(id).is_some_and(|transfer| {
+            transfer.arrived > 0 && transfer.phase != Phase::AtNode && now < transfer.moved_at + RECENT
+        })
     }
 
     /// Frees a transfer's room until it moves again.
@@ -371,6 +374,13 @@ impl Transfers {
         }
     }
 
+    /// After this time, a probe is replaced by one on another connection. Behind slow uploads, each step of its
+    /// handshake can wait for one.
+    pub fn probe_timeout(&self, now: MonotonicTime, nodes: &NodeTable) -> Duration {
+        let queue = if nodes.is_congested(now) { self.last_upload_time.min(STALL_TIMEOUT) } else { Duration::ZERO };
+        STALL_TIMEOUT + (HANDSHAKE_ROUND_TRIPS - 1) * queue.max(self.window.round_trip.min(STALL_TIMEOUT))
+    }
+
     /// Returns the uploads that a probe of this node should ask about.
     pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
         let uploads = self
@@ -404,12 +414,17 @@ impl Transfers {
             if received.is_none() && transfer.phase == Phase::AtNode && !transfer.has_left_node {
                 (transfer.has_left_node, transfer.phase_started_at) = (true, transfer.queried_at);
             }
-            transfer.queried_at = sent_at;
+            let gap = now.since(
+                std::mem::replace(&mut transfer.queried_at, sent_at).max(transfer.moved_at).max(transfer.started_at),
+            );
             let Some(received) = received.filter(|bytes| *bytes > 0 && transfer.phase == Phase::Uploading) else {
                 continue;
             };
             unfinished = unfinished.or((received < transfer.total).then_some(id));
             if let bytes @ 1.. = received.saturating_sub(transfer.arrived) {
+                let is_after_outage = gap >= 2 * STALL_TIMEOUT;
+                transfer.outage = if is_after_outage { gap } else { Duration::ZERO };
+                transfer.was_suspended |= is_after_outage;
                 self.record_arrival(now, id, bytes, now, nodes);
                 self.is_full = false;
             }
@@ -420,13 +435,15 @@ impl Transfers {
     /// Frees the room of stalled transfers, and returns the nodes to probe for progress.
     pub fn tick(&mut self, now: MonotonicTime, nodes: &mut NodeTable) -> Vec<NodeIndex> {
         let live = nodes.listed().filter(|(_, node)| !node.contact.is_silent());
+        self.window.has_queue = live.clone().all(|(_, node)| node.link.queue_delay() >= TICK_INTERVAL);
         self.window.round_trip = live.map(|(_, node)| node.link.current_round_trip).max().unwrap_or_default();
         self.is_full = false;
-        let probed_nodes = (self.window.up.transfers() as usize).clamp(1, nodes.all.len().max(1)) as f64;
+        let probed_nodes = (self.window.up.transfers as usize).clamp(1, nodes.all.len().max(1)) as f64;
         let urgent = self.window.up.rate().map_or(0.0, |rate| probed_nodes * BYTES_PER_PROBE / rate);
         let interval = if self.has_room() { nodes.probe_interval } else { seconds(urgent).min(nodes.probe_interval) };
         // Without reports, an upload is invisible for as long as it takes.
-        let unseen = self.window.up.rate().filter(|_| self.has_older_node).map(|rate| self.window.up.backlog() / rate);
+        let unseen =
+            self.window.up.rate().filter(|_| self.has_older_node).map(|rate| self.window.up.backlog as f64 / rate);
         let stall_timeout = STALL_TIMEOUT + seconds(2.0 * unseen.unwrap_or(0.0));
         let mut probed = Vec::new();
         for transfer in self.open.values_mut().filter(|open| !matches!(open.phase, Phase::Waiting | Phase::Admitted)) {
@@ -464,14 +481,19 @@ impl Transfers {
         nodes: &mut NodeTable,
     ) {
         let Some(transfer) = self.open.get_mut(&id) else { return };
-        if std::mem::take(&mut transfer.is_suspended) {
-            transfer.count(&mut self.window, 1);
-        }
         let bytes = bytes.min(transfer.total - transfer.arrived);
-        [&mut self.window.up, &mut self.window.down][transfer.direction()].record_delivery(bytes);
+        let direction = if transfer.direction() == 0 { &mut self.window.up } else { &mut self.window.down };
+        if bytes > 0 {
+            let since = std::mem::replace(&mut transfer.mark, direction.mark);
+            // A stall says nothing about the link's rate.
+            if !transfer.is_suspended || direction.rate().is_none() {
+                direction.record_delivery(bytes, since);
+            }
+        }
         nodes[transfer.node].link.carried[transfer.direction()] += bytes;
         nodes.record_result(now, transfer.node, &Ok(()));
         transfer.count(&mut self.window, -1);
+        transfer.is_suspended = false;
         (transfer.arrived, transfer.moved_at, self.moved_at) = (transfer.arrived + bytes, now, now);
         if transfer.phase == Phase::Uploading && transfer.arrived == transfer.total {
             (transfer.phase, self.last_upload_time) = (Phase::AtNode, arrived_at.since(transfer.started_at));

@@ -1,46 +1,27 @@
 //! Decides which waiting upload starts next.
 //!
 //! Transfers share a link, so each further one delays all others, until they miss their deadlines together. The window
-//! therefore holds only what the link carries in the next 0.3 to 1.5 seconds, the *horizon*. A larger upload runs alone, and the next
-//! one starts a horizon before its end.
+//! therefore holds only what the link carries in the next 0.3 to 1.5 seconds, the *horizon*, or else as many transfers
+//! as raise the rate (`direction.rs`). A job does not start if it would miss its deadline, or make another one miss it.
 
 mod direction;
+mod forecast;
 
 use std::time::Duration;
 
 use image_cloud_base::time::MonotonicTime;
 
-pub(super) use self::direction::{Direction, Lane};
+use self::direction::Direction;
+pub(super) use self::direction::Mark;
+use self::forecast::{Forecast, Remainder, SAFETY_FACTOR};
+use super::health::JITTER;
+use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
 
-/// Bounds of the horizon. It must suffice to learn of an upload's progress, place the next job and connect.
-const HORIZON: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(1500));
-/// The round trips that these steps add to the lower bound.
-const HORIZON_ROUND_TRIPS: u32 = 3;
-/// The horizon is shortened until this many fit into a time limit.
-const HORIZONS_PER_LIMIT: u32 = 8;
+/// The window of an unmeasured link, in bytes: what 1 Mbit/s carries in half a second.
+const MIN_WINDOW: f64 = 4.0 * RECORD_BYTES as f64;
 
-/// The window of an unmeasured link, in bytes.
-const MIN_WINDOW: f64 = 64_000.0;
-/// The window grows by at most this multiple of the delivered bytes, like TCP's slow start.
+/// The window is at most this multiple of the delivered bytes. TCP's slow start grows as fast in a job's two round trips.
 const MAX_GROWTH: f64 = 4.0;
-
-/// Uploads start in order while they have this multiple of their predicted time left. Without a margin, overload would
-/// start each one at the last moment, and every error of the prediction would waste it.
-const COMFORT_FACTOR: f64 = 2.0;
-
-/// The margin on predictions that keep an upload within a limit.
-const SAFETY_FACTOR: f64 = 1.5;
-
-/// A smaller delay, as a fraction of the remaining time, is within the error of the prediction.
-const MIN_DELAY_SHARE: f64 = 0.1;
-
-/// How long the measured rates count as the limit after the link was last full.
-const SATURATION_TTL: Duration = Duration::from_secs(3);
-
-/// The weight that earlier responses keep with each new one.
-const RESPONSE_SMOOTHING: f64 = 0.8;
-/// Uploads that are much smaller say little about the size of other responses.
-const TYPICAL_UPLOAD_BYTES: f64 = 64_000.0;
 
 /// What an upload needs from the link.
 #[derive(Clone, Copy, Debug, Default)]
@@ -48,6 +29,7 @@ pub(super) struct Demand {
     pub bytes: u64,
     /// Whether the response is an image.
     pub has_download: bool,
+    pub is_hedge: bool,
     /// The start of the call, so that a retry keeps its place in the order.
     pub since: MonotonicTime,
     pub deadline: Option<MonotonicTime>,
@@ -63,17 +45,6 @@ pub(super) struct Running {
     pub download: Option<u64>,
 }
 
-/// Why another upload can start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Room {
-    /// The backlog is less than the window.
-    InWindow,
-    /// Another lane would raise the rate.
-    UsefulLane,
-    /// Another lane might, for example because the only upload went to a node with a slow link.
-    UntriedLane,
-}
-
 /// Smoothed properties of the recent jobs.
 #[derive(Debug, Default)]
 struct RecentJobs {
@@ -84,20 +55,22 @@ struct RecentJobs {
     work: f64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Window {
     pub up: Direction,
     pub down: Direction,
     /// The uploads that have room but no node yet.
-    pub reserved: Lane,
-    /// The number of uploads that were admitted for another lane, but went to a full one.
-    pub misplaced_uploads: i64,
-    /// The upload sizes of the jobs whose responses have not started.
+    pub reserved_uploads: i64,
+    pub reserved_bytes: i64,
+    /// The number and the upload sizes of the jobs whose responses have not started.
+    pub awaited_jobs: i64,
     pub awaited_bytes: i64,
     /// The nodes' `http.upload_s`, or less if their connections end sooner.
     pub upload_time_limit: Duration,
     /// Includes the queue of the link.
     pub round_trip: Duration,
+    /// Whether packets queue on the way to every node, so that more connections would only take from other clients.
+    pub has_queue: bool,
     request_deadline: Duration,
     jobs: RecentJobs,
     updated_at: MonotonicTime,
@@ -105,23 +78,11 @@ pub(super) struct Window {
 }
 
 impl Window {
-    pub fn new(nodes: usize, request_deadline: Duration) -> Window {
-        Window {
-            up: Direction::new(nodes),
-            down: Direction::new(nodes),
-            reserved: Lane::default(),
-            misplaced_uploads: 0,
-            awaited_bytes: 0,
-            upload_time_limit: Duration::from_secs(60),
-            round_trip: Duration::ZERO,
-            request_deadline,
-            jobs: RecentJobs::default(),
-            updated_at: MonotonicTime::default(),
-            saturated_until: MonotonicTime::default(),
-        }
+    pub fn new(request_deadline: Duration) -> Window {
+        Window { upload_time_limit: Duration::from_secs(60), request_deadline, ..Window::default() }
     }
 
-    /// Must be called before the lanes change.
+    /// Must be called before the transfers change.
     pub fn advance(&mut self, now: MonotonicTime) {
         if now > self.updated_at {
             let seconds = now.since(std::mem::replace(&mut self.updated_at, now)).as_secs_f64();
@@ -131,7 +92,8 @@ impl Window {
     }
 
     pub fn record_job(&mut self, uploaded: u64, downloaded: u64, queue: Duration, work: Duration) {
-        let add = |sum: f64, value: f64| sum * RESPONSE_SMOOTHING + value;
+        // Nodes also average over eight jobs.
+        let add = |sum: f64, value: f64| sum * 7.0 / 8.0 + value;
         self.jobs = RecentJobs {
             count: add(self.jobs.count, 1.0),
             uploaded: add(self.jobs.uploaded, uploaded as f64),
@@ -141,23 +103,17 @@ impl Window {
         };
     }
 
+    /// Records that the link is full, so that the measured rates are its limits.
     pub fn record_saturation(&mut self, now: MonotonicTime) {
-        self.saturated_until = now + SATURATION_TTL;
+        self.saturated_until = now + STALL_TIMEOUT;
     }
 
     pub fn is_idle(&self) -> bool {
-        self.reserved.transfers + self.up.transfers() + self.down.transfers() + self.awaited_bytes == 0
+        self.uploads() + self.down.transfers + self.awaited_bytes == 0
     }
 
-    pub fn room(&self) -> Option<Room> {
-        if self.backlog() < self.size() {
-            return Some(Room::InWindow);
-        }
-        if self.full_lanes() < self.up.useful_lanes().max(self.down.useful_lanes()) {
-            return Some(Room::UsefulLane);
-        }
-        (self.reserved.transfers + self.misplaced_uploads == 0 && self.up.is_untried(self.up.busy_lanes() + 1))
-            .then_some(Room::UntriedLane)
+    pub fn has_room(&self) -> bool {
+        self.backlog() < self.size() || (self.uploads() as f64) < self.width(&self.up)
     }
 
     /// Returns the upload to start: the first of those `waiting` that would comfortably meet its deadline, or else the
@@ -165,64 +121,82 @@ impl Window {
     pub fn choose<K>(
         &mut self,
         now: MonotonicTime,
-        room: Room,
         waiting: impl Iterator<Item = (K, Demand)>,
         running: impl Iterator<Item = Running>,
         has_been_idle: bool,
     ) -> Option<K> {
-        let Some(forecast) = self.forecast(now, room) else { return waiting.map(|(key, _)| key).next() };
-        if room != Room::InWindow {
+        let is_beyond_horizon = self.backlog() >= self.size();
+        if is_beyond_horizon {
             self.record_saturation(now);
         }
+        // A job that leaves a slow node must not wait for its own first attempt.
+        let has_room = self.has_room();
+        let waiting = waiting.filter(|(_, demand)| has_room || demand.is_hedge);
+        let Some(forecast) = self.forecast() else { return waiting.map(|(key, _)| key).next() };
+        let unstarted = |demand: Demand| {
+            self.remainder(now, Running { demand, started_at: now, upload: demand.bytes, download: None })
+        };
         // The rate of a link that has not been full is only a lower bound, and no reason to hold a job back.
         let is_saturated = now < self.saturated_until;
-        let mut best: Option<(f64, K, Demand)> = None;
+        let mut best: Option<(f64, K, Remainder)> = None;
         for (key, demand) in waiting {
-            let (time, left) = (forecast.total_time(&demand), forecast.time_left(&demand));
+            if demand.is_hedge {
+                return Some(key);
+            }
+            let job = unstarted(demand);
+            let (time, left) = (forecast.alone(&job)[1], job.limits[1]);
+            // Otherwise, overload would start each job at the last moment, and every error of the prediction would waste it.
             let is_comfortable =
-                !is_saturated || left >= COMFORT_FACTOR * (time + forecast.queue) + 2.0 * self.horizon();
+                !is_saturated || left >= 2.0 * (time + self.mean(self.jobs.queue) + 2.0 * self.horizon());
             if is_comfortable || best.as_ref().is_none_or(|(slack, ..)| left - time > *slack) {
-                best = Some((left - time, key, demand));
+                best = Some((left - time, key, job));
             }
             if is_comfortable {
                 break;
             }
         }
-        let (slack, key, demand) = best?;
-        let fits_downlink = forecast.download_wait(&demand) <= self.horizon();
+        let (_, key, job) = best?;
+        let fits_downlink = self.download_wait(&forecast, &job) <= self.horizon();
+        // The measurements may be outdated on an idle link.
+        if has_been_idle || (fits_downlink && !is_saturated) {
+            return Some(key);
+        }
         if !fits_downlink {
             self.record_saturation(now);
-        } else if !is_saturated {
-            return Some(key);
         }
-        let (mut is_harmful, mut has_viable_upload) = (false, false);
-        for other in running {
-            let is_made_late = forecast.makes_late(&demand, &other, other.started_at + self.upload_time_limit);
-            is_harmful |= is_made_late == Some(true) && room != Room::UsefulLane;
-            has_viable_upload |= is_made_late.is_some() && other.upload > 0;
-        }
-        // The measurements may be outdated on an idle link, and do not cover the other nodes if one is hopelessly slow.
-        let is_hopeless = !has_viable_upload && forecast.total_time(&demand) > self.request_deadline.as_secs_f64();
-        if has_been_idle || (room == Room::UntriedLane && is_hopeless) {
-            return Some(key);
-        }
-        // Other lanes may not deliver their measured gain, and a node's limit is final.
-        let shared_time = forecast.upload_time(&demand) * forecast.up_rate / self.up.rate()?;
-        let fits_uplink = !has_viable_upload || SAFETY_FACTOR * shared_time <= self.upload_time_limit.as_secs_f64();
-        (slack >= 0.0 && fits_uplink && fits_downlink && !is_harmful).then_some(key)
+        let mut jobs: Vec<Remainder> = running.map(|other| self.remainder(now, other)).collect();
+        // They do not cover the other nodes if the running jobs are at a hopelessly slow one.
+        let is_hopeless = |other: &Remainder| {
+            forecast.alone(other)[1] > 2.0 * self.request_deadline.as_secs_f64().min(other.limits[1] + 1.0)
+        };
+        let tries_other_node = is_beyond_horizon
+            && forecast.alone(&job)[1] > self.request_deadline.as_secs_f64()
+            && job.limits[1].is_finite()
+            && jobs.iter().all(is_hopeless);
+        // More connections may not deliver their measured gain, and a node's limit is final.
+        let beside_another = self.upload_load(&job).min(2.0 * job.stages[0]) * self.up.parallelism();
+        let fits_uplink = self.uploads() == 0
+            || SAFETY_FACTOR * self.upload_load(&job).max(beside_another) / self.up.rate()? <= job.limits[0];
+        jobs.push(job);
+        (tries_other_node || (fits_uplink && fits_downlink && forecast.is_safe(&jobs))).then_some(key)
     }
 
     /// The predicted time for the response to an upload of this size.
     pub fn download_time(&self, bytes: u64) -> Duration {
-        let seconds = self.down.capacity().map_or(0.0, |rate| bytes as f64 * self.response_ratio() / rate);
+        let seconds = self.down.capacity(1.0).map_or(0.0, |(rate, _)| bytes as f64 * self.response_ratio() / rate);
         Duration::try_from_secs_f64(seconds).unwrap_or_default()
     }
 
+    /// Very small uploads say little about the size of other responses.
+    pub fn response_ratio(&self) -> f64 {
+        (self.jobs.downloaded + MIN_WINDOW) / (self.jobs.uploaded + MIN_WINDOW)
+    }
+
+    /// It takes three round trips to learn of an upload's progress, place the next job and start it. A job passes two
+    /// horizons, which must neither look like a stall nor take over a quarter of a time limit.
     fn horizon(&self) -> f64 {
-        (HORIZON.0 + HORIZON_ROUND_TRIPS * self.round_trip)
-            .min(HORIZON.1)
-            .min(self.request_deadline.min(self.upload_time_limit) / HORIZONS_PER_LIMIT)
-            .as_secs_f64()
+        let limit = STALL_TIMEOUT.min(self.request_deadline.min(self.upload_time_limit) / 4) / 2;
+        (HANDSHAKE_ROUND_TRIPS * (self.round_trip + JITTER)).min(limit).as_secs_f64()
     }
 
     fn size(&self) -> f64 {
@@ -230,108 +204,56 @@ impl Window {
         size.min(MAX_GROWTH * self.up.recent_bytes()).max(MIN_WINDOW)
     }
 
+    fn uploads(&self) -> i64 {
+        self.up.transfers + self.reserved_uploads
+    }
+
     fn backlog(&self) -> f64 {
-        self.up.backlog() + self.reserved.backlog as f64
+        (self.up.backlog + self.reserved_bytes) as f64
     }
 
-    /// Whether the lane stays busy beyond the horizon.
-    pub fn is_full(&self, lane: usize) -> bool {
-        self.up.lanes[lane].backlog as f64 * self.up.busy_lanes() as f64 >= self.size()
+    fn width(&self, direction: &Direction) -> f64 {
+        direction.width().min(if self.has_queue { direction.parallelism().round().max(2.0) } else { f64::MAX })
     }
 
-    /// An upload without a node may get a lane of its own.
-    fn full_lanes(&self) -> usize {
-        (0..self.up.lanes.len()).filter(|lane| self.is_full(*lane)).count()
-            + (self.reserved.transfers + self.misplaced_uploads) as usize
+    fn mean(&self, sum: f64) -> f64 {
+        sum / self.jobs.count.max(1.0)
     }
 
-    pub fn response_ratio(&self) -> f64 {
-        (self.jobs.downloaded + TYPICAL_UPLOAD_BYTES) / (self.jobs.uploaded + TYPICAL_UPLOAD_BYTES)
+    /// Workers count as unlimited, because a node itself rejects a job that would wait for too long.
+    fn forecast(&self) -> Option<Forecast> {
+        let up = self.up.capacity(1.0)?;
+        // Downloads follow the uploads, so their parallelism shows later.
+        Some(Forecast([up, (1e9, 1e9), self.down.capacity(up.1).unwrap_or(up)]))
     }
 
-    fn forecast(&self, now: MonotonicTime, room: Room) -> Option<Forecast> {
-        let (up_rate, count) = (self.up.capacity()?, self.jobs.count.max(1.0));
-        let lanes = if room == Room::InWindow { self.up.useful_lanes() } else { self.full_lanes() + 1 };
-        Some(Forecast {
-            now,
-            up_rate,
-            down_rate: self.down.capacity(),
-            lanes: lanes as f64,
-            down_lanes: lanes.max(self.down.useful_lanes()) as f64,
-            uploads: (self.up.transfers() + self.reserved.transfers) as f64,
-            downloads: self.down.transfers() as f64,
-            up_backlog: self.backlog(),
-            down_backlog: self.down.backlog() + self.awaited_bytes as f64 * self.response_ratio(),
-            response_ratio: self.response_ratio(),
-            queue: self.jobs.queue / count,
-            work: self.jobs.work / count,
-        })
-    }
-}
-
-/// Predicts the times of an upload that starts now, in seconds.
-struct Forecast {
-    now: MonotonicTime,
-    up_rate: f64,
-    down_rate: Option<f64>,
-    lanes: f64,
-    down_lanes: f64,
-    uploads: f64,
-    downloads: f64,
-    up_backlog: f64,
-    /// Includes the responses that have not started.
-    down_backlog: f64,
-    response_ratio: f64,
-    queue: f64,
-    work: f64,
-}
-
-impl Forecast {
-    fn time_left(&self, demand: &Demand) -> f64 {
-        demand.deadline.map_or(f64::INFINITY, |deadline| deadline.since(self.now).as_secs_f64())
-    }
-
-    /// Meanwhile, each other upload sends at most as much.
-    fn upload_time(&self, demand: &Demand) -> f64 {
-        let bytes = demand.bytes as f64;
-        (bytes + self.up_backlog.min(bytes * self.uploads)).max(bytes * self.lanes) / self.up_rate
-    }
-
-    fn download_time(&self, demand: &Demand) -> f64 {
-        let bytes = if demand.has_download { demand.bytes as f64 * self.response_ratio } else { 0.0 };
-        bytes / self.down_rate.unwrap_or(self.up_rate)
-    }
-
-    /// How long the earlier responses would still fill the link when this one is ready.
-    fn download_wait(&self, demand: &Demand) -> f64 {
-        let Some(rate) = self.down_rate.filter(|_| demand.has_download) else { return 0.0 };
-        let in_other_lanes = (self.down_lanes - 1.0) * self.download_time(demand);
-        (self.down_backlog / rate - in_other_lanes - self.upload_time(demand) - self.queue - self.work).max(0.0)
-    }
-
-    /// Omits the node's queue, because the node itself rejects a job that would wait for too long.
-    fn total_time(&self, demand: &Demand) -> f64 {
-        self.upload_time(demand) + self.work + self.download_wait(demand) + self.lanes * self.download_time(demand)
-    }
-
-    /// Whether a `running` transfer could miss a limit because of a `new` one. Returns `None` if it is far too slow anyway.
-    fn makes_late(&self, new: &Demand, running: &Running, upload_ends_at: MonotonicTime) -> Option<bool> {
-        let (bytes, down_rate) = (running.upload as f64, self.down_rate.unwrap_or(self.up_rate));
-        let upload = self.up_backlog.min(bytes * self.uploads) / self.up_rate;
-        let total = match running.download {
-            Some(bytes) => self.down_backlog.min(bytes as f64 * (self.downloads + self.uploads)) / down_rate,
-            None => (upload + self.work + self.download_time(&running.demand)).max(self.down_backlog / down_rate),
+    fn remainder(&self, now: MonotonicTime, Running { demand, started_at, upload, download }: Running) -> Remainder {
+        let response = if demand.has_download { demand.bytes as f64 * self.response_ratio() } else { 0.0 };
+        let stages =
+            download.map_or([upload as f64, self.mean(self.jobs.work), response], |bytes| [0.0, 0.0, bytes as f64]);
+        let left = |end: Option<MonotonicTime>| {
+            end.map_or(f64::INFINITY, |end| end.since(now).saturating_sub(self.round_trip).as_secs_f64())
         };
-        let upload_delay = bytes.min(new.bytes as f64) / self.up_rate;
-        let overlap = (total + upload_delay - self.upload_time(new) - self.work).clamp(0.0, self.download_time(new));
-        let upload_left = upload_ends_at.since(self.now).as_secs_f64();
-        let limits =
-            [(upload, upload_delay, upload_left), (total, upload_delay + overlap, self.time_left(&running.demand))];
-        let is_viable = limits.iter().all(|(time, _, left)| *time <= 2.0 * left + 1.0);
-        is_viable.then(|| {
-            limits.iter().any(|(time, delay, left)| {
-                *delay > MIN_DELAY_SHARE * time && (left - time).abs() < SAFETY_FACTOR * delay
-            })
-        })
+        Remainder {
+            stages,
+            limits: [(upload > 0).then_some(started_at + self.upload_time_limit), demand.deadline].map(left),
+        }
+    }
+
+    /// The bytes that the link carries during a new upload. Each other upload sends at most as much.
+    fn upload_load(&self, job: &Remainder) -> f64 {
+        job.stages[0] + self.backlog().min(job.stages[0] * self.uploads() as f64)
+    }
+
+    /// How long earlier responses would delay that of a new job, beyond the width. Each does so by its size at most.
+    fn download_wait(&self, forecast: &Forecast, job: &Remainder) -> f64 {
+        let ([_, work, response], [(up_rate, _), _, (down_rate, _)]) = (job.stages, forecast.0);
+        let upload_time = self.upload_load(job) / up_rate;
+        let ready_in = upload_time.max(forecast.alone(job)[0]) + self.mean(self.jobs.queue) + work;
+        let backlog =
+            self.down.backlog as f64 + self.awaited_bytes as f64 * self.response_ratio() - down_rate * ready_in;
+        let ahead = backlog.min((self.down.transfers + self.awaited_jobs) as f64 * response);
+        let width = self.width(&self.down).max(forecast.0[2].1);
+        self.down.rate().map_or(0.0, |_| (ahead - (width - 1.0) * response) / down_rate)
     }
 }

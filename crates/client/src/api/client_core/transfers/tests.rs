@@ -17,7 +17,13 @@ fn one_node() -> (Transfers, NodeTable) {
 impl Transfers {
     /// Requests a job, and returns whether it starts.
     fn try_start(&mut self, now: MonotonicTime, id: ExchangeId, bytes: u64, nodes: &NodeTable) -> bool {
-        let demand = Demand { bytes, has_download: true, since: now, deadline: Some(now + Duration::from_secs(30)) };
+        let demand = Demand {
+            bytes,
+            has_download: true,
+            is_hedge: false,
+            since: now,
+            deadline: Some(now + Duration::from_secs(30)),
+        };
         self.advance(now);
         self.request(now, id, id, demand, Duration::ZERO);
         self.admit(now).map(|id| self.start(now, id, 0, nodes)).is_some()

@@ -1,103 +1,126 @@
 //! The backlog and the measured rate of one direction of the client's link.
 //!
-//! The bytes to or from one node form a *lane*. If the client's own link is the limit, more lanes carry no more than
-//! one. If the nodes' links are, they do. The rate is therefore also measured per number of busy lanes.
+//! One connection may not fill the link: packet loss limits each one, and each node may have a slow link of its own.
+//! The *parallelism* is the total rate divided by the best rate that a connection has had among fewer transfers. It
+//! grows while another connection raises the rate, and stays when that only slows down the others.
 
-/// The time constant of the measurements, in seconds of transfer.
-const SMOOTHING: f64 = 2.0;
-/// The time constant with which a measurement that is not renewed loses its weight, in seconds.
-const MEMORY: f64 = 20.0;
-/// The rates of two numbers of lanes are comparable once each has been measured for this many seconds.
+use crate::api::client_core::health::TICK_INTERVAL;
+use crate::api::client_core::link::{MEMORY, RECENT};
+
+/// Twice the connections must raise the rate by this factor, so a window that stays still reaches 0.8 of the best.
+const MIN_GAIN: f64 = 1.25;
+
+/// Rates are measured per binary logarithm of the number of transfers, up to the default limit of 256 jobs.
+const LEVELS: usize = 9;
+
+/// A level is measured after this many seconds, in which an upload is reported twice. A link may pass a shorter burst
+/// at any rate.
 const MIN_MEASURED_TIME: f64 = 0.5;
-/// Another lane is useful if it adds this fraction of a lane's rate.
-const MIN_LANE_GAIN: f64 = 0.5;
+
+/// A point in time, on two clocks that count seconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Mark {
+    time: f64,
+    /// Runs slower by the number of transfers, and thus counts one transfer's share of the link's time.
+    share: f64,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct RateMeter {
     bytes: f64,
     seconds: f64,
-    /// The time since the last delivery, whose bytes are not known yet.
-    pending: f64,
+    /// The sum of the times of all transfers.
+    transfer_seconds: f64,
+    /// The rate per connection when the meter was last current.
+    connection_rate: f64,
 }
 
 impl RateMeter {
-    fn advance(&mut self, seconds: f64, is_busy: bool) {
-        if is_busy {
-            self.pending += seconds;
-        } else if self.seconds > 0.0 {
-            let weight = (-seconds / MEMORY).exp();
-            (self.bytes, self.seconds) = (self.bytes * weight, self.seconds * weight);
+    /// The average spans the last two seconds of transfer.
+    fn record(&mut self, bytes: f64, seconds: f64, transfer_seconds: f64) {
+        (self.bytes, self.seconds) = (self.bytes + bytes, self.seconds + seconds);
+        self.transfer_seconds += transfer_seconds;
+        self.fade(1.0 / (1.0 + seconds / (2.0 * RECENT.as_secs_f64())));
+        if self.is_current() {
+            self.connection_rate = self.bytes / self.transfer_seconds;
         }
     }
 
-    fn record(&mut self, bytes: f64) {
-        let weight = SMOOTHING / (SMOOTHING + self.pending);
-        *self = RateMeter {
-            bytes: (self.bytes + bytes) * weight,
-            seconds: (self.seconds + self.pending) * weight,
-            pending: 0.0,
-        };
+    fn fade(&mut self, weight: f64) {
+        (self.bytes, self.seconds) = (self.bytes * weight, self.seconds * weight);
+        self.transfer_seconds *= weight;
     }
 
-    fn is_measured(&self) -> bool {
+    fn is_current(&self) -> bool {
         self.seconds >= MIN_MEASURED_TIME
     }
 
-    /// A shorter measurement is not extrapolated, because a link may pass a burst at any rate.
-    fn proven_rate(&self) -> f64 {
-        self.bytes / self.seconds.max(MIN_MEASURED_TIME)
+    fn transfers(&self) -> f64 {
+        (self.transfer_seconds / self.seconds).max(1.0)
     }
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Lane {
+#[derive(Debug, Default)]
+pub struct Direction {
     pub transfers: i64,
     pub backlog: i64,
-}
-
-#[derive(Debug)]
-pub struct Direction {
-    pub lanes: Vec<Lane>,
+    pub mark: Mark,
     total: RateMeter,
-    /// Indexed by the number of busy lanes.
-    by_lanes: Vec<RateMeter>,
+    by_level: [RateMeter; LEVELS],
+    parallelism: f64,
+    width: f64,
+    /// The time since the measurements last faded.
+    elapsed: f64,
 }
 
 impl Direction {
-    pub fn new(nodes: usize) -> Direction {
-        let meter = RateMeter::default();
-        Direction { lanes: vec![Lane::default(); nodes], total: meter, by_lanes: vec![meter; nodes + 1] }
-    }
-
     pub fn advance(&mut self, seconds: f64) {
-        let busy = self.busy_lanes();
-        if busy == 0 {
-            // The last transfer may have ended without a delivery, which says nothing about the link.
-            self.by_lanes.iter_mut().chain([&mut self.total]).for_each(|meter| meter.pending = 0.0);
-        }
-        self.total.advance(seconds, busy > 0);
-        self.by_lanes.iter_mut().enumerate().skip(1).for_each(|(lanes, meter)| meter.advance(seconds, lanes == busy));
-    }
-
-    pub fn record_delivery(&mut self, bytes: u64) {
-        let (busy, pending) = (self.busy_lanes(), self.total.pending);
-        self.total.record(bytes as f64);
-        for (lanes, meter) in self.by_lanes.iter_mut().enumerate() {
-            let share = if pending > 0.0 { meter.pending / pending } else { f64::from(lanes == busy) };
-            meter.record(share * bytes as f64);
+        self.mark.time += seconds;
+        self.mark.share += seconds / self.transfers.max(1) as f64;
+        self.elapsed += seconds;
+        if self.elapsed >= TICK_INTERVAL.as_secs_f64() {
+            self.update_parallelism();
         }
     }
 
-    pub fn backlog(&self) -> f64 {
-        self.lanes.iter().map(|lane| lane.backlog).sum::<i64>() as f64
+    /// Records the bytes that one transfer has delivered since a mark.
+    pub fn record_delivery(&mut self, bytes: u64, since: Mark) {
+        let (share, time) = (self.mark.share - since.share, self.mark.time - since.time);
+        let transfers = if share > 0.0 { time / share } else { self.transfers as f64 };
+        self.total.record(bytes as f64, share, time);
+        self.by_level[level(transfers)].record(bytes as f64, share, time);
     }
 
-    pub fn transfers(&self) -> i64 {
-        self.lanes.iter().map(|lane| lane.transfers).sum()
+    fn update_parallelism(&mut self) {
+        // A measurement expires after about half a minute, so that repeating a useless one takes 2% of the time.
+        let weight = (-std::mem::take(&mut self.elapsed) / (4.0 * MEMORY.as_secs_f64())).exp();
+        self.by_level.iter_mut().chain([&mut self.total]).for_each(|meter| meter.fade(weight));
+        let fewest = self.by_level.iter().find(|meter| meter.connection_rate > 0.0).map_or(1.0, RateMeter::transfers);
+        let (level, mut best, mut parallelism, mut limit) = (level(self.transfers as f64), 1.0_f64, 0.0_f64, None);
+        for (index, meter) in self.by_level.iter().enumerate() {
+            best = best.max(meter.connection_rate);
+            let Some(measured) = meter.is_current().then(|| meter.bytes / meter.seconds / best) else { continue };
+            if index <= level + 1 {
+                parallelism = if index <= level { measured } else { parallelism.max(measured) };
+            }
+            if index >= level && 2.0 * measured < MIN_GAIN * meter.transfers() {
+                limit.get_or_insert(measured.max(parallelism));
+            }
+        }
+        // A rate that the fewest transfers have reached too may need only one.
+        let proven = |parallelism: f64| Some(parallelism).filter(|parallelism| *parallelism >= MIN_GAIN * fewest);
+        let limit = limit.map_or(f64::MAX, |limit| proven(limit).map_or(1.0, |limit| (MIN_GAIN * limit).ceil()));
+        (self.parallelism, self.width) = (proven(parallelism).unwrap_or(1.0), (2.0 * parallelism).round().min(limit));
     }
 
-    pub fn busy_lanes(&self) -> usize {
-        self.lanes.iter().filter(|lane| lane.transfers > 0).count()
+    /// The number of connections that the [`capacity`](Self::capacity) needs.
+    pub fn parallelism(&self) -> f64 {
+        self.parallelism.max(1.0)
+    }
+
+    /// The number of transfers that may run, however large they are. It doubles until that only adds delay.
+    pub fn width(&self) -> f64 {
+        self.width.max(1.0)
     }
 
     /// The bytes that the rate is based on.
@@ -110,35 +133,16 @@ impl Direction {
         (self.total.bytes >= 1.0).then(|| self.total.bytes / self.total.seconds.max(1e-6))
     }
 
-    /// The rate with all useful lanes.
-    pub fn capacity(&self) -> Option<f64> {
-        let lanes = self.useful_lanes();
-        self.rate().map(|rate| if lanes > 1 { rate.max(self.by_lanes[lanes].proven_rate()) } else { rate })
+    /// The rate with all useful connections, and their number. If each one has added its rate so far, the
+    /// `expected` number will.
+    pub fn capacity(&self, expected: f64) -> Option<(f64, f64)> {
+        let transfers = self.total.transfers();
+        let connections =
+            self.parallelism().max(if MIN_GAIN * self.parallelism() >= transfers { expected } else { 1.0 });
+        self.rate().map(|rate| (rate * (connections / transfers).max(1.0), connections))
     }
+}
 
-    pub fn useful_lanes(&self) -> usize {
-        (2..self.by_lanes.len())
-            .take_while(|lanes| !self.is_shared(*lanes))
-            .filter(|lanes| self.gain(*lanes).is_some_and(|gain| gain >= MIN_LANE_GAIN))
-            .last()
-            .unwrap_or(1)
-    }
-
-    /// Whether nothing suggests yet that this number of lanes is useful or useless.
-    pub fn is_untried(&self, lanes: usize) -> bool {
-        self.by_lanes.get(lanes).is_some_and(|meter| !meter.is_measured())
-            && self.gain(lanes).is_some()
-            && !self.is_shared(lanes - 1)
-    }
-
-    /// Whether this number of lanes has carried about as much as one less.
-    fn is_shared(&self, lanes: usize) -> bool {
-        self.by_lanes[lanes].is_measured() && self.gain(lanes).is_some_and(|gain| gain.abs() < MIN_LANE_GAIN)
-    }
-
-    /// What the last of these lanes adds, as a fraction of each other lane's rate.
-    fn gain(&self, lanes: usize) -> Option<f64> {
-        let fewer = Some(self.by_lanes[lanes.checked_sub(1)?]).filter(RateMeter::is_measured)?;
-        Some((self.by_lanes[lanes].proven_rate() / fewer.proven_rate().max(1.0) - 1.0) * (lanes - 1) as f64)
-    }
+fn level(transfers: f64) -> usize {
+    (transfers.log2().round() as usize).min(LEVELS - 1)
 }

@@ -1,0 +1,91 @@
+//! Jobs under faults of workers and client links.
+
+use std::time::Duration;
+
+use rand::RngExt;
+use sim::jobs::faults::{FaultyJobs, JobFault};
+use sim::jobs::hosts::FixedCoordinator;
+use sim::jobs::network::{MBIT, Reach};
+use sim::jobs::node::JobNode;
+use sim::jobs::{JobWorld, Workload};
+
+use super::{START, for_each_seed};
+
+#[test]
+fn jobs_finish_promptly_at_any_usable_node_and_recovered_nodes_get_their_share() {
+    for_each_seed(16, 0.0, |rng| {
+        let (nodes, hosts) = (Vec::from_iter(0..rng.random_range(1..=4)), &mut FixedCoordinator::default());
+        let mut jobs = FaultyJobs::random(START, rng, nodes.len());
+        let mut history =
+            format!("{} clients, {} nodes, {:.2?}", jobs.world.workload.clients, nodes.len(), jobs.job_time);
+        jobs.world.run_for(rng.random_range(2.0..4.0), hosts);
+        for _ in 0..rng.random_range(1..=6) {
+            history += &format!("; {} at {:?}", jobs.inject_random(rng), jobs.world.now);
+            jobs.world.run_for(rng.random_range(-3.0..2.8_f64).exp(), hosts);
+        }
+        let usable = rng.random_range(0..nodes.len());
+        history += &format!("; n{} is healed at {:?}", usable + 1, jobs.world.now);
+        jobs.inject(usable, JobFault::None);
+        jobs.world.run_for(25.0, hosts);
+        let is_prompt = jobs.check_completion(0.0);
+        nodes.iter().for_each(|node| jobs.inject(*node, JobFault::None));
+        jobs.world.run_for((jobs.recovery_time() + jobs.sampling_time(nodes.len())).as_secs_f64(), hosts);
+        is_prompt
+            .and(jobs.check_completion(0.0))
+            .and(jobs.check_shares(&nodes))
+            .map_err(|error| format!("{error}; {history}"))
+    });
+}
+
+fn equal_nodes(count: usize, job_time: f64, workload: Workload) -> (JobWorld, FixedCoordinator) {
+    let nodes = (0..count).map(|_| JobNode::new(8, job_time)).collect();
+    (JobWorld::new(START, 0, workload, nodes), FixedCoordinator::default())
+}
+
+fn longest_job(world: &JobWorld) -> Duration {
+    world.jobs.iter().map(|job| job.ended_at.unwrap_or(world.now).since(job.started_at)).max().unwrap()
+}
+
+/// A cold cluster has measured nothing, and 48 clients have more jobs at the node than the budget covers.
+#[test]
+fn jobs_leave_hung_workers_within_six_seconds() {
+    for (clients, warm_up) in [(1, 0.0), (3, 2.0), (48, 2.0)] {
+        let (mut world, mut hosts) = equal_nodes(3, 0.3, Workload { clients, ..Workload::ONE_CLIENT });
+        world.run_for(warm_up, &mut hosts);
+        world.nodes[0].is_stalled = true;
+        world.run_for(8.0, &mut hosts);
+        assert!((1..6).contains(&longest_job(&world).as_secs()), "{clients} clients: {:?}", longest_job(&world));
+    }
+}
+
+/// The outage begins during the upload, the work or the download, which take a second each.
+#[test]
+fn old_job_is_no_slower_than_a_new_one_after_the_only_link_returns() {
+    for start in [0.5, 1.5, 2.5] {
+        let (mut world, mut hosts) = equal_nodes(1, 1.0, Workload { bytes: MBIT, pause: 1e3, ..Workload::ONE_CLIENT });
+        world.network.links[0].rate = MBIT;
+        for (reach, seconds) in [(Reach::Open, start), (Reach::Dropping, 16.0), (Reach::Open, 3.0 + 2.0)] {
+            world.network.links[0].reach = reach;
+            world.run_for(seconds, &mut hosts);
+        }
+        assert!(world.jobs[0].node.is_some(), "outage at {start} s: {:?}", world.jobs[0]);
+    }
+}
+
+#[test]
+fn node_gets_its_share_after_a_short_stall() {
+    let (mut world, mut hosts) = equal_nodes(3, 0.5, Workload { clients: 2, ..Workload::ONE_CLIENT });
+    for (is_stalled, seconds) in [(false, 6.0), (true, 1.5), (false, 15.0)] {
+        world.nodes[1].is_stalled = is_stalled;
+        world.run_for(seconds, &mut hosts);
+    }
+    assert!(world.jobs.iter().rev().take(18).filter(|job| job.node == Some(1)).count() >= 2);
+}
+
+#[test]
+fn budget_limits_the_hedges_of_jobs_that_are_slow_everywhere() {
+    let job = |rng: &mut rand::rngs::SmallRng| (1.0, if rng.random_bool(0.1) { 30.0 } else { 1.0 });
+    let (mut world, mut hosts) = equal_nodes(3, 0.1, Workload { clients: 4, job, ..Workload::ONE_CLIENT });
+    world.run_for(40.0, &mut hosts);
+    assert!((10..=10 + world.jobs.len() / 20).contains(&(world.uploads - world.jobs.len())), "{}", world.uploads);
+}
