@@ -200,3 +200,29 @@ async fn image_that_is_too_large_for_all_nodes_fails_without_waiting_for_one_tha
     assert_eq!((error.last.code(), upload_counts(&nodes)), ("too_large".to_owned(), vec![1, 1]));
     assert!(error.attempts.len() <= 3, "{error:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_uses_only_the_nodes_that_it_was_given() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    set_coordinator(&nodes, 1, 2);
+    let cluster = connect(&nodes[..1]);
+    assert_eq!(cluster.run(job(1)).await.unwrap().node, NodeId(1));
+    for mut address in [unreachable_address(), nodes[1].address(), nodes[1].address()] {
+        address.node = Some(NodeId(2));
+        cluster.clone().add_node(&address).unwrap();
+    }
+    assert_eq!(cluster.run(job(2)).await.unwrap().node, NodeId(2));
+    assert!(cluster.add_node(&"https://127.0.0.1:1".parse().unwrap()).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_before_a_job_outlasts_the_query_timeout() {
+    let nodes: [FakeNode; 1] = start_nodes();
+    nodes[0].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Hang);
+    let cluster = connect(&nodes);
+    let recover = async {
+        cluster.ping_any().await.unwrap_err();
+        nodes[0].configure(|script| script.announce_behavior = FakeAnnounceBehavior::Respond);
+    };
+    tokio::join!(cluster.wait_for_any_node(), recover).0.unwrap();
+}

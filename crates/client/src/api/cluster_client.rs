@@ -63,6 +63,15 @@ impl Cluster {
         Ok(Cluster { shared: Arc::new(shared), placement: PlacementPolicy::default(), has_stall_timeout: false })
     }
 
+    /// Adds a node for this client and its clones, which otherwise send jobs only to the addresses in their settings. If
+    /// the address has the ID of a known node, it replaces that node's address.
+    ///
+    /// # Errors
+    /// Fails if the address is invalid, or if it uses TLS but no CA is configured.
+    pub fn add_node(&self, address: &NodeAddress) -> Result<(), ClientError> {
+        check_address(&self.shared.settings, address).map(|address| self.shared.driver.core().add_node(&address))
+    }
+
     /// Returns this client with another placement policy for its image jobs. Existing clones are not affected.
     #[must_use]
     pub fn with_placement(self, placement: PlacementPolicy) -> Cluster {
@@ -95,7 +104,7 @@ impl ClusterClientState {
 
     /// Records the ID of one of the client's nodes.
     pub fn set_id(&self, url: &str, id: NodeId) {
-        self.driver.core().add_node(url, Some(id));
+        self.driver.core().set_id(url, id);
     }
 
     pub fn index_of(&self, url: &str) -> Option<usize> {

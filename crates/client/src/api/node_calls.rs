@@ -202,6 +202,25 @@ impl Cluster {
         Err(self.unavailable_error())
     }
 
+    /// Like [`ping_any`](Self::ping_any), but waits for nodes that do not respond as long as a job would.
+    ///
+    /// # Errors
+    /// Fails after the request deadline, or as soon as no node can be connected to.
+    pub async fn wait_for_any_node(&self) -> Result<(), ClientError> {
+        let deadline = now() + self.shared.settings.request_deadline;
+        let (mut start, mut result) = (now(), self.ping_any().await);
+        let is_silence = |(_, error)| matches!(error, NodeRequestError::Timeout(_) | NodeRequestError::Broken(_));
+        while result.is_err()
+            && now() < deadline
+            && now().since(start) >= HUNG_NODE_TIMEOUT
+            && self.last_errors().any(is_silence)
+        {
+            start = now();
+            result = tokio::time::timeout(deadline.since(start), self.ping_any()).await.unwrap_or(result);
+        }
+        result
+    }
+
     /// Checks whether a node is ready to accept image jobs.
     ///
     /// # Errors

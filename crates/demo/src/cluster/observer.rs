@@ -10,7 +10,7 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::observe::{ClusterOverview, ClusterPollResult};
-use image_cloud_client::{ClientError, ClientSettings};
+use image_cloud_client::{ClientError, ClientSettings, Cluster, NodeAddress};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::event_log::{EventLog, format_line};
@@ -185,13 +185,33 @@ impl DemoClusterObserver {
     pub async fn wait_until_settled(
         &self,
         expected: usize,
+        on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
+    ) -> Result<PolledClusterState, LocalClusterError> {
+        self.wait_until(|state| state.is_settled(expected), on_poll).await
+    }
+
+    /// Gives the client each node that joins or moves, for as long as this runs.
+    pub(crate) async fn share_nodes_with(self: Arc<Self>, client: Cluster) {
+        loop {
+            let reports = self.history().status_results();
+            for report in reports.into_iter().filter(|report| report.result.is_ok()) {
+                // Cannot fail: the node has responded at this address.
+                let _ = client.add_node(&NodeAddress { node: report.node, url: report.address });
+            }
+            tokio::time::sleep(Duration::from_millis(MAX_SHARED_AGE_MS)).await;
+        }
+    }
+
+    pub(crate) async fn wait_until(
+        &self,
+        is_ready: impl Fn(&PolledClusterState) -> bool,
         mut on_poll: impl FnMut(&[NodeEvent]) -> Result<(), LocalClusterError>,
     ) -> Result<PolledClusterState, LocalClusterError> {
         let deadline = now() + STARTUP_TIMEOUT;
         loop {
             on_poll(&self.poll().await)?;
             let snapshot = self.snapshot();
-            if snapshot.is_settled(expected) {
+            if is_ready(&snapshot) {
                 return Ok(snapshot);
             }
             if now() >= deadline {

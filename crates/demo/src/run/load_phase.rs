@@ -120,6 +120,8 @@ pub(crate) async fn run_load_into<S: RecordSink>(
         start,
         share: share.clone(),
     };
+    let joins =
+        prepared.own.is_none().then(|| spawn(observer.clone().share_nodes_with(Cluster::clone(&context.service))));
     let mut clients_done = maybe_done(Box::pin(run_clients(context, limits.clone(), conditions.shape.warm_up)));
     let watcher = spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms));
     if let Some(warm_up) = conditions.shape.warm_up {
@@ -150,7 +152,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     // After an interrupt, `run_until_interrupted` skips this work entirely.
     let recovery_phase = signals.run_until_interrupted(recover(prepared, &mut driver, total, !down.is_empty())).await;
     observer.complete_history().await;
-    watcher.abort();
+    joins.into_iter().chain([watcher]).for_each(|task| task.abort());
     observer.flush_lines(start_unix_ms).iter().for_each(|line| progress.println(line));
     let finish = spawn_blocking(|| (workers.finish(), recorder.finish()));
     let (findings, sink) = finish.await.context("the verification workers failed")?;

@@ -23,7 +23,7 @@ use crate::cluster::link_emulator::EmulatedLink;
 use crate::cluster::local_cluster::{
     LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho, SharedLocalCluster,
 };
-use crate::cluster::observer::DemoClusterObserver;
+use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
 use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
 use crate::console::terminal;
 use crate::format::format_count;
@@ -319,7 +319,13 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
     let goal = if own.is_some() { "start and elect a coordinator" } else { "respond" };
     progress.println(&format!("waiting for {} to {goal}", format_count(run.nodes as u64, "node")));
     let expected = if own.is_some() { run.nodes } else { 1 };
-    let settled = observer.wait_until_settled(expected, |events| {
+    // Jobs need no coordinator. A node stays Recovering for two seconds at most, so a starting cluster settles sooner.
+    let grace_ends_at = own.is_none().then(|| now() + Duration::from_secs(3));
+    let is_ready = |state: &PolledClusterState| {
+        let accepts_jobs = state.nodes.values().any(|state| *state == Some(NodeState::Active));
+        state.is_settled(expected) || (accepts_jobs && grace_ends_at.is_some_and(|time| now() >= time))
+    };
+    let settled = observer.wait_until(is_ready, |events| {
         // Skip events from before this run. All others precede the load.
         let mut log = EventLog::default();
         log.add_events(&events[events.partition_point(|event| event.at_unix_ms < start_unix_ms)..]);

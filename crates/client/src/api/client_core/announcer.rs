@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
-use image_cloud_base::protocol::placement::{NodeHint, NodeReport, PlacementHints};
+use image_cloud_base::protocol::placement::{NodeReport, PlacementHints};
 use image_cloud_base::time::MonotonicTime;
 
 use super::call::Call;
@@ -149,12 +149,7 @@ impl ClientCore {
             nodes: Vec::new(),
         };
         if self.nodes.coordinator().is_none_or(|coordinator| coordinator == node) {
-            let is_current = |index, hint: &NodeHint| self.nodes.find_id(hint.node) == Some(index);
-            hints.nodes = self
-                .nodes
-                .listed()
-                .filter_map(|(index, node)| node.hint(now).filter(|hint| is_current(index, hint)))
-                .collect();
+            hints.nodes = self.nodes.listed().filter_map(|(_, node)| node.hint(now)).collect();
             hints.runs_trials = self.nodes.is_current(now) && self.budget.allows_trial();
         }
         let requests = announcer.batch.iter().map(|item| item.job.request.clone()).collect();

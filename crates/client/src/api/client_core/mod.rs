@@ -110,9 +110,14 @@ impl ClientCore {
         self.last_id
     }
 
-    /// Adds a node, or records the ID of a known one.
-    pub fn add_node(&mut self, url: &str, id: Option<NodeId>) {
-        self.nodes.add(url, id);
+    /// Adds a node. If its ID is known, this replaces its earlier address.
+    pub fn add_node(&mut self, NodeAddress { node: id, url }: &NodeAddress) {
+        self.nodes.all.iter_mut().for_each(|node| node.is_listed &= id.is_none() || node.id != *id);
+        self.nodes.add(url, *id);
+    }
+
+    pub fn set_id(&mut self, url: &str, id: NodeId) {
+        self.nodes.find(url).into_iter().for_each(|index| self.nodes[index].id = Some(id));
     }
 
     pub fn addresses(&self) -> Vec<NodeAddress> {

@@ -68,9 +68,7 @@ impl NodeTable {
     }
 
     pub fn find_id(&self, id: NodeId) -> Option<NodeIndex> {
-        // A node that has moved has two addresses.
-        let addresses = self.listed().filter(|(_, node)| node.id == Some(id));
-        addresses.min_by_key(|(_, node)| node.contact.is_silent()).map(|(index, _)| index)
+        self.all.iter().position(|node| node.id == Some(id) && node.is_listed)
     }
 
     /// Returns the entry for any address.

@@ -105,7 +105,7 @@ pub async fn run(
     };
     let Some(name) = owner else {
         let cluster = target.open(None)?;
-        cluster.ping_any().await?;
+        cluster.wait_for_any_node().await?;
         let encrypt = async |input: &Path, original: Bytes, sink: &OutputDestination| {
             let sealed = run_job(input, original, JobSpec::Seal(form.into()), sink, &cluster, "encrypted").await?;
             Ok(sealed.report.field("image", image_id(&sealed.image, &limits)))

@@ -64,7 +64,7 @@ pub async fn run(
     let label = ImageLabel { usernames: names.map(|name| name.trim().to_owned()).collect(), quota: *quota };
     let limits = target.limits();
     let (cluster, is_reachable, session) = (target.open(None)?, OnceCell::new(), OnceCell::<UserSession>::new());
-    let ping = || is_reachable.get_or_try_init(|| cluster.ping_any());
+    let ping = || is_reachable.get_or_try_init(|| cluster.wait_for_any_node());
     let sign_in = || session.get_or_try_init(|| user.keys.open_with(cluster.clone(), user.user.as_deref()));
     let label_one = async |(input, sink): &(PathBuf, OutputDestination)| {
         let image = input_files::read_original(input, &limits)?;

@@ -54,7 +54,7 @@ pub async fn run(
 ) -> Result<(), CommandError> {
     let SendTestImagesArguments { client, requests, .. } = arguments;
     let cluster = target.open(None)?;
-    cluster.ping_any().await?;
+    cluster.wait_for_any_node().await?;
     let signer = find_signer(&cluster, &arguments.user).await?;
     let directory = arguments.out.clone().unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
     std::fs::create_dir_all(&directory).map_err(|error| {
