@@ -58,8 +58,10 @@ fn any_connected_majority_makes_progress() {
         runs.len()
     );
     println!("{busy} were busy, {failed_over} had further elections, and {changed} changed their members");
-    let is_representative =
-        checked * 4 >= runs.len() * 3 && [busy, failed_over, changed].iter().all(|count| count * 20 >= runs.len());
+    let (with_jobs, nominated) = (count(|run| run.completed_jobs > 10), count(|run| run.has_checked_nomination));
+    println!("{with_jobs} ran jobs, and {nominated} checked a nomination");
+    let is_representative = checked * 4 >= runs.len() * 3
+        && [busy, failed_over, changed, with_jobs, nominated].iter().all(|count| count * 20 >= runs.len());
     assert!(is_representative || runs.len() < REPRESENTATIVE_SEEDS, "the runs exercise too little");
 }
 

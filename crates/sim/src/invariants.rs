@@ -32,6 +32,12 @@ pub enum RaftInvariant {
     Stability,
     /// A running member accepts jobs, with or without a quorum.
     JobAvailability,
+    /// With a usable node, a job completes promptly, and each equal node gets its share.
+    JobProgress,
+    /// The coordinator assigns jobs only to Active nodes that it does not suspect, by their instantaneous loads.
+    Placement,
+    /// An election first nominates the top node, by averaged loads.
+    Nomination,
     /// Once everything heals, no member is suspected.
     Accuracy,
     /// An election waits at most [`LOCAL_RAFT_TIMEOUT`](image_cloud_node::raft::handle::LOCAL_RAFT_TIMEOUT) for each

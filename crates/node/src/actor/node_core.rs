@@ -6,6 +6,8 @@
 mod election_history;
 mod events;
 mod peers;
+#[cfg(test)]
+mod tests;
 mod tick_schedule;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

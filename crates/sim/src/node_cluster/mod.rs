@@ -3,18 +3,19 @@
 
 mod connections;
 mod host;
+mod jobs;
 mod membership;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::runtime::SimRuntime;
-use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{BootstrapMode, ElectionSettings};
 use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatRate};
@@ -28,6 +29,7 @@ use openraft::AsyncRuntime;
 use rand::RngExt;
 
 use self::host::SimHost;
+use crate::jobs::faults::FaultyJobs;
 use crate::raft_cluster::{SimMessageBody, SimWorld, addresses_of, index_of, member};
 pub use crate::runtime::now;
 
@@ -46,6 +48,8 @@ pub struct SimCluster {
     /// Every leadership that a node has announced.
     winners: Arc<Mutex<BTreeSet<ElectedCoordinator>>>,
     records_elections: bool,
+    /// The clients and the job queues, if the run has jobs. It is locked before `nodes`.
+    pub(crate) jobs: Arc<Mutex<Option<FaultyJobs>>>,
     /// The cluster version until the log raises it.
     pub(crate) version: ClusterVersion,
 }
@@ -61,6 +65,12 @@ struct SimNode {
     load: f64,
     /// Maximum random deviation from the base load on each tick.
     load_jitter: f64,
+    /// Load that is too recent to show in the average.
+    burst: f64,
+    /// The state in the last heartbeat from each peer.
+    heard: BTreeMap<MemberId, NodeState>,
+    /// The process to which the job queue belongs.
+    job_epoch: Option<u64>,
     /// While the node is muted, the time of its last heartbeat.
     muted_since: Option<MonotonicTime>,
     /// The leadership that the node last announced for itself.
@@ -84,6 +94,7 @@ impl SimCluster {
             settings,
             observer,
             winners,
+            jobs: Arc::default(),
             records_elections: true,
             version: ClusterVersion::NEWEST,
         }
@@ -311,7 +322,7 @@ impl SimCluster {
             if !self.world.wait_until_scheduled(index, epoch).await {
                 return;
             }
-            self.broadcast_heartbeat(index, sequence, self.sample_load(index), &mut filter);
+            self.broadcast_heartbeat(index, sequence, &mut filter);
             SimRuntime::sleep(((now() - phase).next_multiple_of(HEARTBEAT_INTERVAL) + phase).since(now())).await;
         }
     }
@@ -319,23 +330,28 @@ impl SimCluster {
     fn tick(&self, index: usize, epoch: u64) {
         let Some((group, _)) = self.world.running_group(index) else { return };
         self.sync_raft_view(index, epoch);
-        let load = self.sample_load(index);
-        let sample = LoadSample { load, pressure: load, ..LoadSample::default() };
+        let (workers, sample) = self.sample_load(index);
         let timings = executor::raft_timings(&group, self.world.sample_disk(index));
-        self.drive(index, |core| core.on_tick(now(), 1, &sample, timings));
+        self.drive(index, |core| core.on_tick(now(), workers, &sample, timings));
     }
 
-    fn sample_load(&self, index: usize) -> NodeLoad {
-        let (load, load_jitter) = {
+    /// Returns the number of workers and the load.
+    fn sample_load(&self, index: usize) -> (u32, LoadSample) {
+        let (load, load_jitter, burst) = {
             let nodes = self.nodes.lock().unwrap();
-            (nodes[index].load, nodes[index].load_jitter)
+            (nodes[index].load, nodes[index].load_jitter, nodes[index].burst)
         };
         let jitter =
             if load_jitter > 0.0 { self.world.random(|rng| rng.random_range(-load_jitter..load_jitter)) } else { 0.0 };
-        NodeLoad::from((load + jitter).max(0.0))
+        let load = NodeLoad::from((load + jitter).max(0.0));
+        let (workers, sample) = self
+            .sample_job_queue(index, load)
+            .unwrap_or((1, LoadSample { load, pressure: load, ..LoadSample::default() }));
+        (workers, LoadSample { pressure: (f64::from(sample.pressure) + burst).into(), ..sample })
     }
 
-    fn broadcast_heartbeat(&self, index: usize, sequence: u64, load: NodeLoad, filter: &mut HeartbeatFilter) {
+    fn broadcast_heartbeat(&self, index: usize, sequence: u64, filter: &mut HeartbeatFilter) {
+        let (workers, LoadSample { load, pressure, counters, report, .. }) = self.sample_load(index);
         if let Some(since) = &mut self.nodes.lock().unwrap()[index].muted_since {
             if now().since(*since) < MUTED_HEARTBEAT_INTERVAL {
                 return;
@@ -350,9 +366,9 @@ impl SimCluster {
             sequence,
             state: core.recovery.state(),
             load,
-            pressure: load,
-            workers: 1,
-            jobs_accepted: 0,
+            pressure,
+            workers,
+            jobs_accepted: counters.accepted,
             disk_waits_ms,
             last_log: core.raft.last_log,
             coordinator: core.election.coordinator(),
@@ -371,7 +387,8 @@ impl SimCluster {
             SimRuntime::spawn(async move {
                 let body = SimMessageBody::Heartbeat(Box::new(heartbeat.clone()));
                 if cluster.deliver(member, to, PeerTrafficClass::Heartbeat, body).await {
-                    let details = HeartbeatDetails { report: None, acks, sparse_interval };
+                    cluster.nodes.lock().unwrap()[to].heard.insert(member, heartbeat.state);
+                    let details = HeartbeatDetails { report: Some(report), acks, sparse_interval };
                     cluster.drive(to, |core| core.on_detailed_heartbeat(now(), heartbeat, details));
                 }
             });

@@ -168,6 +168,12 @@ impl SimWorld {
         if self.running_group(to).is_some() { PortProbeOutcome::Connected } else { PortProbeOutcome::Refused }
     }
 
+    /// Whether the node neither serves nor refuses a client's connections.
+    pub(crate) fn ignores_clients(&self, index: usize) -> bool {
+        let is_off = self.state().slots[index].is_powered_off;
+        is_off || self.is_paused(index) || self.state().slots[index].is_failed
+    }
+
     /// Whether the computer at `to` has power, and a link to `from` in both directions.
     pub(crate) fn is_host_reachable(&self, from: usize, to: usize) -> bool {
         let state = self.state();

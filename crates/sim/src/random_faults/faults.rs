@@ -59,6 +59,7 @@ pub(super) struct Scenario {
     pub size: usize,
     pub faults: Vec<FaultKind>,
     pub has_busy_clients: bool,
+    pub has_jobs: bool,
     pub uses_raft_strategy: bool,
     /// Whether the hold time and the cooldown are short enough for transfers to happen within the run.
     pub transfers_quickly: bool,
@@ -91,6 +92,7 @@ impl Scenario {
             steps: if rng.random_bool(0.25) { 0 } else { rng.random_range(1..=steps) },
             max_gap_ms,
             burst: pick(rng, &[0, 2, 4, 8, 16]),
+            has_jobs: rng.random(),
         }
     }
 
@@ -106,6 +108,7 @@ impl Scenario {
             steps: 30,
             max_gap_ms: 150,
             burst: 0,
+            has_jobs: false,
         }
     }
 

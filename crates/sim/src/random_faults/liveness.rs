@@ -41,11 +41,12 @@ impl Run {
         while let Some(majority) = self.choose_majority() {
             self.note(&format!("# Only {} are healed.", names(&majority)));
             self.heal(&majority).await?;
+            self.heal_jobs(&majority[..1]);
             match self.check_progress_and_stability(&majority).await {
                 // A membership change that was under way has ended the majority, so another is needed.
                 Err(InvariantViolation { invariant: RaftInvariant::Progress | RaftInvariant::Stability, .. })
                     if !self.is_majority(&majority) => {}
-                result => return result.map(|()| true),
+                result => return result.and_then(|()| self.check_job_completion(majority[0])).map(|()| true),
             }
         }
         Ok(false)
@@ -161,7 +162,7 @@ impl Run {
         self.check_healed_cluster()
     }
 
-    fn check_healed_cluster(&self) -> Checked {
+    pub(super) fn check_healed_cluster(&self) -> Checked {
         self.world.check_final_state()?;
         let leadership = self.world.leader().map(|(_, leadership)| leadership);
         let voters: Vec<usize> = self

@@ -1,9 +1,11 @@
-//! One seeded run of a whole cluster: bootstrap, random faults, and then the liveness checks of `liveness.rs`.
+//! One seeded run of a whole cluster: bootstrap, random faults, and then the liveness checks of `liveness.rs`. `load.rs`
+//! checks jobs, placements and nominations.
 //!
 //! The safety checks hold throughout, and the clients' history must be linearizable.
 
 mod faults;
 mod liveness;
+mod load;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex};
@@ -23,6 +25,7 @@ use self::faults::{Scenario, names, random_load};
 use crate::disk::FsyncMode;
 use crate::history::{check_by_commit_index, check_by_search};
 use crate::invariants::{InvariantViolation, RaftInvariant};
+use crate::jobs::faults::FaultyJobs;
 use crate::kv_clients::{InjectedClientBug, SimClients};
 use crate::node_cluster::{EffectObserver, SimCluster};
 use crate::raft_cluster::{MAX_NODES, SimWorld, index_of};
@@ -68,6 +71,8 @@ pub struct RunStats {
     pub fingerprint: u64,
     pub commits: usize,
     pub terms: u64,
+    pub completed_jobs: usize,
+    pub has_checked_nomination: bool,
     pub has_changed_members: bool,
     /// Whether the run has checked the progress of one majority.
     pub has_majority: bool,
@@ -92,11 +97,15 @@ pub fn simulate(seed: u64, bug: Option<InjectedBug>, level: TraceLevel) -> RunOu
     if level == TraceLevel::Messages {
         world = world.with_network(trace.clone());
     }
+    let campaigns = Arc::<Mutex<Vec<_>>>::default();
     let observer: EffectObserver = {
-        let (trace, transfers) = (trace.clone(), transfers.clone());
+        let (trace, transfers, campaigns) = (trace.clone(), transfers.clone(), campaigns.clone());
         Arc::new(move |_, index, effect| {
             if let NodeCoreEffect::Election(ElectionEffect::HandOver { to, .. }) = effect {
                 transfers.lock().unwrap().push((index, index_of(to.node)));
+            }
+            if let NodeCoreEffect::Election(ElectionEffect::Campaign { .. }) = effect {
+                campaigns.lock().unwrap().push(index);
             }
             if level != TraceLevel::None {
                 trace.record(index, effect);
@@ -112,6 +121,7 @@ pub fn simulate(seed: u64, bug: Option<InjectedBug>, level: TraceLevel) -> RunOu
         scenario,
         rng,
         transfers,
+        campaigns,
         is_writing: Arc::default(),
         recovering_since: [None; MAX_NODES],
         traced_until: MonotonicTime::default(),
@@ -135,6 +145,8 @@ struct Run {
     clients: SimClients,
     /// The source and target of each leadership transfer that the election has requested.
     transfers: Arc<Mutex<Vec<(usize, usize)>>>,
+    /// Each node that has accepted a nomination.
+    campaigns: Arc<Mutex<Vec<usize>>>,
     is_writing: Arc<Mutex<bool>>,
     /// Since when each node should have accepted jobs, but has not.
     recovering_since: [Option<MonotonicTime>; MAX_NODES],
@@ -152,7 +164,13 @@ impl Run {
             *self.is_writing.lock().unwrap() = true;
             SimRuntime::spawn(write_continuously(self.world.clone(), self.is_writing.clone()));
         }
+        if self.scenario.has_jobs {
+            let jobs = FaultyJobs::random(now(), &mut self.rng, self.world.slots().len());
+            *self.nodes.cluster.jobs.lock().unwrap() = Some(jobs);
+            self.wait(Duration::from_secs(1)).await?;
+        }
         for step in 0..self.scenario.steps + self.scenario.burst {
+            self.inject_job_fault();
             if let Some(command) = self.scenario.next_command(&mut self.rng, &self.nodes.cluster) {
                 self.execute(&command).await;
             }
@@ -167,6 +185,7 @@ impl Run {
         let can_converge = self.choose_majority().is_some();
         if can_converge {
             self.check_convergence().await?;
+            self.check_job_shares().await?;
         }
 
         let calls = self.clients.history();
@@ -190,6 +209,9 @@ impl Run {
             has_changed_members: self.world.voter_sets() != initial_voters,
             ..self.stats
         };
+        if can_converge && checks_liveness {
+            self.check_choices_by_load().await?;
+        }
         Ok(())
     }
 
@@ -256,6 +278,7 @@ impl Run {
         loop {
             self.world.check()?;
             self.check_job_availability()?;
+            self.run_jobs()?;
             let holds = condition(self);
             if holds || now() >= deadline {
                 return Ok(holds);

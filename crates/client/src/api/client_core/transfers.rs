@@ -435,6 +435,7 @@ impl Transfers {
     /// Frees the room of stalled transfers, and returns the nodes to probe for progress.
     pub fn tick(&mut self, now: MonotonicTime, nodes: &mut NodeTable) -> Vec<NodeIndex> {
         let live = nodes.listed().filter(|(_, node)| !node.contact.is_silent());
+        self.window.nodes = live.clone().count();
         self.window.has_queue = live.clone().all(|(_, node)| node.link.queue_delay() >= TICK_INTERVAL);
         self.window.round_trip = live.map(|(_, node)| node.link.current_round_trip).max().unwrap_or_default();
         self.is_full = false;

@@ -71,6 +71,8 @@ pub(super) struct Window {
     pub round_trip: Duration,
     /// Whether packets queue on the way to every node, so that more connections would only take from other clients.
     pub has_queue: bool,
+    /// The number of live nodes, each of which may have a link of its own.
+    pub nodes: usize,
     request_deadline: Duration,
     jobs: RecentJobs,
     updated_at: MonotonicTime,
@@ -213,7 +215,11 @@ impl Window {
     }
 
     fn width(&self, direction: &Direction) -> f64 {
-        direction.width().min(if self.has_queue { direction.parallelism().round().max(2.0) } else { f64::MAX })
+        direction.width().min(if self.has_queue {
+            direction.parallelism().round().max(self.nodes.max(2) as f64)
+        } else {
+            f64::MAX
+        })
     }
 
     fn mean(&self, sum: f64) -> f64 {

@@ -9,8 +9,10 @@ use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse};
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::placement::PlacementHints;
+use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{ElectionInput, RaftView};
+use image_cloud_core::job_placement::JobPlacementInput;
 use image_cloud_core::node_lifecycle::NodeRecoveryInput;
 
 use super::{NodeCore, NodeCoreEffect, NodeTickMeasurements};
@@ -98,6 +100,10 @@ impl NodeCore {
     ) -> Vec<EncryptionResponse> {
         let mut responses = self.unplaced_responses(requests, load);
         if self.election.coordinator().is_some_and(|coordinator| coordinator.node == self.member.node) {
+            // The table learns this node's own state only at the next tick.
+            if self.recovery.state() != NodeState::Active {
+                self.placement.step(now, JobPlacementInput::Lost(self.member.node));
+            }
             let mut chosen = std::mem::take(&mut hints.chosen).into_iter();
             for (request, response) in requests.iter().zip(&mut responses) {
                 let size = JobSize::new(request.operation, request.size_bytes);

@@ -1,0 +1,97 @@
+//! Tests what the core passes from one state machine to another, where a whole cluster would soon make up for a loss.
+
+use image_cloud_base::id::{Incarnation, LogPosition};
+use image_cloud_base::protocol::load::{JobWork, ServiceTime};
+use image_cloud_base::protocol::state_sync::PlacementLoadEntry;
+use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_core::job_placement::{JobPlacementEffect, JobPlacementInput};
+
+use super::*;
+use crate::jobs::LoadSample;
+
+const NOW: MonotonicTime = MonotonicTime::from_millis(1000);
+
+fn member(node: u16) -> MemberId {
+    MemberId { node: NodeId(node), incarnation: Incarnation(1) }
+}
+
+/// Returns node 1 of three, which is Recovering.
+fn start() -> NodeCore {
+    let (every, shortest, longest) = (Duration::from_secs(30), Duration::ZERO, Duration::ZERO);
+    let settings = NodeCoreSettings {
+        election: election::ElectionSettings::new(member(1), (1..=3).map(NodeId).collect()),
+        liveness: failure_detector::FailureDetectorSettings::new((2..=3).map(NodeId).collect()),
+        recovery: node_lifecycle::NodeRecoverySettings::new(NodeId(1)),
+        failures: failure_injection::FailureInjectorSettings {
+            random: false,
+            probability: 0.0,
+            every,
+            shortest,
+            longest,
+        },
+        configured: (1..=3).map(|node| (NodeId(node), format!("127.0.0.1:800{node}").parse().unwrap())).collect(),
+    };
+    let mut core = NodeCore::new(NOW, 0, settings);
+    core.on_tick(
+        NOW,
+        1,
+        &LoadSample { load: 0.1.into(), pressure: 0.2.into(), ..LoadSample::default() },
+        RaftTimings::default(),
+    );
+    core
+}
+
+fn hear(core: &mut NodeCore, node: u16, state: NodeState, job_ms: u64) {
+    let (load, pressure) = (0.3.into(), 0.4.into());
+    let heartbeat = Heartbeat {
+        member: member(node),
+        unix_ms: 0,
+        sequence: job_ms,
+        state,
+        load,
+        pressure,
+        workers: 1,
+        jobs_accepted: 0,
+        disk_waits_ms: 0,
+        last_log: LogPosition::default(),
+        coordinator: None,
+    };
+    let mut report = LoadReport::default();
+    report.work.service_time = Some(ServiceTime {
+        mean_micros: job_ms * 1000,
+        mean_work: JobWork(1),
+        variable_percent: 0,
+        is_lower_bound: false,
+    });
+    core.on_detailed_heartbeat(
+        NOW,
+        heartbeat,
+        HeartbeatDetails { report: Some(report), ..HeartbeatDetails::default() },
+    );
+}
+
+#[test]
+fn placement_gets_each_nodes_state_speed_and_instantaneous_load() {
+    for (state, expected) in [(NodeState::Active, 3), (NodeState::Stopping, 2)] {
+        let mut core = start();
+        hear(&mut core, 2, NodeState::Active, 900);
+        hear(&mut core, 3, state, 10);
+        assert!(core.sync_state().placements.iter().map(|entry| entry.load.hundredths()).eq([20, 40, 40]));
+        assert_eq!(core.placement.step(NOW, JobPlacementInput::Place), [JobPlacementEffect::Placed(NodeId(expected))]);
+    }
+}
+
+#[test]
+fn synced_placements_and_coordinator_are_adopted() {
+    let (mut core, mut inputs) = (start(), VecDeque::new());
+    let entry = PlacementLoadEntry { node: NodeId(3), load: 2.0.into(), uncovered: 4 };
+    let coordinator = ElectedCoordinator { term: Term(7), node: NodeId(2) };
+    let response = StateSyncResponse { coordinator: Some(coordinator), placements: vec![entry], ..core.sync_state() };
+    core.propagate(
+        NOW,
+        &NodeCoreEffect::Recovery(node_lifecycle::NodeRecoveryEffect::Adopt(response.clone())),
+        &mut inputs,
+    );
+    assert!(core.sync_state().placements.ends_with(&response.placements));
+    assert_eq!(inputs, [election::ElectionInput::Learned(coordinator).into()]);
+}
