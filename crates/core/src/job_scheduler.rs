@@ -14,7 +14,7 @@ use image_cloud_base::protocol::load::{JobWork, WorkReport};
 use image_cloud_base::time::MonotonicTime;
 
 /// An upload that takes longer is not part of the backlog, because the workers may have long to wait for it.
-pub const SLOW_UPLOAD: Duration = Duration::from_secs(1);
+const SLOW_UPLOAD: Duration = Duration::from_secs(1);
 
 /// A job starts only if this multiple of its predicted time remains.
 const DEADLINE_MARGIN: f64 = 1.25;

@@ -225,7 +225,10 @@ fn small_jobs_do_not_idle_the_link() {
 
 #[test]
 fn window_protects_the_link_without_progress_reports() {
-    let scenario = Scenario::behind_modem(2.0 * MBIT, 20.0 * MBIT, 50, 2.2e5, 60.0);
-    let utilization = scenario.run(Workload { upload_limit: None, ..scenario.workload }).0 / scenario.capacity();
-    assert!(utilization >= 0.8, "{utilization:.2}");
+    for (mbit, clients) in [(2.0, 50), (0.4, 4)] {
+        let scenario = Scenario::behind_modem(mbit * MBIT, 20.0 * MBIT, clients, 2.2e5, 60.0);
+        let (throughput, world) = scenario.run(Workload { upload_limit: None, ..scenario.workload });
+        assert!(throughput >= 0.8 * scenario.capacity(), "{mbit}: {:.2}", throughput / scenario.capacity());
+        assert!(world.jobs.iter().all(|job| job.uploads.len() <= 1), "{mbit}");
+    }
 }

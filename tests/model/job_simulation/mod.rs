@@ -10,10 +10,13 @@ use rand::rngs::SmallRng;
 
 const START: MonotonicTime = MonotonicTime::from_millis(100_000);
 
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap())
+}
+
 /// Runs `check` for each seed, and fails if more than the `tolerated` fraction of them does.
 #[track_caller]
 fn for_each_seed(default: u64, tolerated: f64, check: impl Fn(&mut SmallRng) -> Result<(), String>) {
-    let setting = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     let seeds = setting("NETWORK").map_or(0..setting("NETWORKS").unwrap_or(default), |seed| seed..seed + 1);
     let run = |seed| check(&mut SmallRng::seed_from_u64(seed)).inspect_err(|error| println!("NETWORK={seed}: {error}"));
     let (failed, all) = (seeds.clone().filter(|seed| run(*seed).is_err()).count(), seeds.count());

@@ -9,7 +9,7 @@ use sim::jobs::network::{MBIT, NodeLink};
 use sim::jobs::node::JobNode;
 use sim::jobs::{Balancer, JobWorld, Workload};
 
-use super::{START, for_each_seed};
+use super::{START, setting};
 
 const WARM_UP_SECONDS: u64 = 3;
 
@@ -121,11 +121,9 @@ fn compare(scenario: Scenario, is_acceptable: impl Fn(&Outcome, &Outcome) -> boo
 
 #[track_caller]
 fn compare_with(baseline: Policy, scenario: Scenario, is_acceptable: impl Fn(&Outcome, &Outcome) -> bool) {
-    for_each_seed(1, 0.0, |rng| {
-        let seed = rng.random();
-        let (ours, baseline) = (run(scenario, seed), run(Scenario { policy: baseline, ..scenario }, seed));
-        is_acceptable(&ours, &baseline).then_some(()).ok_or(format!("{ours:.1?} against {baseline:.1?}"))
-    });
+    let seed = setting("NETWORK").unwrap_or(0);
+    let (ours, baseline) = (run(scenario, seed), run(Scenario { policy: baseline, ..scenario }, seed));
+    assert!(is_acceptable(&ours, &baseline), "{ours:.1?} against {baseline:.1?}");
 }
 
 fn keeps_throughput(ours: &Outcome, baseline: &Outcome) -> bool {

@@ -95,8 +95,8 @@ pub struct ClientSettings {
     pub nodes: Vec<NodeAddress>,
     /// Overall deadline for a request, including retries and the wait for the link.
     pub request_deadline: Duration,
-    /// Minimum time that an image job waits at a live node before it counts as overdue, and may be sent again. That
-    /// happens after half of the request deadline at the latest.
+    /// Minimum time that an image job waits at a live node before it counts as overdue, and may be sent again. Any
+    /// job is overdue after this time or half of the request deadline without progress, whichever is longer.
     pub attempt_timeout: Duration,
     /// Time to wait for the coordinator's placement while the client has no measurements of its own. A node that takes
     /// longer to respond to an announcement is considered slow.

@@ -17,7 +17,7 @@ use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::job_admission::{CompletedJob, JobAdmissionSettings, JobCounters};
-use image_cloud_core::job_scheduler::{JobTerms, SLOW_UPLOAD, Ticket};
+use image_cloud_core::job_scheduler::{JobTerms, Ticket};
 use image_cloud_image::{ImageSizeLimits, ImageTask};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -174,6 +174,7 @@ impl JobQueue {
         request: JobAdmissionRequest,
         terms: JobTerms,
     ) -> Result<Admission, ProblemDetails> {
+        self.shared.lock().update(|state| state.supersede(time::now(), request.id));
         loop {
             // Subscribe before checking, to avoid a lost wakeup.
             let (finished, admitted_at) = (self.finished.notified(), time::now());
@@ -202,8 +203,7 @@ impl JobQueue {
                 }
                 AdmissionOutcome::Repeated(_) => return Err(ProblemDetails::reused_id(request.id)),
                 AdmissionOutcome::Rejected(error) => return Err(error),
-                // The other upload may become slow enough to be superseded.
-                AdmissionOutcome::InProgress => _ = tokio::time::timeout(SLOW_UPLOAD / 2, finished).await,
+                AdmissionOutcome::InProgress => finished.await,
             }
         }
     }

@@ -75,7 +75,7 @@ impl<R: Clone> JobQueueState<R> {
         }
     }
 
-    /// Returns the decisions since the last call. Call it after `admit`, `enqueue` and `end`.
+    /// Returns the decisions since the last call. Call it after `supersede`, `admit`, `enqueue` and `end`.
     pub fn take_turns(&mut self) -> Vec<(Ticket, Turn)> {
         std::mem::take(&mut self.turns)
     }
@@ -92,7 +92,6 @@ impl<R: Clone> JobQueueState<R> {
         loop {
             let busy = match self.admission.try_admit(now, id, bytes) {
                 JobAdmissionDecision::Admitted => break,
-                JobAdmissionDecision::InProgress if self.supersede(now, id) => continue,
                 JobAdmissionDecision::InProgress => return AdmissionOutcome::InProgress,
                 JobAdmissionDecision::Repeated(response) => return AdmissionOutcome::Repeated(response),
                 JobAdmissionDecision::Busy(busy) => busy,
@@ -188,15 +187,14 @@ impl<R: Clone> JobQueueState<R> {
         }
     }
 
-    /// Ends an unfinished upload with this ID, whose connection has probably died. One that has only just begun is a
-    /// concurrent duplicate, and both requests get its result.
-    fn supersede(&mut self, now: MonotonicTime, id: RequestId) -> bool {
+    /// When a request arrives, ends an unfinished upload with its ID, whose connection has probably died. One that has only
+    /// just begun is a concurrent duplicate, and both requests get its result.
+    pub fn supersede(&mut self, now: MonotonicTime, id: RequestId) {
         let is_stuck =
             |(ticket, job): &(&Ticket, &OpenJob)| job.id == id && self.scheduler.is_slow_upload(now, **ticket);
-        let Some((&ticket, _)) = self.jobs.iter().find(is_stuck) else { return false };
+        let Some((&ticket, _)) = self.jobs.iter().find(is_stuck) else { return };
         let detail = "a newer upload with the same request ID has replaced this one; hint: use its response";
         self.reject(now, ticket, ProblemDetails::new(ProblemCode::Dropped, detail));
-        true
     }
 
     /// Returns the next job to evict, if evictions can make enough room. Running jobs and responses also hold memory.

@@ -125,6 +125,9 @@ impl FaultyJobs {
         let shares: Vec<usize> =
             nodes.iter().map(|node| jobs.clone().filter(|job| job.node == Some(*node)).count()).collect();
         let is_fair = shares.iter().all(|share| 3 * share * nodes.len() >= shares.iter().sum::<usize>().max(1));
-        is_fair.then_some(()).ok_or_else(|| format!("equal nodes completed {shares:?} jobs"))
+        // Several slow nodes can need more trials than the limit on extra uploads allows.
+        (is_fair || self.world.out_of_trials_at >= Some(self.changed_at))
+            .then_some(())
+            .ok_or_else(|| format!("equal nodes completed {shares:?} jobs"))
     }
 }

@@ -118,6 +118,8 @@ pub struct JobWorld {
     pub longest_upload: Duration,
     /// When a process last had no retry budget.
     out_of_budget_at: Option<MonotonicTime>,
+    /// When it last had too little for a trial.
+    out_of_trials_at: Option<MonotonicTime>,
     rules: RetryRules,
     cores: Vec<ClientCore>,
     /// The job and the client of each call. A trial has no client.
@@ -148,6 +150,7 @@ impl JobWorld {
             uploads: 0,
             longest_upload: Duration::ZERO,
             out_of_budget_at: None,
+            out_of_trials_at: None,
             rules: RetryRules { has_stall_timeout: workload.has_stall_timeout, ..RetryRules::for_job(&settings) },
             cores: (0..workload.processes as u64).map(core).collect(),
             calls: BTreeMap::new(),
@@ -276,9 +279,9 @@ impl JobWorld {
                 ClientEffect::ReportWait(..) => {}
             }
         }
-        if !self.cores[process].has_budget() {
-            self.out_of_budget_at = Some(self.now);
-        }
+        let budget = self.cores[process].budget();
+        self.out_of_budget_at = self.out_of_budget_at.max((!budget.allows_hedge()).then_some(self.now));
+        self.out_of_trials_at = self.out_of_trials_at.max((!budget.allows_trial()).then_some(self.now));
         finished.into_iter().for_each(|(call, outcome)| self.finish(process, call, *outcome));
     }
 
@@ -347,7 +350,9 @@ impl JobWorld {
         record.is_by_coordinator =
             outcome.attempts.last().is_some_and(|last| last.placed_by == JobPlacementSource::Coordinator);
         let pause = Duration::from_secs_f64(self.workload.pause * self.rng.random_range(0.0..2.0));
-        self.arrivals.insert((self.now + pause, client));
+        // A job can fail without taking any time.
+        let min_pause = Duration::from_millis(if record.node.is_some() { 0 } else { 10 });
+        self.arrivals.insert((self.now + pause.max(min_pause), client));
         if outcome.trial.is_some() {
             self.call(process, job, None, outcome.trial);
         }

@@ -63,6 +63,7 @@ impl JobWorld {
         let (now, request, cost) = (self.now, self.request(job), self.jobs[job].cost);
         let (exchange, bytes) = (self.exchanges.get_mut(&id).unwrap(), request.size_bytes);
         let node = &mut self.nodes[exchange.node];
+        node.queue.supersede(now, request.request_id);
         match node.queue.admit(now, request.request_id, (bytes, JobWork::new(request.operation, bytes)), terms) {
             AdmissionOutcome::Admitted(ticket) => {
                 node.jobs.insert(ticket, AdmittedJob { exchange: id, cost, admitted_at: now, queued_at: None });

@@ -11,6 +11,7 @@ use image_cloud_base::time::MonotonicTime;
 
 use super::call::Call;
 use super::contact::Health;
+use super::health::TICK_INTERVAL;
 use super::link::MEMORY;
 use super::messages::{AnnouncedJob, Announcement, CallId, ClientEffect, ExchangeId};
 use super::nodes::NodeIndex;
@@ -60,14 +61,15 @@ pub(super) struct Announcer {
 
 impl Announcer {
     fn due_at(&self, now: MonotonicTime, purpose: Purpose, probe_interval: Duration) -> MonotonicTime {
+        let next_poll = self.sent_at + probe_interval.max(TICK_INTERVAL);
         match purpose {
-            _ if self.has_failed => self.sent_at + probe_interval,
+            _ if self.has_failed => next_poll,
             _ if self.queue.len() >= JobAnnouncementBatch::MAX_REQUESTS => now,
             // No job waits for it, so it should not compete with the upload.
             Purpose::Choice(_) => now + 2 * BATCH_INTERVAL,
             Purpose::Placement { is_urgent: false } if self.was_batch => self.sent_at + BATCH_INTERVAL,
             Purpose::Placement { .. } => now,
-            Purpose::Report => self.sent_at + probe_interval,
+            Purpose::Report => next_poll,
         }
     }
 }

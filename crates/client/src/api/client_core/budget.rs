@@ -8,7 +8,7 @@ const MAX_BURST: u32 = 10;
 
 /// One client's budget for speculative attempts. It starts full.
 #[derive(Debug, Default)]
-pub(super) struct RetryBudget {
+pub struct RetryBudget {
     /// The number of successful calls that would refill the bucket.
     debt: u32,
 }

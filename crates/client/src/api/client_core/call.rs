@@ -31,9 +31,6 @@ const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(250);
 /// A call whose progress has extended its deadline gives up after one interrupted transfer per node of a usual cluster.
 const MAX_INTERRUPTIONS: u32 = 3;
 
-/// Redirects add no further addresses to a table of this size, which is a whole IPv4 LAN.
-const MAX_ADDRESSES: usize = 256;
-
 /// An error, and the node that caused it unless it concerns all nodes.
 pub(super) type Failure = (Option<NodeIndex>, NodeRequestError);
 
@@ -162,6 +159,12 @@ impl Call {
         Some((job, self.job_size()?))
     }
 
+    /// Whether a node has failed two of the job's uploads.
+    pub fn is_repeating(&self) -> bool {
+        let mut failed = self.log.iter().rev().filter(|entry| entry.failure.is_some()).filter_map(|entry| entry.node);
+        self.job_size().is_some() && failed.next().is_some_and(|last| failed.any(|node| node == last))
+    }
+
     /// Returns the nodes that could take an attempt, in order of preference.
     fn eligible(&self, nodes: &NodeTable) -> impl Iterator<Item = NodeIndex> {
         let rotation =
@@ -176,13 +179,13 @@ impl Call {
 
     /// Returns the eligible nodes that are not silent.
     pub fn candidates(&mut self, now: MonotonicTime, nodes: &NodeTable) -> Vec<NodeIndex> {
-        if self.rules.outlasts_outages && !self.open.is_empty() {
+        if self.rules.outlasts_outages && !self.open.is_empty() && self.interruptions < MAX_INTERRUPTIONS {
             // The open attempt may never end, and a node that failed before it may be back.
             self.exclusions.retain(|_, (time, _)| now.since(*time) < RECENT);
         }
         let mut candidates: Vec<_> = self.eligible(nodes).filter(|index| !nodes[*index].contact.is_silent()).collect();
         // A node that is out of memory can look idle.
-        if let Some((_, (Some(busy), error))) = &self.last_failure
+        if let Some(LogEntry { node: Some(busy), failure: Some((_, error)), .. }) = self.log.last()
             && error.problem_code() == Some(ProblemCode::Busy)
             && self.balanced_job().is_some()
             && candidates.len() > 1
@@ -263,8 +266,7 @@ impl ClientCore {
                 Some((now, error))
             }
             Recovery::Redirect(url) => {
-                let has_room = self.nodes.all.len() < MAX_ADDRESSES;
-                call.preferred = if has_room { Some(self.nodes.track(&url)) } else { self.nodes.find(&url) };
+                call.preferred = self.nodes.track_if_room(&url);
                 // A redirect to a node that has rejected the call is stale. An unreachable node may be back.
                 call.exclusions
                     .retain(|index, (_, error)| Some(*index) != call.preferred || error.problem_code().is_some());

@@ -247,6 +247,9 @@ impl ClientCore {
     }
 
     fn attempt_records(&self, now: MonotonicTime, call: &Call, winner: Option<usize>) -> Vec<JobAttempt> {
+        if call.job_size().is_none() {
+            return Vec::new();
+        }
         let record = |(position, entry): (usize, &LogEntry)| {
             let was_on_time = || call.open.iter().any(|open| open.entry == position && !open.is_overdue);
             let (ended_at, failure) = match (&entry.failure, winner) {

@@ -7,7 +7,7 @@
 //! node 2                          probe ─ response  └─ same request ID ──▶ response
 //! ```
 //!
-//! A node is probed only while a request waits for it and it shows no other sign of life. An unanswered probe alone
+//! A node is probed once a request has waited for it and it shows no other sign of life. An unanswered probe alone
 //! proves little, because the client's own link may be saturated. Silence therefore needs a *witness*: another node
 //! that responded to a probe sent no earlier.
 

@@ -42,6 +42,9 @@ impl ClientCore {
             return Ok(None);
         }
         let mut candidates = call.candidates(now, &self.nodes);
+        if matches!(call.kind, CallKind::Trial(_)) && candidates.first() != call.preferred.as_ref() {
+            return Err(call.timeout(now));
+        }
         if candidates.is_empty() && call.open.iter().all(|attempt| self.health_of(now, attempt) >= Health::Silent) {
             candidates = self.last_resort(now, call)?;
         }
@@ -53,18 +56,20 @@ impl ClientCore {
     }
 
     fn hedge(&mut self, now: MonotonicTime, call: &mut Call, mut candidates: Vec<NodeIndex>) -> Option<NextAttempt> {
-        // Asking again adds at most a quarter to the call's age.
+        // Asking again adds about a quarter to the call's age.
         call.has_reached(now, now + (now.since(call.started_at) / 4).clamp(JITTER, RECENT / 2));
         let times = (0..call.open.len()).map(|position| self.remaining_time(now, call, position));
         let remaining = times.fold(f64::INFINITY, f64::min);
-        let is_stuck = |attempt: &&OpenAttempt| attempt.is_overdue && self.transfers.is_stuck(attempt.id, &self.nodes);
+        let is_stuck =
+            |attempt: &&OpenAttempt| attempt.is_overdue && self.transfers.is_stuck(now, attempt.id, &self.nodes);
         candidates.extend(call.open.iter().filter(is_stuck).map(|attempt| attempt.node));
         let is_overdue = call.open.iter().all(|attempt| attempt.is_overdue);
         let is_chosen = remaining.is_finite();
         if is_chosen {
             candidates = vec![self.much_faster_node(now, call, remaining, candidates)?];
         }
-        let is_speculative = call.open.len() > call.granted_hedges && !self.have_nodes_failed(now, call);
+        let is_speculative =
+            (call.open.len() > call.granted_hedges || call.is_repeating()) && !self.have_nodes_failed(now, call);
         // A job that only waits in a queue is not worth delaying others on a full link.
         if (is_speculative && !self.budget.allows_hedge()) || !(is_overdue || self.transfers.has_room()) {
             return None;
@@ -168,6 +173,7 @@ impl ClientCore {
             // Another call has shown that waiting at this node does not pay.
             _ => {
                 is_first_hedge
+                    && !call.is_repeating()
                     && self.is_halted(now, attempt)
                     && self.nodes[attempt.node].contact.overtaken_at >= Some(attempt.sent_at)
             }

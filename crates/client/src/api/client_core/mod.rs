@@ -124,8 +124,8 @@ impl ClientCore {
         self.nodes.listed().map(|(_, node)| NodeAddress { node: node.id, url: node.url.to_string() }).collect()
     }
 
-    pub fn has_budget(&self) -> bool {
-        self.budget.allows_hedge()
+    pub fn budget(&self) -> &RetryBudget {
+        &self.budget
     }
 
     /// Returns when the core needs [`ClientInput::Time`], which may be immediately. Call it after every step.
@@ -141,7 +141,7 @@ impl ClientCore {
         self.transfers.advance(now);
         match input {
             ClientInput::Call(id, spec) => {
-                let preferred = spec.preferred.as_ref().map(|url| self.nodes.track(url));
+                let preferred = spec.preferred.as_ref().and_then(|url| self.nodes.track_if_room(url));
                 self.calls.insert(id, Box::new(Call::new(id, *spec, preferred)));
                 self.ready.insert(id);
             }

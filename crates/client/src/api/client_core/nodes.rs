@@ -15,6 +15,9 @@ use image_cloud_base::time::MonotonicTime;
 use super::contact::Contact;
 use super::link::Link;
 
+/// Redirects add no further addresses to a table of this size, which is a whole IPv4 LAN.
+const MAX_ADDRESSES: usize = 256;
+
 /// A node's base URL.
 pub type NodeUrl = Arc<str>;
 
@@ -77,6 +80,11 @@ impl NodeTable {
             self.all.push(Node { url: url.into(), ..Node::default() });
             self.all.len() - 1
         })
+    }
+
+    /// The same for an address that a node has supplied.
+    pub fn track_if_room(&mut self, url: &str) -> Option<NodeIndex> {
+        if self.all.len() < MAX_ADDRESSES { Some(self.track(url)) } else { self.find(url) }
     }
 
     pub fn add(&mut self, url: &str, id: Option<NodeId>) {

@@ -4,6 +4,7 @@
 //! counts those of downloads. This one measure feeds the [`Window`], and each node's health and link. Nodes before 0.5.0
 //! report nothing, so an upload to them counts when its response begins.
 
+mod delay;
 #[cfg(test)]
 mod tests;
 
@@ -128,7 +129,7 @@ pub(super) struct Transfers {
     pub connection_limit: Option<Duration>,
     /// Whether a node has responded to a probe without a report.
     has_older_node: bool,
-    waiting: BTreeMap<(MonotonicTime, ExchangeId), Demand>,
+    waiting: BTreeMap<(Option<MonotonicTime>, ExchangeId), Demand>,
     open: BTreeMap<ExchangeId, Transfer>,
     /// The uploads that each node's open probe asks about.
     queried: BTreeMap<NodeIndex, Vec<ExchangeId>>,
@@ -172,70 +173,6 @@ impl Transfers {
         self.waiting.is_empty() && self.window.has_room()
     }
 
-    /// The last time at which a transfer was not stalled. One that waits for the window is stalled only if all are.
-    pub fn active_at(&self, now: MonotonicTime, id: ExchangeId) -> MonotonicTime {
-        self.get(id).map_or(MonotonicTime::default(), |transfer| match transfer.phase {
-            Phase::Waiting => self.moved_at,
-            Phase::AtNode => now.min(transfer.moved_at + transfer.processing_time),
-            Phase::Uploading if self.has_older_node => {
-                now.min(transfer.moved_at.max(transfer.started_at) + transfer.processing_time)
-            }
-            _ => transfer.moved_at,
-        })
-    }
-
-    /// A transfer may be moving without a recent sign of it: on a congested link, and while it may be causing the
-    /// congestion that delays its first report.
-    pub fn may_be_moving(&self, now: MonotonicTime, id: ExchangeId, nodes: &NodeTable) -> bool {
-        self.get(id).is_some_and(|transfer| {
-            transfer.phase != Phase::AtNode
-                && (nodes.is_congested(now)
-                    || now < transfer.started_at + self.last_upload_time.min(STALL_TIMEOUT)
-                    || now < transfer.moved_at + nodes.probe_interval + transfer.upload_time.min(SLOW_TRANSFER))
-        })
-    }
-
-    /// Whether a new connection to the same node could help: the node responds, but this transfer does not move.
-    pub fn is_stuck(&self, id: ExchangeId, nodes: &NodeTable) -> bool {
-        self.get(id).is_some_and(|transfer| {
-            let contact = &nodes[transfer.node].contact;
-            self.is_on_link(transfer) && !contact.is_silent() && transfer.stall(contact) >= RECENT
-        })
-    }
-
-    /// Whether the transfer is known to wait for the network, and not for its node.
-    pub fn is_on_link(&self, transfer: &Transfer) -> bool {
-        match transfer.phase {
-            Phase::Uploading => !self.has_older_node,
-            phase => phase == Phase::Downloading || transfer.has_left_node,
-        }
-    }
-
-    /// Estimates from its past how much longer a job takes. It last advanced in the node's queue at `advanced_at`.
-    pub fn expected_delay(
-        &self,
-        now: MonotonicTime,
-        id: ExchangeId,
-        advanced_at: MonotonicTime,
-        nodes: &NodeTable,
-    ) -> Duration {
-        let Some(transfer) = self.get(id) else { return Duration::ZERO };
-        let is_doubtful = self.may_be_moving(now, id, nodes) || (transfer.has_left_node && nodes.is_congested(now));
-        let stall = transfer.stall(&nodes[transfer.node].contact);
-        let stall = if is_doubtful && stall < STALL_TIMEOUT { Duration::ZERO } else { stall };
-        if !self.is_on_link(transfer) {
-            // Job times vary, so only half of the wait counts.
-            return stall.min(now.since(advanced_at)) / 2;
-        }
-        // So do rates. TCP's pauses double, so a stall counts fully.
-        let left =
-            transfer.total - transfer.arrived + if transfer.phase == Phase::Uploading { transfer.total } else { 0 };
-        let time = nodes[transfer.node].link.estimate(now, Duration::ZERO).transfer_time(left);
-        let is_measured =
-            transfer.arrived > 0 && now.since(transfer.started_at) >= STALL_TIMEOUT && !self.window.has_queue;
-        stall.max(if is_measured { seconds(time / 2.0) } else { Duration::ZERO })
-    }
-
     /// Tells each link with how many bytes another job would share it. Fast transfers are not followed that closely.
     pub fn update_link_queues(&self, now: MonotonicTime, nodes: &mut NodeTable) {
         nodes.all.iter_mut().for_each(|node| node.link.queue = 0);
@@ -271,7 +208,7 @@ impl Transfers {
             id,
             Transfer { call, demand, processing_time, total: demand.bytes, started_at: now, ..Transfer::default() },
         );
-        self.waiting.insert((demand.since, id), demand);
+        self.waiting.insert((demand.order(), id), demand);
         self.is_full = false;
     }
 
@@ -318,12 +255,6 @@ impl Transfers {
         });
     }
 
-    pub fn has_just_moved(&self, now: MonotonicTime, id: ExchangeId) -> bool {
-        self.get(id).is_some_and(|transfer| {
-            transfer.arrived > 0 && transfer.phase != Phase::AtNode && now < transfer.moved_at + RECENT
-        })
-    }
-
     /// Frees a transfer's room until it moves again.
     pub fn suspend(&mut self, id: ExchangeId) {
         self.is_full &= self.get(id).is_none_or(|transfer| transfer.is_suspended);
@@ -333,7 +264,7 @@ impl Transfers {
     pub fn end(&mut self, id: ExchangeId) {
         if let Some(transfer) = self.open.remove(&id) {
             transfer.count(&mut self.window, -1);
-            self.waiting.remove(&(transfer.demand.since, id));
+            self.waiting.remove(&(transfer.demand.order(), id));
             self.is_full = false;
         }
     }

@@ -29,10 +29,17 @@ pub(super) struct Demand {
     pub bytes: u64,
     /// Whether the response is an image.
     pub has_download: bool,
+    /// Whether the retry budget pays for it, in which case it does not wait.
     pub is_hedge: bool,
     /// The start of the call, so that a retry keeps its place in the order.
     pub since: MonotonicTime,
     pub deadline: Option<MonotonicTime>,
+}
+
+impl Demand {
+    pub fn order(&self) -> Option<MonotonicTime> {
+        (!self.is_hedge).then_some(self.since)
+    }
 }
 
 /// What is left of a transfer that occupies the window.
@@ -133,7 +140,7 @@ impl Window {
         }
         // A job that leaves a slow node must not wait for its own first attempt.
         let has_room = self.has_room();
-        let waiting = waiting.filter(|(_, demand)| has_room || demand.is_hedge);
+        let waiting = waiting.take_while(|(_, demand)| has_room || demand.is_hedge);
         let Some(forecast) = self.forecast() else { return waiting.map(|(key, _)| key).next() };
         let unstarted = |demand: Demand| {
             self.remainder(now, Running { demand, started_at: now, upload: demand.bytes, download: None })

@@ -44,7 +44,7 @@ pub(crate) struct Driver {
 
 struct State {
     core: ClientCore,
-    /// A call has a few effects per node at most before it must respond to one.
+    /// The nodes and the retry budget bound the effects for a caller that is not polled.
     callers: BTreeMap<CallId, UnboundedSender<ClientEffect>>,
     announcements: BTreeMap<ExchangeId, AbortHandle>,
     timer_due: Option<MonotonicTime>,
@@ -140,7 +140,16 @@ impl Driver {
                     ClientEffect::ReportWait(_, reason) if !self.has_reported_wait.swap(true, Ordering::Relaxed) => {
                         (self.settings.on_wait)(&reason.without_outcome());
                     }
-                    ClientEffect::Finish(_, outcome) => return outcome,
+                    ClientEffect::Finish(_, mut outcome) => {
+                        // If the caller was not polled in time, the response to a small request may have arrived.
+                        if outcome.result.is_err()
+                            && outcome.attempts.is_empty()
+                            && let Some(Some((Attempt { url, .. }, Ok(Ok(()))))) = attempts.next().now_or_never()
+                        {
+                            outcome.result = Ok(url);
+                        }
+                        return outcome;
+                    }
                     _ => {}
                 },
                 Some((Attempt { id, url, .. }, result)) = attempts.next() => {

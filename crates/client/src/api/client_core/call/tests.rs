@@ -1,6 +1,7 @@
 //! Steps a call through attempts on the nodes `a`, `b` and `c`.
 
-use image_cloud_base::id::NodeId;
+use image_cloud_base::id::{NodeId, RequestId};
+use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
 use image_cloud_base::protocol::problem_details::ProblemDetails;
 
 use super::*;
@@ -308,4 +309,19 @@ fn deadline_during_a_slow_attempt_reports_the_previous_rejection() {
     call.at(6_000).fail("a", busy(50)).at(10_000);
     let failure = call.failure.unwrap();
     assert!(failure.outcome_unknown && failure.error.problem_code() == Some(ProblemCode::Busy), "{failure:?}");
+}
+
+#[test]
+fn hedge_that_keeps_failing_needs_budget() {
+    let request = EncryptionRequest { request_id: RequestId([0; 16]), operation: ImageJobKind::Seal, size_bytes: 1 };
+    let mut call = hedged_call(1);
+    let state = call.core.calls.get_mut(&ID).unwrap();
+    (state.kind, state.rules.outlasts_outages) =
+        (CallKind::Job(AnnouncedJob { request, signer: None }, PlacementPolicy::Single), true);
+    for time in (0..20_000).step_by(100) {
+        if let Some(hedge) = call.at(time).core.calls[&ID].open.get(1).copied() {
+            call.step(ClientInput::Ended(ID, hedge.id, Err(NodeRequestError::Status(502))));
+        }
+    }
+    assert_eq!(call.sent.len(), 4, "{:?}", call.sent);
 }

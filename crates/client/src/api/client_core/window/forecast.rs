@@ -34,6 +34,10 @@ impl Forecast {
         if jobs.iter().all(|job| SAFETY_FACTOR * (serial + self.alone(job)[1]) < job.limits[0].min(job.limits[1])) {
             return true;
         }
+        // Playing the jobs forward takes quadratic time, and one more among 50 delays the others by only 2%.
+        if running.len() > 50 {
+            return SAFETY_FACTOR * serial.max(self.alone(new)[1]) < new.limits[1];
+        }
         let (mut before, after) = (self.ends(running), self.ends(jobs));
         before.push(self.alone(new));
         let is_made_late = |index: usize, limit: usize| {
