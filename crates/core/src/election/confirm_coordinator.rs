@@ -50,6 +50,9 @@ impl Election {
             return;
         }
         self.latest_leadership = Some(leadership);
+        if leadership.node != self.local_id() {
+            self.cooldown.attempts = 0;
+        }
         // A late report of the same leadership that the round considers vacant must not cancel the round.
         self.round.take_if(|round| leadership.is_later_than(round.vacancy));
         if self.candidate.latest().is_some_and(|candidacy| leadership.is_later_than(candidacy.vacancy)) {

@@ -53,6 +53,8 @@ pub(super) struct TransferCooldown {
     doublings: u32,
     /// Until this time, another transfer for load doubles the cooldown.
     repeat_until: MonotonicTime,
+    /// The transfers for load that this node has attempted since another node was coordinator.
+    pub attempts: u32,
 }
 
 impl TransferCooldown {
@@ -67,7 +69,10 @@ impl TransferCooldown {
         let is_repeat = now < self.repeat_until;
         self.doublings = if is_repeat { MAX_COOLDOWN_DOUBLINGS.min(self.doublings + 1) } else { 0 };
         let cooldown = base_cooldown.saturating_mul(1 << self.doublings);
-        self.extend(now + cooldown);
+        // A target can keep losing its election, e.g. if it needs the vote of a slow disk. Each loss is an outage, so this
+        // backoff has no limit.
+        self.extend(now + cooldown.max(base_cooldown.saturating_mul(2_u32.saturating_pow(self.attempts))));
+        self.attempts = self.attempts.saturating_add(1);
         self.repeat_until = now + cooldown.saturating_mul(REPEAT_WINDOW_COOLDOWNS);
     }
 }
