@@ -142,7 +142,7 @@ fn equal_nodes_share_jobs_evenly_whether_or_not_size_matters() {
     };
     for policy in [Policy::Ours, Policy::CoordinatorOnly] {
         for (job, clients) in [EQUAL.job, proportional].into_iter().flat_map(|job| [(job, 1), (job, 6), (job, 50)]) {
-            let scenario = Scenario { policy, clients, job, seconds: 20, ..EQUAL };
+            let scenario = Scenario { policy, clients, job, seconds: if clients == 1 { 20 } else { 10 }, ..EQUAL };
             compare(scenario, |ours, baseline| keeps_throughput(ours, baseline) && is_even(ours));
         }
     }

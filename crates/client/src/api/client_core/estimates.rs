@@ -93,8 +93,8 @@ impl NodeTable {
     }
 
     /// Returns a node that should get a copy of a job. A node that seems slow gets no jobs, and so cannot show otherwise.
-    /// Unlike the job itself, a copy keeps nobody waiting.
-    pub fn due_trial(&self, now: MonotonicTime, job: JobSize) -> Option<NodeIndex> {
+    /// Unlike the job itself, a copy keeps nobody waiting if the link `has_room`. Otherwise it waits for the expiry.
+    pub fn due_trial(&self, now: MonotonicTime, job: JobSize, has_room: bool) -> Option<NodeIndex> {
         // If one link has slowed down, the others may have changed too.
         let slowed_at = self.all.iter().map(|node| node.link.slowed_at).max()?;
         // On a busy computer, every node is short of CPU time.
@@ -116,7 +116,7 @@ impl NodeTable {
             // Routine trials take half of the budget, and half of the node's time.
             let is_routine = self.jobs_since_trial >= 2 * CALLS_PER_ATTEMPT && unused >= seconds(2.0 * own.alone);
             own.is_slower_than(best)
-                && (is_routine || is_outdated || unused >= seconds(model.expiry().max(10.0 * best)))
+                && ((has_room && (is_routine || is_outdated)) || unused >= seconds(model.expiry().max(10.0 * best)))
         };
         self.active().filter(is_due).min_by_key(|(_, node)| node.last_job_at).map(|(index, _)| index)
     }

@@ -228,7 +228,10 @@ impl ClientCore {
 
     fn finish(&mut self, now: MonotonicTime, call: &mut Call, result: Result<OpenAttempt, Failure>) {
         let may_try = result.is_ok() && self.budget.allows_trial();
-        let trial = call.balanced_job().filter(|_| may_try).and_then(|(_, size)| self.nodes.due_trial(now, size));
+        let trial = call
+            .balanced_job()
+            .filter(|_| may_try)
+            .and_then(|(_, size)| self.nodes.due_trial(now, size, self.transfers.has_room()));
         if let Some(node) = trial {
             self.budget.spend();
             (self.nodes.jobs_since_trial, self.nodes[node].last_job_at) = (0, now);

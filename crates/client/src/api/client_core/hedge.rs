@@ -111,6 +111,10 @@ impl ClientCore {
         if may_be_moving || (health == Health::Live && !self.has_fresh_report(now, node)) {
             queued = 0.0;
         }
+        if health == Health::Late && self.nodes[node].lateness(now) < RECENT {
+            // The estimate grows quickly, and soon justifies a hedge.
+            call.has_reached(now, now + TICK_INTERVAL);
+        }
         call.open[position].place = (place, advanced_at);
         call.open[position].is_overdue = overdue > 2 * JITTER;
         queued.max(overdue.as_secs_f64())

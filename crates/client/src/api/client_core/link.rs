@@ -18,6 +18,9 @@ pub(super) const MEMORY: Duration = Duration::from_secs(5);
 /// Measurements of at most this age describe the present. Nodes average their speed over the same time.
 pub(super) const RECENT: Duration = Duration::from_secs(1);
 
+/// A shorter delay is common on an idle Wi-Fi network. A retransmission takes at least four times as long.
+const MIN_QUEUE_DELAY: Duration = Duration::from_millis(25);
+
 /// Progress is visible in whole TLS records. The time of a smaller transfer says little about the bandwidth.
 pub const RECORD_BYTES: u64 = 16 << 10;
 
@@ -56,6 +59,7 @@ pub(super) struct Link {
     pub last_round_trip: Duration,
     /// The shorter of the last two, because a request that waited out a pause says nothing about the link.
     pub current_round_trip: Duration,
+    lost_at: Option<MonotonicTime>,
     /// Seconds in one direction, and bytes.
     transfers: Samples<(f64, f64)>,
     micros_per_mb: u32,
@@ -76,14 +80,23 @@ impl Link {
     pub fn record_round_trip(&mut self, now: MonotonicTime, time: Duration) {
         let is_known = self.round_trips.0.back().is_some_and(|(last, _)| now.since(*last) <= MAX_AGE);
         self.base_round_trip = if is_known { self.base_round_trip.min(time) } else { time };
+        // One slow response between two prompt ones has waited for a retransmission, and not in a queue.
+        let is_prompt = |time: Duration| time < self.base_round_trip + MIN_QUEUE_DELAY;
+        if is_prompt(self.current_round_trip) && is_prompt(time) && self.last_round_trip >= time + 4 * MIN_QUEUE_DELAY {
+            self.lost_at = Some(now);
+        }
         self.current_round_trip = std::mem::replace(&mut self.last_round_trip, time).min(time);
         (self.shortest_round_trip, self.longest_round_trip) =
             self.round_trips.push(now, time).fold((time, time), |(min, max), time| (min.min(time), max.max(time)));
     }
 
-    /// What a queue has added to all recent round trips.
-    pub fn queue_delay(&self) -> Duration {
-        self.shortest_round_trip.min(self.current_round_trip).saturating_sub(self.base_round_trip)
+    pub fn has_loss(&self, now: MonotonicTime) -> bool {
+        self.lost_at.is_some_and(|time| now.since(time) < 2 * MEMORY)
+    }
+
+    /// Whether a queue has delayed all recent round trips.
+    pub fn has_queue(&self) -> bool {
+        self.shortest_round_trip.min(self.current_round_trip) >= self.base_round_trip + MIN_QUEUE_DELAY
     }
 
     /// Records a job that spent `at_node` in the node's queue and on its worker. Concurrent jobs share the link, so each

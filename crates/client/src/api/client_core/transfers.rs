@@ -367,7 +367,8 @@ impl Transfers {
     pub fn tick(&mut self, now: MonotonicTime, nodes: &mut NodeTable) -> Vec<NodeIndex> {
         let live = nodes.listed().filter(|(_, node)| !node.contact.is_silent());
         self.window.nodes = live.clone().count();
-        self.window.has_queue = live.clone().all(|(_, node)| node.link.queue_delay() >= TICK_INTERVAL);
+        self.window.has_queue = live.clone().all(|(_, node)| node.link.has_queue());
+        self.window.has_loss = live.clone().any(|(_, node)| node.link.has_loss(now));
         self.window.round_trip = live.map(|(_, node)| node.link.current_round_trip).max().unwrap_or_default();
         self.is_full = false;
         let probed_nodes = (self.window.up.transfers as usize).clamp(1, nodes.all.len().max(1)) as f64;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use image_cloud_base::time::MonotonicTime;
 
-use self::direction::Direction;
 pub(super) use self::direction::Mark;
+use self::direction::{Direction, MIN_GAIN};
 use self::forecast::{Forecast, Remainder, SAFETY_FACTOR};
 use super::health::JITTER;
 use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
@@ -78,6 +78,8 @@ pub(super) struct Window {
     pub round_trip: Duration,
     /// Whether packets queue on the way to every node, so that more connections would only take from other clients.
     pub has_queue: bool,
+    /// Whether packets have recently been lost on a link without a queue.
+    pub has_loss: bool,
     /// The number of live nodes, each of which may have a link of its own.
     pub nodes: usize,
     request_deadline: Duration,
@@ -165,7 +167,8 @@ impl Window {
             }
         }
         let (_, key, job) = best?;
-        let fits_downlink = self.download_wait(&forecast, &job) <= self.horizon();
+        // The uploads of one horizon must still fit while those of the previous one are downloaded.
+        let fits_downlink = self.download_wait(&forecast, &job) <= 2.0 * self.horizon();
         // The measurements may be outdated on an idle link.
         if has_been_idle || (fits_downlink && !is_saturated) {
             return Some(key);
@@ -222,11 +225,13 @@ impl Window {
     }
 
     fn width(&self, direction: &Direction) -> f64 {
-        direction.width().min(if self.has_queue {
-            direction.parallelism().round().max(self.nodes.max(2) as f64)
-        } else {
-            f64::MAX
-        })
+        match (self.has_queue, self.has_loss && self.up.peak_parallelism >= MIN_GAIN) {
+            // A connection is twice as fast until its first losses, so the parallelism seems half as high as it is.
+            (false, true) => 4.0 * self.up.peak_parallelism.max(direction.peak_parallelism),
+            (true, true) => 2.0 * direction.peak_parallelism.max(1.0),
+            (true, false) => direction.width().min(direction.parallelism().round().max(self.nodes.max(2) as f64)),
+            (false, false) => direction.width(),
+        }
     }
 
     fn mean(&self, sum: f64) -> f64 {

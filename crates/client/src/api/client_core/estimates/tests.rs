@@ -54,7 +54,7 @@ fn client_stays_with_its_node_only_while_other_clients_are_active() {
         nodes.record_report(NOW, 1, idle);
         (nodes[0].last_job_at, nodes.freed, nodes.jobs_since_trial) = (NOW, Some(0), 1000);
         assert_eq!(choice(&nodes, JOB), expected);
-        assert_eq!(nodes.due_trial(NOW, JOB), None, "a copy would only delay the other client");
+        assert_eq!(nodes.due_trial(NOW, JOB, true), None, "a copy would only delay the other client");
     }
 }
 
@@ -65,7 +65,7 @@ fn load_that_all_nodes_share_does_not_prevent_trials() {
             let loaded = |job_ms, load| NodeReport { extra_load: NodeLoad::from_hundredths(load), ..report(job_ms) };
             let mut nodes = table([loaded(10, shared), loaded(300, shared + own)]);
             nodes.jobs_since_trial = 1000;
-            assert_eq!(nodes.due_trial(NOW, JOB), expected, "load {shared} + {own}");
+            assert_eq!(nodes.due_trial(NOW, JOB, true), expected, "load {shared} + {own}");
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::api::client_core::health::TICK_INTERVAL;
 use crate::api::client_core::link::{MEMORY, RECENT};
 
 /// Twice the connections must raise the rate by this factor, so a window that stays still reaches 0.8 of the best.
-const MIN_GAIN: f64 = 1.25;
+pub const MIN_GAIN: f64 = 1.25;
 
 /// Rates are measured per binary logarithm of the number of transfers, up to the default limit of 256 jobs.
 const LEVELS: usize = 9;
@@ -69,6 +69,8 @@ pub struct Direction {
     by_level: [RateMeter; LEVELS],
     parallelism: f64,
     width: f64,
+    /// The highest of all current measurements.
+    pub peak_parallelism: f64,
     /// The time since the measurements last faded.
     elapsed: f64,
 }
@@ -96,10 +98,12 @@ impl Direction {
         let weight = (-std::mem::take(&mut self.elapsed) / (4.0 * MEMORY.as_secs_f64())).exp();
         self.by_level.iter_mut().chain([&mut self.total]).for_each(|meter| meter.fade(weight));
         let fewest = self.by_level.iter().find(|meter| meter.connection_rate > 0.0).map_or(1.0, RateMeter::transfers);
-        let (level, mut best, mut parallelism, mut limit) = (level(self.transfers as f64), 1.0_f64, 0.0_f64, None);
-        for (index, meter) in self.by_level.iter().enumerate() {
-            best = best.max(meter.connection_rate);
-            let Some(measured) = meter.is_current().then(|| meter.bytes / meter.seconds / best) else { continue };
+        let (level, mut parallelism, mut limit) = (level(self.transfers as f64), 0.0_f64, None);
+        self.peak_parallelism = 1.0;
+        for (index, meter) in self.by_level.iter().enumerate().filter(|(_, meter)| meter.is_current()) {
+            let fewer = self.by_level[..=index].iter().map(|fewer| fewer.connection_rate);
+            let measured = meter.bytes / meter.seconds / fewer.fold(1.0, f64::max);
+            self.peak_parallelism = self.peak_parallelism.max(measured);
             if index <= level + 1 {
                 parallelism = if index <= level { measured } else { parallelism.max(measured) };
             }
