@@ -156,9 +156,10 @@ impl Window {
             }
             let job = unstarted(demand);
             let (time, left) = (forecast.alone(&job)[1], job.limits[1]);
-            // Otherwise, overload would start each job at the last moment, and every error of the prediction would waste it.
-            let is_comfortable =
-                !is_saturated || left >= 2.0 * (time + self.mean(self.jobs.queue) + 2.0 * self.horizon());
+            // Sharing the link may double the time. Without a margin, overload would start each job at the last moment,
+            // and every error of the prediction would waste it.
+            let is_comfortable = !is_saturated
+                || left >= 2.0 * SAFETY_FACTOR * (time + self.mean(self.jobs.queue) + 2.0 * self.horizon());
             if is_comfortable || best.as_ref().is_none_or(|(slack, ..)| left - time > *slack) {
                 best = Some((left - time, key, job));
             }
@@ -225,7 +226,9 @@ impl Window {
     }
 
     fn width(&self, direction: &Direction) -> f64 {
-        match (self.has_queue, self.has_loss && self.up.peak_parallelism >= MIN_GAIN) {
+        // Despite loss, TCP sends a packet of 1,500 bytes per round trip. If connections get less, the link is full.
+        let has_spare_capacity = self.up.connection_rate() * self.round_trip.as_secs_f64() >= 1500.0;
+        match (self.has_queue, self.has_loss && has_spare_capacity && self.up.peak_parallelism >= MIN_GAIN) {
             // A connection is twice as fast until its first losses, so the parallelism seems half as high as it is.
             (false, true) => 4.0 * self.up.peak_parallelism.max(direction.peak_parallelism),
             (true, true) => 2.0 * direction.peak_parallelism.max(1.0),

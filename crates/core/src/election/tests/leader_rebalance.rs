@@ -365,3 +365,18 @@ fn heartbeats_from_non_voter_incarnation_are_ignored() {
     election.step(ms(2), ElectionInput::Heartbeat(old_heartbeat));
     assert!(!election.peer_reports.contains_key(&node(2)), "the old incarnation is now ignored");
 }
+
+/// E4: each failed transfer is an outage, so their interval grows beyond the 16 minutes of successful ones.
+#[test]
+fn e4_failing_transfers_become_ever_rarer() {
+    let (mut election, mut times) = (coordinator(), vec![0]);
+    for term in 3..=9 {
+        let start = times[times.len() - 1] + 100;
+        let (time, _) = run_until_effects(&mut election, start, 10_000 * SECOND, [300, 50]).unwrap();
+        let matched = [(member(2), log(term, 11)), (member(3), log(term, 11))].into();
+        let reelected = RaftView { matched, last_log: log(term, 11), commit: 11, ..view(term, Some(1)) };
+        election.step(ms(time + 10), ElectionInput::Raft(reelected));
+        times.push(time);
+    }
+    assert_eq!(times[7] - times[6], 32 * 60 * SECOND, "{times:?}");
+}

@@ -127,6 +127,10 @@ impl Direction {
         self.width.max(1.0)
     }
 
+    pub fn connection_rate(&self) -> f64 {
+        self.total.connection_rate
+    }
+
     /// The bytes that the rate is based on.
     pub fn recent_bytes(&self) -> f64 {
         self.total.bytes
