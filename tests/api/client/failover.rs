@@ -226,3 +226,18 @@ async fn check_before_a_job_outlasts_the_query_timeout() {
     };
     tokio::join!(cluster.wait_for_any_node(), recover).0.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn placements_from_a_follower_and_a_stale_coordinator_are_ignored() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    set_coordinator(&nodes, 1, 1);
+    let late = FakeAnnounceBehavior::RespondAfter(Duration::from_millis(100));
+    nodes[0].configure(|script| script.announce_behavior = late);
+    nodes[1].configure(|script| (script.coordinator, script.placement) = (Some((5, 3)), Some(2)));
+    // On a busy machine, the stale coordinator can respond before the later term is known.
+    wait_for("the client chooses", async || {
+        let output = connect(&nodes).run(job(1)).await.unwrap();
+        (output.attempts[0].placed_by == JobPlacementSource::Client).then_some(())
+    })
+    .await;
+}
