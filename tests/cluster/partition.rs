@@ -115,9 +115,7 @@ async fn failover_succeeds_with_ten_percent_message_loss() {
     cluster.kill(old_coordinator);
     wait_for_new_coordinator(&cluster, first, others).await;
     cluster.spawn(old_coordinator);
-    let (code, _, stderr) = cluster.run_client("heal").await;
-    // The restarted node may not be reachable yet, but it has no faults to clear.
-    assert!(code == 0 || code == 4, "{stderr}");
+    wait_for("the restarted node responds", async || (cluster.run_client("heal").await.0 == 0).then_some(())).await;
     heal_and_verify(&cluster).await;
 }
 
