@@ -81,7 +81,9 @@ impl Run {
         }
         self.wait(LOAD_DELAY).await?;
         let is_steady = self.check_healed_cluster().is_ok()
-            && self.world.voter_sets().iter().all(|voters| voters.len() == nodes.len());
+            && self.world.voter_sets().iter().all(|voters| {
+                voters.len() == nodes.len() && nodes.iter().all(|node| voters.contains(&self.world.member(*node)))
+            });
         let Some((leader, _)) = self.world.leader().filter(|_| is_steady) else { return Ok(()) };
         let placed = self.nodes.cluster.place_job(leader)?;
         if placed != nodes.last().copied() {
