@@ -125,7 +125,7 @@ impl Election {
     }
 
     /// Whether this node and the peers that satisfy `condition` are a majority.
-    fn is_quorum(&self, condition: impl Fn(&PeerElectionStatus) -> bool) -> bool {
+    pub(super) fn is_quorum(&self, condition: impl Fn(&PeerElectionStatus) -> bool) -> bool {
         let nodes = self.nodes();
         let counts = |node: &&NodeId| **node == self.local_id() || self.peer_reports.get(node).is_some_and(&condition);
         nodes.iter().filter(counts).count() >= majority(nodes.len())

@@ -163,6 +163,24 @@ impl Election {
             && self.has_caught_up(report.member)
             && self.reaches_majority_now(now, report.member.node)
             && !is_equally_slow
+            && (cause != ElectionCause::HandOver || !self.has_avoidable_disk_wait() || self.has_fast_quorum(report))
+    }
+
+    /// Whether each quorum that this node reaches is waiting for a disk, but a peer reaches one that is not.
+    fn has_avoidable_disk_wait(&self) -> bool {
+        let is_linked = |peer: &PeerElectionStatus| !self.suspects(peer.member.node) && peer.receives_heartbeats();
+        self.is_quorum(is_linked)
+            && !self.is_quorum(|peer| is_linked(peer) && peer.disk.pending < self.settings.disk_stall)
+            && self
+                .trusted_peers()
+                .any(|report| is_linked(report) && self.is_healthy_voter(report) && self.has_fast_quorum(report))
+    }
+
+    fn has_fast_quorum(&self, report: &PeerElectionStatus) -> bool {
+        let is_slow = |peer: &PeerElectionStatus| MIN_DISK_SPEEDUP * peer.disk.pending >= self.settings.disk_stall;
+        self.reaches_other_majority(report, |node| {
+            self.suspects(node) || !self.peer_reports.get(&node).is_some_and(is_slow)
+        })
     }
 
     /// Whether the peer could take over, ignoring replication lag.
@@ -218,7 +236,8 @@ impl Election {
     /// network link drops large packets but delivers heartbeats.
     pub(super) fn is_replication_stalled(&self) -> bool {
         let timeout = REPLICATION_STALL_FACTOR * self.settings.disk_stall + self.slow_disk_delay();
-        self.leadership.as_ref().is_some_and(|leadership| leadership.unacked_time >= timeout)
+        let Some(waited) = self.leadership.as_ref().map(|leadership| leadership.unacked_time) else { return false };
+        waited >= timeout || (waited >= self.settings.disk_stall && self.has_avoidable_disk_wait())
     }
 
     /// Steps down by transferring leadership to the best ready node, if there is one.

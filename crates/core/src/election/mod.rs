@@ -56,7 +56,7 @@
 //!   has caught up, as the last step of the same election.
 //! - **E2, Raft confirmation.** A node announces `Coordinator` only if it is the Raft leader in that term and that term
 //!   is the latest. Messages older than the latest known term are ignored. A nominee that Raft rejected retries after a
-//!   jittered backoff.
+//!   jittered backoff. A node expects appends from its coordinator, even if its own Raft has not seen that term.
 //! - **E3, campaign types.** *Agreed death* means that a majority of voters, including the nominee, reported *this*
 //!   (term, coordinator) as gone in this round. Each verdict comes from the voter's own probe, or from the coordinator
 //!   itself, which reports the loss after a restart. The nominee then campaigns on the transfer path, where voters
@@ -98,7 +98,8 @@
 //! - *A coordinator must step down* if it is shutting down, if it is being removed from the membership, if its disk has
 //!   completed no fsync for `disk_stall_ms`, or if no entry has been acknowledged by a quorum for four times as long.
 //!   In the last case, the new coordinator does not wait for in-flight entries, because a network link may deliver
-//!   heartbeats but drop larger messages. That timeout grows by three fsyncs if the quorum's disks are slow (E9).
+//!   heartbeats but drop larger messages. That timeout grows by three fsyncs if the quorum's disks are slow (E9). It is only
+//!   `disk_stall_ms` if each quorum that the coordinator reaches is waiting for a disk, and the target reaches another.
 //! - *The transfer target* is always a voter that reaches a majority, has all committed entries and whose disk is not
 //!   currently slow. A better node must not have been slow to sync its latest entry either. The target
 //!   must be Active, except that a coordinator that must step down falls back to a Recovering node if no

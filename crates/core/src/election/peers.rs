@@ -193,10 +193,20 @@ impl Election {
 
     /// Whether a peer is known to reach a majority even without this node.
     pub(super) fn has_possible_successor(&self) -> bool {
-        let others = |links: &PeerLinks| links.reaches.iter().filter(|member| **member != self.settings.me).count();
-        let links =
-            self.trusted_peers().filter(|report| !report.disk.is_stalled()).filter_map(|report| report.links.as_ref());
-        links.map(others).any(|others| others + 1 >= majority(self.nodes().len()))
+        self.trusted_peers().any(|report| !report.disk.is_stalled() && self.reaches_other_majority(report, |_| true))
+    }
+
+    /// Whether the peer is known to reach a majority of nodes that satisfy `condition`, without this node.
+    pub(super) fn reaches_other_majority(
+        &self,
+        report: &PeerElectionStatus,
+        condition: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let counts = |member: &&MemberId| **member != self.settings.me && condition(member.node);
+        report
+            .links
+            .as_ref()
+            .is_some_and(|links| links.reaches.iter().filter(counts).count() + 1 >= majority(self.nodes().len()))
     }
 
     /// Whether the latest entry that the peer has synced took so long that, as coordinator, it would step down again.

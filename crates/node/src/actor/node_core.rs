@@ -18,7 +18,7 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::load::{CandidateLoadParts, LoadParts, LoadReport};
 use image_cloud_base::protocol::state_sync::StateSyncResponse;
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{self, Election, RaftView};
 use image_cloud_core::failure_detector::{self, FailureDetector};
@@ -49,7 +49,7 @@ pub struct NodeCore {
     /// The peers that the state machines know, and the incarnation that each ID stands for. Empty before bootstrap.
     watched: BTreeMap<NodeId, Option<MemberId>>,
     /// The latest confirmed coordinator, even if it is suspected.
-    last_coordinator: Option<NodeId>,
+    last_coordinator: Option<ElectedCoordinator>,
     schedule: tick_schedule::TickSchedule,
     /// The state that the last tick reported to the election.
     ticked_state: NodeState,
@@ -230,14 +230,23 @@ impl NodeCore {
     /// Handles a change of the Raft state.
     pub fn on_raft_change(&mut self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> {
         self.raft = view.clone();
-        let leader = view.leader.filter(|leader| *leader != self.peers.me());
         let applied =
             node_lifecycle::NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
         // The election comes first, or the end of a suspicion would restore the previous term's coordinator.
         let mut effects = self.step(now, election::ElectionInput::Raft(view));
-        self.dispatch(now, failure_detector::FailureDetectorInput::Follows { leader }, &mut effects);
+        self.dispatch(now, self.expected_appends(), &mut effects);
         self.dispatch(now, applied, &mut effects);
         effects
+    }
+
+    /// Names the node that must send appends. A coordinator that only peers have reported may no longer lead, although
+    /// its heartbeats arrive.
+    fn expected_appends(&self) -> NodeCoreInput {
+        let reported = self
+            .last_coordinator
+            .filter(|known| known.term >= self.raft.term && self.raft.voters.contains(&self.member));
+        let leader = reported.map(|known| known.node).or(self.raft.leader).filter(|leader| *leader != self.peers.me());
+        failure_detector::FailureDetectorInput::Follows { leader }.into()
     }
 
     /// Handles a peer's heartbeat. Must not be called during a simulated failure.
@@ -317,8 +326,9 @@ impl NodeCore {
     /// detected.
     fn watch_peers(&mut self, now: MonotonicTime) {
         let (me, membership) = (self.peers.me(), self.peers.membership());
+        let coordinator = self.last_coordinator.map(|known| known.node);
         if !membership.is_empty() {
-            let peers = membership.nodes().into_iter().chain(self.last_coordinator).filter(|node| *node != me);
+            let peers = membership.nodes().into_iter().chain(coordinator).filter(|node| *node != me);
             let watched: BTreeMap<_, _> = peers.map(|node| (node, membership.resolve_member(node))).collect();
             let previous = std::mem::replace(&mut self.watched, watched.clone());
             let (mut remaining, all): (BTreeSet<_>, BTreeSet<_>) =
@@ -334,7 +344,7 @@ impl NodeCore {
                 self.liveness.step(now, failure_detector::FailureDetectorInput::Peers(peers));
             }
         }
-        if let Some(coordinator) = self.last_coordinator {
+        if let Some(coordinator) = coordinator {
             self.liveness.expect_heartbeats(now, coordinator);
         }
     }
@@ -383,8 +393,9 @@ impl NodeCore {
                 enqueue(failure_detector::FailureDetectorInput::Asked { round: *round, node: *node }.into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorConfirmed(coordinator)) => {
-                self.last_coordinator = Some(coordinator.node);
+                self.last_coordinator = Some(*coordinator);
                 self.watch_peers(now);
+                enqueue(self.expected_appends());
                 enqueue(node_lifecycle::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
             }
             NodeCoreEffect::Election(election::ElectionEffect::CoordinatorLost) => {
