@@ -4,6 +4,7 @@ use aws_lc_rs::aead::Aad;
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use serde::Serialize;
 
+use crate::buffer_pool::BufferPool;
 use crate::carrier::LAYOUT_CHUNK;
 use crate::carrier::read::{SealedImageReader, has_valid_checksums};
 use crate::cluster_keys::{ClusterKey, KeyRing};
@@ -53,7 +54,7 @@ pub struct SealedImageInfo {
 /// [`ImageError::Tampered`], [`ImageError::Damaged`], [`ImageError::Truncated`], [`ImageError::TooLarge`],
 /// [`ImageError::TooManyPixels`].
 pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &ImageSizeLimits) -> Result<UnsealedImage, ImageError> {
-    unseal_inner(png, limits, |header| header.open(cluster_key))
+    unseal_with(png, limits, &mut BufferPool::new(0), |header| header.open(cluster_key))
 }
 
 /// Unseals an image with the key from `keys` that its header identifies.
@@ -61,17 +62,22 @@ pub fn unseal(png: &[u8], cluster_key: &ClusterKey, limits: &ImageSizeLimits) ->
 /// # Errors
 /// Same as [`unseal`], plus [`ImageError::RetiredKey`].
 pub fn unseal_with_key_ring(png: &[u8], keys: &KeyRing, limits: &ImageSizeLimits) -> Result<UnsealedImage, ImageError> {
-    unseal_inner(png, limits, |header| keys.open(header))
+    unseal_with(png, limits, &mut BufferPool::new(0), |header| keys.open(header))
 }
 
-fn unseal_inner(
+/// Unseals an image into a buffer from `scratch`.
+///
+/// # Errors
+/// Same as [`unseal`].
+pub fn unseal_with(
     png: &[u8],
     limits: &ImageSizeLimits,
+    scratch: &mut BufferPool,
     open_wrap: impl Fn(&SealedImageHeader) -> Result<ImageKeyWrap, ImageError>,
 ) -> Result<UnsealedImage, ImageError> {
     let sealed = ParsedSealedImage::parse(png, limits)?;
     let wrap = sealed.classify_auth_failure(open_wrap(&sealed.header))?;
-    let original = sealed.decrypt_payload(&wrap.data_key, limits)?;
+    let original = sealed.decrypt_payload(&wrap.data_key, limits, scratch)?;
     Ok(UnsealedImage { original, name: sanitize_name(&wrap.name), media_type: wrap.media_type, terms: wrap.terms })
 }
 
@@ -80,7 +86,7 @@ fn unseal_inner(
 /// # Errors
 /// Same as [`unseal`], except for wrap errors.
 pub fn unseal_with_data_key(png: &[u8], data_key: &DataKey, limits: &ImageSizeLimits) -> Result<Vec<u8>, ImageError> {
-    ParsedSealedImage::parse(png, limits)?.decrypt_payload(data_key, limits)
+    ParsedSealedImage::parse(png, limits)?.decrypt_payload(data_key, limits, &mut BufferPool::new(0))
 }
 
 /// Reads the header of a sealed file. A recipient sends it to a node to request the data key.
@@ -161,20 +167,17 @@ impl<'a> ParsedSealedImage<'a> {
     /// Reads the header from a container. Returns `None` if the header's segments are not in the native format.
     fn read(
         png: &'a [u8],
-        container: SealedImageReader<'a>,
+        mut container: SealedImageReader<'a>,
         limits: &ImageSizeLimits,
     ) -> Option<Result<Self, ImageError>> {
-        let mut prefix = container.read_prefix(PUBLIC_HEADER_BYTES)?;
+        let mut prefix = Vec::new();
+        container.read_prefix(&mut prefix, PUBLIC_HEADER_BYTES)?;
         let public = match PublicSealHeader::read(&prefix, limits) {
             Ok(public) => public,
             Err(error) => return Some(Err(error)),
         };
-        let header_len = public.header_bytes as usize;
-        if prefix.len() < header_len {
-            let Some(extended) = container.read_prefix(header_len) else {
-                return Some(Err(ImageError::Tampered { part: "header" }));
-            };
-            prefix = extended;
+        if container.read_prefix(&mut prefix, public.header_bytes as usize).is_none() {
+            return Some(Err(ImageError::Tampered { part: "header" }));
         }
         Some(SealedImageHeader::read(&prefix, limits).map(|header| ParsedSealedImage {
             png,
@@ -194,18 +197,23 @@ impl<'a> ParsedSealedImage<'a> {
         }
     }
 
-    fn decrypt_payload(self, data_key: &DataKey, limits: &ImageSizeLimits) -> Result<Vec<u8>, ImageError> {
+    fn decrypt_payload(
+        self,
+        data_key: &DataKey,
+        limits: &ImageSizeLimits,
+        scratch: &mut BufferPool,
+    ) -> Result<Vec<u8>, ImageError> {
         let ParsedSealedImage { png, container, header, prefix } = self;
         let was_decoded = container.form.is_none();
         let length = header.public.payload_bytes as usize + TAG_BYTES;
         let offset = header.as_bytes().len();
-        let Some(mut payload) = container.read_payload(&prefix, offset, length) else {
+        let Some(mut payload) = container.read_payload(&prefix, offset, length, scratch) else {
             // A segment is not in the native format. Fall back to the general decoder, which either reads it or reports
             // the error.
             return if was_decoded {
                 Err(ImageError::Tampered { part: "length" })
             } else {
-                ParsedSealedImage::parse_reencoded(png, limits)?.decrypt_payload(data_key, limits)
+                ParsedSealedImage::parse_reencoded(png, limits)?.decrypt_payload(data_key, limits, scratch)
             };
         };
         let (key, nonce) = header.derive_payload_key(data_key);

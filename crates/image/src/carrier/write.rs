@@ -4,13 +4,15 @@ use image_cloud_base::protocol::job::SealedImageEncoding;
 use simd_adler32::Adler32;
 
 use crate::buffer_pool::BufferPool;
-use crate::carrier::huffman::{BLOCK_HEADER, BLOCK_HEADER_BITS, END_OF_BLOCK_CODE, FILTER_BYTE_CODE, tables};
+use crate::carrier::huffman::{
+    BLOCK_HEADER, BLOCK_HEADER_BITS, BitWriter, END_OF_BLOCK_CODE, FILTER_BYTE_CODE, STORED_BLOCK_BITS, encode_row,
+};
 use crate::carrier::{EMPTY_STORED_BLOCK, LAYOUT_CHUNK, SealedImageLayout};
 use crate::cover::CompressedBanner;
 use crate::lsb::write_nibbles;
 use crate::png::writer::PngWriter;
 
-/// Returns an upper bound on the output file size.
+/// Returns an upper bound on the size of a file that holds random data, such as ciphertext.
 pub(crate) fn max_file_bytes(
     layout: &SealedImageLayout,
     banner: &CompressedBanner,
@@ -19,8 +21,8 @@ pub(crate) fn max_file_bytes(
     let segment_count = (layout.data_rows as usize).div_ceil(layout.rows_per_segment());
     let data_bytes = match form {
         SealedImageEncoding::Stored => layout.data_rows as usize * layout.raw_row_bytes(),
-        // A nibble takes at most 5 bits, and a filter byte takes 6.
-        SealedImageEncoding::Compact => layout.data_bytes() * 5 / 4 + layout.data_rows as usize,
+        // The code adds 1/64 on average, and filter bytes at most 1/1024. The writer needs room for one worst-case segment.
+        SealedImageEncoding::Compact => layout.data_bytes() + layout.data_bytes() / 50 + layout.segment_bytes() / 4,
     };
     data_bytes + 128 * segment_count + banner.chunk.len() + 256
 }
@@ -39,19 +41,17 @@ pub(crate) fn write_carrier(
     writer.write_chunk(&LAYOUT_CHUNK, &banner.rows.to_be_bytes());
     writer.put(&banner.chunk);
     let mut checksum = Adler32::from_checksum(banner.checksum);
-    let mut raw = vec![0; layout.rows_per_segment() * layout.raw_row_bytes()];
+    let mut raw = vec![0; layout.raw_row_bytes()];
     for segment in data.chunks(layout.segment_bytes()) {
         let raw_bytes = segment.len() / layout.row_bytes() * layout.raw_row_bytes();
         match form {
             SealedImageEncoding::Stored => {
                 write_stored_block(raw_bytes, &mut writer, &mut checksum, |raw| write_scanlines(segment, layout, raw));
             }
-            SealedImageEncoding::Compact => {
-                let raw = &mut raw[..raw_bytes];
-                write_scanlines(segment, layout, raw);
-                checksum.write(raw);
-                write_compact_segment(segment, layout, &mut writer);
-            }
+            SealedImageEncoding::Compact => write_compact_segment(segment, layout, &mut writer, |row| {
+                write_scanlines(row, layout, &mut raw);
+                checksum.write(&raw);
+            }),
         }
     }
     let chunk = writer.begin_chunk(b"IDAT");
@@ -84,18 +84,28 @@ fn write_scanlines(segment: &[u8], layout: &SealedImageLayout, raw: &mut [u8]) {
     }
 }
 
-fn write_compact_segment(segment: &[u8], layout: &SealedImageLayout, writer: &mut PngWriter) {
-    let tables = tables();
+/// Calls `on_row` while each row is in the cache.
+fn write_compact_segment(
+    segment: &[u8],
+    layout: &SealedImageLayout,
+    writer: &mut PngWriter,
+    mut on_row: impl FnMut(&[u8]),
+) {
     let chunk = writer.begin_chunk(b"IDAT");
     writer.put(&BLOCK_HEADER);
-    writer.put_bits(BLOCK_HEADER_BITS.bits.into(), BLOCK_HEADER_BITS.length.into());
-    for row in segment.chunks_exact(layout.row_bytes()) {
-        writer.put_bits(FILTER_BYTE_CODE.bits.into(), FILTER_BYTE_CODE.length.into());
-        writer.put_codes(row, &tables.encode_table);
-    }
-    // The end-of-block code, followed by the three header bits of an empty stored block.
-    writer.put_bits(END_OF_BLOCK_CODE.bits.into(), u32::from(END_OF_BLOCK_CODE.length) + 3);
-    writer.align();
+    // A nibble takes at most 5 bits, and each other code less than a byte.
+    writer.put_with(segment.len() * 5 / 4 + layout.rows_per_segment() + 16, |output| {
+        let mut bits = BitWriter::default();
+        bits.put_code(output, BLOCK_HEADER_BITS);
+        for row in segment.chunks_exact(layout.row_bytes()) {
+            bits.put_code(output, FILTER_BYTE_CODE);
+            encode_row(row, &mut bits, output);
+            on_row(row);
+        }
+        bits.put_code(output, END_OF_BLOCK_CODE);
+        bits.put_code(output, STORED_BLOCK_BITS);
+        bits.position.div_ceil(8)
+    });
     writer.put(&EMPTY_STORED_BLOCK);
     writer.end_chunk(chunk);
 }

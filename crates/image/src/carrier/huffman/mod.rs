@@ -1,0 +1,122 @@
+//! The fixed Huffman code shared by all data segments.
+//!
+//! Samples range from 0x20 to 0x2f and are equally frequent. Fifteen of them use 4 bits, so that each nibble is its own
+//! code. 0x2f uses 5 bits, and the filter byte (0) and the end-of-block symbol use 6 each:
+//!
+//! ```text
+//! 0x20 … 0x2e   0000 … 1110
+//! 0x2f          11110
+//! filter byte   111110
+//! end of block  111111
+//! ```
+//! A nibble takes 4 1/16 bits on average, so the data expands by a factor of 1.016.
+//!
+//! `table.rs` handles every row on every processor. `avx2.rs` is faster, and leaves the rows that it cannot handle to the table.
+
+#[cfg(target_arch = "x86_64")]
+mod avx2;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use multiversion::multiversion;
+use multiversion::target::match_target;
+
+/// Number of segments that are decoded together. One alone is slow, because each code's position depends on the previous code.
+pub(crate) const LANES: usize = 8;
+
+/// A code in output order.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HuffmanCode {
+    /// The code bits, LSB first.
+    bits: u16,
+    length: u16,
+}
+
+/// The header of a stored block that is not the last one.
+pub(crate) const STORED_BLOCK_BITS: HuffmanCode = HuffmanCode { bits: 0, length: 3 };
+/// The code of the filter byte, LSB first.
+pub(crate) const FILTER_BYTE_CODE: HuffmanCode = HuffmanCode { bits: 0b01_1111, length: 6 };
+/// The code of the end-of-block symbol.
+pub(crate) const END_OF_BLOCK_CODE: HuffmanCode = HuffmanCode { bits: 0b11_1111, length: 6 };
+
+/// The header of every block: the code lengths in DEFLATE encoding (RFC 1951, 3.2.7). Identical in all sealed files.
+pub(crate) const BLOCK_HEADER: [u8; 13] = *b"\x04\x00\x07\x0d\xc0\x30\x68\x52\xf8\x7c\xea\xdf\xdd";
+/// The bits of the block header that follow its last full byte.
+pub(crate) const BLOCK_HEADER_BITS: HuffmanCode = HuffmanCode { bits: 0b0010, length: 4 };
+
+/// An LSB-first bit reader. It stores only its position, so that many readers fit in registers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BitReader {
+    /// Bit offset in the file.
+    pub position: usize,
+}
+
+impl BitReader {
+    /// Returns at least the next 57 bits.
+    #[inline(always)]
+    fn peek(self, file: &[u8]) -> Option<u64> {
+        let next = file.get(self.position / 8..)?.first_chunk::<8>()?;
+        Some(u64::from_le_bytes(*next) >> (self.position % 8))
+    }
+
+    /// Consumes `code`, or returns `None` if other bits follow.
+    pub fn consume(&mut self, file: &[u8], code: HuffmanCode) -> Option<()> {
+        let matches = self.peek(file)? & ((1 << code.length) - 1) == u64::from(code.bits);
+        matches.then(|| self.position += usize::from(code.length))
+    }
+}
+
+/// An LSB-first bit writer. Its output needs eight spare bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BitWriter {
+    /// Bit offset in the output.
+    pub position: usize,
+    /// The bits of the incomplete byte.
+    pending: u64,
+}
+
+impl BitWriter {
+    pub fn put_code(&mut self, output: &mut [u8], code: HuffmanCode) {
+        self.put(output, code.bits.into(), code.length.into());
+    }
+
+    /// Writes `length` ≤ 56 bits.
+    #[inline(always)]
+    fn put(&mut self, output: &mut [u8], bits: u64, length: usize) {
+        let (offset, shift) = (self.position / 8, self.position % 8);
+        let word = self.pending | bits << shift;
+        output[offset..offset + 8].copy_from_slice(&word.to_le_bytes());
+        // Overflow checks would slow down debug builds.
+        self.pending = word >> (shift.wrapping_add(length) & 56);
+        self.position = self.position.wrapping_add(length);
+    }
+}
+
+/// A row to decode, and the position of its first code.
+#[derive(Debug)]
+pub(crate) struct EncodedRow<'a> {
+    pub reader: &'a mut BitReader,
+    pub data: &'a mut [u8],
+}
+
+/// Encodes a row. The length of every row is a multiple of 24 bytes.
+#[multiversion(targets("x86_64+avx2+bmi2"))]
+pub(crate) fn encode_row(row: &[u8], writer: &mut BitWriter, output: &mut [u8]) {
+    let encoded: Option<BitWriter> = match_target! {
+        "x86_64+avx2+bmi2" => avx2::encode_row(row, *writer, output),
+        _ => None,
+    };
+    *writer = encoded.unwrap_or_else(|| table::encode_row(row, *writer, output));
+}
+
+/// Decodes up to [`LANES`] rows of equal length. Returns `None` at the end of the file. Invalid codes yield wrong bytes,
+/// which later fail authentication.
+#[multiversion(targets("x86_64+avx2+bmi2"))]
+pub(crate) fn decode_rows(file: &[u8], rows: &mut [EncodedRow<'_>]) -> Option<()> {
+    let decoded: Option<()> = match_target! {
+        "x86_64+avx2+bmi2" => avx2::decode_rows(file, rows),
+        _ => None,
+    };
+    decoded.or_else(|| table::decode_rows(file, rows))
+}
