@@ -31,7 +31,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "base",
         &[
             "platform",
-            "id time fs logging task thread_scheduling terminal units",
+            "buffers id time fs logging task thread_scheduling terminal units",
             "cli signals timer protocol",
             "completion_time identity config",
         ],

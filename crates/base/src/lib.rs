@@ -33,6 +33,7 @@ macro_rules! forward {
     )*};
 }
 
+pub mod buffers;
 pub mod cli;
 pub mod completion_time;
 pub mod config;

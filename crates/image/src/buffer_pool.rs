@@ -1,59 +1,64 @@
-//! A pool of reusable byte buffers.
-//!
-//! Large allocations come from fresh pages, and filling 36 MB of fresh pages takes ten times as long as filling reused
-//! ones. Callers should therefore return finished buffers with [`BufferPool::recycle`].
+//! The source of an image operation's large buffers.
 
-/// A bounded pool of byte buffers. Each running job needs its own pool.
+use image_cloud_base::buffers::{self, FreeList};
+
+/// A bounded pool of byte buffers. Each running job needs its own pool. Filling a reused buffer is much faster than filling
+/// a new one, so return finished buffers with [`BufferPool::recycle`].
 #[derive(Debug)]
 pub struct BufferPool {
-    buffers: Vec<Vec<u8>>,
+    /// `None` stands for the process's pool.
+    own: Option<FreeList>,
     max_bytes: usize,
 }
 
-impl BufferPool {
-    /// Maximum number of pooled buffers.
-    const MAX_BUFFERS: usize = 4;
+/// Returns a handle to the pool that all threads of the process share.
+pub const fn process_pool() -> BufferPool {
+    BufferPool { own: None, max_bytes: 0 }
+}
 
+impl BufferPool {
     /// Creates a pool that retains at most `max_bytes` bytes while idle.
     pub const fn new(max_bytes: usize) -> Self {
-        BufferPool { buffers: Vec::new(), max_bytes }
+        BufferPool { own: Some(FreeList::new()), max_bytes }
     }
 
     /// Returns the total capacity of the pooled buffers.
     pub fn pooled_bytes(&self) -> usize {
-        self.buffers.iter().map(Vec::capacity).sum()
+        self.own.as_ref().map_or(0, FreeList::bytes)
     }
 
     /// Returns a buffer of exactly `length` bytes **with unspecified contents**, possibly left by an earlier job.
     pub(crate) fn take(&mut self, length: usize) -> Vec<u8> {
-        // Skip greatly oversized buffers. The caller may hold the result for a long time, and a larger job may need
-        // them.
-        let fits = |capacity: usize| capacity >= length && capacity / 4 <= length.max(64 << 10);
-        let best_fit = (0..self.buffers.len())
-            .filter(|&index| fits(self.buffers[index].capacity()))
-            .min_by_key(|&index| self.buffers[index].capacity());
-        match best_fit {
-            Some(index) => {
-                let mut buffer = self.buffers.swap_remove(index);
-                buffer.resize(length, 0);
-                buffer
-            }
-            // The OS zeroes these pages lazily, on first access.
-            None => vec![0; length],
-        }
+        let mut buffer = self.take_any_length(length);
+        buffer.resize(length, 0);
+        buffer
     }
 
-    /// Returns a buffer to the pool, or drops it if the pool is full.
+    /// Returns a buffer for a decoder library, which may skip parts of its output if the file is corrupt.
+    pub(crate) fn take_zeroed(&mut self, length: usize) -> Vec<u8> {
+        let mut buffer = self.take_empty(length);
+        buffer.resize(length, 0);
+        buffer
+    }
+
+    pub(crate) fn take_empty(&mut self, capacity: usize) -> Vec<u8> {
+        let mut buffer = self.take_any_length(capacity);
+        buffer.clear();
+        buffer
+    }
+
+    fn take_any_length(&mut self, capacity: usize) -> Vec<u8> {
+        let Some(own) = &mut self.own else { return buffers::take(capacity) };
+        // Skip greatly oversized buffers. The caller may hold the result for a long time, and a larger job may need them.
+        own.take(capacity, capacity.max(64 << 10).saturating_mul(4)).unwrap_or_else(|| vec![0; capacity])
+    }
+
+    /// Returns a buffer to the pool. A full pool drops its least recently used buffers.
     pub fn recycle(&mut self, buffer: Vec<u8>) {
-        if self.buffers.len() == Self::MAX_BUFFERS {
-            let smallest = (0..self.buffers.len()).min_by_key(|&index| self.buffers[index].capacity());
-            let Some(smallest) = smallest.filter(|&index| self.buffers[index].capacity() < buffer.capacity()) else {
-                return;
-            };
-            self.buffers.swap_remove(smallest);
-        }
-        if self.pooled_bytes() + buffer.capacity() <= self.max_bytes {
-            self.buffers.push(buffer);
+        let Some(own) = &mut self.own else { return buffers::recycle(buffer) };
+        if (1..=self.max_bytes).contains(&buffer.capacity()) {
+            own.put(buffer);
+            own.shrink_to(self.max_bytes);
         }
     }
 }

@@ -134,7 +134,7 @@ fn decode_png(
     if reader.output_buffer_size() != Some(expected_len) {
         return Err(corruption_error(ImageFileFormat::Png, &"inconsistent header"));
     }
-    let mut samples = scratch.take(expected_len);
+    let mut samples = scratch.take_zeroed(expected_len);
     reader.next_frame(&mut samples).map_err(to_error)?;
     let exif = PngChunkIter::new(file).find(|chunk| chunk.kind == *b"eXIf" && chunk.has_valid_crc());
     let orientation = exif.map_or(Orientation::NoTransforms, |chunk| parse_orientation(chunk.data));
@@ -167,7 +167,7 @@ fn decode_jpeg(
     }
     info.icc_profile = compatible_profile(decoder.icc_profile().map(Cow::Owned), color_type);
     let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| parse_orientation(exif));
-    let mut samples = scratch.take(expected_len);
+    let mut samples = scratch.take_zeroed(expected_len);
     decoder.decode_into(&mut samples).map_err(to_error)?;
     Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
@@ -192,7 +192,7 @@ fn decode_webp(
     }
     let orientation = parse_orientation(&decoder.exif_metadata().map_err(to_error)?.unwrap_or_default());
     let profile = decoder.icc_profile().ok().flatten();
-    let mut samples = scratch.take(expected_len as usize);
+    let mut samples = scratch.take_zeroed(expected_len as usize);
     decoder.read_image(&mut samples).map_err(to_error)?;
     let mut info = Info::with_size(probe.width, probe.height);
     info.color_type = color_type;

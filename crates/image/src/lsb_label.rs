@@ -86,8 +86,7 @@ fn encode_png(
     form: SealedImageEncoding,
     scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, EncodingError> {
-    let mut file = scratch.take(decoded.samples.len());
-    file.clear();
+    let mut file = scratch.take_empty(decoded.samples.len());
     let mut encoder = Encoder::with_info(&mut file, decoded.info.clone())?;
     encoder.set_compression(match form {
         SealedImageEncoding::Compact => Compression::Fastest,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use image_cloud_base::protocol::problem_details::ProblemDetails;
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
@@ -79,25 +79,26 @@ pub(crate) async fn read_json<T: DeserializeOwned>(response: Response) -> Result
 
 /// Reads a body of at most `limit` bytes into a buffer preallocated from `Content-Length`.
 pub(crate) async fn read_body(response: Response, limit: u64) -> Result<Bytes, NodeRequestError> {
-    read_body_with_progress(response, limit, |_| {}).await
+    read_body_with(response, limit, Vec::with_capacity, |_| {}).await.map(Bytes::from)
 }
 
-/// Like [`read_body`], but calls `on_chunk` with the size of each chunk.
-pub(crate) async fn read_body_with_progress(
+/// Like [`read_body`], but gets its buffer from `allocate`, and calls `on_chunk` with the size of each chunk.
+pub(crate) async fn read_body_with(
     mut response: Response,
     limit: u64,
+    allocate: fn(usize) -> Vec<u8>,
     on_chunk: impl Fn(usize),
-) -> Result<Bytes, NodeRequestError> {
+) -> Result<Vec<u8>, NodeRequestError> {
     let content_length = response.content_length();
     let check_size = |have| if have > limit { Err(NodeRequestError::AnswerTooLarge { have, limit }) } else { Ok(()) };
     check_size(content_length.unwrap_or_default())?;
-    let mut body = BytesMut::with_capacity(content_length.unwrap_or_default() as usize);
+    let mut body = allocate(content_length.unwrap_or_default() as usize);
     while let Some(chunk) = response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error))? {
         check_size(body.len() as u64 + chunk.len() as u64)?;
         body.extend_from_slice(&chunk);
         on_chunk(chunk.len());
     }
-    Ok(body.freeze())
+    Ok(body)
 }
 
 #[cfg(test)]

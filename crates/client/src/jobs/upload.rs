@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use image_cloud_base::buffers;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -73,7 +74,8 @@ pub(super) async fn upload(
     let report = |progress| driver.step(ClientInput::Progress(attempt.id, progress));
     report(Progress::Response(ResponseHead { bytes, node, report: parse_node_report(headers), queue_and_work }));
     let on_chunk = |bytes| report(Progress::Received(bytes as u64));
-    let image = http::read_body_with_progress(response, settings.answer_limit, on_chunk).await?;
+    let image =
+        buffers::freeze(http::read_body_with(response, settings.answer_limit, buffers::with_capacity, on_chunk).await?);
     Ok(JobUploadResponse { image, node, job_time, repeated, queue_and_work })
 }
 

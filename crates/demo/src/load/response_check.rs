@@ -2,7 +2,9 @@
 //! bytes.
 
 use image_cloud_client::JobSpec;
-use image_cloud_image::{ClusterKey, ImageSizeLimits, check_integrity, read_label, unseal};
+use image_cloud_image::buffer_pool::process_pool;
+use image_cloud_image::unseal::unseal_with;
+use image_cloud_image::{ClusterKey, ImageSizeLimits, check_integrity, read_label};
 
 use crate::load::input_images::InputImage;
 use crate::load::verification_workers::{ResponseChecker, compare_bytes};
@@ -25,12 +27,14 @@ impl ResponseChecker for ImageChecker {
                 let Some(key) = &self.cluster_key else {
                     return check_integrity(output, &self.limits).map_err(|error| format!("damaged image: {error}"));
                 };
-                let unsealed =
-                    unseal(output, key, &self.limits).map_err(|error| format!("cannot decrypt the image: {error}"))?;
+                let unsealed = unseal_with(output, &self.limits, &mut process_pool(), |header| header.open(key))
+                    .map_err(|error| format!("cannot decrypt the image: {error}"))?;
                 if unsealed.name != image.name {
                     return Err(format!("encrypted image contains \"{}\", expected \"{}\"", unsealed.name, image.name));
                 }
-                compare_bytes(&unsealed.original, &image.bytes)
+                let verdict = compare_bytes(&unsealed.original, &image.bytes);
+                process_pool().recycle(unsealed.original);
+                verdict
             }
         }
     }

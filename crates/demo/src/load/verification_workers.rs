@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use image_cloud_base::buffers::max_capacity;
 use image_cloud_base::time::now;
 use image_cloud_client::JobSpec;
 use image_cloud_image::{DataKey, ImageSizeLimits, unseal_with_data_key};
@@ -260,7 +261,7 @@ impl VerificationQueue {
     /// Queues a response for verification and returns the time spent blocked by backpressure.
     pub async fn submit(&self, job: VerificationJob) -> Duration {
         let started_at = now();
-        let size_kib = (job.answer.len() as u64).div_ceil(1024).clamp(1, u64::from(MAX_QUEUE_KIB)) as u32;
+        let size_kib = max_capacity(job.answer.len() as u64).div_ceil(1024).clamp(1, u64::from(MAX_QUEUE_KIB)) as u32;
         let is_full = self.sender.capacity() == 0 || self.memory_budget.available_permits() < size_kib as usize;
         if let Ok(permit) = self.memory_budget.clone().acquire_many_owned(size_kib).await {
             // The send cannot fail: workers exit only after all queue handles, including this one, are dropped.

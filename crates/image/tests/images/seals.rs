@@ -88,18 +88,32 @@ fn banner_overhead_is_under_16_kib() {
     assert!(file.len() < 14 << 10, "{} bytes", file.len());
 }
 
+/// Pooled buffers hold other users' data.
 #[test]
-fn seal_is_deterministic_with_reused_scratch() {
-    let mut scratch = BufferPool::default();
-    let (limits, options) = (ImageSizeLimits::default(), SealOptions::default());
-    let (small, large) = (rgb_png(50, 50, 1), rgb_png(300, 300, 2));
-    let mut seal_once = |original: &[u8]| seal(original, "a", &seal_keys(1), &options, &limits, &mut scratch).unwrap();
-    let first = seal_once(&small);
-    let other = seal_once(&large);
-    let repeated = seal_once(&small);
-    assert!(first == repeated);
-    scratch.recycle(other);
-    assert!(first == seal(&small, "a", &seal_keys(1), &options, &limits, &mut scratch).unwrap());
+fn poisoned_pool_yields_identical_output() {
+    let image = DynamicImage::from(image::RgbImage::from_raw(203, 117, noise(203 * 117 * 3, 6)).unwrap());
+    let mut files =
+        [ImageFormat::Png, ImageFormat::WebP, ImageFormat::Jpeg].map(|format| encode(&image, format)).to_vec();
+    let jpeg = files[2].clone();
+    // A decoder may stop at an early end marker.
+    files.extend((1..8).map(|eighths| [&jpeg[..jpeg.len() * eighths / 8], b"\xff\xd9"].concat()));
+    files.extend((1..8).map(|step| rgb_png(47 * step, 53 * step, 1)));
+    let limits = ImageSizeLimits::default();
+    for ((index, file), form) in files.iter().enumerate().flat_map(|file| FORMS.map(|form| (file, form))) {
+        let [clean, poisoned] = [0, 0xff].map(|poison| {
+            let pool = || {
+                let mut pool = BufferPool::default();
+                [18, 18, 20, 20].into_iter().for_each(|bits| pool.recycle(vec![poison; 1 << bits]));
+                pool
+            };
+            let options = SealOptions { form, ..SealOptions::default() };
+            let sealed = seal(file, "a", &seal_keys(1), &options, &limits, &mut pool()).unwrap();
+            let unsealed = unseal::unseal_with(&sealed, &limits, &mut pool(), |header| header.open(&test_key()));
+            assert!(unsealed.unwrap().original == *file, "file {index}, {form:?}");
+            (sealed, label(file, &sample_label(1), &limits, form, &mut pool()))
+        });
+        assert!(clean == poisoned, "file {index}, {form:?}");
+    }
 }
 
 #[test]

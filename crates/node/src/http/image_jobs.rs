@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use actix_web::http::header::{ACCEPT, CONTENT_LENGTH, TRANSFER_ENCODING};
 use actix_web::{HttpRequest, HttpResponse, web};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::StreamExt;
+use image_cloud_base::buffers;
 use image_cloud_base::id::{NodeId, RequestId, UserId};
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -290,9 +291,9 @@ async fn read_body(
     length: u64,
     claim: Option<&UnverifiedSignature>,
 ) -> Result<Bytes, ApiError> {
-    let mut image = BytesMut::with_capacity(length as usize);
+    let mut image = buffers::with_capacity(length as usize);
     for_each_chunk(node, body, length, claim, |chunk| image.extend_from_slice(chunk)).await?;
-    Ok(image.freeze())
+    Ok(buffers::freeze(image))
 }
 
 /// Computes the CRC-32 of the body without buffering it.

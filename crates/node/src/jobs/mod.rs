@@ -1,6 +1,5 @@
 //! Image jobs on a node: the queue and the worker threads.
 
-mod buffers;
 mod queue;
 pub mod queue_state;
 mod workers;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use actix::{Message, Recipient};
 use bytes::Bytes;
+use image_cloud_base::buffers::max_capacity;
 use image_cloud_base::id::{NodeLoad, RequestId};
 use image_cloud_base::protocol::job::ImageJobKind;
 use image_cloud_base::protocol::load::JobWork;
@@ -43,7 +44,7 @@ impl JobAdmissionRequest {
             ImageTask::Seal { .. } => ImageJobKind::Seal,
             ImageTask::Label { .. } => ImageJobKind::Label,
         };
-        (self.bytes, JobWork::new(operation, self.bytes))
+        (max_capacity(self.bytes), JobWork::new(operation, self.bytes))
     }
 }
 
@@ -223,6 +224,7 @@ impl JobQueue {
 
     /// Accounts for a response's memory until the returned guard is dropped.
     pub fn track_response(&self, bytes: u64) -> ResponseMemoryGuard {
+        let bytes = max_capacity(bytes);
         self.state().admission.begin_sending(bytes);
         ResponseMemoryGuard { queue: self.clone(), bytes }
     }
@@ -314,7 +316,7 @@ impl JobPermit {
 
 impl Drop for JobPermit {
     fn drop(&mut self) {
-        let size = self.cached.as_ref().map(|cached| cached.output.image.len() as u64);
+        let size = self.cached.as_ref().map(|cached| max_capacity(cached.output.image.len() as u64));
         let mut shared = self.queue.shared.lock();
         shared.waiting.remove(&self.ticket);
         shared.update(|state| state.end(time::now(), self.ticket, self.cached.take().zip(size)));

@@ -1,24 +1,20 @@
 //! Image workers. They run on dedicated low-priority threads, so that image jobs never delay heartbeats or Raft.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use actix::{Actor, Addr, Handler, SyncArbiter, SyncContext, System};
+use actix::{Actor, Addr, Handler, SyncArbiter, SyncContext};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
-use bytes::Bytes;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::task::spawn_blocking;
-use image_cloud_base::timer::Ticker;
 use image_cloud_base::units::format::format_size;
-use image_cloud_base::{thread_scheduling, time};
+use image_cloud_base::{buffers, thread_scheduling, time};
 use image_cloud_core::job_admission::CompletedJob;
+use image_cloud_image::buffer_pool::process_pool;
 use image_cloud_image::{
     BufferPool, ClusterId, CoverImage, DataKey, ImageError, ImageNonce, ImageSizeLimits, ImageTask, SealKeys,
     SealOptions,
 };
-use parking_lot::Mutex;
 
-use super::buffers::{IDLE_TIMEOUT, SharedBuffers};
 use super::queue::QueuedImageJob;
 use crate::console;
 use crate::panic_injection::panic_if_requested;
@@ -41,31 +37,16 @@ pub struct WorkerContext {
 /// An actor that processes image jobs on its own thread.
 pub struct ImageWorker {
     worker_context: Arc<WorkerContext>,
-    buffers: Arc<Mutex<SharedBuffers>>,
     supervisor: Supervisor,
 }
 
 /// Starts a pool of `count` workers. Their mailbox is unbounded, so the job queue limits its length.
 pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<ImageWorker> {
     let (worker_context, supervisor) = (Arc::clone(worker_context), Supervisor::current());
-    let buffers = Arc::default();
-    System::current().arbiter().spawn(free_idle_buffers(Arc::downgrade(&buffers)));
     SyncArbiter::start(count as usize, move || ImageWorker {
         worker_context: Arc::clone(&worker_context),
-        buffers: buffers.clone(),
         supervisor: supervisor.clone(),
     })
-}
-
-async fn free_idle_buffers(buffers: Weak<Mutex<SharedBuffers>>) {
-    let mut ticker = Ticker::new(IDLE_TIMEOUT);
-    while let Some(expired) = buffers.upgrade().map(|buffers| buffers.lock().expire(time::now())) {
-        if !expired.is_empty() {
-            // Unmapping hundreds of megabytes would delay the heartbeats on this thread.
-            let _ = spawn_blocking(|| drop(expired)).await;
-        }
-        ticker.tick().await;
-    }
 }
 
 impl Actor for ImageWorker {
@@ -92,12 +73,7 @@ impl ImageWorker {
         job_permit.start();
         let started = time::now();
         // If a decoder panics on a malicious file, only that request fails.
-        let result = isolate(|| {
-            let mut buffers = self.buffers.lock().take();
-            let result = self.process(&task, &image, &mut buffers);
-            self.buffers.lock().put(time::now(), buffers);
-            result
-        });
+        let result = isolate(|| self.process(&task, &image, &mut process_pool()).map(buffers::freeze));
         drop(permit);
         let output = result.unwrap_or_else(|| {
             Err(ProblemDetails::new(ProblemCode::BadImage, "cannot decode the file: it is corrupt or malicious"))
@@ -114,7 +90,7 @@ impl ImageWorker {
                 time::now().since(started).as_secs_f64() * 1000.0
             )
         });
-        Ok(job_permit.finish(Bytes::from(output), task, &image))
+        Ok(job_permit.finish(output, task, &image))
     }
 
     fn process(&self, task: &ImageTask, file: &[u8], buffers: &mut BufferPool) -> Result<Vec<u8>, ProblemDetails> {
