@@ -1,20 +1,47 @@
 //! Crash-safe file operations. Even a synced file can be lost on power failure unless its directory is also synced.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{self, Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::platform::fs::{
     create_private_directories, create_private_file, file_id, path_mode, remove_file, rename, restrict_directory,
     sync_directory, sync_file,
 };
 
+/// The directories whose entries in their parents this process has synced, by canonical path.
+static DURABLE: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+static TEMPORARY: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+fn lock(paths: &Mutex<BTreeSet<PathBuf>>) -> MutexGuard<'_, BTreeSet<PathBuf>> {
+    paths.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Declares that nothing in `directory` is needed after a power failure, so that this module skips its syncs there.
+pub fn mark_temporary(directory: &Path) {
+    lock(&TEMPORARY).insert(directory.to_owned());
+}
+
+fn is_temporary(path: &Path) -> bool {
+    lock(&TEMPORARY).iter().any(|directory| path.starts_with(directory))
+}
+
 /// Durably creates a directory and any missing parents, accessible only to this user.
 pub fn create_directory(path: &Path) -> io::Result<()> {
+    create_directory_with(path, &mut sync_directory)
+}
+
+fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
+    if !path.exists() {
+        // A directory that was removed needs a new entry.
+        lock(&DURABLE).retain(|directory| directory.exists());
+    }
     create_private_directories(path)?;
     // Callers only write to the directory after this function returns, so a non-empty directory has already been
     // synced.
-    if fs::read_dir(path)?.next().is_some() {
+    if is_temporary(path) || fs::read_dir(path)?.next().is_some() {
         return Ok(());
     }
     // Sync the ancestors even if this call created none, since the process that created them may have been killed
@@ -23,15 +50,19 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     // Some virtual drives on Windows have no canonical paths.
     let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
     let device = file_id(&path)?.device;
-    for ancestor in path.ancestors().skip(1) {
+    for (directory, ancestor) in path.ancestors().zip(path.ancestors().skip(1)) {
+        if lock(&DURABLE).contains(directory) {
+            continue;
+        }
         let result = match file_id(ancestor) {
             Ok(id) if id.device != device => break,
-            id => id.and_then(|_| sync_directory(ancestor)),
+            id => id.and_then(|_| sync(ancestor)),
         };
         match result {
             Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => break,
             result => result?,
         }
+        lock(&DURABLE).insert(directory.to_owned());
     }
     Ok(())
 }
@@ -55,7 +86,7 @@ pub fn create_private_directory(path: &Path) -> io::Result<bool> {
 /// Syncs the parent directory of a file that was created, renamed or removed.
 pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    sync_directory(directory.unwrap_or(Path::new(".")))
+    if is_temporary(path) { Ok(()) } else { sync_directory(directory.unwrap_or(Path::new("."))) }
 }
 
 /// The kind of temporary file that [`replace_file`] writes first.
@@ -104,7 +135,7 @@ pub fn replace_file_with(
 ) -> io::Result<()> {
     let temporary = staging.path(path);
     let mut file = staging.create(&temporary)?;
-    let written = write(&mut file).and_then(|()| sync_file(&file));
+    let written = write(&mut file).and_then(|()| if is_temporary(path) { Ok(()) } else { sync_file(&file) });
     // On Windows, readers cannot open the file before it is closed.
     drop(file);
     written.and_then(|()| rename(&temporary, path)).inspect_err(|_| _ = fs::remove_file(&temporary))
@@ -128,5 +159,29 @@ mod tests {
             assert_eq!(fs::read(&path).unwrap(), b"old");
             assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
         }
+    }
+
+    #[test]
+    fn each_directory_entry_is_synced_once() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = fs::canonicalize(temporary.path()).unwrap();
+        let check = |path: &str, expected: &[&str]| {
+            let mut synced = Vec::new();
+            let mut record = |path: &Path| {
+                synced.extend(path.strip_prefix(&root).map(Path::to_owned));
+                Ok(())
+            };
+            create_directory_with(&root.join(path), &mut record).unwrap();
+            assert_eq!(synced, expected.iter().map(Path::new).collect::<Vec<_>>(), "{path}");
+        };
+        // A killed process left these.
+        fs::create_dir_all(root.join("a/b")).unwrap();
+        check("a/b", &["a", ""]);
+        check("a/b", &[]);
+        check("a/c/d", &["a/c", "a"]);
+        fs::remove_dir_all(root.join("a")).unwrap();
+        check("a/b", &["a", ""]);
+        mark_temporary(&root.join("a"));
+        check("a/e", &[]);
     }
 }

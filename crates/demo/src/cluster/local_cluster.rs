@@ -14,6 +14,7 @@ use std::time::Duration;
 use image_cloud_base::cli::format_error;
 use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
+use image_cloud_base::fs::mark_temporary;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_all};
 use image_cloud_base::task::spawn;
@@ -175,6 +176,8 @@ impl LocalCluster {
         let program = std::env::current_exe().map_err(system_error("locating the current executable"))?;
         let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", plan.run_id));
         let lock = create_locked_directory(&directory).map_err(system_error(directory.display().to_string()))?;
+        // Raft still syncs its log, because that time is part of the results.
+        mark_temporary(&directory);
         let config = ClusterConfig {
             data: directory.join("data"),
             nodes,
@@ -341,6 +344,7 @@ pub fn run_as_node(arguments: &[String]) -> ExitCode {
         return ExitCode::from(2);
     };
     let directory = Path::new(directory);
+    mark_temporary(directory);
     let code = run_node(directory, id, seed);
     // A killed demo cannot clean up, so its orphaned nodes do.
     let is_demo_directory =
