@@ -144,7 +144,7 @@ fn compare_reports_differences_and_rejects_invalid_runs() {
     };
     let (before, after) = (write_report("before", 50, 100.0), write_report("after", 40, 120.0));
     let (code, text) = compare(&before, &after);
-    let expected = ["+20.0%", "beyond noise", "unchanged", "Settings differ: clients 50 vs. 40"];
+    let expected = ["+20.0%", "beyond noise", "+0.0%", "Settings differ: clients 50 vs. 40"];
     assert!(code == Some(0) && expected.iter().all(|substring| text.contains(substring)), "{code:?} {text}");
 
     assert_eq!(compare(&before.join("report.json"), &after.join("report.json")), (code, text));

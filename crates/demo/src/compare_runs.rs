@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use image_cloud_base::cli::{format_error, format_warning};
 use serde::{Deserialize, Deserializer, de};
 
-use crate::analyze::comparison::{SecondMetric, differing_settings, relative_noise, success_rate_noise};
+use crate::analyze::comparison::{
+    EQUAL_MARGIN, SecondMetric, Verdict, differing_settings, relative_noise, success_rate_noise,
+};
 use crate::analyze::report::RunReport;
 use crate::console::terminal;
 use crate::format::{format_ms, format_percent, printable, wrap_text};
@@ -69,7 +71,7 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
     let runs = [&before.0.base, &after.0.base];
     let relative_row = |name: &str, [a, b]: [f64; 2], metric: SecondMetric, format: fn(f64) -> String| {
         let change = if a == b { 0.0 } else { b / a - 1.0 };
-        format_row(name, [a, b].map(format), change, relative_noise(runs, metric), ("%", 0))
+        format_row(name, [a, b].map(format), format_change(change), judge_change(change, relative_noise(runs, metric)))
     };
     let latency_row =
         |name: &str, latencies: [Option<&LatencyPercentilesMs>; 2], pick: fn(&LatencyPercentilesMs) -> f64, metric| {
@@ -78,8 +80,9 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
         };
     let (overall, rates) = (runs.map(|run| run.metrics.latency_ms.as_ref()), runs.map(|run| run.metrics.success_rate));
     let throughput = runs.map(|run| run.metrics.requests_per_sec);
+    let points = 100.0 * (rates[1] - rates[0]);
     let mut rows = vec![
-        format!("{:<20}{:>10}{:>10}{:>10}\n", "", "RUN_A", "RUN_B", "change"),
+        format_row("", ["RUN_A", "RUN_B"].map(str::to_owned), "change".to_owned(), String::new()),
         relative_row(
             "throughput (req/s)",
             throughput,
@@ -91,9 +94,8 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
         format_row(
             "success rate",
             rates.map(format_percent),
-            rates[1] - rates[0],
-            Some(success_rate_noise(runs)),
-            (" pt", 2),
+            format!("{points:+.2} pt"),
+            judge_points(points, 100.0 * success_rate_noise(runs)),
         ),
         latency_row("mean latency", overall, |ms| ms.mean, |second| second.p50),
         latency_row("p50 latency", overall, |ms| ms.p50, |second| second.p50),
@@ -112,10 +114,12 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
         rows.push(format_row(
             "failover time",
             failovers.map(|ms| ms.map_or("–".to_owned(), format_ms)),
-            change,
-            None,
-            ("%", 0),
+            format_change(change),
+            judge_change(change, None),
         ));
+    }
+    if rows.iter().any(|row| row.contains("inconclusive")) {
+        rows.push("\nTo settle an inconclusive row, use longer runs or a sweep with --repeat.\n".to_owned());
     }
     let differences = printable(&differing_settings([&before.0, &after.0]).join(", "));
     if !differences.is_empty() {
@@ -124,25 +128,30 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
     rows.concat()
 }
 
-/// Formats a row. `change` and `noise` are fractions, shown in hundredths with the given unit and decimals.
-fn format_row(
-    name: &str,
-    [a, b]: [String; 2],
-    change: f64,
-    noise: Option<f64>,
-    (unit, decimals): (&str, usize),
-) -> String {
-    let verdict = match noise {
-        _ if change == 0.0 => "unchanged".to_owned(),
-        None => "too few samples to judge".to_owned(),
-        Some(noise) => {
-            let side = if change.abs() > noise { "beyond" } else { "within" };
-            format!("{side} noise (±{:.decimals$}{unit})", noise * 100.0)
-        }
-    };
-    let change =
-        if change.is_finite() { format!("{:+.*}{unit}", decimals.max(1), change * 100.0) } else { "–".to_owned() };
-    format!("{name:<20}{a:>10}{b:>10}{change:>10}   {verdict}\n")
+fn format_change(change: f64) -> String {
+    if change.is_finite() { format!("{:+.1}%", change * 100.0) } else { "–".to_owned() }
+}
+
+fn judge_change(change: f64, noise: Option<f64>) -> String {
+    match noise.map(|noise| (Verdict::of(change, noise), noise * 100.0)) {
+        None => "inconclusive (few samples)".to_owned(),
+        Some((Verdict::Different, noise)) => format!("beyond noise (±{noise:.0}%)"),
+        Some((Verdict::Equal, _)) => format!("equal within {:.0}%", EQUAL_MARGIN * 100.0),
+        Some((Verdict::Inconclusive, noise)) => format!("inconclusive (±{noise:.0}%)"),
+    }
+}
+
+/// Judges a change of the success rate, in percentage points.
+fn judge_points(change: f64, noise: f64) -> String {
+    match change.abs() {
+        size if size > noise => format!("beyond noise (±{noise:.2} pt)"),
+        size if size + noise <= 1.0 => "equal within 1 pt".to_owned(),
+        _ => format!("inconclusive (±{noise:.2} pt)"),
+    }
+}
+
+fn format_row(name: &str, [a, b]: [String; 2], change: String, verdict: String) -> String {
+    format!("{name:<20} {a:>9} {b:>9} {change:>10}   {verdict}").trim_end().to_owned() + "\n"
 }
 
 #[cfg(test)]
@@ -181,7 +190,7 @@ mod tests {
             report.metrics.latency_ms.as_mut().unwrap().p50 = p50;
         }
         let text = format_comparison(&ComparedRunReport((&before).into()), &ComparedRunReport((&after).into()));
-        assert!(text.contains("+1.00 pt   within noise (±2.74 pt)"), "{text}");
-        assert!(text.contains("+3.9%") && !text.contains("+3.9%   unchanged"), "{text}");
+        assert!(text.contains("+1.00 pt   inconclusive (±2.75 pt)"), "{text}");
+        assert!(text.contains("+3.9%"), "{text}");
     }
 }

@@ -123,7 +123,7 @@ impl Evidence<'_> {
             false => "`cloud-node --simulated-delay`",
         };
         let sharing = format!(
-            ", which the nodes share: a failure costs no throughput, and can even raise it. Use {option} to model \
+            ", which the nodes share: when one fails, the others get its share. Use {option} to model \
              separate servers"
         );
         Some((user, format!("{limit}{}.", if are_shared { &sharing } else { "" })))
@@ -133,17 +133,23 @@ impl Evidence<'_> {
     fn doubt(&self) -> Option<&'static str> {
         let remote_transfers = self.sum(|node| if node.is_local { 0.0 } else { node.sending });
         let doubts = [
-            (self.report.totals.successful == 0, "no request succeeded"),
-            (self.usage.processors.is_none(), "utilization was not measured"),
+            (self.report.totals.successful == 0, "no request succeeded, so see the errors"),
+            (self.usage.processors.is_none(), "utilization was not measured, so repeat the run for a few seconds"),
             (
                 self.nodes().any(|node| node.workers_busy.is_none()),
-                "a node was unreachable, or too old to report its workers",
+                "a node was unreachable, or too old to report its workers, so check `client status`",
             ),
-            (self.report.run.operation == "share", "the utilization of the ledger is not measured"),
-            (self.usage.retrying >= SIGNIFICANT_WAIT.0 * self.usage.in_flight, "many requests failed or were retried"),
+            (
+                self.report.run.operation == "share",
+                "the utilization of the ledger is not measured, so try more clients",
+            ),
+            (
+                self.usage.retrying >= SIGNIFICANT_WAIT.0 * self.usage.in_flight,
+                "many requests failed or were retried, so see the errors",
+            ),
             (
                 self.is_significant(self.sum(|node| node.waiting_for_link)),
-                "transfer times varied, but no link was shown to be full",
+                "transfer times varied, but no link was shown to be full, so try more load",
             ),
             (self.is_significant(remote_transfers), "the link's bandwidth was not measured, so try more load"),
         ];

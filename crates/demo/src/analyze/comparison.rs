@@ -1,8 +1,7 @@
 //! Compares two reports, and estimates how much of each difference is noise.
 //!
 //! Noise comes from the variation between the seconds of each run. Seconds are only compared with others in which the
-//! same nodes were down, because a failure is a condition of the run and not noise. A change is significant if it lies
-//! outside the 95% confidence interval and exceeds 5%, the run-to-run variation of one binary on an idle machine.
+//! same nodes were down, because a failure is a condition of the run and not noise.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +11,30 @@ use serde_json::{Value, json};
 use super::report::{LoadTestReport, RunReport};
 use super::statistics::TimelineBucket;
 
-const MIN_NOISE: f64 = 0.05;
+/// The variation between runs of one binary on an idle machine. A smaller change never counts.
+const MIN_CHANGE: f64 = 0.05;
+/// Two results are equal if their difference is surely within this. Twice that variation is reached with a few repeats.
+pub(crate) const EQUAL_MARGIN: f64 = 2.0 * MIN_CHANGE;
 /// Minimum number of complete seconds needed to estimate noise.
 const MIN_SECONDS: usize = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Different,
+    Equal,
+    Inconclusive,
+}
+
+impl Verdict {
+    /// Judges a relative change, whose confidence interval extends by `noise` in both directions.
+    pub fn of(change: f64, noise: f64) -> Verdict {
+        match change.abs() {
+            size if size > noise.max(MIN_CHANGE) => Verdict::Different,
+            size if size + noise <= EQUAL_MARGIN => Verdict::Equal,
+            _ => Verdict::Inconclusive,
+        }
+    }
+}
 
 /// Reads one metric of a second.
 pub(crate) type SecondMetric = fn(&TimelineBucket) -> Option<f64>;
@@ -31,12 +51,12 @@ pub(crate) fn relative_noise(runs: [&LoadTestReport; 2], metric: SecondMetric) -
 pub(crate) fn noise([(a, freedom_a), (b, freedom_b)]: [(f64, f64); 2], comparisons: usize) -> f64 {
     let error = a.hypot(b);
     let freedom = error.powi(4) / (a.powi(4) / freedom_a + b.powi(4) / freedom_b);
-    if error > 0.0 { (student_t(0.05 / comparisons as f64, freedom) * error).max(MIN_NOISE) } else { MIN_NOISE }
+    if error > 0.0 { student_t(0.05 / comparisons as f64, freedom) * error } else { 0.0 }
 }
 
 /// Returns the value that |t| exceeds with this probability. With t = √ν·cot θ, the density is proportional to
 /// sin θ to the power of ν − 1, on a finite range.
-fn student_t(probability: f64, freedom: f64) -> f64 {
+pub(super) fn student_t(probability: f64, freedom: f64) -> f64 {
     const STEPS: u32 = 2000;
     let (freedom, step) = (freedom.min(200.0), std::f64::consts::FRAC_PI_2 / f64::from(STEPS));
     let areas = (0..STEPS).map(|index| ((f64::from(index) + 0.5) * step).sin().powf(freedom - 1.0));
@@ -75,10 +95,11 @@ fn relative_error(report: &LoadTestReport, metric: SecondMetric) -> Option<(f64,
     (count >= MIN_SECONDS && freedom >= 2.0).then(|| ((variance / count as f64).sqrt(), freedom))
 }
 
-/// Returns the absolute difference between two success rates that chance can explain: two standard errors.
+/// Returns the absolute difference between two success rates that chance can explain: two standard errors. Two added
+/// successes and failures keep that from being zero if no request failed (Agresti and Coull).
 pub(crate) fn success_rate_noise(runs: [&LoadTestReport; 2]) -> f64 {
     let [(rate_a, a), (rate_b, b)] = runs.map(|run| (run.metrics.success_rate, run.totals.requests.max(1) as f64));
-    let pooled = (rate_a * a + rate_b * b) / (a + b);
+    let pooled = (rate_a * a + rate_b * b + 2.0) / (a + b + 4.0);
     2.0 * (pooled * (1.0 - pooled) * (1.0 / a + 1.0 / b)).sqrt()
 }
 
@@ -168,7 +189,7 @@ mod tests {
             active_again_s: Some(9.4),
             ..NodeFailureReport::default()
         });
-        assert_eq!(relative_noise([&report; 2], |second| second.p95), Some(MIN_NOISE));
+        assert_eq!(relative_noise([&report; 2], |second| second.p95), Some(0.0));
         report.timeline.truncate(5);
         assert_eq!(relative_noise([&report; 2], |second| second.p95), None);
     }

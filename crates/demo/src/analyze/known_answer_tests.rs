@@ -14,6 +14,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::report::Bottleneck::{self, *};
 use super::run_analysis::analyze;
+use super::target_rate::is_rate_sustained;
 use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::node_stats::NodeConditions;
 use crate::cluster::usage::BusyTime;
@@ -39,7 +40,7 @@ impl Station {
 
     /// Returns when the job leaves.
     fn serve(&mut self, arrival: f64) -> f64 {
-        self.free_at.rotate_left(1);
+        self.free_at.sort_by(f64::total_cmp);
         self.starts.push(arrival.max(self.free_at[0]));
         self.free_at[0] = arrival.max(self.free_at[0]) + self.service_s;
         self.free_at[0]
@@ -149,6 +150,41 @@ fn reports_match_queueing_theory() {
         let old = analyze(&manifest, &[], &records).concurrency.unwrap().limited_by;
         assert!(old == Unknown || (old == limit && matches!(limit, Link | TargetRate)), "seed {seed}: guessed {old:?}");
     }
+}
+
+/// Returns the verdict on an open loop at `load` times the capacity of one queue. It lasts for `length` times the
+/// minimum that must be conclusive: 50 job times, and 1,000 requests if anything is random.
+fn judge_queue(rng: &mut SmallRng, load: f64, length: f64) -> Option<bool> {
+    let (servers, job_s) = (*[1, 2, 3, 6, 24].choose(rng).unwrap(), *[0.01, 0.2, 2.0].choose(rng).unwrap());
+    let (capacity, [has_random_arrivals, has_random_jobs]) = (servers as f64 / job_s, rng.random::<[bool; 2]>());
+    let (mut station, mut manifest, rate) = (Station::new(servers, capacity), manifest(), load * capacity);
+    let duration_s = length * (50.0 * job_s).max(f64::from(has_random_arrivals || has_random_jobs) * 1000.0 / rate);
+    (manifest.run.rate, manifest.conditions.duration_s) = (Some(rate), Some(duration_s));
+    manifest.conditions.arrivals = if has_random_arrivals { "poisson" } else { "uniform" }.to_owned();
+    let mut factor = |is_random| if is_random { -(1.0 - rng.random::<f64>()).ln() } else { 1.0 };
+    let (mut records, mut due) = (Vec::new(), 0.0);
+    while due < duration_s {
+        station.service_s = job_s * factor(has_random_jobs);
+        let (done, mut record, mut times) = (station.serve(due), success_record(0, 1, 0, 0), JobTimes::default());
+        [record.intended, record.sent, record.finished, times.work] =
+            [due, due, done, station.service_s].map(Duration::from_secs_f64);
+        records.push(LoadRequestRecord { times: Some(times), ..record });
+        due += factor(has_random_arrivals) / rate;
+    }
+    records.sort_by_key(|record| record.finished);
+    is_rate_sustained(&analyze(&manifest, &[], &records))
+}
+
+#[test]
+fn rate_verdict_is_rarely_wrong() {
+    let (mut rng, runs) =
+        (SmallRng::seed_from_u64(1), std::env::var("RUNS").map_or(100, |count| count.parse().unwrap()));
+    let overloads =
+        (0..runs).map(|run| judge_queue(&mut rng, [1.05, 1.05, 1.2][run % 3], [0.02, 0.1, 0.3, 1.0][run % 4]));
+    let accepted = overloads.filter(|verdict| *verdict == Some(true)).count();
+    let doubted = (0..runs).filter(|run| judge_queue(&mut rng, [0.8, 0.8, 0.3][run % 3], 1.0) != Some(true)).count();
+    println!("of {runs} runs each, {accepted} overloads were sustained, and {doubted} light loads were not");
+    assert!(accepted <= runs / 100 && doubted <= runs / 20);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Turns a recorded run into a report. Everything here is pure.
 
+mod backlog;
 pub(crate) mod balance;
 pub(crate) mod bottleneck;
 pub(crate) mod comparison;

@@ -12,7 +12,7 @@ use super::failure_impact::{FailurePeriodMetrics, ProbeWriteStats};
 use super::leadership::Election;
 use super::report::{Concurrency, LoadTestReport};
 use super::silences::ConnectionLoss;
-use super::target_rate::is_rate_sustained;
+use super::target_rate::judge_rate;
 use super::utilization::{NodeUtilization, Utilization};
 use crate::format::{format_count, format_ms, format_rate, format_thousands};
 
@@ -60,20 +60,17 @@ fn outcome_sentence(report: &LoadTestReport) -> String {
 
 /// Describes the load. Only an open loop has a target to judge by, because closed-loop clients adapt to any speed.
 pub(crate) fn describe_load(report: &LoadTestReport) -> String {
-    let verdict = match is_rate_sustained(report) {
-        Some(true) => " sustained",
-        Some(false) => " not sustained",
-        None if report.conditions.ramp_end_s() > report.conditions.duration_s.unwrap_or(report.totals.duration_s) => {
-            " not reached"
-        }
-        None => "",
+    let verdict = |rate| match judge_rate(report, rate) {
+        Ok(true) => " sustained".to_owned(),
+        Ok(false) => " not sustained".to_owned(),
+        Err(remedy) => format!(", inconclusive: {remedy}"),
     };
     let ramp = if report.conditions.ramp_s > report.conditions.warm_up_s { "; includes the ramp" } else { "" };
     let peak = report.concurrency.as_ref().and_then(|run| run.peak_clients).filter(|peak| *peak < report.run.clients);
     let peak = peak.map(|peak| format!("at most {peak} of ")).unwrap_or_default();
     match report.run.rate {
         None => format!("{peak}{}, closed loop{ramp}", format_count(report.run.clients.into(), "client")),
-        Some(rate) => format!("open loop, target of {} req/s{verdict}{ramp}", format_rate(rate)),
+        Some(rate) => format!("open loop, target of {} req/s{}{ramp}", format_rate(rate), verdict(rate)),
     }
 }
 
@@ -94,8 +91,8 @@ fn utilization_sentence(usage: &Utilization) -> Option<String> {
 }
 
 fn no_failure_sentence(report: &LoadTestReport) -> Option<String> {
-    let was_paused = report.generator_limits.iter().any(|limit| limit.name == "paused");
-    let is_observed = !was_paused && !report.nodes.is_empty() && report.nodes.iter().all(|row| row.state.is_some());
+    let is_observed =
+        !report.was_paused() && !report.nodes.is_empty() && report.nodes.iter().all(|row| row.state.is_some());
     let is_certain =
         is_observed && report.connection_losses.iter().all(|loss| loss.was_running) && !report.has_gaps_in_events;
     let duration =
@@ -103,10 +100,10 @@ fn no_failure_sentence(report: &LoadTestReport) -> Option<String> {
     let leader = leader_at(&report.elections, 0.0).map(|node| format!("Node {node} was the coordinator {duration}. "));
     match (report.failures.is_empty(), is_certain) {
         (true, true) => Some(format!("{}No nodes failed.", leader.unwrap_or_default())),
-        (true, false) => Some("Whether any node failed is unknown.".to_owned()),
-        (false, _) => {
-            report.has_gaps_in_events.then(|| "Events are missing, so there may be further failures.".to_owned())
-        }
+        (true, false) => Some("Whether any node failed is unknown; check the nodes' logs.".to_owned()),
+        (false, _) => report
+            .has_gaps_in_events
+            .then(|| "Events are missing, so there may be further failures; check the nodes' logs.".to_owned()),
     }
 }
 
@@ -159,7 +156,11 @@ fn describe_period(from_s: f64, until_s: Option<f64>) -> String {
 }
 
 fn loss_sentence(loss: &ConnectionLoss) -> String {
-    let cause = if loss.was_running { "It kept running." } else { "Whether the node or the link failed is unknown." };
+    let cause = if loss.was_running {
+        "It kept running."
+    } else {
+        "Whether the node or the link failed is unknown; check its log."
+    };
     format!(
         "The load generator lost contact with node {} {}. {cause}",
         loss.node,
@@ -195,10 +196,12 @@ fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> Str
     let down: BTreeSet<NodeId> = report.failures.iter().filter(is_concurrent).map(|other| other.node).collect();
     let remained = |leader: &NodeId| {
         let has_election = report.elections.iter().any(|election| (from_s..until_s).contains(&election.at_s));
-        !down.contains(leader) && 2 * down.len() < report.nodes.len() && !has_election
+        !down.contains(leader) && 2 * down.len() < report.nodes.len() && !has_election && !report.has_gaps_in_events
     };
     match (failure.role, leader_at(&report.elections, from_s).filter(remained)) {
-        (NodeRole::Coordinator, _) if failure.until_s.is_some() => format!("{opening} No other node took over."),
+        (NodeRole::Coordinator, _) if failure.until_s.is_some() && !report.has_gaps_in_events => {
+            format!("{opening} No other node took over.")
+        }
         (NodeRole::Coordinator, _) => format!("{opening} No successor was reported."),
         (NodeRole::Follower, Some(leader)) => format!("{opening} Node {leader} remained the coordinator."),
         (NodeRole::Follower, None) => opening,
@@ -298,6 +301,7 @@ mod tests {
 
     use super::*;
     use crate::analyze::in_memory::UnresponsivePeriod;
+    use crate::analyze::target_rate::is_rate_sustained;
     use crate::load::generator_limits::GeneratorLimitHit;
     use crate::load::request_record::LoadRequestRecord;
     use crate::test_fixtures::{self, START_UNIX_MS};
@@ -394,7 +398,10 @@ mod tests {
         let story = summary_text(&events, &[], &records, Some(100.0));
         let expected = "Throughput: 10 req/s (open loop, target of 100 req/s not sustained).";
         assert!(story.contains(expected), "{story}");
-        assert!(summary_text(&events, &[], &records, Some(10.0)).contains("target of 10 req/s sustained"));
+        assert!(
+            summary_text(&events, &[], &steady_responses(20_000, 0..0), Some(10.0))
+                .contains("target of 10 req/s sustained")
+        );
     }
 
     #[test]
@@ -406,7 +413,8 @@ mod tests {
 
         // Every request takes three seconds, but none waits for another.
         let slow: Vec<_> =
-            (0..20).map(|index| test_fixtures::success_record(index, 1, index * 100, index * 100 + 3000)).collect();
+            (0..400).map(|index| test_fixtures::success_record(index, 1, index * 100, index * 100 + 3000)).collect();
+        assert!(summary_text(&[], &[], &slow[..20], Some(10.0)).contains("inconclusive: use a longer --duration"));
         let mut report = build_report(&[], &[], &slow, Some(10.0));
         assert_eq!(is_rate_sustained(&report), Some(true));
         report.run.partial = true;

@@ -390,7 +390,7 @@ mod tests {
         manifest.cluster.silences = vec![Silence { is_down: false, restarted_ms: Some(at(6000)), ..period.into() }];
         let events = [0, 2].map(|index| test_fixtures::events().remove(index));
         let story = analyze(&manifest, &events, &Vec::new()).story.join(" ");
-        let expected = "lost contact with node 1 at 1.0 s for 5.0 s. Whether the node or the link failed is unknown. Node 1, \
+        let expected = "lost contact with node 1 at 1.0 s for 5.0 s. Whether the node or the link failed is unknown; check its log. Node 1, \
             the coordinator, stopped responding at an unknown time before 2.2 s, and restarted at 6.0 s. Node 2 took \
             over after an unknown time";
         assert!(story.contains(expected), "{story}");

@@ -11,6 +11,7 @@ use image_cloud_base::protocol::node_counters::MessageCounts;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::backlog::Backlog;
 use super::failure::NodeFailureReport;
 use super::failure_impact::FailurePeriodMetrics;
 use super::leadership::Election;
@@ -220,6 +221,7 @@ pub struct Concurrency {
     pub(crate) peak_clients: Option<u32>,
     #[serde(default)]
     pub(crate) utilization: Utilization,
+    pub(crate) backlog: Option<Backlog>,
 }
 
 /// Mean times of the successful jobs, in milliseconds. They add up to the mean service time of those jobs.
@@ -258,6 +260,10 @@ impl LoadTestReport {
     /// Returns the count and latency of all successful requests.
     pub fn all_latencies(&self) -> LatencySummary {
         LatencySummary { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
+    }
+
+    pub(crate) fn was_paused(&self) -> bool {
+        self.generator_limits.iter().any(|limit| limit.name == "paused")
     }
 
     pub(crate) fn utilization(&self) -> Option<&Utilization> {

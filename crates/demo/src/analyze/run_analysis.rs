@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::event::NodeEvent;
 
+use super::backlog::BacklogMeter;
 use super::bottleneck::find_bottleneck;
 use super::election_messages::count_messages;
 use super::failure_impact::{Span, measure_impact};
@@ -12,8 +13,8 @@ use super::leadership::extract_elections;
 use super::narrative;
 use super::outages::find_failures;
 use super::report::{
-    AttemptStats, Concurrency, LoadBalancingStats, LoadTestReport, LoadTestTotals, ReportAdditions, RunReport,
-    ThresholdResult,
+    AttemptStats, Bottleneck, Concurrency, LoadBalancingStats, LoadTestReport, LoadTestTotals, ReportAdditions,
+    RunReport, ThresholdResult,
 };
 use super::silences::SilenceNarrower;
 use super::statistics::{RequestStatistics, StatisticsBuilder};
@@ -67,8 +68,13 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
 
     let end_ms = manifest.cluster.until_ms.max(start_ms.saturating_add(end.as_millis() as u64));
     let (mut failures, connection_losses) = find_failures(manifest, events, &narrower.finish(end_ms), end_ms);
-    let mut meter = UtilizationMeter::new(manifest, load.full_load(manifest, end.as_secs_f64()));
-    let records = timeline().inspect(|record| meter.add(record)).filter(ends_in_run);
+    let full_load = load.full_load(manifest, end.as_secs_f64());
+    let (mut meter, mut backlog) = (UtilizationMeter::new(manifest, full_load), BacklogMeter::new(full_load));
+    let records = timeline().inspect(|record| meter.add(record)).filter(ends_in_run).inspect(|record| {
+        if manifest.run.rate.is_some() && record.successful_node().is_some() {
+            backlog.add(record);
+        }
+    });
     let periods = measure_impact(&mut failures, records, end.as_secs_f64(), &manifest.writes);
     let duration_s = Some(statistics.duration.as_secs_f64()).filter(|seconds| *seconds > 0.0);
     let requests_per_sec = duration_s.map_or(0.0, |seconds| load.responses as f64 / seconds);
@@ -82,8 +88,6 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
         longest_gap_ms: whole_run.ending_at(end.as_secs_f64()).longest_gap_ms(),
         ..summarize_requests(manifest, &statistics, metrics, &thresholds)
     };
-    let utilization = meter.finish(&report);
-    let (limited_by, explanation) = find_bottleneck(&report, &utilization);
     report.concurrency = duration_s.map(|seconds| Concurrency {
         mean_in_flight: load.in_flight.as_secs_f64() / seconds,
         target_in_flight: manifest.target_in_flight,
@@ -91,10 +95,16 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
         on_node_fraction: job_times.on_node_fraction().filter(|_| manifest.run.operation != "share"),
         job_time: job_times.means(),
         peak_clients: manifest.conditions.ramp_s.and(manifest.target_in_flight).map(|_| load.peak_clients()),
-        limited_by,
-        explanation,
-        utilization,
+        limited_by: Bottleneck::Unknown,
+        explanation: String::new(),
+        utilization: meter.finish(&report),
+        backlog: backlog.finish(manifest.conditions.arrivals == "poisson"),
     });
+    if let Some((verdict, run)) =
+        report.utilization().map(|usage| find_bottleneck(&report, usage)).zip(report.concurrency.as_mut())
+    {
+        (run.limited_by, run.explanation) = verdict;
+    }
     report.notes.extend(notes(manifest, end.as_secs_f64()));
     report.story = narrative::summarize(&report);
     report

@@ -5,35 +5,48 @@ use crate::load::generator_limits::{GeneratorLimitHit, MAX_OPEN_LOOP_IN_FLIGHT};
 
 /// A target rate counts as sustained only if at least this fraction of the requests succeeded.
 const MIN_SUSTAINED_SUCCESS_RATE: f64 = 0.99;
-/// A run that sustains its rate takes at most this multiple of its schedule, plus the median latency for the last
-/// responses. If requests pile up instead, the median grows only half as fast as the delay at the end.
-const SUSTAINED_TOLERANCE: f64 = 1.05;
-/// A rate does not count as sustained if responses paused for this much longer than the fastest one took.
+/// The smallest overload that a run must rule out, as a fraction of the capacity.
+const MIN_OVERLOAD: f64 = 0.05;
+/// Slower growth of the latency may be a drift of the job time.
+const MIN_GROWTH: f64 = MIN_OVERLOAD / 10.0;
+/// In a shorter run, the smallest overload delays even the last request by less than half a job.
+const MIN_JOB_TIMES: f64 = 0.5 / MIN_OVERLOAD;
+/// A rate does not count as sustained if responses paused for this much longer than a job explains.
 const MAX_SUSTAINED_GAP_S: f64 = 2.0;
-
-/// A run is clearly behind if it takes more than this multiple of its schedule, plus a second and the lowest latency.
-const BEHIND_TOLERANCE: f64 = 1.1;
 
 /// Returns whether the cluster sustained the rate of an open loop, or `None` if the run does not show it.
 pub(crate) fn is_rate_sustained(report: &LoadTestReport) -> Option<bool> {
-    let (metrics, duration_s) = (&report.metrics, report.totals.duration_s);
+    judge_rate(report, report.run.rate?).ok()
+}
+
+/// Returns whether the cluster sustained `rate`, or else what would settle that.
+pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> Result<bool, &'static str> {
+    const LONGER: &str = "use a longer --duration";
+    let (metrics, conditions, limits) = (&report.metrics, &report.conditions, &report.generator_limits);
     // An overloaded cluster fills all slots. Other limits are the load generator's own.
     let is_overload = |hit: &GeneratorLimitHit| hit.name == "in_flight" && hit.limit >= MAX_OPEN_LOOP_IN_FLIGHT.into();
-    report.run.rate.filter(|_| report.generator_limits.iter().all(is_overload) && !report.run.partial)?;
-    let conditions = &report.conditions;
-    let ramp_s = conditions.ramp_end_s();
-    // A run that ends during its ramp never tries the target rate.
-    let schedule_s = conditions.schedule_s(&report.run, report.totals.requests).filter(|seconds| *seconds > ramp_s)?;
-    let (min_s, median_s) = metrics.latency_ms.as_ref().map_or((0.0, 0.0), |ms| (ms.min / 1000.0, ms.p50 / 1000.0));
-    if metrics.success_rate < MIN_SUSTAINED_SUCCESS_RATE {
-        Some(false)
-    } else if duration_s <= schedule_s * SUSTAINED_TOLERANCE + median_s {
-        // A cluster can catch up after an outage. A gap in which no request waited is part of the schedule.
-        let slowest = [&metrics.latency_ms, &report.failed_requests.latency_ms].into_iter().flatten().map(|ms| ms.max);
-        let stall_ms = slowest.fold(0.0, f64::max).min(report.longest_gap_ms.unwrap_or(0.0));
-        (stall_ms / 1000.0 <= MAX_SUSTAINED_GAP_S + min_s && report.generator_limits.is_empty()).then_some(true)
-    } else {
-        // The schedules of merged runs do not start together.
-        (duration_s > schedule_s * BEHIND_TOLERANCE + 1.0 + min_s && report.merged_from.is_empty()).then_some(false)
+    if report.run.partial || !limits.iter().all(is_overload) {
+        return Err("the load was not sent as planned, so repeat the run");
     }
+    // With a number of requests, the clients of a ramp or a Poisson process end at different times.
+    if conditions.schedule_s(&report.run, report.totals.requests).ok_or("set a --duration")? <= conditions.ramp_end_s()
+    {
+        return Err("use a --duration that outlasts the ramp");
+    }
+    if metrics.success_rate < MIN_SUSTAINED_SUCCESS_RATE {
+        return Ok(false);
+    }
+    let backlog = report.concurrency.as_ref().and_then(|run| run.backlog).ok_or(LONGER)?;
+    if backlog.growth - backlog.growth_error > MIN_GROWTH {
+        return Ok(false);
+    }
+    // A gap in which no request waited is part of the schedule.
+    let slowest = [&metrics.latency_ms, &report.failed_requests.latency_ms].into_iter().flatten().map(|ms| ms.max);
+    let stall_ms = slowest.fold(0.0, f64::max).min(report.longest_gap_ms.unwrap_or(0.0));
+    let usual_ms = metrics.latency_ms.as_ref().map_or(0.0, |ms| ms.min).max(1000.0 * backlog.longest_work_s);
+    if stall_ms > 1000.0 * MAX_SUSTAINED_GAP_S + usual_ms || !limits.is_empty() {
+        return Err("the responses stalled, so repeat the run without failures");
+    }
+    let is_steady = backlog.growth < MIN_OVERLOAD / 2.0 && backlog.job_times >= MIN_JOB_TIMES;
+    if is_steady && rate < backlog.min_capacity * (1.0 + MIN_OVERLOAD) { Ok(true) } else { Err(LONGER) }
 }

@@ -1,9 +1,10 @@
-//! The conclusions of a sweep. A difference counts only if it exceeds the noise between repeats.
+//! The conclusions of a sweep. Results differ, are equal within a margin, or need more evidence.
 
 use super::axis::Axis;
 use super::measurements::{FAILOVER, LINEAR, P95, THROUGHPUT};
-use super::results::{CombinationSummary, Spread, SweepResults, along};
+use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults, along};
 use crate::analyze::balance::format_share;
+use crate::analyze::comparison::{EQUAL_MARGIN, Verdict};
 use crate::format::{format_count, format_value};
 
 /// A figure in which combinations compete: its key, name and unit. Only the throughput should be high.
@@ -20,6 +21,14 @@ pub fn findings(results: &SweepResults) -> Vec<String> {
     let mut add = |group: &str, text: Option<String>| {
         sentences.extend(text.map(|text| if group.is_empty() { text + "." } else { format!("{text} ({group}).") }));
     };
+    let runs = || results.outcomes.iter().filter_map(RunOutcome::finished);
+    let paused = runs().filter(|run| run.was_paused).count();
+    add(
+        "",
+        (paused > 0).then(|| {
+            format!("The demo was suspended in {paused} of the runs, which distorts the results; repeat the sweep")
+        }),
+    );
     let trends: [(Axis, Trend); 4] = [
         (Axis::ELECTION, least_loaded_wins),
         (Axis::RATE, capacity),
@@ -57,7 +66,12 @@ pub fn findings(results: &SweepResults) -> Vec<String> {
             .then(|| "With one repeat, the noise is unknown, so there is no winner; use --repeat 3".to_owned()),
     );
     let limited: usize = summaries.iter().map(|summary| summary.processor_limited_runs).sum();
-    let advice = "use --delay or less load to measure the cluster instead";
+    let delay = match runs().next() {
+        Some(run) if !run.run.attached.is_empty() => "a separate computer",
+        Some(run) if run.has_delay => "a longer --delay",
+        _ => "--delay",
+    };
+    let advice = format!("use {delay} or less load to measure the cluster instead");
     add("", (limited > 0).then(|| format!("This computer's processors limited {limited} of the runs; {advice}")));
     sentences
 }
@@ -67,22 +81,45 @@ fn judge(group: &[&CombinationSummary], axis: Axis, (key, name, unit): Contest, 
     let mut ranked: Vec<_> = entries.collect::<Option<_>>()?;
     let (sign, best) = if key == THROUGHPUT { (-1.0, "Highest") } else { (1.0, "Lowest") };
     ranked.sort_by(|left, right| (sign * left.0.median).total_cmp(&(sign * right.0.median)));
-    let beats = |a: Spread, b: Spread| if sign < 0.0 { a.exceeds(b, comparisons) } else { b.exceeds(a, comparisons) };
-    let [(first, summary), rest @ ..] = &ranked[..] else { return None };
+    let verdict = |a: Spread, b: Spread, comparisons| {
+        let (change, noise) = if sign < 0.0 { a.change_from(b, comparisons) } else { b.change_from(a, comparisons) };
+        (Verdict::of(change, noise), change > 0.0)
+    };
+    let (first, last) = (ranked.first()?.0, ranked.last()?.0);
+    let (beaten, leaders): (Vec<_>, Vec<_>) =
+        ranked.into_iter().partition(|(other, _)| verdict(first, *other, comparisons) == (Verdict::Different, true));
+    // Equality needs no correction, because every pair must pass.
+    let mut pairs =
+        leaders.iter().enumerate().flat_map(|(index, (a, _))| leaders[index + 1..].iter().map(|(b, _)| (*a, *b)));
+    let are_equal = pairs.all(|(a, b)| verdict(a, b, 1).0 == Verdict::Equal);
+    let names = leaders.iter().filter_map(|(_, summary)| Some(axis.describe(summary.combination.value(axis)?)));
+    let (names, margin) = (names.collect::<Vec<_>>(), format_share(EQUAL_MARGIN));
+    let ([own, worst], remedy) =
+        ([first.median, last.median].map(format_value), "use a higher --repeat or a longer --duration");
     let subject = if axis.is_numeric() { format!("number of {}", axis.name) } else { format!("{} rule", axis.name) };
-    Some(if rest.iter().all(|(other, _)| beats(*first, *other)) {
-        let [own, next] = [first.median, rest.first()?.0.median].map(format_value);
-        format!(
-            "{best} {name}: {}, {own}{unit} against {next} for the next",
-            axis.describe(summary.combination.value(axis)?)
-        )
-    } else if key == THROUGHPUT && !ranked.iter().any(|(a, _)| ranked.iter().any(|(b, _)| beats(*a, *b))) {
-        format!("The {subject} does not change the {name} beyond noise")
-    } else {
-        let ([from, to], best) = ([first.median, rest.last()?.0.median].map(format_value), best.to_lowercase());
-        format!(
-            "No single {subject} has the {best} {name} beyond the noise of these repeats; medians run from {from} to {to}{unit}"
-        )
+    Some(match (beaten.first().map(|(next, _)| format_value(next.median)), are_equal) {
+        (None, true) => format!("The {subject} does not change the {name} by more than {margin}"),
+        (None, false) => format!(
+            "The {} {name} is inconclusive: medians run from {own} to {worst}{unit}, but the repeats vary too much; {remedy}",
+            best.to_lowercase()
+        ),
+        (Some(next), true) => {
+            let tie = if names.len() > 1 { format!(" (equal within {margin})") } else { String::new() };
+            format!("{best} {name}: {}{tie}, {own}{unit} against {next} for the next", names.join(" and "))
+        }
+        (Some(_), false) => format!("{best} {name}: {}; to tell which, {remedy}", names.join(" or ")),
+    })
+}
+
+/// Formats a share that results from dividing two throughputs, with its error if there are repeats.
+fn format_ratio(share: f64, summaries: [&CombinationSummary; 2]) -> Option<String> {
+    let error = summaries[0].get(THROUGHPUT)?.ratio_error(summaries[1].get(THROUGHPUT)?).map(|error| error * share);
+    Some(match error {
+        None => format_share(share),
+        Some(error) => {
+            let remedy = if error > EQUAL_MARGIN { "; inconclusive without a higher --repeat" } else { "" };
+            format!("{} (±{:.0} points{remedy})", format_share(share), (error * 100.0).ceil())
+        }
     })
 }
 
@@ -106,12 +143,17 @@ fn capacity(group: &[&CombinationSummary]) -> Option<String> {
             Some(summary) => format!("Highest sustained rate: {} req/s", summary.number(Axis::RATE)?),
             None => "No rate was clearly sustained".to_owned(),
         };
+    let below = overloaded.and_then(|index| group[..index].last()).filter(|summary| summary.sustained.is_none());
+    let unclear = below
+        .and_then(|summary| summary.number(Axis::RATE))
+        .map(|rate| format!("; {rate} is inconclusive, so try a longer --duration"));
+    let sustained = sustained + &unclear.unwrap_or_default();
     Some(match overloaded.and_then(|index| group[index].number(Axis::RATE)) {
         Some(rate) => {
             format!("{sustained}; {rate} was too much, and the throughput peaked at {} req/s", format_value(peak))
         }
         None if group.last()?.sustained.is_none() => {
-            format!("{sustained}; higher rates are unclear, so try a longer --duration")
+            format!("{sustained}; higher rates are inconclusive, so try a longer --duration")
         }
         None => format!("{sustained}; add a higher rate to find the limit"),
     })
@@ -123,7 +165,10 @@ fn scaling(group: &[&CombinationSummary]) -> Option<String> {
     let [from, to] = [group[0].number(Axis::NODES)?, largest.number(Axis::NODES)?];
     Some(match largest.has_spare_capacity {
         true => format!("The load did not saturate {to} nodes, so the scaling is unknown; raise --clients or --rate"),
-        false => format!("From {from} to {to} nodes, the throughput reaches {} of linear scaling", format_share(share)),
+        false => format!(
+            "From {from} to {to} nodes, the throughput reaches {} of linear scaling",
+            format_ratio(share, [largest, group[0]])?
+        ),
     })
 }
 
@@ -132,7 +177,11 @@ fn failure_cost(group: &[&CombinationSummary]) -> Option<String> {
         |summary: &CombinationSummary| summary.combination.value(Axis::DOWN).map(|count| Axis::DOWN.describe(count));
     let baseline = group[0].get(THROUGHPUT).filter(|rate| rate.median > 0.0)?.median;
     let shares = group[1..].iter().filter_map(|summary| {
-        Some(format!("{} with {}", format_share(summary.get(THROUGHPUT)?.median / baseline), name(summary)?))
+        Some(format!(
+            "{} with {}",
+            format_ratio(summary.get(THROUGHPUT)?.median / baseline, [summary, group[0]])?,
+            name(summary)?
+        ))
     });
     let (shares, failed) =
         (shares.reduce(|list, share| list + ", " + &share)?, group.iter().map(|summary| summary.failed).sum());
@@ -173,7 +222,7 @@ mod tests {
         let lists = [(Axis::CLIENTS, "1,2,3"), (Axis::PLACEMENT, "a,b")];
         for (lists, repeats) in [(&lists[1..], 2), (&lists[1..], 3), (&lists[..], 5), (&lists[..1], 3)] {
             let mut normal = |_| (0..12).map(|_| rng.random::<f64>()).sum();
-            let winners = (0..300).filter(|_| conclude(lists, repeats, &mut normal).contains("against")).count();
+            let winners = (0..300).filter(|_| conclude(lists, repeats, &mut normal).contains("Highest")).count();
             assert!(winners <= 15, "{winners} of 300 sweeps with {repeats} repeats");
         }
         let mut with_gain =
@@ -184,11 +233,27 @@ mod tests {
     }
 
     #[test]
+    fn equality_needs_evidence_and_gets_it_from_five_quiet_repeats() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut count = |gain: f64, noise: f64, repeats, text: &str| {
+            let mut value = |index| {
+                gain.powi(index as i32) * (noise * (0..12).map(|_| rng.random_range(-0.5..0.5)).sum::<f64>()).exp()
+            };
+            (0..200).filter(|_| conclude(&[(Axis::PLACEMENT, "a,b")], repeats, &mut value).contains(text)).count()
+        };
+        const EQUAL: &str = "does not change the throughput";
+        assert!(count(1.0, 0.02, 5, EQUAL) >= 180 && count(1.3, 0.02, 5, "Highest throughput: b") >= 180);
+        for (gain, noise, repeats) in [(1.3, 0.05, 2), (1.3, 0.15, 2), (1.3, 0.2, 3), (1.3, 0.5, 9), (3.0, 0.3, 2)] {
+            assert!(count(gain, noise, repeats, EQUAL) <= 2, "{gain}, {noise}, {repeats}");
+        }
+    }
+
+    #[test]
     fn trends_do_not_depend_on_the_order_of_the_list() {
         for (axis, expected) in [
             (Axis::RATE, "Highest sustained rate: 2 req/s; 4 was too much, and the throughput peaked at 3.00 req/s."),
-            (Axis::NODES, "From 1 to 4 nodes, the throughput reaches 75% of linear scaling."),
-            (Axis::DOWN, "Compared with 1 node down, the throughput is 200% with 2 nodes down, 300% with 4 nodes down"),
+            (Axis::NODES, "From 1 to 4 nodes, the throughput reaches 75% (±0 points) of linear scaling."),
+            (Axis::DOWN, "Compared with 1 node down, the throughput is 200% (±0 points) with 2 nodes down, 300%"),
         ] {
             let text = conclude(&[(axis, "4,1,2")], 2, |index| [3.0, 1.0, 2.0][index]);
             assert!(text.starts_with(expected), "{text}");

@@ -34,6 +34,8 @@ pub struct RunMeasurements {
     pub limited_by: Bottleneck,
     pub sustained: Option<bool>,
     pub is_processor_limited: bool,
+    pub has_delay: bool,
+    pub was_paused: bool,
     pub nodes: Vec<NodeId>,
     pub figures: BTreeMap<String, f64>,
     pub winners: Vec<Winner>,
@@ -43,10 +45,13 @@ impl From<RunReport> for RunMeasurements {
     fn from(report: RunReport) -> RunMeasurements {
         let (sustained, is_processor_limited) = (is_rate_sustained(&report), is_limited_by_processors(&report));
         let ((figures, winners), nodes) = (measure(&report), report.nodes.iter().map(|row| row.node).collect());
+        let was_paused = report.was_paused();
         let LoadTestReport { run, conditions, metrics, totals, concurrency, .. } = report.base;
         let limited_by = concurrency.map(|run| run.limited_by).unwrap_or_default();
         RunMeasurements {
             run,
+            was_paused,
+            has_delay: conditions.nodes.iter().any(|node| node.delay_ms > Some(0)),
             placement: conditions.placement,
             down: conditions.down,
             metrics,

@@ -69,11 +69,18 @@ impl Spread {
         self.estimate.2 > 0.0
     }
 
-    /// Whether this is higher than `other` beyond noise, in one of several `comparisons`.
-    pub fn exceeds(self, other: Spread, comparisons: usize) -> bool {
+    /// Returns the relative change from `other`, and how much of it noise can explain in one of several `comparisons`.
+    pub fn change_from(self, other: Spread, comparisons: usize) -> (f64, f64) {
         let scale = other.estimate.0.max(1e-9);
         let errors = [self, other].map(|Spread { estimate: (_, error, freedom), .. }| (error / scale, freedom));
-        self.has_repeats() && other.has_repeats() && self.estimate.0 / scale - 1.0 > noise(errors, comparisons)
+        ((self.estimate.0 - other.estimate.0) / scale, noise(errors, comparisons))
+    }
+
+    /// Returns the relative error of this divided by `other`, unless there are no repeats.
+    pub fn ratio_error(self, other: Spread) -> Option<f64> {
+        let errors =
+            [self, other].map(|Spread { estimate: (mean, error, freedom), .. }| (error / mean.max(1e-9), freedom));
+        (self.has_repeats() && other.has_repeats()).then(|| noise(errors, 1))
     }
 }
 

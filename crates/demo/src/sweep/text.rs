@@ -30,6 +30,7 @@ pub fn describe_outcome(outcome: &RunOutcome) -> String {
         parts.push(format_count(run.totals.failed, "failed request"));
     }
     parts.extend(run.is_processor_limited.then(|| "limited by the processors".to_owned()));
+    parts.extend(run.was_paused.then(|| "suspended".to_owned()));
     if outcome.exit_code > u8::from(run.totals.failed > 0) {
         parts.push(outcome.status().to_owned());
     }
@@ -83,7 +84,14 @@ pub fn details_table(results: &SweepResults) -> Option<Table> {
         }
     }
     if results.plan.varies(Axis::RATE) || summaries.iter().any(|summary| summary.sustained.is_some()) {
-        add("Sustained", &|summary| Some(if summary.sustained? { "yes" } else { "no" }.to_owned()));
+        add("Sustained", &|summary| {
+            Some(
+                summary
+                    .sustained
+                    .map_or("inconclusive", |is_sustained| if is_sustained { "yes" } else { "no" })
+                    .to_owned(),
+            )
+        });
     }
     if summaries.iter().any(|summary| summary.processor_limited_runs > 0) {
         add("Processor-limited runs", &|summary| {
@@ -115,8 +123,9 @@ pub fn describe_runs(results: &SweepResults) -> String {
 /// Describes the first few runs that had failed requests or did not end well.
 pub fn problems(results: &SweepResults) -> Vec<String> {
     const MAX_LISTED: usize = 5;
-    let has_problem =
-        |outcome: &&RunOutcome| outcome.finished().is_none_or(|run| run.totals.failed > 0) || outcome.exit_code != 0;
+    let has_problem = |outcome: &&RunOutcome| {
+        outcome.finished().is_none_or(|run| run.totals.failed > 0 || run.was_paused) || outcome.exit_code != 0
+    };
     let describe = |outcome: &RunOutcome| {
         let planned = &outcome.planned;
         format!("Run {} ({}): {}.", planned.number, results.plan.describe(planned), describe_outcome(outcome))
@@ -175,8 +184,8 @@ single           15.0   800  10.0–20.0  700–900   75.00%
 
 5 of 6 runs finished. Values are medians of the finished repeats.
 Highest throughput: load placement, 70.0 req/s against 15.0 for the next.
-No single placement rule has the lowest P95 beyond the noise of these repeats;
-medians run from 110 to 800 ms.
+The lowest P95 is inconclusive: medians run from 110 to 800 ms, but the repeats
+vary too much; use a higher --repeat or a longer --duration.
 Run 4 (single placement, repeat 2): 20.0 req/s, P95 700 ms, 50 failed requests.
 Run 6 (single placement, repeat 3): interrupted.
 ";
