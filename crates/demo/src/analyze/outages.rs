@@ -89,9 +89,10 @@ pub(super) fn find_failures(
                 let observed =
                     until.saturating_sub(*from).saturating_sub(paused_ms(&manifest.pauses_ms, *from, *until));
                 // A silence that outlasts the run may be the start of a failure.
-                *until > start_ms
-                    && (observed >= MIN_SILENCE_MS
-                        || (period.until_ms.is_none() && (*from, *until) == (period.from_ms, end_ms)))
+                let is_notable =
+                    period.until_ms.is_none() || (period.silence.was_refused && period.downtime(end_ms).is_none());
+                let is_whole = (*from, *until) == (period.from_ms, period.until_ms.unwrap_or(end_ms));
+                *until > start_ms && (observed >= MIN_SILENCE_MS || (is_notable && is_whole))
             });
             losses.extend(unexplained.map(|(from, until)| ConnectionLoss {
                 node,

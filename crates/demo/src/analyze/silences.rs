@@ -58,17 +58,18 @@ pub(super) struct Downtime {
 impl QuietPeriod {
     /// Returns the node's downtime if there is evidence that it failed. The observation ended at `end_ms`.
     pub fn downtime(&self, end_ms: u64) -> Option<Downtime> {
-        let Silence { restarted_ms, is_down, heartbeat_gap, had_heartbeats, missed_ms, .. } = self.silence;
+        let Silence { restarted_ms, is_down, was_refused, heartbeat_gap, had_heartbeats, missed_ms, .. } = self.silence;
         let until_ms = self.until_ms.unwrap_or(end_ms);
         let gap = heartbeat_gap.filter(|gap| {
             gap.length_ms >= MIN_HEARTBEAT_GAP_MS && gap.from_ms < until_ms && gap.end_ms() > self.from_ms
         });
-        let has_lost_peers =
-            gap.is_some_and(|gap| gap.length_ms > MAX_HEARTBEAT_GAP_MS) && until_ms >= self.from_ms + MIN_SILENCE_MS;
-        // A firewall or a tunnel can refuse connections to a running node.
+        let has_lost_peers = gap.is_some_and(|gap| gap.length_ms > MAX_HEARTBEAT_GAP_MS)
+            && (was_refused || until_ms >= self.from_ms + MIN_SILENCE_MS);
         if !(has_lost_peers || restarted_ms.is_some() || (is_down && !had_heartbeats)) {
             return None;
         }
+        // A refusal is no evidence of a failure, but it dates one.
+        let is_down = is_down || was_refused;
         let has_responded = self.silence.from_ms < missed_ms;
         let gap = gap.filter(|gap| gap.from_ms + MAX_TRANSIT_MS >= self.from_ms || !has_responded);
         let resumed_ms =

@@ -22,7 +22,7 @@ use super::usage::ClusterUsage;
 
 /// Maximum number of events, and of silences, that are retained.
 const MAX_RECORDS: usize = 50_000;
-/// A shorter silence is retained only if the node is known to have been down.
+/// A shorter silence is retained only if the node was down or refused connections.
 const MIN_RETAINED_MS: u64 = 1000;
 /// The clock of a node that sends only the `Date` header can be this far from its estimate.
 const MAX_CORRECTION_MS: u64 = 3000;
@@ -60,8 +60,11 @@ pub struct Silence {
     pub active_ms: Option<u64>,
     /// When its new process started, if it restarted.
     pub restarted_ms: Option<u64>,
-    /// Whether it refused connections, or had accepted a command to fail.
+    /// Whether it had accepted a command to fail. Before 0.6.0, this included `was_refused`.
     pub is_down: bool,
+    /// Whether connections were refused, by its computer or by a firewall or tunnel on the way.
+    #[serde(default)]
+    pub was_refused: bool,
     /// The longest time for which its peers reported no heartbeat from it.
     pub heartbeat_gap: Option<HeartbeatGap>,
     /// Whether its peers reported heartbeats from it throughout.
@@ -140,11 +143,15 @@ impl NodeHistory {
     /// Returns the current silence as of `at_ms`, if it is worth keeping.
     fn silence(&self, at_ms: u64) -> Option<Silence> {
         let silence = self.waiting?;
-        let is_long = at_ms.saturating_sub(silence.missed_ms) >= MIN_RETAINED_MS;
+        let length_ms = at_ms.saturating_sub(silence.missed_ms);
+        let is_long = length_ms >= MIN_RETAINED_MS;
+        // A node that is failing sends heartbeats for a moment longer, but one that has exited does not.
+        let proof_ms =
+            if silence.was_refused && !silence.is_down { length_ms / 2 } else { u64::MAX }.min(MIN_RETAINED_MS);
         let had_heartbeats = silence.had_heartbeats
-            && self.last_heartbeat_ms >= silence.missed_ms + MIN_RETAINED_MS
+            && self.last_heartbeat_ms > silence.missed_ms + proof_ms
             && at_ms.saturating_sub(self.last_heartbeat_ms) <= MAX_HEARTBEAT_GAP_MS;
-        (silence.restarted_ms.is_some() || (self.is_overdue && (is_long || silence.is_down)))
+        (silence.restarted_ms.is_some() || (self.is_overdue && (is_long || silence.is_down || silence.was_refused)))
             .then_some(Silence { had_heartbeats, ..silence })
     }
 
@@ -160,12 +167,12 @@ impl NodeHistory {
         if let Some(gap) = &mut silence.heartbeat_gap {
             gap.has_ended |= self.last_heartbeat_ms > gap.end_ms();
         }
-        // A peer without heartbeats from a majority may be the one that is cut off.
+        // A peer without heartbeats from a majority may be the one that is cut off. That would not explain a refusal.
         let is_recent = |peer: &&PeerStatus| peer.last_seen_ms.is_some_and(|age_ms| age_ms <= MAX_HEARTBEAT_GAP_MS);
         let has_majority = 2 * (reporter.peers.iter().filter(is_recent).count() + 1) > reporter.peers.len() + 1;
         // Another peer may have a more recent heartbeat.
         let length_ms = at_ms.saturating_sub(self.last_heartbeat_ms).min(reporter.uptime_ms);
-        if has_majority && silence.heartbeat_gap.is_none_or(|gap| length_ms > gap.length_ms) {
+        if (has_majority || silence.was_refused) && silence.heartbeat_gap.is_none_or(|gap| length_ms > gap.length_ms) {
             silence.heartbeat_gap = Some(HeartbeatGap { from_ms: self.last_heartbeat_ms, length_ms, has_ended: false });
         }
     }
@@ -194,7 +201,7 @@ impl ClusterHistory {
         }
         history.is_overdue = true;
         // An address that its peers advertise may never have worked from here.
-        history.wait(node, sent_ms).is_down |= was_refused && history.address == address;
+        history.wait(node, sent_ms).was_refused |= was_refused && history.address == address;
     }
 
     /// Records that a node has accepted a command to fail.

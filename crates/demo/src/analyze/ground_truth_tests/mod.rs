@@ -67,7 +67,8 @@ fn check(seed: u64) -> usize {
         assert!(is_right, "the lost connection to {node:?} at {period:?} is wrong; {context}");
     }
     for loss in &report.connection_losses {
-        let periods = world.link_outages.iter().map(|(_, period)| period).chain(&world.congestion);
+        let periods =
+            world.link_outages.iter().chain(&world.refusals).map(|(_, period)| period).chain(&world.congestion);
         let periods = periods.chain(world.masked.iter().chain(&world.islands).map(|(_, period)| period));
         let mut periods =
             periods.chain(world.failures.iter().filter(|_| !loss.was_running).map(|failure| &failure.down));

@@ -59,6 +59,8 @@ pub struct World {
     pub failures: Vec<TrueFailure>,
     /// When the load generator cannot reach one node, or any.
     pub link_outages: Vec<(Option<u16>, Range<u64>)>,
+    /// Like `link_outages`, but a firewall refuses the connections.
+    pub refusals: Vec<(Option<u16>, Range<u64>)>,
     /// Like `link_outages`, around a failure of the same node.
     pub masked: Vec<(u16, Range<u64>)>,
     /// When the load generator and one node are disconnected from the others.
@@ -89,7 +91,7 @@ impl World {
         for _ in 0..episodes {
             let node = if rng.random_bool(0.5) { leader.node.0 } else { rng.random_range(1..=nodes) };
             let (long, any) = (at..at + rng.random_range(5000..8000), at..at + rng.random_range(400..6000));
-            let (fault, down) = match rng.random_range(0..9) {
+            let (fault, down) = match rng.random_range(0..11) {
                 0 => (Fault::Simulated, any),
                 1 => (Fault::Killed, any),
                 2 => (Fault::Stopped, any),
@@ -101,7 +103,9 @@ impl World {
                         5 => world.link_outages.push((Some(node).filter(|_| rng.random_bool(0.5)), long)),
                         6 => world.congestion.push(long),
                         7 => world.islands.push((node, long)),
-                        _ => world.pauses.push(long),
+                        8 => world.pauses.push(long),
+                        9 => world.refusals.push((Some(node), any.start..any.start + (any.end - any.start) / 3)),
+                        _ => world.refusals.push((None, any)),
                     }
                     continue;
                 }
@@ -200,8 +204,15 @@ impl World {
         let is_masked = self.masked.iter().any(|(masked, period)| *masked == node && period.contains(&handled));
         let is_reachable = !self.link_outages.iter().any(is_cut)
             && !is_masked
+            && !self.is_firewalled(node, sent)
             && self.island(handled).is_none_or(|(host, _)| host == node);
         (is_reachable && self.down_since(node, handled).is_none()).then_some((handled, received))
+    }
+
+    fn is_firewalled(&self, node: u16, at: u64) -> bool {
+        self.refusals
+            .iter()
+            .any(|(refused, period)| refused.is_none_or(|refused| refused == node) && period.contains(&at))
     }
 
     /// Returns the node that is disconnected together with the load generator, and since when.
@@ -258,8 +269,9 @@ impl World {
             let (mut sent, mut read_until, mut wants_events) = (START - 2000 + rng.random_range(0..200), 0, false);
             while sent < self.end {
                 let response = self.exchange(node, sent, &mut rng);
-                let is_refused = self.down_since(node, sent).is_some()
-                    && self.last_failure(node, sent, |_| true).is_some_and(TrueFailure::restarts);
+                let is_refused = self.is_firewalled(node, sent)
+                    || self.down_since(node, sent).is_some()
+                        && self.last_failure(node, sent, |_| true).is_some_and(TrueFailure::restarts);
                 let overdue = self.awake(sent + if is_refused { 2 * self.latency } else { soft_timeout });
                 if response.is_none_or(|(_, received)| received >= overdue) {
                     let was_refused = is_refused && response.is_none();
