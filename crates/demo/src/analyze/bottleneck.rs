@@ -15,6 +15,9 @@ const SATURATED: f64 = 0.85;
 /// A link is also saturated if transfers waited for this fraction of their time, because its bandwidth may be unknown.
 const SATURATED_LINK_WAIT: f64 = 0.5;
 
+/// A CPU quota is the limit if it ran out in most of its periods. Bursts exhaust it in a few even under light load.
+const THROTTLED: f64 = 0.5;
+
 /// A wait matters if it holds this fraction of the requests in flight, and about one at least.
 const SIGNIFICANT_WAIT: (f64, f64) = (0.25, 0.9);
 
@@ -103,15 +106,19 @@ impl Evidence<'_> {
     /// Busy processors make local workers and links seem saturated too, so they come first. They cannot explain a
     /// simulated delay, a full emulated link or the busy workers of another computer.
     fn processors(&self) -> Option<Verdict> {
-        let shares = self.usage.processors.filter(|shares| shares.total() >= SATURATED)?;
+        let quota = self.usage.cpu_quota.filter(|quota| quota.throttled > THROTTLED);
+        let shares = self.usage.processors.filter(|shares| quota.is_some() || shares.total() >= SATURATED)?;
         let served = self.usage.in_flight - self.usage.retrying - self.sum(|node| node.queued);
         let remote = self.limiting(|node| (node.workers_busy.filter(|_| !node.is_local), node.queued));
         let emulated = self.limiting(|node| (node.link_busy, node.waiting_for_link));
         if self.sum(|node| node.simulated) > (1.0 - SIGNIFICANT_WAIT.0) * served || remote.or(emulated).is_some() {
             return None;
         }
-        let limit = format!("Limited by this computer's {}", format_count(self.report.host.cores as u64, "core"));
-        if shares.other_programs > shares.nodes.max(shares.load_generator) {
+        let limit = match quota {
+            Some(quota) => format!("Limited by a CPU quota of {:.2} cores", quota.cores),
+            None => format!("Limited by this computer's {}", format_count(self.report.host.cores as u64, "core")),
+        };
+        if quota.is_none() && shares.other_programs > shares.nodes.max(shares.load_generator) {
             let text = format!("{limit}, of which other programs took the largest share.");
             return self.links().is_none().then_some((Bottleneck::OtherPrograms, text));
         }

@@ -146,6 +146,16 @@ fn reports_match_queueing_theory() {
                 report.totals.successful as f64 / report.totals.duration_s * latency_s,
             );
         }
+        if limit == LoadGenerator {
+            let (unused, processors) = (Station::new(1, 1.0), &mut manifest.processors);
+            (processors.quota_cores, processors.throttled, processors.idle) =
+                (Some(2.0), unused.sample(|_| 0.9), unused.sample(|_| 6.0));
+            manifest.host.cores = 8;
+            assert!(
+                analyze(&manifest, &[], &records).story[2].contains("Limited by a CPU quota of 2.00"),
+                "seed {seed}"
+            );
+        }
         (manifest.processors, manifest.cluster.usage) = Default::default();
         let old = analyze(&manifest, &[], &records).concurrency.unwrap().limited_by;
         assert!(old == Unknown || (old == limit && matches!(limit, Link | TargetRate)), "seed {seed}: guessed {old:?}");

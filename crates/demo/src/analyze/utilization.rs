@@ -12,6 +12,13 @@ pub(crate) struct Utilization {
     pub retrying: f64,
     pub nodes: Vec<NodeUtilization>,
     pub processors: Option<ProcessorShares>,
+    pub cpu_quota: Option<QuotaUse>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct QuotaUse {
+    pub cores: f64,
+    pub throttled: f64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use image_cloud_base::id::NodeId;
 
 use super::report::LoadTestReport;
-use super::utilization::{NodeUtilization, ProcessorShares, Utilization};
+use super::utilization::{NodeUtilization, ProcessorShares, QuotaUse, Utilization};
 use crate::cluster::usage::BusyTime;
 use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord};
 use crate::record::manifest::RunManifest;
@@ -83,7 +83,9 @@ impl<'a> UtilizationMeter<'a> {
 
     pub fn finish(self, report: &LoadTestReport) -> Utilization {
         let nodes = report.nodes.iter().map(|row| self.node(report, row.node)).collect();
-        Utilization { nodes, processors: self.processors(), ..self.sums }
+        let quota = self.manifest.processors.quota_cores.zip(self.mean(&self.manifest.processors.throttled, &[]));
+        let cpu_quota = quota.map(|(cores, throttled)| QuotaUse { cores, throttled: throttled.min(1.0) });
+        Utilization { nodes, cpu_quota, processors: self.processors(), ..self.sums }
     }
 
     fn node(&self, report: &LoadTestReport, node: NodeId) -> NodeUtilization {

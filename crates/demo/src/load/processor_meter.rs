@@ -6,7 +6,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
-use image_cloud_base::platform::process::system_idle_time;
+use image_cloud_base::platform::process::{cpu_quota, system_idle_time};
 use serde::{Deserialize, Serialize};
 use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
 
@@ -21,6 +21,9 @@ pub(crate) struct ProcessorUsage {
     pub generator: BusyTime,
     /// The time of all cores, including those that the load generator may not use.
     pub idle: BusyTime,
+    pub quota_cores: Option<f64>,
+    /// The periods in which the CPU quota ran out.
+    pub throttled: BusyTime,
     /// The nodes that run on this computer.
     pub local_nodes: BTreeSet<NodeId>,
 }
@@ -35,6 +38,7 @@ impl ProcessorMeter {
             let (mut system, mut usage, pid) =
                 (System::new(), ProcessorUsage::default(), Pid::from_u32(std::process::id()));
             let mut last = (now_ms(), 0, system_idle_time());
+            let mut last_quota = cpu_quota();
             loop {
                 let (at_ms, idle_time) = (now_ms(), system_idle_time());
                 let idle_ms = match idle_time.zip(last.2) {
@@ -48,6 +52,12 @@ impl ProcessorMeter {
                     usage.generator.add(at_ms, cpu_ms.saturating_sub(last.1));
                     usage.idle.add(at_ms, idle_ms);
                     last = (at_ms, cpu_ms, idle_time);
+                }
+                if let Some(earlier) = last_quota
+                    && let Some(quota) = cpu_quota()
+                {
+                    usage.throttled.add(at_ms, quota.throttled.saturating_sub(earlier.throttled).as_millis() as u64);
+                    (usage.quota_cores, last_quota) = (Some(quota.cores), Some(quota));
                 }
                 if stopped.recv_timeout(SAMPLE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return usage;

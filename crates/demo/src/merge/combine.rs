@@ -181,18 +181,17 @@ impl<'a> MergedRun<'a> {
         images.retain(|image| names.insert(image.name.clone()));
         let utilization = |part: &&Part<'_>| {
             let manifest = &part.record.manifest;
-            let (cores, (idle, covered)) =
-                (manifest.host.cores.max(1) as f64, manifest.processors.idle.during(0.0, f64::MAX));
-            (manifest.demo_process.cpu_cores / cores).max(if covered > 0.0 {
-                1.0 - idle / covered / cores
-            } else {
-                0.0
-            })
+            let cores = manifest.host.cores.max(1) as f64;
+            let (idle, covered) = manifest.processors.idle.during(0.0, f64::MAX);
+            let busy = if covered > 0.0 { 1.0 - idle / covered / cores } else { 0.0 };
+            busy.max(manifest.demo_process.cpu_cores / manifest.processors.quota_cores.unwrap_or(cores))
         };
         let busiest =
             parts.iter().max_by(|left, right| utilization(left).total_cmp(&utilization(right))).unwrap_or(&parts[0]);
         let mut processors = busiest.record.manifest.processors.clone();
-        [&mut processors.generator, &mut processors.idle].into_iter().for_each(|time| time.shift(busiest.shift_ms));
+        [&mut processors.generator, &mut processors.idle, &mut processors.throttled]
+            .into_iter()
+            .for_each(|time| time.shift(busiest.shift_ms));
         let busiest = &busiest.record.manifest;
         let pauses = parts.iter().flat_map(|part| {
             part.record.manifest.pauses_ms.iter().map(|(from, until)| (part.shift(*from), part.shift(*until)))

@@ -32,6 +32,9 @@ pub(super) fn utilization(report: &LoadTestReport) -> Section {
         for (name, share) in ["nodes", "load generator", "other programs"].into_iter().zip(shares) {
             row(format!("– {name}"), bar(Some(share), ""), None, "");
         }
+        if let Some(quota) = usage.cpu_quota {
+            row(format!("Throttled to {:.2} cores", quota.cores), bar(Some(quota.throttled), ""), None, "");
+        }
         let computer = if report.merged_from.is_empty() { "this computer" } else { "the busiest client machine" };
         let note = format!(
             "Measured under full load, from {:.1} s to {:.1} s. Workers count the jobs of all clients while their node \

@@ -13,6 +13,9 @@ mod endpoint;
 #[cfg(target_os = "linux")]
 mod linux;
 
+mod cpu_quota;
+
+pub use cpu_quota::{CpuQuota, cpu_quota};
 pub use endpoint::{LocalListener, connect_local};
 pub use os::{
     Daemon, OPEN_FILE_LIMIT_SETTING, Signal, disable_core_dumps, is_out_of_files, leave_terminal, max_open_file_limit,
