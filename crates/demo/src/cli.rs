@@ -18,6 +18,7 @@ use image_cloud_base::logging::filters_from_env;
 use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::thread_scheduling;
 use image_cloud_base::time::unix_millis;
+use image_cloud_node::output::QueuedStderr;
 use tokio::runtime::Runtime;
 
 use self::flags::REPEAT;
@@ -52,7 +53,11 @@ pub fn main() -> ExitCode {
     )))
     .get_matches();
     // Log only the demo's warnings and errors. Nodes log to the run directory.
-    env_logger::Builder::from_default_env().parse_filters(&filters_from_env("warn")).format_timestamp_millis().init();
+    env_logger::Builder::from_default_env()
+        .parse_filters(&filters_from_env("warn"))
+        .format_timestamp_millis()
+        .target(env_logger::Target::Pipe(Box::new(QueuedStderr)))
+        .init();
     // Even a lesson can exceed the default of 256 on macOS.
     raise_open_file_limit();
     let result = match matches.subcommand() {

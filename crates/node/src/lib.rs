@@ -25,7 +25,7 @@ pub mod data_dir;
 mod deprecated;
 pub mod http;
 pub mod jobs;
-mod output;
+pub mod output;
 mod panic_injection;
 pub mod raft;
 pub mod services;

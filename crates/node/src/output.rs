@@ -1,4 +1,4 @@
-//! The node's stdout and stderr. Each has a bounded queue, so that a full pipe or a slow file cannot stall a node.
+//! Stdout and stderr with bounded queues, so that a full pipe or a paused terminal cannot stall a node or the demo's load.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 static STDOUT: OnceLock<LogQueue> = OnceLock::new();
 static STDERR: LazyLock<LogQueue> = LazyLock::new(|| start(io::stderr()));
-static RUNNING_NODES: AtomicUsize = AtomicUsize::new(0);
+static GUARDS: AtomicUsize = AtomicUsize::new(0);
 
 fn start(stream: impl Write + Send + 'static) -> LogQueue {
     LogQueue::start(stream).expect("failed to start the output thread")
@@ -30,8 +30,8 @@ pub fn print_error_line(text: &str) {
 
 fn write(queue: &LogQueue, record: Vec<u8>) {
     queue.push(record);
-    // Without a running node, the process may exit at any moment.
-    if RUNNING_NODES.load(Ordering::Relaxed) == 0 {
+    // Without a guard, the process may exit at any moment.
+    if GUARDS.load(Ordering::Relaxed) == 0 {
         queue.flush(FLUSH_TIMEOUT);
     }
 }
@@ -55,14 +55,14 @@ pub struct NonBlockingOutput(());
 
 impl NonBlockingOutput {
     pub fn begin() -> NonBlockingOutput {
-        RUNNING_NODES.fetch_add(1, Ordering::Relaxed);
+        GUARDS.fetch_add(1, Ordering::Relaxed);
         NonBlockingOutput(())
     }
 }
 
 impl Drop for NonBlockingOutput {
     fn drop(&mut self) {
-        RUNNING_NODES.fetch_sub(1, Ordering::Relaxed);
+        GUARDS.fetch_sub(1, Ordering::Relaxed);
         STDOUT.get().into_iter().chain([&*STDERR]).for_each(|queue| queue.flush(FLUSH_TIMEOUT));
     }
 }

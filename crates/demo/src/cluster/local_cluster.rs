@@ -17,6 +17,7 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, Job
 use image_cloud_base::fs::mark_temporary;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_all};
+use image_cloud_base::platform::process::own_program;
 use image_cloud_base::task::spawn;
 use image_cloud_client::ClientSettings;
 use image_cloud_client::node_runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
@@ -129,7 +130,6 @@ pub struct LocalCluster {
     directory: PathBuf,
     config: ClusterConfig,
     plan: LocalClusterSettings,
-    program: PathBuf,
     log: CombinedNodeLog,
     /// Created before the nodes start so that the demo's clients can use them too.
     secrets: NodeSecrets,
@@ -173,7 +173,6 @@ impl LocalCluster {
             NodeLogEcho::Off => CombinedNodeLog::new(std::io::sink()),
         };
         let log = log.map_err(system_error("spawning the log thread"))?;
-        let program = std::env::current_exe().map_err(system_error("locating the current executable"))?;
         let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", plan.run_id));
         let lock = create_locked_directory(&directory).map_err(system_error(directory.display().to_string()))?;
         // Raft still syncs its log, because that time is part of the results.
@@ -195,7 +194,7 @@ impl LocalCluster {
         };
         // From here on, an early return drops the cluster, which cleans up.
         let (plan, processes) = (plan.clone(), NodeProcesses::default());
-        let mut cluster = LocalCluster { directory, config, plan, program, log, secrets, processes, lock: Some(lock) };
+        let mut cluster = LocalCluster { directory, config, plan, log, secrets, processes, lock: Some(lock) };
         write_config(&cluster.directory.join(CONFIG_FILE), &cluster.config)?;
         for (id, jobs) in (1..).map(NodeId).zip(node_jobs) {
             let config = ClusterConfig { jobs: jobs.clone(), ..cluster.config.clone() };
@@ -217,14 +216,15 @@ impl LocalCluster {
         let path = self.log_path(node);
         let file = OpenOptions::new().append(true).open(&path).map_err(system_error(path.display().to_string()))?;
         let seed = self.plan.seed.wrapping_mul(1_000_003).wrapping_add(u64::from(node.0));
-        let mut command = Command::new(&self.program);
+        let program = own_program().map_err(system_error("locating the current executable"))?;
+        let mut command = Command::new(&program);
         command
             .args([NODE_ARGUMENT, &node.to_string(), &seed.to_string()])
             .arg(&self.directory)
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         let result = self.processes.start(node, &mut command);
-        let child = result.map_err(system_error(format!("node {node} ({})", self.program.display())))?;
+        let child = result.map_err(system_error(format!("node {node} ({})", program.display())))?;
         let Some(stderr) = child.stderr.take() else { return Ok(()) };
         self.log.follow(node, stderr, Some(file)).map_err(system_error("spawning the log thread"))
     }

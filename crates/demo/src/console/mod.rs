@@ -2,4 +2,5 @@
 
 pub mod interrupt;
 pub mod progress;
+mod queued_terminal;
 pub mod terminal;

@@ -1,11 +1,16 @@
 //! Progress output during a run: a progress bar on a terminal, plain lines otherwise. Both go to stderr, leaving stdout
 //! for results.
 
-use std::io::Write;
 use std::time::Duration;
 
 use image_cloud_base::cli::fit_terminal;
+use image_cloud_node::output::print_error_line;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+
+use super::queued_terminal::QueuedTerminal;
+
+/// The default of `indicatif`.
+const FRAMES_PER_SECOND: u8 = 20;
 
 /// Whether to draw the progress bar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +42,10 @@ impl ProgressDisplay {
 
     fn with_length(total: u64, duration: Option<Duration>, visibility: ProgressBarVisibility) -> ProgressDisplay {
         let target = match visibility {
-            ProgressBarVisibility::Shown => ProgressDrawTarget::stderr(),
-            ProgressBarVisibility::Hidden => ProgressDrawTarget::hidden(),
+            ProgressBarVisibility::Shown if !ProgressDrawTarget::stderr().is_hidden() => {
+                ProgressDrawTarget::term_like_with_hz(Box::new(QueuedTerminal::default()), FRAMES_PER_SECOND)
+            }
+            _ => ProgressDrawTarget::hidden(),
         };
         let bar = ProgressBar::with_draw_target(Some(total), target);
         let template =
@@ -54,9 +61,7 @@ impl ProgressDisplay {
 
     /// Prints a line, above the bar if there is one.
     pub fn println(&self, text: &str) {
-        let text = fit_terminal(text.trim_end()) + "\n";
-        // The run outlives a closed terminal long enough to write its report.
-        let _ = self.bar.suspend(|| std::io::stderr().write_all(text.as_bytes()));
+        self.bar.suspend(|| print_error_line(&fit_terminal(text.trim_end())));
     }
 
     /// Updates the bar for `done` completed requests and shows `message` next to it.

@@ -12,6 +12,7 @@ use image_cloud_base::task::{spawn, spawn_blocking};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::Cluster;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
+use image_cloud_node::output::NonBlockingOutput;
 use tokio::sync::watch;
 
 use crate::cluster::failure_scenario::{FailureEndTrigger, FailureScenario, FailureScenarioSettings};
@@ -104,6 +105,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     let (stop_sender, stop) = watch::channel(false);
     let counters = Arc::new(LoadTestCounters::default());
 
+    let _output = NonBlockingOutput::begin();
     let monitor = GeneratorMonitor::start();
     let start = now() + shape.head_start;
     let start_unix_ms = observer.run_time_ms(start);

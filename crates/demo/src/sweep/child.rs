@@ -1,7 +1,7 @@
 //! Runs one run of a sweep as a child `demo` process, so that runs share no memory, connections or threads.
 //!
 //! The child's stdin is a pipe from the sweep. The child stops gracefully when the pipe closes, whether the sweep was
-//! interrupted or killed.
+//! interrupted or killed. It shares the sweep's process group, so Ctrl-Z suspends both.
 
 use std::convert::Infallible;
 
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use image_cloud_base::platform::process::set_own_process_group;
+use image_cloud_base::platform::process::own_program;
 use tokio::process::Command;
 
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
@@ -45,12 +45,10 @@ pub async fn run(
     }
     let log = File::create(directory.join(LOG_FILE))?;
 
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = Command::new(own_program()?);
     let mut spec = spec.clone();
     (spec.arguments.out, spec.arguments.no_progress) = (Some(directory.to_owned()), true);
     command.env(SPEC_VARIABLE, serde_json::to_string(&(spec.shared(), spec.local()))?);
-    // In a separate process group, the child does not receive the terminal's Ctrl-C as well.
-    set_own_process_group(command.as_std_mut());
     let mut child = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?;
     // `wait` would close a pipe that the child handle still owns.
     let pipe = child.stdin.take();

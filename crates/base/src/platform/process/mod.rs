@@ -58,6 +58,12 @@ pub fn system_idle_time() -> Option<Duration> {
     None
 }
 
+/// Returns a path that starts this program again. On Linux, that works even after a build has replaced its file.
+pub fn own_program() -> std::io::Result<std::path::PathBuf> {
+    let path = std::env::current_exe()?;
+    Ok(if cfg!(target_os = "linux") && !path.exists() { "/proc/self/exe".into() } else { path })
+}
+
 /// The shortest interval that timers can keep. Windows fires them every 15.6 ms.
 pub const TIMER_RESOLUTION: Duration = Duration::from_millis(if cfg!(windows) { 16 } else { 1 });
 
