@@ -11,7 +11,7 @@ use crate::analyze::comparison::{
 };
 use crate::analyze::report::RunReport;
 use crate::console::terminal;
-use crate::format::{format_ms, format_percent, printable, wrap_text};
+use crate::format::{format_latency, format_ms, format_percent, format_value, printable, wrap_text};
 use crate::reader;
 use crate::record::metrics::LatencyPercentilesMs;
 use crate::record::run_record::RecordedRunError;
@@ -76,19 +76,14 @@ pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) 
     let latency_row =
         |name: &str, latencies: [Option<&LatencyPercentilesMs>; 2], pick: fn(&LatencyPercentilesMs) -> f64, metric| {
             let [a, b] = latencies.map(|ms| ms.map(pick).filter(|ms| *ms > 0.0));
-            a.zip(b).map_or_else(String::new, |(a, b)| relative_row(name, [a, b], metric, format_ms))
+            a.zip(b).map_or_else(String::new, |(a, b)| relative_row(name, [a, b], metric, format_latency))
         };
     let (overall, rates) = (runs.map(|run| run.metrics.latency_ms.as_ref()), runs.map(|run| run.metrics.success_rate));
     let throughput = runs.map(|run| run.metrics.requests_per_sec);
     let points = 100.0 * (rates[1] - rates[0]);
     let mut rows = vec![
         format_row("", ["RUN_A", "RUN_B"].map(str::to_owned), "change".to_owned(), String::new()),
-        relative_row(
-            "throughput (req/s)",
-            throughput,
-            |second| Some(second.completed as f64),
-            |rate| format!("{rate:.1}"),
-        ),
+        relative_row("throughput (req/s)", throughput, |second| Some(second.completed as f64), format_value),
         // Without a per-second p95, use the noise of p99, which is the more cautious estimate.
         latency_row("p95 latency", overall, |ms| ms.p95, |second| second.p95.or(second.p99)),
         format_row(

@@ -29,14 +29,29 @@ pub fn format_significant(value: f64) -> String {
     }
 }
 
-/// Formats a measurement with three significant digits, or as a whole number if it has more.
+/// Formats a measurement such as a throughput with two or three significant digits, or as a whole number if it has more.
 pub(crate) fn format_value(value: f64) -> String {
-    if value < 1000.0 { format_significant(value) } else { format_thousands(value.round() as u64) }
+    match value {
+        0.0001..0.1 => format!("{value:.*}", (1.0 - value.log10().floor()) as usize),
+        ..1000.0 => format_significant(value),
+        _ => format_thousands(value.round() as u64),
+    }
+}
+
+/// Formats a latency statistic as a number and its unit.
+pub(crate) fn latency_parts(ms: f64) -> (String, &'static str) {
+    if ms < 1000.0 { (format_significant(ms), " ms") } else { (format_significant(ms / 1000.0), " s") }
+}
+
+pub(crate) fn format_latency(ms: f64) -> String {
+    let (number, unit) = latency_parts(ms);
+    number + unit
 }
 
 /// Formats a fraction as a percentage. Only exactly 1 is shown as 100%.
 pub fn format_percent(fraction: f64) -> String {
-    let percent = if fraction < 1.0 { (fraction * 10_000.0).floor() / 100.0 } else { 100.0 };
+    // The product can fall just short of the whole number that it stands for.
+    let percent = if fraction < 1.0 { (fraction * 10_000.0 + 1e-9).floor().min(9999.0) / 100.0 } else { 100.0 };
     format!("{percent:.2}%")
 }
 

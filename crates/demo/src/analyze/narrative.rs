@@ -14,7 +14,7 @@ use super::report::{Concurrency, LoadTestReport};
 use super::silences::ConnectionLoss;
 use super::target_rate::judge_rate;
 use super::utilization::{NodeUtilization, Utilization};
-use crate::format::{format_count, format_ms, format_rate, format_thousands};
+use crate::format::{format_count, format_ms, format_rate, format_thousands, format_value};
 
 /// Maximum number of failures, connection losses and other elections that are described, each. The rest are counted.
 pub(crate) const MAX_SENTENCES: usize = 3;
@@ -25,8 +25,8 @@ pub(crate) const HEADLINE_SENTENCES: usize = 2;
 /// Summarizes the run: overall result, throughput and its limit, what happened in order of time, user impact, and load
 /// distribution.
 pub fn summarize(report: &LoadTestReport) -> Vec<String> {
-    let rate = report.metrics.requests_per_sec;
-    let throughput = format!("Throughput: {rate:.*} req/s ({}).", usize::from(rate < 10.0), describe_load(report));
+    let rate = format_value(report.metrics.requests_per_sec);
+    let throughput = format!("Throughput: {rate} req/s ({}).", describe_load(report));
     let mut story = vec![outcome_sentence(report), throughput];
     story.extend(report.concurrency.as_ref().map(concurrency_sentence));
     story.extend(report.utilization().and_then(utilization_sentence));
@@ -286,7 +286,7 @@ pub fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
         },
     );
     [
-        format!("{:.0}", period.answers_per_sec),
+        format_value(period.answers_per_sec),
         format_optional(period.p50_ms),
         format_optional(period.max_ms),
         format_optional(period.longest_silence_ms),
@@ -396,7 +396,7 @@ mod tests {
         let records: Vec<LoadRequestRecord> = steady_responses(20_000, 0..0).into_iter().map(late).collect();
         let events = [test_fixtures::election_event(1, 1, -400, 1, ElectionCause::FirstStart)];
         let story = summary_text(&events, &[], &records, Some(100.0));
-        let expected = "Throughput: 10 req/s (open loop, target of 100 req/s not sustained).";
+        let expected = "Throughput: 10.0 req/s (open loop, target of 100 req/s not sustained).";
         assert!(story.contains(expected), "{story}");
         assert!(
             summary_text(&events, &[], &steady_responses(20_000, 0..0), Some(10.0))

@@ -149,7 +149,7 @@ pub struct LoadTestTotals {
     pub failed: u64,
     /// Incorrect responses. Included in `failed`.
     pub wrong: u64,
-    /// Open-loop requests that were never sent. Included in `failed`.
+    /// Requests that were never sent. Included in `failed`.
     pub not_sent: u64,
     /// Total input image size of successful requests.
     pub bytes_in: u64,

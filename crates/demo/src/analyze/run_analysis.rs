@@ -88,6 +88,7 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
         longest_gap_ms: whole_run.ending_at(end.as_secs_f64()).longest_gap_ms(),
         ..summarize_requests(manifest, &statistics, metrics, &thresholds)
     };
+    report.attempts.retries = load.retries;
     report.concurrency = duration_s.map(|seconds| Concurrency {
         mean_in_flight: load.in_flight.as_secs_f64() / seconds,
         target_in_flight: manifest.target_in_flight,

@@ -132,7 +132,10 @@ impl RequestStatistics {
             }
             LoadRequestOutcome::Wrong { .. } => self.wrong += 1,
             LoadRequestOutcome::NotSent => self.not_sent += 1,
-            LoadRequestOutcome::Failed { .. } => {}
+            // A request can time out while it waits for the link. Rows estimated from a histogram have no image or attempts.
+            LoadRequestOutcome::Failed { .. } => {
+                self.not_sent += u64::from(record.attempts.is_empty() && record.picture != usize::MAX)
+            }
         }
     }
 
@@ -337,5 +340,13 @@ mod tests {
         ];
         assert_eq!(RequestStatistics::from_records(&records).balance(3), Some(1.0));
         assert_eq!(RequestStatistics::from_records(&records[..1]).balance(3), Some(1.0 / 3.0));
+    }
+
+    #[test]
+    fn unsent_requests_do_not_hide_retries() {
+        let mut records = crate::test_fixtures::varied_records();
+        records[1].attempts.clear();
+        let report = crate::test_fixtures::build_report(&[], &[], &records, None);
+        assert_eq!((report.totals.not_sent, report.attempts.retries), (2, 2));
     }
 }

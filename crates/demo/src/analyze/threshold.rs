@@ -145,7 +145,8 @@ fn parse_limit(metric: ThresholdMetric, text: &str) -> Result<f64, String> {
     match metric {
         ThresholdMetric::SuccessRate => {
             let ratio = match text.strip_suffix('%') {
-                Some(percent) => parse_number(percent)? / 100.0,
+                // Dividing by 100 would round twice. Rounded once, the limit equals the quotient of the counts that match it.
+                Some(percent) => parse_number(&format!("{}e-2", parse_number(percent)?))?,
                 None => parse_number(text)?,
             };
             if ratio > 1.0 {
@@ -156,7 +157,7 @@ fn parse_limit(metric: ThresholdMetric, text: &str) -> Result<f64, String> {
             Ok(ratio)
         }
         ThresholdMetric::RequestsPerSecond => parse_number(text),
-        ThresholdMetric::Latency(_) => Ok(parse_duration(text)?.as_secs_f64() * 1000.0),
+        ThresholdMetric::Latency(_) => Ok(parse_duration(text)?.as_nanos() as f64 / 1e6),
     }
 }
 
@@ -221,5 +222,21 @@ mod tests {
         assert!(passes("success_rate>=100%", &metrics));
         let empty = LoadTestMetrics { success_rate: 0.0, requests_per_sec: 0.0, latency_ms: None };
         assert!(!passes("p95<250ms", &empty));
+    }
+
+    #[test]
+    fn exact_success_rate_meets_its_limit_and_is_shown_as_such() {
+        for successful in 0..=10_000 {
+            let (percent, success_rate) =
+                (format!("{}.{:02}%", successful / 100, successful % 100), f64::from(successful) / 10_000.0);
+            let is_met = |operator| {
+                format!("success_rate{operator}{percent}")
+                    .parse::<MetricThreshold>()
+                    .unwrap()
+                    .is_met(&LoadTestMetrics { success_rate, ..Default::default() })
+            };
+            assert_eq!([">=", "<=", ">", "<"].map(is_met), [true, true, false, false], "{percent}");
+            assert_eq!(crate::format::format_percent(success_rate), percent);
+        }
     }
 }

@@ -47,6 +47,7 @@ pub(super) struct OfferedLoad {
     /// The sum of the service times.
     pub in_flight: Duration,
     pub responses: u64,
+    pub retries: u64,
 }
 
 impl OfferedLoad {
@@ -54,6 +55,7 @@ impl OfferedLoad {
         self.clients.entry(record.client).or_insert((record.sent, record.finished)).1 = record.finished;
         self.last_send = self.last_send.max(record.intended);
         self.in_flight += record.service_time();
+        self.retries += if record.is_warm_up { 0 } else { record.attempts.len().saturating_sub(1) as u64 };
         self.responses += u64::from(record.successful_node().is_some());
     }
 

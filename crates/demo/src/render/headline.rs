@@ -2,7 +2,7 @@
 
 use image_cloud_client::web::dashboard::run_totals::{RunLatencyMs, RunTotals};
 
-use crate::format::{format_percent, format_significant, format_thousands};
+use crate::format::{format_percent, format_value, latency_parts};
 use crate::record::metrics::{LatencyPercentilesMs, LoadTestMetrics};
 
 /// A formatted headline number.
@@ -16,17 +16,12 @@ pub(crate) struct Tile {
 
 pub(crate) fn headline_tiles(metrics: &LoadTestMetrics) -> [Tile; 6] {
     let tile = |label, value, unit| Tile { label, value, unit, is_bad: false };
-    let latency = |label, pick: fn(&LatencyPercentilesMs) -> f64| match metrics.latency_ms.as_ref().map(pick) {
-        None => tile(label, "–".to_owned(), ""),
-        Some(ms) if ms < 1000.0 => tile(label, format_significant(ms), " ms"),
-        Some(ms) => tile(label, format_significant(ms / 1000.0), " s"),
-    };
-    let throughput = match metrics.requests_per_sec {
-        rate if rate < 1000.0 => format_significant(rate),
-        rate => format_thousands(rate.round() as u64),
+    let latency = |label, pick: fn(&LatencyPercentilesMs) -> f64| {
+        let (value, unit) = metrics.latency_ms.as_ref().map(pick).map_or(("–".to_owned(), ""), latency_parts);
+        tile(label, value, unit)
     };
     [
-        tile("Throughput", throughput, " req/s"),
+        tile("Throughput", format_value(metrics.requests_per_sec), " req/s"),
         Tile { is_bad: metrics.success_rate < 1.0, ..tile("Success rate", format_percent(metrics.success_rate), "") },
         latency("Mean latency", |ms| ms.mean),
         latency("P50 latency", |ms| ms.p50),

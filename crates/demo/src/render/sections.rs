@@ -18,7 +18,9 @@ use crate::analyze::silences::ConnectionLoss;
 use crate::analyze::statistics::LatencySummary;
 use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::node_stats::NodeReportRow;
-use crate::format::{format_count, format_ms, format_significant, format_thousands};
+use crate::format::{
+    format_count, format_latency, format_ms, format_percent, format_significant, format_thousands, format_value,
+};
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::record::manifest::MergedRunSummary;
 use crate::record::settings::InputImageStats;
@@ -106,9 +108,9 @@ pub(super) fn merged_runs(report: &LoadTestReport) -> Section {
 /// Formats the measured value in the threshold's unit.
 pub fn format_threshold_value(threshold: &ThresholdResult) -> String {
     let measured = |value: f64| match threshold.expression.split(['<', '>', '=']).next().map(str::trim) {
-        Some("success_rate") => format!("{value:.4}"),
-        Some("requests_per_sec") => format!("{value:.1} req/s"),
-        _ => format!("{value:.1} ms"),
+        Some("success_rate") => format_percent(value),
+        Some("requests_per_sec") => format_value(value) + " req/s",
+        _ => format_latency(value),
     };
     threshold.value.map_or_else(|| "no samples".to_owned(), measured)
 }

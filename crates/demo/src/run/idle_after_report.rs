@@ -10,7 +10,7 @@ use image_cloud_client::web::dashboard::run_totals::RunTotals;
 use crate::cluster::failure_scenario::{FailureCommand, RandomFailureScheduler};
 use crate::cluster::observer::PolledClusterState;
 use crate::console::terminal;
-use crate::format::{format_ms, format_value, seconds_since, wrap_text};
+use crate::format::{format_latency, format_value, seconds_since, wrap_text};
 use crate::run::options::FailureInjectionMode;
 use crate::run::scenario_driver::{POLL_INTERVAL, build_observation, execute_command};
 use crate::run::setup::PreparedLoadTest;
@@ -66,7 +66,7 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
 }
 
 fn format_figures(totals: RunTotals) -> String {
-    let p95 = totals.latency_ms.map(|ms| format!("P95 {}  ", format_ms(ms.p95))).unwrap_or_default();
+    let p95 = totals.latency_ms.map(|ms| format!("P95 {}  ", format_latency(ms.p95))).unwrap_or_default();
     format!("run: {} req/s  {p95}", format_value(totals.requests_per_sec))
 }
 
