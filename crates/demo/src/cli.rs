@@ -27,6 +27,7 @@ use crate::cluster::node_settings::NodeSettings;
 use crate::console::interrupt;
 use crate::load::host_info::host_info;
 use crate::merge::{self, MergeArguments};
+use crate::record::earlier_run;
 use crate::run::options::{DemoArguments, DemoSubcommand, FailureInjectionMode};
 use crate::run::setup::SetupError;
 use crate::run::spec::RunSpec;
@@ -112,6 +113,11 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     let load_test = plan_load_test(matches, (unix_millis() ^ (u64::from(std::process::id()) << 8)) % 1_000_000)?;
     if let Some(out) = matches.get_one::<PathBuf>("out") {
         sweep::check_not_overwritten(out)?;
+        // An assistant creates a subdirectory for each run.
+        let writes_run = matches!(&load_test, LoadTest::Single(spec) if !spec.arguments.conditions.team.assist);
+        if writes_run && earlier_run::check(out).map_err(usage_error)? {
+            eprintln!("note: this run replaces the one in {}", out.display());
+        }
     }
     if !matches.contains_id("attach") {
         local_nodes::running_notice().inspect(|notice| eprintln!("{notice}"));
@@ -170,8 +176,11 @@ fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
 /// Validates the command line. Uses `fresh_seed` if no seed is given.
 fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
     let mut spec = parse_spec(matches)?;
-    let seed_flag = spec.arguments.seed.is_none().then(|| ["--seed".into(), fresh_seed.to_string().into()]);
     let seed = *spec.arguments.seed.get_or_insert(fresh_seed);
+    spec.command = flags::given_options(&command(), matches);
+    if !spec.arguments.conditions.team.assist {
+        spec.command = spec.command.with("seed", seed);
+    }
     let lists = Axis::ALL.map(|axis| (axis, axis.values(matches)));
     let swept: Vec<_> = lists.into_iter().filter(|(_, values)| values.len() > 1).collect();
     let repeats = matches.get_one::<u32>(REPEAT).copied();
@@ -180,8 +189,7 @@ fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
         return Ok(LoadTest::Single(Box::new(spec)));
     }
     let plan = SweepPlan::new(swept, repeats.unwrap_or(1), seed).map_err(usage_error)?;
-    let command = flags::format_command(std::env::args_os().skip(1).chain(seed_flag.into_iter().flatten()));
-    Ok(LoadTest::Sweep(Box::new(Sweep::new(spec, plan, command, host_info().cores)?)))
+    Ok(LoadTest::Sweep(Box::new(Sweep::new(spec, plan, host_info().cores)?)))
 }
 
 fn usage_error(message: impl ToString) -> anyhow::Error {
@@ -230,6 +238,32 @@ mod tests {
         assert!(all.iter().all(|run| run.failures == FailureInjectionMode::None));
         assert_eq!((all[2].arguments.clients, &all[2].arguments.conditions.delay[..]), (10, &[50, 50, 500][..]));
         assert_eq!(runs("--repeat 2 --failures random")[1].failures, FailureInjectionMode::Random);
+    }
+
+    #[test]
+    fn recorded_command_repeats_each_run() {
+        for line in [
+            "",
+            "-c7 -d 2s --delay 1,2,3 --out a",
+            "--nodes 1,3 -r 2,3.5 --repeat 2",
+            "--election load,raft -c 1 -c 100",
+            "--attach h:1,h:2 --images=-a --verify none",
+        ] {
+            let specs = match plan(line).unwrap() {
+                LoadTest::Single(spec) => vec![*spec],
+                LoadTest::Sweep(sweep) => sweep.plan.runs.iter().map(|run| sweep.spec_for(run).unwrap()).collect(),
+            };
+            for mut spec in specs {
+                let command = spec.command.to_string().replace(['\'', '"'], "");
+                let LoadTest::Single(again) = plan_load_test(&matches(&command[4..]).unwrap(), 5).unwrap() else {
+                    panic!("{command}")
+                };
+                spec.arguments.conditions.team.more_runs = false;
+                let facts =
+                    |spec: &RunSpec| (spec.shared(), spec.arguments.attach.clone(), spec.arguments.images.clone());
+                assert_eq!((facts(&again), &again.arguments.out), (facts(&spec), &None), "{command}");
+            }
+        }
     }
 
     #[test]

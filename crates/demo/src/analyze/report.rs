@@ -26,6 +26,7 @@ use crate::load::generator_limits::GeneratorLimitHit;
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::load::verification_workers::VerificationStats;
+use crate::record::command::RunCommand;
 use crate::record::manifest::MergedRunSummary;
 use crate::record::metrics::LoadTestMetrics;
 use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
@@ -113,6 +114,10 @@ pub(crate) struct RunReport {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ReportAdditions {
+    /// The command that repeats the run.
+    pub command: Option<String>,
+    #[serde(skip)]
+    pub options: Option<RunCommand>,
     /// The settings of the demo's own nodes that differ from the defaults.
     pub node_settings: BTreeMap<String, Value>,
     /// The messages of each term's election, if they were counted.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::protocol::event::NodeEvent;
 
 use super::backlog::BacklogMeter;
@@ -38,9 +39,13 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
     report.files = files.map(|name| record.directory.join(name).display().to_string()).collect();
     report.notes.extend(record.warnings.iter().cloned());
     let election_messages = count_messages(&report, &record.manifest.cluster.usage);
+    let RunManifest { command: options, node_settings, merged_from, .. } = &record.manifest;
+    let paths = merged_from.iter().map(|run| format!(" {}", ShellSyntax::NATIVE.quote(&run.path)));
+    let merge = paths.reduce(|list, path| list + &path).map(|paths| format!("demo merge{paths}"));
+    let (command, options) = (options.as_ref().map(ToString::to_string).or(merge), options.clone());
     RunReport {
         base: report,
-        added: ReportAdditions { node_settings: record.manifest.node_settings.clone(), election_messages },
+        added: ReportAdditions { command, options, node_settings: node_settings.clone(), election_messages },
     }
 }
 

@@ -1,11 +1,13 @@
 //! Extends the command line of a single run with lists.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 
+use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use image_cloud_base::cli::{ShellSyntax, format_warning};
+use image_cloud_base::cli::format_warning;
 use image_cloud_base::units::parse::integer_parser;
 
+use crate::record::command::RunCommand;
 use crate::sweep::axis::{Axis, parse_client_list, parse_clients};
 use crate::sweep::plan::MAX_RUNS;
 
@@ -43,9 +45,16 @@ pub fn ambiguity_warning(matches: &ArgMatches) -> Option<String> {
     })
 }
 
-/// Formats arguments as a `demo` command for this system's shell.
-pub fn format_command(arguments: impl Iterator<Item = OsString>) -> String {
-    arguments.fold("demo".to_owned(), |command, argument| {
-        format!("{command} {}", ShellSyntax::NATIVE.quote(&argument.to_string_lossy()))
-    })
+/// Returns the options that were given, except those that only concern the output.
+pub fn given_options(command: &Command, matches: &ArgMatches) -> RunCommand {
+    let option = |argument: &Arg| {
+        let id = argument.get_id().as_str();
+        let is_output = ["out", "exit", "keep_running", "no_progress"].contains(&id);
+        matches.value_source(id).filter(|source| *source == ValueSource::CommandLine && !is_output)?;
+        let lists =
+            matches.get_raw_occurrences(id)?.map(|values| Vec::from_iter(values.map(OsStr::to_string_lossy)).join(","));
+        let values = lists.filter(|list| argument.get_action().takes_values() && !list.is_empty());
+        Some((argument.get_long()?.to_owned(), values.collect()))
+    };
+    RunCommand(command.get_arguments().filter_map(option).collect())
 }

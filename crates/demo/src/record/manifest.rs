@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::command::RunCommand;
 use super::metrics::LoadTestMetrics;
 use super::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
 use crate::cluster::history::ClusterObservations;
@@ -24,6 +25,8 @@ pub(crate) struct RunManifest {
     pub host: HostMachineSpecs,
     /// The run as it was requested. `run` and `conditions` say what that meant for its cluster.
     pub spec: Value,
+    /// `None` before 0.6.0, and for runs that were merged by hand.
+    pub command: Option<RunCommand>,
     /// The settings of the demo's own nodes that differ from the defaults.
     pub node_settings: BTreeMap<String, Value>,
     pub run: LoadTestSettings,

@@ -1,6 +1,8 @@
 //! The run directory, which is the only source of a report.
 
 pub(crate) mod checksum;
+pub(crate) mod command;
+pub(crate) mod earlier_run;
 pub mod manifest;
 pub mod metrics;
 pub(crate) mod request_csv;

@@ -8,7 +8,6 @@ use anyhow::{Result, anyhow};
 use image_cloud_base::platform::fs::{link_directory, remove_dir_all};
 
 use super::request_csv::{self, RequestCsv};
-use super::run_record::MANIFEST_FILE;
 use super::settings::InputImageStats;
 
 /// Default parent of run directories.
@@ -57,10 +56,8 @@ pub fn create(requested: Option<&Path>, run_id: &str) -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// Creates `requests.csv`, and removes the manifest of an earlier run in the same directory, which no longer matches it.
+/// Creates `requests.csv`.
 pub(crate) fn start_recording(directory: &Path, images: &[InputImageStats]) -> Result<RequestCsv> {
-    // If the file cannot be removed, writing its replacement reports the reason.
-    let _ = fs::remove_file(directory.join(MANIFEST_FILE));
     RequestCsv::create(directory, images).map_err(|error| {
         let path = directory.join(request_csv::FILE_NAME);
         anyhow!("cannot create {}: {error}; hint: choose another directory with --out DIR", path.display())

@@ -52,7 +52,10 @@ pub(super) fn html_report(report: &RunReport) -> String {
             sections::images(report).to_html(),
         ]),
         sections::errors(report).to_html(),
-        page::section("Conditions", &conditions(report)),
+        page::section(
+            "Conditions",
+            &(report.added.command.as_deref().map(page::command).unwrap_or_default() + &conditions(report)),
+        ),
         page::section("Notes and files", &(notes.content_html() + &related_files(report))),
         embedded_json(report),
     ];

@@ -54,6 +54,10 @@ pub(crate) fn note(text: &str) -> String {
     format!("<p class=\"note\">{}</p>\n", escape(text))
 }
 
+pub(crate) fn command(text: &str) -> String {
+    format!("<p style=\"overflow-wrap: anywhere\"><code>{}</code></p>\n", escape(text))
+}
+
 /// Renders a list, or nothing if there are no items.
 pub(crate) fn list(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let items: String = items.into_iter().map(|item| format!("<li>{}</li>\n", escape(item.as_ref()))).collect();

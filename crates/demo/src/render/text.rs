@@ -1,7 +1,8 @@
-//! The full report as plain text, at most 80 columns wide.
+//! The full report as plain text, at most 80 columns wide except for commands and paths.
 
 use std::collections::BTreeMap;
 
+use image_cloud_base::cli::ShellSyntax;
 use serde_json::Value;
 
 use super::run_conditions::{
@@ -15,7 +16,7 @@ use super::utilization::utilization;
 use crate::analyze::leadership::Election;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::console::terminal::ColorMode;
-use crate::format::{format_count, format_offset, printable, wrap_text};
+use crate::format::{format_count, format_offset, format_rate, printable, wrap_text};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::{LoadTestSettings, RunConditions, ToolVersion};
 
@@ -101,20 +102,24 @@ pub fn election(election: &Election) -> String {
     format!("{}  {}", format_offset(election.at_s), election.result)
 }
 
-fn footer(report: &LoadTestReport) -> String {
+fn footer(report: &RunReport) -> String {
     let mut steps = Vec::new();
     if let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
         let directory = html.trim_end_matches("report.html").trim_end_matches(std::path::is_separator);
-        steps.push(("Replay:", format!("client dashboard {directory}")));
+        steps.push(("Replay:", format!("client dashboard {}", ShellSyntax::NATIVE.quote(directory))));
     }
-    steps.extend(
-        report.merged_from.is_empty().then(|| ("Reproduce:", format!("rerun with --seed {}", report.run.seed))),
-    );
-    steps.push(("Benchmark:", "cargo run --release --bin demo -- --failures none --verify none".to_owned()));
-    steps.push((
-        "Open loop:",
-        format!("cargo run --bin demo -- --rate {}", sustainable_rate(report.metrics.requests_per_sec)),
-    ));
+    let repeat = report.added.command.clone().unwrap_or_else(|| format!("rerun with --seed {}", report.run.seed));
+    steps.push(("Reproduce:", repeat));
+    if let Some(options) = &report.added.options {
+        steps.push((
+            "Speed only:",
+            options.with("failures", "none").with("verify", "none").without("fail-for").to_string(),
+        ));
+        let rate = sustainable_rate(report.metrics.requests_per_sec);
+        steps.extend(
+            report.run.rate.is_none().then(|| ("Open loop:", options.with("rate", format_rate(rate)).to_string())),
+        );
+    }
     let names: Vec<&str> = report.files.iter().filter_map(|path| path.rsplit(std::path::is_separator).next()).collect();
     let files = wrap_text("  ", &printable(&names.join(", ")), 80) + "\n";
     let steps: String =
@@ -125,7 +130,7 @@ fn footer(report: &LoadTestReport) -> String {
 /// Returns a round request rate that the cluster can sustain with one node down: at most two thirds of the measured
 /// throughput.
 fn sustainable_rate(requests_per_sec: f64) -> f64 {
-    let max_rate = (requests_per_sec * 2.0 / 3.0).max(1.0);
+    let max_rate = (requests_per_sec * 2.0 / 3.0).max(0.1);
     let power = 10f64.powf(max_rate.log10().floor());
     (max_rate / power).floor() * power
 }
@@ -161,7 +166,7 @@ mod tests {
 
     #[test]
     fn suggested_rate_is_round_and_below_throughput() {
-        assert_eq!([0.0, 9.7, 82.0, 400.0, 1900.0].map(sustainable_rate), [1.0, 6.0, 50.0, 200.0, 1000.0]);
+        assert_eq!([0.0, 9.7, 82.0, 400.0, 1900.0].map(sustainable_rate), [0.1, 6.0, 50.0, 200.0, 1000.0]);
     }
 
     #[test]

@@ -34,9 +34,9 @@ use crate::load::input_images::InputImage;
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::record::manifest::RunManifest;
 use crate::record::request_csv::RequestCsv;
-use crate::record::run_directory;
 use crate::record::run_record::RunRecord;
 use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
+use crate::record::{earlier_run, run_directory};
 use crate::render::files::write_report_files;
 use crate::render::{headline, summary, text};
 
@@ -60,6 +60,7 @@ impl FinishedRun {
         down: NodesDown,
     ) -> Result<Self> {
         let images: Vec<InputImageStats> = prepared.pictures.iter().map(image_row).collect();
+        earlier_run::remove(&prepared.directory, if prepared.own.is_some() { prepared.run.nodes } else { 0 }, None);
         let csv = run_directory::start_recording(&prepared.directory, &images)?;
         let load = run_load_into(prepared, signals, down, csv).await?;
         let (interrupted_by, all_recovered) = (load.result.cut_short_by, load.result.all_back);
@@ -131,6 +132,7 @@ fn record_run(
         tool: ToolVersion::current(),
         host: host.clone(),
         spec: spec.shared().into(),
+        command: Some(spec.command.clone()),
         node_settings: spec.changed_settings(),
         processors,
         run: LoadTestSettings { started_unix_ms: start_ms, partial: result.cut_short_by.is_some(), ..run.clone() },

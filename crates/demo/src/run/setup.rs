@@ -35,9 +35,9 @@ use crate::load::request_plan::OperationMix;
 use crate::load::share_workload::ShareWorkload;
 use crate::load::share_workload::plan::ShareWorkloadPlan;
 use crate::load::verification_workers::ResponseVerifyMode;
-use crate::record::run_directory;
 use crate::record::settings::RunConditions;
 use crate::record::settings::{LoadTestSettings, ToolVersion};
+use crate::record::{earlier_run, run_directory};
 use crate::render::text;
 use crate::run::conditions::ConditionArguments;
 use crate::run::dashboard;
@@ -132,6 +132,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
 
     let (local_cluster, settings, node_jobs) = match &options.target {
         ClusterTarget::Own { nodes } => {
+            earlier_run::rotate_logs(&directory, *nodes).context("cannot rename the old node logs in --out")?;
             let (node_jobs, settings) = (spec.node_jobs(host.cores), spec.node_settings());
             let plan = LocalClusterSettings {
                 nodes: *nodes,

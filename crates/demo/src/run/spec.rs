@@ -18,6 +18,7 @@ use super::options::{CliUsageError, DemoArguments, DemoRunOptions, FailureInject
 use super::setup_error::SetupError;
 use crate::cluster::node_settings::NodeSettings;
 use crate::load::verification_workers::ResponseVerifyMode;
+use crate::record::command::RunCommand;
 use crate::record::settings::value_for_node;
 
 #[derive(Clone, Debug, clap::Args, Serialize, Deserialize)]
@@ -43,6 +44,9 @@ pub(crate) struct RunSpec {
     /// Whether a machine without the cluster key checks what it can, because verification was not requested.
     #[arg(skip)]
     pub is_key_optional: bool,
+    #[arg(skip)]
+    #[serde(skip)]
+    pub command: RunCommand,
 }
 
 fn parse_load(text: &str) -> Result<f64, &'static str> {
@@ -56,6 +60,7 @@ pub(crate) struct LocalOptions {
     attach: Vec<String>,
     team: Option<String>,
     no_progress: bool,
+    command: RunCommand,
 }
 
 impl From<DemoArguments> for RunSpec {
@@ -67,6 +72,7 @@ impl From<DemoArguments> for RunSpec {
             simulated_load: Vec::new(),
             configured: NodeSettings::default(),
             is_key_optional: false,
+            command: RunCommand::default(),
         }
     }
 }
@@ -81,7 +87,7 @@ impl RunSpec {
         let DemoArguments { images, cluster_key, ca, admin_token_file, out, attach, no_progress, conditions, .. } =
             self.arguments.clone();
         let paths = [images, cluster_key, ca, admin_token_file, out].map(|path| path.map(OsString::from));
-        LocalOptions { paths, attach, team: conditions.team.team, no_progress }
+        LocalOptions { paths, attach, team: conditions.team.team, no_progress, command: self.command.clone() }
     }
 
     /// Describes a part of a larger test, which has no live page and exits after its report.
@@ -96,7 +102,7 @@ impl RunSpec {
             local.paths.map(|path| path.map(PathBuf::from));
         (run.attach, run.conditions.team.team, run.no_progress) = (local.attach, local.team, local.no_progress);
         (run.exit, run.no_page) = (true, true);
-        Ok(spec)
+        Ok(RunSpec { command: local.command, ..spec })
     }
 
     /// Validates the run, and returns this machine's share of it.

@@ -9,6 +9,20 @@ use super::measurements::{FAILOVER, LINEAR, OFFERED, P95, RunMeasurements, THROU
 use super::plan::SweepPlan;
 use crate::format::format_value;
 
+/// Every chart that a sweep may write.
+pub const CHART_NAMES: [&str; 10] = [
+    "sweep",
+    "throughput",
+    "p95",
+    "utilization",
+    "winner-load",
+    "failover",
+    "messages",
+    "failed",
+    "sync-entries",
+    "sync-time",
+];
+
 /// Related figures, which share a chart.
 pub struct FigureGroup {
     /// The chart's file name, without its extension.
@@ -64,5 +78,6 @@ pub fn groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureGroup> {
             groups.push(group("sync-time", "State sync", "ms", &[("sync_ms", "State sync")]));
         }
     }
+    debug_assert!(groups.iter().all(|group| CHART_NAMES.contains(&group.file)));
     groups
 }

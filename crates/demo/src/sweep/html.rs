@@ -53,7 +53,7 @@ fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
     let files = files.map(|name| link(&name, &name)).collect::<Vec<_>>().join(", ");
     let build = format!("{}, {}", tool.version, tool.profile);
     [
-        format!("<p style=\"overflow-wrap: anywhere\"><code>{}</code></p>\n", escape(&results.command)),
+        page::command(&results.command),
         facts(&[("Sweep", results.id.clone()), ("Version", build), ("Machine", machine)]),
         results.notes.iter().map(|text| note(text)).collect(),
         format!("<p class=\"note\">Files: {files}</p>\n"),

@@ -33,7 +33,8 @@ use crate::format::{format_count, wrap_text};
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::host_info::host_info;
 use crate::reader;
-use crate::record::run_directory;
+use crate::record::run_record::read_json;
+use crate::record::{earlier_run, run_directory};
 use crate::run::setup::SetupError;
 
 const SUMMARY_FILE: &str = "sweep.json";
@@ -49,6 +50,11 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     if let Some(out) = arguments.out.as_ref().filter(|out| out.join("report.json").exists()) {
         let message = format!("{} already contains a single run; hint: choose another --out DIR", out.display());
         return Err(SetupError::Usage(message).into());
+    }
+    if let Some(out) = arguments.out.as_ref().filter(|out| read_json(&out.join(SUMMARY_FILE)).is_err()) {
+        let charts = figures::CHART_NAMES.map(|name| format!("{name}.svg"));
+        let names = [SUMMARY_FILE, "runs.csv", "report.html"].into_iter().chain(charts.iter().map(String::as_str));
+        earlier_run::check_unused(out, names).map_err(SetupError::Usage)?;
     }
     let directory = run_directory::create(arguments.out.as_deref(), &id)?;
     let (command, notes) = (sweep.command.clone(), sweep.notes.clone());

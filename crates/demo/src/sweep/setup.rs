@@ -21,9 +21,9 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    pub fn new(mut spec: RunSpec, plan: SweepPlan, command: String, cores: usize) -> Result<Sweep, SetupError> {
+    pub fn new(mut spec: RunSpec, plan: SweepPlan, cores: usize) -> Result<Sweep, SetupError> {
         let usage_error = |message: &str| Err(SetupError::Usage(message.to_owned()));
-        let (arguments, mut notes) = (&mut spec.arguments, Vec::new());
+        let (command, arguments, mut notes) = (spec.command.to_string(), &mut spec.arguments, Vec::new());
         let conditions = &mut arguments.conditions;
         if arguments.keep_running {
             return usage_error("--keep-running cannot be used in a sweep; hint: omit it, or start a single run");
@@ -36,6 +36,7 @@ impl Sweep {
                 return usage_error("--fail-for requires --failures in a sweep; hint: add --failures scenario");
             }
             arguments.failures = Some(FailureInjectionMode::None);
+            spec.command = spec.command.with("failures", "none");
             notes.push("Failure injection is off in a sweep; turn it on with --failures scenario.".to_owned());
         }
         if plan.varies(Axis::ELECTION) && spec.simulated_load.len() < 2 {
@@ -46,6 +47,7 @@ impl Sweep {
             sizes.max().filter(|_| conditions.workers.is_empty() && spec.configured.jobs.workers == 0)
         {
             conditions.workers = vec![(cores / largest).max(1) as u32];
+            spec.command = spec.command.with("workers", conditions.workers[0]);
             notes.push(format!("Every node has {}.", format_count(conditions.workers[0].into(), "worker")));
         }
         let mut sweep = Sweep { plan, spec, command, notes };
@@ -65,6 +67,9 @@ impl Sweep {
         shared.extend(self.plan.combinations[run.combination].fields());
         let mut spec = RunSpec::from_parts(shared, self.spec.local())?;
         spec.arguments.seed = Some(run.seed);
+        let (single, values) =
+            (spec.command.with("seed", run.seed).without("repeat"), &self.plan.combinations[run.combination].0);
+        spec.command = values.iter().fold(single, |command, (axis, value)| command.with(axis.name, value));
         spec.arguments.conditions.team.more_runs = run.number < self.plan.runs.len();
         Ok(spec)
     }

@@ -18,8 +18,9 @@ use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::format::printable;
 use crate::load::generator_limits::GeneratorLimitHit;
 use crate::merge::combine::MergedRun;
+use crate::record::earlier_run::{self, PARTS};
+use crate::record::run_directory;
 use crate::record::run_record::RunRecord;
-use crate::record::{request_csv, run_directory};
 use crate::run::nodes_down::NodesDown;
 use crate::run::options::DemoArguments;
 use crate::run::setup::{PreparedLoadTest, SetupError, prepare_run};
@@ -29,8 +30,6 @@ use crate::run::{FinishedRun, exit_code};
 const DEFAULT_WAIT: Duration = Duration::from_secs(120);
 /// Gives every assistant several readings of the start time.
 const COUNTDOWN: Duration = Duration::from_millis(1500);
-/// The subdirectory of a run that holds each machine's own record.
-const PARTS: &str = "machines";
 
 /// Leads one run, and returns its exit code.
 pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
@@ -126,7 +125,7 @@ impl Lead {
         let hint = format!("run `demo --attach --assist{team_flag}` on each other machine");
         self.gather(plan.machines as usize, team.wait.unwrap_or(DEFAULT_WAIT), &hint).await?;
         self.wait_until_ready(&images_checksum(&prepared.pictures)).await?;
-        remove_earlier_parts(&prepared.directory);
+        earlier_run::remove(&self.directory, 0, Some(&prepared.directory));
         let down = NodesDown::begin(&prepared).await?;
         let start = now() + COUNTDOWN;
         self.board.state.lock().start = Some(start);
@@ -226,7 +225,7 @@ impl Lead {
             .for_each(|record| record.directory = record.directory.file_name().unwrap_or_default().into());
         let mut merged = MergedRun::started_together(&records[0], &records[1..], id);
         let manifest = &mut merged.manifest;
-        manifest.spec = records[0].manifest.spec.clone();
+        (manifest.spec, manifest.command) = (records[0].manifest.spec.clone(), records[0].manifest.command.clone());
         manifest.thresholds = arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect();
         (manifest.run.verify, manifest.run.partial) =
             (arguments.verify.to_string(), manifest.run.partial || !lost.is_empty());
@@ -255,40 +254,4 @@ impl Lead {
 
 fn part_path(label: &str) -> PathBuf {
     Path::new(PARTS).join(label)
-}
-
-/// Removes the other machines' records of an earlier run in the same `--out` directory. A run that the user has put
-/// beside them is kept: it has a report, or a name other than a label such as `2-laptop`.
-fn remove_earlier_parts(own: &Path) {
-    let is_part = |path: &PathBuf| {
-        let label = path.file_name().and_then(|name| name.to_str()?.split_once('-'));
-        let has_label = label.is_some_and(|(position, _)| position.parse::<u8>().is_ok());
-        has_label && path.join(request_csv::FILE_NAME).exists() && !path.join("report.json").exists()
-    };
-    let entries = own.parent().and_then(|parent| parent.read_dir().ok()).into_iter().flatten().flatten();
-    for part in entries.map(|entry| entry.path()).filter(|path| path != own && is_part(path)) {
-        // A part that remains is not merged.
-        let _ = std::fs::remove_dir_all(part);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-
-    #[test]
-    fn only_parts_of_an_earlier_run_are_removed() {
-        let parts = tempfile::tempdir().unwrap();
-        let directories = ["1-own", "2-earlier", "laptop", "20261227-120719-00aa", "3-with-report"];
-        let directories = directories.map(|name| parts.path().join(name));
-        for directory in &directories {
-            fs::create_dir(directory).unwrap();
-            fs::write(directory.join(request_csv::FILE_NAME), "").unwrap();
-        }
-        fs::write(directories[4].join("report.json"), "").unwrap();
-        remove_earlier_parts(&directories[0]);
-        assert_eq!(directories.map(|directory| directory.exists()), [true, false, true, true, true]);
-    }
 }

@@ -1,0 +1,106 @@
+//! Reuses an output directory: replaces the files of an earlier run, and no others.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use super::request_csv;
+use super::run_directory::{REPORT_FILES, TAGGED_LOG_FILE};
+use super::run_record::{MANIFEST_FILE, read_json};
+
+/// The subdirectory of a run that holds each machine's own record.
+pub(crate) const PARTS: &str = "machines";
+
+fn run_files() -> impl Iterator<Item = &'static str> {
+    REPORT_FILES.into_iter().chain([request_csv::FILE_NAME, MANIFEST_FILE, TAGGED_LOG_FILE])
+}
+
+fn has_report(directory: &Path) -> bool {
+    read_json(&directory.join("report.json")).is_ok_and(|report| report.pointer("/run/id").is_some())
+}
+
+/// A run that was killed has only these, and its logs.
+fn has_requests(directory: &Path) -> bool {
+    let mut start = [0; 25];
+    let read = File::open(directory.join(request_csv::FILE_NAME)).and_then(|mut file| file.read_exact(&mut start));
+    read.is_ok() && start == *b"request,client,operation,"
+}
+
+/// Returns whether a new run would replace one, or an error if it would overwrite anything else.
+pub(crate) fn check(directory: &Path) -> Result<bool, String> {
+    let has_run = has_requests(directory) || has_report(directory);
+    check_unused(directory, run_files().filter(|_| !has_run)).map(|()| has_run)
+}
+
+pub(crate) fn check_unused<'a>(directory: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), String> {
+    let Some(path) = names.map(|name| directory.join(name)).find(|path| path.is_file()) else { return Ok(()) };
+    Err(format!(
+        "{} already exists, and would be overwritten; hint: move it, or choose another --out DIR",
+        path.display()
+    ))
+}
+
+/// Makes room for the logs of `nodes` nodes. Those without a run may be the user's, so they get a number appended.
+pub(crate) fn rotate_logs(directory: &Path, nodes: u16) -> std::io::Result<()> {
+    let logs = (1..=nodes).map(|node| directory.join(format!("node-{node}.log")));
+    for log in logs.filter(|log| log.is_file() && check(directory) != Ok(true)) {
+        let unused =
+            (1..u32::MAX).map(|number| log.with_added_extension(number.to_string())).find(|path| !path.exists());
+        fs::rename(&log, unused.unwrap_or_default())?;
+    }
+    Ok(())
+}
+
+/// Removes an earlier run, except for the logs of the first `nodes` nodes and a machine's record, which the new run is
+/// already writing. If a file cannot be removed, writing its replacement reports the reason.
+pub(crate) fn remove(directory: &Path, nodes: usize, own_part: Option<&Path>) {
+    let entries = |directory: &Path| directory.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    let name = |path: &PathBuf| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    // A run that the user has put beside the parts has a report, or a name other than a label such as `2-laptop`.
+    let has_label =
+        |part: &PathBuf| name(part).split_once('-').is_some_and(|(position, _)| position.parse::<u8>().is_ok());
+    let is_earlier = |part: &PathBuf| Some(part.as_path()) != own_part && !part.is_symlink() && !has_report(part);
+    for part in entries(&directory.join(PARTS)).filter(has_label).filter(is_earlier).filter(|part| has_requests(part)) {
+        remove(&part, 0, None);
+        let _ = fs::remove_dir(part).and_then(|()| fs::remove_dir(directory.join(PARTS)));
+    }
+    if check(directory) == Ok(true) {
+        let node_of = |log: &PathBuf| name(log).strip_prefix("node-")?.strip_suffix(".log")?.parse().ok();
+        // An attached run had no logs.
+        let run = read_json(&directory.join("report.json")).unwrap_or_default()["run"].clone();
+        let earlier_nodes = run["nodes"].as_u64().filter(|_| run["attached"][0].is_null()).unwrap_or(0);
+        let logs = entries(directory)
+            .filter(|log| node_of(log).is_some_and(|node| (nodes as u64 + 1..=earlier_nodes).contains(&node)));
+        logs.chain(run_files().map(|name| directory.join(name))).for_each(|path| _ = fs::remove_file(path));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures::{manifest, write_run};
+
+    #[test]
+    fn only_an_earlier_run_is_replaced() {
+        let temporary = tempfile::tempdir().unwrap();
+        let out = temporary.path();
+        let names = ["report.txt", "node-1.log", "node-3.log", "node-4.log", "notes.txt"];
+        names.iter().for_each(|name| fs::write(out.join(name), "mine").unwrap());
+        assert!(check(out).unwrap_err().contains("report.txt already exists"));
+        rotate_logs(out, 1).unwrap();
+        fs::rename(out.join("node-1.log.1"), out.join("node-1.log")).unwrap();
+
+        let parts = ["1-own", "2-earlier", "laptop", "20261227-120719-00aa", "3-with-report"]
+            .map(|name| out.join(PARTS).join(name));
+        parts
+            .iter()
+            .chain([&out.to_owned()])
+            .for_each(|directory| _ = write_run(directory, manifest(), Vec::new(), &[]));
+        parts[..4].iter().for_each(|part| fs::remove_file(part.join("report.json")).unwrap());
+        assert_eq!(check(out), Ok(true));
+        remove(out, 1, Some(&parts[0]));
+        assert_eq!(check(out), Ok(false));
+        assert_eq!(names.map(|name| out.join(name).exists()), [false, true, false, true, true]);
+        assert_eq!(parts.map(|part| part.exists()), [true, false, true, true, true]);
+    }
+}
