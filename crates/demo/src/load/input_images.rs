@@ -1,12 +1,15 @@
 //! Input images for the load: eight photo-like images generated from the seed, or the user's own files.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use image_cloud_image::synthetic_photo::{EncodingError, generate_photos};
-use image_cloud_image::{ImageFileFormat, ImageSizeLimits, capacity, probe};
+use image_cloud_image::{ImageFileFormat, ImageSizeLimits, capacity, has_sealed_prefix, probe};
 use thiserror::Error;
+
+use super::request_plan::OperationMix;
 
 /// An image file that the clients send.
 #[derive(Clone, Debug)]
@@ -66,7 +69,7 @@ pub fn generate(seed: u64) -> Result<Vec<InputImage>, InputImageError> {
 pub struct LoadedImages {
     /// The images, sorted by file name.
     pub pictures: Vec<InputImage>,
-    /// Names of the files that are not images.
+    /// Names of the files that cannot be used.
     pub skipped: Vec<String>,
 }
 
@@ -77,45 +80,75 @@ const MIN_LABEL_CAPACITY_BYTES: u64 = 64;
 /// is checked only if `check_label_capacity` is set, because that requires decoding each image.
 ///
 /// # Errors
-/// Fails if the directory cannot be read, contains no images, or exceeds the memory limit.
+/// Fails if the directory cannot be read, or contains no usable images.
 pub fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages, InputImageError> {
+    let mix = if check_label_capacity { OperationMix::Mix } else { OperationMix::Seal };
+    let mut skipped = Vec::new();
+    let pictures = load_usable(directory, mix, &ImageSizeLimits::default(), &mut |name, _| skipped.push(name))?;
+    Ok(LoadedImages { pictures, skipped })
+}
+
+/// Loads the images that a run can use, and passes each other file's name and the reason to `skip`.
+pub(crate) fn load_usable(
+    directory: &Path,
+    mix: OperationMix,
+    limits: &ImageSizeLimits,
+    skip: &mut dyn FnMut(String, &'static str),
+) -> Result<Vec<InputImage>, InputImageError> {
     let read_error = |source| InputImageError::Directory { path: directory.to_owned(), source };
     let mut paths = fs::read_dir(directory)
         .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>())
         .map_err(read_error)?;
     paths.sort();
-    let mut loaded = LoadedImages { pictures: Vec::new(), skipped: Vec::new() };
-    let mut total_bytes = 0;
-    for path in paths.into_iter().filter(|path| path.is_file()) {
+    paths.retain(|path| path.is_file());
+    let (mut images, mut room) = (Vec::new(), MAX_TOTAL_BYTES);
+    for path in &paths {
         // Nodes reject names with control characters, and terminals would interpret them.
         let name = path.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, "?");
-        total_bytes += fs::metadata(&path).map_or(0, |metadata| metadata.len());
-        if total_bytes > MAX_TOTAL_BYTES {
-            return Err(InputImageError::TooMuch { path: directory.to_owned() });
-        }
-        match fs::read(&path).ok().and_then(|bytes| Some((ImageFileFormat::detect(&bytes)?, bytes))) {
-            Some((format, bytes)) => loaded.pictures.push(build_input_image(name, format, bytes, check_label_capacity)),
-            None => loaded.skipped.push(name),
+        match read_image(path, name.clone(), mix, limits, room) {
+            Ok(image) => {
+                room -= image.bytes.len() as u64;
+                images.push(image);
+            }
+            Err(reason) => skip(name, reason),
         }
     }
-    if loaded.pictures.is_empty() {
-        return Err(InputImageError::Empty { path: directory.to_owned(), skipped: loaded.skipped.len() });
+    match (images.is_empty(), directory.to_owned()) {
+        (false, _) => Ok(images),
+        (true, path) if mix == OperationMix::Label => Err(InputImageError::NoneToLabel { path }),
+        (true, path) => Err(InputImageError::Empty { path, skipped: paths.len() }),
     }
-    Ok(loaded)
 }
 
-fn build_input_image(name: String, format: ImageFileFormat, bytes: Vec<u8>, check_label_capacity: bool) -> InputImage {
-    let limits = ImageSizeLimits::default();
-    let media_type = format.media_type();
-    let has_capacity =
-        || capacity(&bytes, &limits).is_ok_and(|capacity| capacity.label_bytes >= MIN_LABEL_CAPACITY_BYTES);
-    InputImage {
-        name,
-        format: media_type.strip_prefix("image/").unwrap_or(media_type),
-        size: probe(&bytes, &limits).map_or((0, 0), |probe| (probe.width, probe.height)),
-        takes_label: check_label_capacity && has_capacity(),
-        bytes: bytes.into(),
+/// Checks a file's type and size before it reads the rest.
+fn read_image(
+    path: &Path,
+    name: String,
+    mix: OperationMix,
+    limits: &ImageSizeLimits,
+    room: u64,
+) -> Result<InputImage, &'static str> {
+    /// Covers every signature, including the list of brands in a HEIF file.
+    const PREFIX_BYTES: u64 = 4096;
+    let (unreadable, mut bytes) = (|_| "unreadable", Vec::new());
+    let file = File::open(path).map_err(unreadable)?;
+    let size = file.metadata().map_err(unreadable)?.len();
+    (&file).take(size.min(PREFIX_BYTES)).read_to_end(&mut bytes).map_err(unreadable)?;
+    let media_type = ImageFileFormat::detect(&bytes).ok_or("not an image")?.media_type();
+    match size {
+        _ if has_sealed_prefix(&bytes) => return Err("already encrypted"),
+        size if size > limits.original_bytes => return Err("over the size limit"),
+        size if size > room => return Err("beyond the first 1 GiB of images"),
+        size => bytes.reserve_exact(size as usize - bytes.len()),
     }
+    file.take(size - bytes.len() as u64).read_to_end(&mut bytes).map_err(unreadable)?;
+    let takes_label = matches!(mix, OperationMix::Label | OperationMix::Mix)
+        && capacity(&bytes, limits).is_ok_and(|capacity| capacity.label_bytes >= MIN_LABEL_CAPACITY_BYTES);
+    if mix == OperationMix::Label && !takes_label {
+        return Err("cannot be labeled");
+    }
+    let size = probe(&bytes, limits).map_or((0, 0), |probe| (probe.width, probe.height));
+    Ok(InputImage { name, format: media_type.trim_start_matches("image/"), size, takes_label, bytes: bytes.into() })
 }
 
 #[cfg(test)]
@@ -148,6 +181,12 @@ mod tests {
         fs::write(directory.path().join("iphone.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
         fs::write(directory.path().join("notes.png"), "not an image").unwrap();
         fs::create_dir(directory.path().join("more")).unwrap();
+        fs::write(directory.path().join("sealed.png"), include_bytes!("../../../../fuzz/seeds/image/compact.png"))
+            .unwrap();
+        for (name, prefix) in [("oversized.jpg", &b"\xff\xd8\xff"[..]), ("video.mp4", b"\0\0\0\x10ftypmp42\0\0\0\0")] {
+            fs::write(directory.path().join(name), prefix).unwrap();
+            File::options().write(true).open(directory.path().join(name)).unwrap().set_len(65 << 20).unwrap();
+        }
         let loaded = load(directory.path(), true).unwrap();
         let properties = |number: usize| {
             let InputImage { format, size, takes_label, .. } = loaded.pictures[number];
@@ -155,7 +194,7 @@ mod tests {
         };
         assert_eq!(loaded.pictures.len(), 2);
         assert_eq!([properties(0), properties(1)], [("jpeg", (640, 480), true), ("heic", (0, 0), false)]);
-        assert_eq!(loaded.skipped, ["notes.png"]);
+        assert_eq!(loaded.skipped, ["notes.png", "oversized.jpg", "sealed.png", "video.mp4"]);
     }
 
     #[test]

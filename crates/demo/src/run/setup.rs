@@ -1,5 +1,6 @@
 //! Run setup: prepares the images, the run directory, a cluster with a coordinator and, for `--op share`, the users.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use image_cloud_client::api::NodeAddress;
 use image_cloud_client::web::dashboard::DashboardServer;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{ClientSettings, Cluster};
+use image_cloud_image::ImageSizeLimits;
 
 pub use super::setup_error::SetupError;
 use crate::cluster::event_log::EventLog;
@@ -30,7 +32,7 @@ use crate::format::format_count;
 use crate::load::generator_limits::{self, CONNECTIONS_PER_REQUEST};
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::host_info::host_info;
-use crate::load::input_images::{self, InputImage, InputImageError};
+use crate::load::input_images::{self, InputImage};
 use crate::load::request_plan::OperationMix;
 use crate::load::share_workload::ShareWorkload;
 use crate::load::share_workload::plan::ShareWorkloadPlan;
@@ -119,7 +121,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     let live_stats = SharedRequestStats::default();
     let open_files = raise_open_file_limit();
     image_cloud_base::timer::calibrate();
-    let (images, mut notes) = load_or_generate_images(&options).await?;
+    let (images, mut notes) = load_or_generate_images(spec, options.seed).await?;
     let verifies_seals = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
     if verifies_seals && !arguments.attach.is_empty() && options.cluster_key.is_none() {
         notes.push(NO_KEY_NOTE.to_owned());
@@ -226,27 +228,37 @@ fn emulate_links(conditions: &ConditionArguments, nodes: &mut [NodeAddress]) -> 
     Ok(links)
 }
 
-/// Loads images from the user's directory, or generates them. Also returns a note if non-image files were skipped.
-async fn load_or_generate_images(options: &DemoRunOptions) -> Result<(Vec<InputImage>, Vec<String>)> {
-    let (image_dir, seed) = (options.arguments.images.clone(), options.seed);
-    let mix = options.arguments.op;
+/// Loads images from the user's directory, or generates them. Also returns notes that name the skipped files.
+async fn load_or_generate_images(spec: &RunSpec, seed: u64) -> Result<(Vec<InputImage>, Vec<String>)> {
+    const MAX_NAMES: usize = 10;
+    let (directory, mix, configured) = (spec.arguments.images.clone(), spec.arguments.op, &spec.configured.limits);
+    // Verification has the default limits, even if the nodes allow more.
+    let mut limits = ImageSizeLimits::default();
+    limits.original_bytes = limits.original_bytes.min(configured.original_mib << 20);
+    (limits.pixels, limits.side) =
+        (limits.pixels.min(configured.megapixels * 1_000_000), limits.side.min(configured.side));
     // Generating the eight images takes about a second of CPU time, so use a blocking thread.
-    let task = spawn_blocking(move || match image_dir {
-        Some(path) => {
-            let loaded = input_images::load(&path, matches!(mix, OperationMix::Label | OperationMix::Mix))?;
-            let is_usable = mix != OperationMix::Label || loaded.pictures.iter().any(|image| image.takes_label);
-            if is_usable { Ok((loaded.pictures, loaded.skipped)) } else { Err(InputImageError::NoneToLabel { path }) }
-        }
-        None => input_images::generate(seed).map(|generated| (generated, Vec::new())),
+    let task = spawn_blocking(move || {
+        let mut skipped = BTreeMap::<_, Vec<_>>::new();
+        let mut skip = |name, reason| skipped.entry(reason).or_default().push(name);
+        let images = directory.map_or_else(
+            || input_images::generate(seed),
+            |path| input_images::load_usable(&path, mix, &limits, &mut skip),
+        );
+        (images, skipped)
     });
-    let (images, skipped) =
-        task.await.context("cannot prepare the images")?.map_err(|error| SetupError::Usage(error.to_string()))?;
-    if skipped.is_empty() {
-        return Ok((images, Vec::new()));
+    let (images, skipped) = task.await.context("cannot prepare the images")?;
+    let notes = skipped.iter().map(|(reason, names)| {
+        let (count, more) =
+            (format_count(names.len() as u64, "file"), if names.len() > MAX_NAMES { ", …" } else { "" });
+        format!("skipped {count} in --images ({reason}): {}{more}", names[..names.len().min(MAX_NAMES)].join(", "))
+    });
+    match images {
+        Ok(images) => Ok((images, notes.collect())),
+        Err(error) => {
+            Err(SetupError::Usage(notes.fold(error.to_string(), |text, note| format!("{text}; hint: {note}"))).into())
+        }
     }
-    let names = skipped.iter().take(10).cloned().collect::<Vec<_>>().join(", ");
-    let note = format!("skipped {} files in --images that are not images: {names}", skipped.len());
-    Ok((images, vec![note]))
 }
 
 /// Returns the settings for all members of the attached cluster, including those that are down, so that the user needs
