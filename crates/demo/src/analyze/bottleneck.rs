@@ -147,6 +147,10 @@ impl Evidence<'_> {
                 "a node was unreachable, or too old to report its workers, so check `client status`",
             ),
             (
+                self.usage.cpu_quota.is_some_and(|quota| quota.throttled > 1.0 - SATURATED),
+                "the CPU quota ran out at times, so raise it",
+            ),
+            (
                 self.report.run.operation == "share",
                 "the utilization of the ledger is not measured, so try more clients",
             ),

@@ -420,7 +420,7 @@ fn parse_address(text: &str) -> Result<String, CliUsageError> {
     let with_scheme = if trimmed.contains("://") { trimmed.to_owned() } else { format!("http://{trimmed}") };
     let authority = with_scheme.strip_prefix("https://").or(with_scheme.strip_prefix("http://")).ok_or_else(invalid)?;
     let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
-    let is_address = !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port > 0);
+    let is_address = !host.is_empty() && !host.contains(['/', '@']) && port.parse::<u16>().is_ok_and(|port| port > 0);
     if is_address { Ok(with_scheme) } else { Err(invalid()) }
 }
 
