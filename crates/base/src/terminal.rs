@@ -1,8 +1,17 @@
-//! Terminal size detection, and escaping of text that a terminal would interpret.
+//! What a terminal can show, and escaping of text that a terminal would interpret.
 
 use std::io::IsTerminal;
 
 pub use crate::platform::console::terminal_width;
+
+/// Whether `stream` is a terminal that understands escape codes, unlike an editor's shell or build window.
+pub fn accepts_escape_codes(stream: &impl IsTerminal) -> bool {
+    stream.is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
+}
+
+pub fn accepts_color(stream: &impl IsTerminal) -> bool {
+    accepts_escape_codes(stream) && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+}
 
 /// Makes control characters visible if `stream` is a terminal. Tabs and line endings are kept.
 pub fn escape_for(stream: &impl IsTerminal, text: &str) -> String {

@@ -113,8 +113,15 @@ pub(crate) fn history_sentences(report: &LoadTestReport, limit: usize) -> Vec<St
         report.failures.iter().filter_map(|failure| Some(failure.failover?.coordinator)).collect();
     let is_other = |election: &&Election| election.at_s >= 0.0 && !failovers.contains(&election.result.coordinator);
     let elections: Vec<&Election> = report.elections.iter().filter(is_other).collect();
+    let mut contents = Some(match report.run.attached.is_empty() {
+        true => " (election records and the demo's own writes)",
+        false => " (election records and writes)",
+    });
     let failures = report.failures.iter().take(limit).map(|failure| {
-        (failure.from_s, failure_sentence(failure, report) + &recovery_sentence(failure).unwrap_or_default())
+        (
+            failure.from_s,
+            failure_sentence(failure, report) + &recovery_sentence(failure, &mut contents).unwrap_or_default(),
+        )
     });
     let losses = report.connection_losses.iter().take(limit).map(|loss| (loss.from_s, loss_sentence(loss)));
     let others = elections.iter().take(limit).map(|election| {
@@ -209,12 +216,14 @@ fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> Str
     }
 }
 
-fn recovery_sentence(failure: &NodeFailureReport) -> Option<String> {
+/// The first sentence about any entries takes `contents`, which explains them.
+fn recovery_sentence(failure: &NodeFailureReport, contents: &mut Option<&str>) -> Option<String> {
     let (node, recovery) = (failure.node, failure.recovery.as_ref()?);
     let (from, entries) =
         (recovery.from.filter(|from| *from != node)?, pluralize(recovery.entries, "entry", "entries"));
     Some(format!(
-        " Node {node} recovered by state sync: {entries} from node {from} in {}.",
+        " Node {node} recovered by state sync: {entries}{} from node {from} in {}.",
+        contents.take_if(|_| recovery.entries > 0).unwrap_or_default(),
         format_ms(recovery.took_ms as f64)
     ))
 }

@@ -259,7 +259,7 @@ impl LocalCluster {
         }
     }
 
-    /// Kills a node to simulate a power failure. [`check`](LocalCluster::check) ignores nodes killed this way.
+    /// Kills a node to simulate a crash. [`check`](LocalCluster::check) ignores nodes killed this way.
     ///
     /// # Errors
     /// Fails if the node is not running or cannot be killed.

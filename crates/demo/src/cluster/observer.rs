@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, StreamExt};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::observe::{ClusterOverview, ClusterPollResult};
 use image_cloud_client::{ClientError, ClientSettings, Cluster, NodeAddress};
@@ -224,6 +224,11 @@ impl DemoClusterObserver {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns the latest status of each reachable node.
+    pub(crate) fn statuses(&self) -> Vec<NodeStatus> {
+        self.history().status_results().into_iter().filter_map(|node| node.result.ok()).collect()
     }
 
     pub fn snapshot(&self) -> PolledClusterState {

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 
 use image_cloud_base::cli::split_hints;
-use image_cloud_base::terminal::terminal_width;
+use image_cloud_base::terminal::{accepts_color, terminal_width};
 
 /// Whether to emit ANSI color escape sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,10 +49,9 @@ pub fn columns() -> usize {
     terminal_width().map_or(usize::MAX, usize::from)
 }
 
-/// Enables color if stdout is a terminal, unless `NO_COLOR` is set.
+/// Enables color if stdout is a terminal, unless `NO_COLOR` is set or `TERM` is `dumb`.
 pub fn detect_color_mode() -> ColorMode {
-    let is_allowed = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    if is_terminal() && is_allowed { ColorMode::On } else { ColorMode::Off }
+    if accepts_color(&std::io::stdout()) { ColorMode::On } else { ColorMode::Off }
 }
 
 /// Writes `text` to stdout and flushes. Returns `false` if stdout is closed, which does not fail the run.

@@ -9,7 +9,7 @@ use crate::format::{format_count, format_thousands, printable, wrap_text};
 use crate::render::headline::format_headline;
 use crate::render::sections::{format_rights_summary, format_threshold_value};
 
-/// Leaves three lines of an 80 × 24 terminal for the notice and the status line of a demo that keeps running.
+/// Leaves four lines of an 80 × 24 terminal for the footer of a demo that keeps running. The first line is blank.
 const MAX_LINES: usize = 21;
 
 /// Renders the summary, with as many failures as fit on one screen, and at least one.

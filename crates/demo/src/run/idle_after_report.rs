@@ -1,28 +1,40 @@
 //! Keeps the cluster running after the report in interactive use, injecting random failures and showing events until
-//! Ctrl-C. A terminal shows only the latest event, on one line, so that the summary stays on the screen.
+//! Ctrl-C. A terminal scrolls only for elections, above a footer with the dashboard's URL and the latest event.
 
 use std::time::Duration;
 
+use image_cloud_base::terminal::accepts_escape_codes;
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
 use image_cloud_client::web::dashboard::run_totals::RunTotals;
 
 use crate::cluster::failure_scenario::{FailureCommand, RandomFailureScheduler};
-use crate::cluster::observer::PolledClusterState;
 use crate::console::terminal;
 use crate::format::{format_latency, format_value, seconds_since, wrap_text};
+use crate::run::idle_load::{renew_loads, send_light_traffic, simulated_loads};
 use crate::run::options::FailureInjectionMode;
 use crate::run::scenario_driver::{POLL_INTERVAL, build_observation, execute_command};
 use crate::run::setup::PreparedLoadTest;
 
 /// Idle time after which the node states are printed to a file or pipe.
 const STATE_LINE_INTERVAL: Duration = Duration::from_secs(30);
-/// Moves the cursor to the start of the line and clears the line.
-const ERASE_LINE: &str = "\r\u{1b}[K";
 
 /// Injects failures and prints events until the output is closed. The caller drops the future on Ctrl-C. Printed times
 /// are relative to `start_unix_ms`, the start of the load.
 pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
+    let load = async {
+        if prepared.own.is_some() {
+            tokio::join!(renew_loads(prepared), send_light_traffic(prepared));
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = load => {}
+        () = fail_and_show(prepared, start_unix_ms) => {}
+    }
+}
+
+async fn fail_and_show(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     let PreparedLoadTest { options, cluster, observer, own, .. } = prepared;
     let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
     // Inject failures into an attached cluster only on request. With `--failures random`, the demo's nodes simulate
@@ -31,24 +43,21 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     let injects_failures = may_fail && options.failures != FailureInjectionMode::Random;
     let start = now();
     let failure_note = if injects_failures { ", and one fails now and then" } else { "" };
-    if !terminal::print(&format!("\nThe nodes are still running{failure_note}. Press Ctrl-C to exit.\n")) {
+    let notice = format!("The nodes are still running{failure_note}. Press Ctrl-C to exit.");
+    let url = prepared.page.as_ref().map(|page| format!("Dashboard: {}", page.address));
+    let header = [notice].into_iter().chain(url).collect::<Vec<_>>().join("\n");
+    let figures = prepared.answers.totals().map(format_figures).unwrap_or_default();
+    let mut random_failures = RandomFailureScheduler::new(options.seed, Duration::ZERO);
+    let mut screen = accepts_escape_codes(&std::io::stdout()).then(Screen::default);
+    if screen.is_none() && !terminal::print(&format!("\n{header}\n")) {
         return;
     }
-    let mut random_failures = RandomFailureScheduler::new(options.seed, Duration::ZERO);
-    let mut output = match terminal::is_terminal() {
-        true => EventOutput::StatusLine {
-            figures: prepared.answers.totals().map(format_figures).unwrap_or_default(),
-            latest_event: String::new(),
-            shown: String::new(),
-        },
-        false => EventOutput::Log { next_state_line: STATE_LINE_INTERVAL },
-    };
+    let mut next_state_line = STATE_LINE_INTERVAL;
     let mut ticks = Ticker::new(POLL_INTERVAL);
     loop {
         ticks.tick().await;
         let events = observer.poll_lines(start_unix_ms).await;
         let (elapsed, snapshot) = (now().since(start), observer.snapshot());
-        let timestamp = format!("{:>6.1} s", seconds_since(start_unix_ms, observer.now_ms()));
         if injects_failures {
             for command in random_failures.step(&build_observation(elapsed, 0, &snapshot)) {
                 let at_unix_ms = observer.now_ms();
@@ -59,7 +68,20 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
                 }
             }
         }
-        if !terminal::print(&output.update(&events, &snapshot, elapsed, &timestamp, terminal::columns())) {
+        let loads = simulated_loads(prepared).into_iter().map(|(node, load)| format!("node {node} +{load}"));
+        let loads = loads.reduce(|list, load| format!("{list}, {load}")).unwrap_or("none".to_owned());
+        let text = if let Some(screen) = &mut screen {
+            let status = format!("Simulated load: {loads}\n{figures}nodes {}", snapshot.compact_line());
+            screen.update(&events, &header, &status, terminal::columns())
+        } else if !events.is_empty() || elapsed >= next_state_line {
+            next_state_line = elapsed + STATE_LINE_INTERVAL;
+            let lines: String = events.iter().flat_map(|event| [event.trim_end(), "\n"]).collect();
+            let at_s = seconds_since(start_unix_ms, observer.now_ms());
+            format!("{lines}{at_s:>6.1} s  nodes {}; simulated load: {loads}\n", snapshot.line())
+        } else {
+            continue;
+        };
+        if !terminal::print(&text) {
             return;
         }
     }
@@ -70,82 +92,47 @@ fn format_figures(totals: RunTotals) -> String {
     format!("run: {} req/s  {p95}", format_value(totals.requests_per_sec))
 }
 
-/// How events and node states are shown.
-enum EventOutput {
-    /// One line that is rewritten in place.
-    StatusLine { figures: String, latest_event: String, shown: String },
-    /// One line per event, followed by the node states.
-    Log { next_state_line: Duration },
+/// A terminal with a footer that is rewritten in place.
+#[derive(Default)]
+struct Screen {
+    latest_event: String,
+    footer: String,
 }
 
-impl EventOutput {
-    /// Returns the text to print after one poll.
-    fn update(
-        &mut self,
-        events: &[String],
-        snapshot: &PolledClusterState,
-        elapsed: Duration,
-        timestamp: &str,
-        columns: usize,
-    ) -> String {
-        match self {
-            EventOutput::StatusLine { figures, latest_event, shown } => {
-                if let Some(event) = events.last().and_then(|event| event.lines().next()) {
-                    // Keep only what happened, without its time and details.
-                    let text = event.trim_start().split_once("  ").map_or(event, |(_, text)| text);
-                    text.split([';', '(']).next().unwrap_or(text).clone_into(latest_event);
-                }
-                let line = format!("{figures}nodes {}   {latest_event}", snapshot.compact_line());
-                // A line that wraps cannot be erased.
-                let line = wrap_text("", &line, columns.saturating_sub(1))
-                    .lines()
-                    .next()
-                    .unwrap_or_default()
-                    .trim_end()
-                    .to_owned();
-                if line == *shown {
-                    return String::new();
-                }
-                *shown = line;
-                format!("{ERASE_LINE}{shown}")
-            }
-            EventOutput::Log { next_state_line } => {
-                let mut text: String = events.iter().flat_map(|event| [event.trim_end(), "\n"]).collect();
-                if !events.is_empty() || elapsed >= *next_state_line {
-                    text += &format!("{timestamp}  nodes {}\n", snapshot.line());
-                    *next_state_line = elapsed + STATE_LINE_INTERVAL;
-                }
-                text
-            }
+impl Screen {
+    /// Returns the text to print after one poll. The lines of `status` are cut to the width, unlike those of `header`.
+    fn update(&mut self, events: &[String], header: &str, status: &str, columns: usize) -> String {
+        if let Some(event) = events.last().and_then(|event| event.lines().next()) {
+            // Keep only what happened, without its time and details.
+            let text = event.trim_start().split_once("  ").map_or(event, |(_, text)| text);
+            text.split([';', '(']).next().unwrap_or(text).clone_into(&mut self.latest_event);
         }
+        let elections = events.iter().filter(|event| event.contains("coordinator"));
+        let elections: String = elections.flat_map(|event| [event.trim_end(), "\n"]).collect();
+        let footer = format!("{status}   {}", self.latest_event).lines().fold(header.to_owned(), |footer, line| {
+            footer + "\n" + wrap_text("", line, columns.saturating_sub(1)).lines().next().unwrap_or_default().trim_end()
+        });
+        if footer == self.footer && elections.is_empty() {
+            return String::new();
+        }
+        let rows: usize = self.footer.lines().map(|line| line.chars().count().div_ceil(columns.max(1))).sum();
+        self.footer = footer;
+        // Moves to the start of the old footer, and erases it.
+        format!("\r{}\u{1b}[J{elections}{}", "\u{1b}[A".repeat(rows.saturating_sub(1)), self.footer)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
-
     use super::*;
 
     #[test]
-    fn terminal_never_scrolls_and_a_log_keeps_every_event() {
-        let snapshot = PolledClusterState { nodes: [(NodeId(1), None)].into(), coordinator: None };
-        let events = ["first".to_owned(), "second event, which is long\n  details".to_owned()];
-        let update = |output: &mut EventOutput, events| output.update(events, &snapshot, Duration::ZERO, "t", 48);
-
-        let mut status = EventOutput::StatusLine {
-            figures: "9 req/s  ".to_owned(),
-            latest_event: String::new(),
-            shown: String::new(),
-        };
-        assert_eq!(
-            update(&mut status, &events[..]),
-            format!("{ERASE_LINE}9 req/s  nodes 1 unreachable   second event,")
-        );
-        assert_eq!(update(&mut status, &[]), "");
-
-        let mut log = EventOutput::Log { next_state_line: STATE_LINE_INTERVAL };
-        assert_eq!(update(&mut log, &[]), "");
-        assert_eq!(update(&mut log, &events[..]), format!("first\n{}\nt  nodes 1 unreachable\n", events[1]));
+    fn only_elections_scroll_and_the_url_stays_below_them() {
+        let (mut screen, url) = (Screen::default(), "a URL that needs two rows");
+        let mut update = |event: &str| screen.update(&[event.to_owned()], url, "nodes", 20).replace('\u{1b}', "");
+        assert_eq!(update("1 s  node 1 is active"), format!("\r[J{url}\nnodes   node 1 is"));
+        assert_eq!(update("2 s  node 1 is active"), "");
+        let election = "3 s  node 2 elected coordinator\n  node 2   load 0.20";
+        assert_eq!(update(election), format!("\r[A[A[J{election}\n{url}\nnodes   node 2"));
     }
 }

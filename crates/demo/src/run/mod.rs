@@ -4,6 +4,7 @@ pub mod conditions;
 pub mod dashboard;
 mod election_rule;
 pub mod idle_after_report;
+mod idle_load;
 mod instruments;
 pub mod load_phase;
 pub(crate) mod nodes_down;

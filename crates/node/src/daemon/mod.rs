@@ -31,6 +31,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use env_logger::{Target, WriteStyle};
 use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::logging::{filters_from_env, quiet_libraries};
+use image_cloud_base::terminal::accepts_color;
 use log::{Level, LevelFilter};
 
 use crate::console;
@@ -48,9 +49,7 @@ pub fn init_logging(level: Option<LevelFilter>) {
     let mut logger = env_logger::Builder::from_default_env();
     logger.target(Target::Pipe(Box::new(QueuedStderr)));
     // `env_logger` cannot detect the terminal behind the queue.
-    let variable = |name| std::env::var(name).unwrap_or_default();
-    let allows_color = variable("NO_COLOR").is_empty() && variable("TERM") != "dumb";
-    if std::io::stderr().is_terminal() && allows_color && variable("RUST_LOG_STYLE") != "never" {
+    if accepts_color(&std::io::stderr()) && std::env::var_os("RUST_LOG_STYLE").is_none_or(|style| style != "never") {
         logger.write_style(WriteStyle::Always);
     }
     if std::io::stderr().is_terminal() && !has_module_filters() {

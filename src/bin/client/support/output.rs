@@ -132,12 +132,11 @@ fn value_to_string(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// Returns an empty table. Color is enabled only on a terminal and when `NO_COLOR` is not set.
+/// Returns an empty table.
 pub fn new_table() -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
-    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    if no_color || !io::stdout().is_terminal() {
+    if !image_cloud_base::terminal::accepts_color(&io::stdout()) {
         table.force_no_tty();
     }
     table

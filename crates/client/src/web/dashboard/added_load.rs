@@ -11,7 +11,7 @@ use crate::observe::ClusterOverview;
 /// Added load as displayed on the page.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct AddedLoadDisplay {
-    /// A note for each node that has added load, e.g. `+5.00 for 118 s`.
+    /// A note for each node that has added load, e.g. `+5.00 simulated for 118 s`.
     pub added: BTreeMap<NodeId, String>,
     /// The countdown until the coordinator transfers leadership.
     pub transfer: Option<String>,
@@ -22,7 +22,7 @@ impl AddedLoadDisplay {
         let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
         let added = statuses.filter_map(|status| {
             let AddedLoad { load, remaining_ms } = status.added_load?;
-            Some((status.node, format!("+{load} for {}\u{a0}s", remaining_ms.div_ceil(1000))))
+            Some((status.node, format!("+{load} simulated for {}\u{a0}s", remaining_ms.div_ceil(1000))))
         });
         let transfer = overview.transfer_countdown().map(|countdown| format!("Node {countdown}."));
         AddedLoadDisplay { added: added.collect(), transfer }

@@ -38,7 +38,7 @@ pub enum DashboardButtonSet {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ButtonAction {
-    /// Kills a node's process, simulating a power failure.
+    /// Kills a node's process, simulating a crash.
     Kill,
     /// Makes a node temporarily drop all messages.
     Fail,

@@ -4,7 +4,7 @@ const MINUTE = 60_000;
 const GAP = 3000;
 const GOOD = ['leader', 'active'];
 const BUTTONS = {
-  kill: ['Kill', 'Kills the process immediately, like a power failure. The headline shows the next coordinator and why it was elected.'],
+  kill: ['Kill', 'Kills the process immediately, like a crash. The headline shows the next coordinator and why it was elected.'],
   fail: ['Fail for 10 s', 'The node stops responding but keeps its connections open. Watch how quickly the failure is detected and how the node catches up.'],
   cut_off: ['Partition', 'Drops all traffic between the node and its peers. Only the majority accepts writes; both sides keep processing jobs.'],
   slow: ['Add latency', 'Delays messages to and from the node by 100 ms. Latency rises, but the coordinator does not change.'],
