@@ -64,6 +64,15 @@ pub fn format_ms(ms: f64) -> String {
     }
 }
 
+/// Formats an estimate, e.g. `about 45 s` or `about 3 min`.
+pub(crate) fn format_estimate(time: std::time::Duration) -> String {
+    match time.as_secs().max(1) {
+        seconds @ ..100 => format!("about {seconds} s"),
+        seconds @ ..6000 => format!("about {} min", (seconds + 30) / 60),
+        seconds => format!("about {:.1} h", seconds as f64 / 3600.0),
+    }
+}
+
 /// Formats seconds since the load started, e.g. `t=+2.00 s`.
 pub fn format_offset(at_s: f64) -> String {
     if at_s < 0.0 { "before the load".to_owned() } else { format!("t={at_s:+.2} s") }

@@ -80,6 +80,17 @@ impl ProgressDisplay {
         self.bar.set_message(message);
     }
 
+    /// Estimates the time that a run with a number of requests still needs. `None` for a timed or a short run.
+    pub(crate) fn time_left(&self, elapsed: Duration, done: u64) -> Option<Duration> {
+        /// Connections on a slow link take a few seconds to reach their speed.
+        const MIN_ELAPSED: Duration = Duration::from_secs(10);
+        /// The default demo takes less, and needs the room for its nodes.
+        const MIN_TOTAL: Duration = Duration::from_secs(60);
+        let total = self.bar.length().filter(|_| self.duration.is_none() && elapsed >= MIN_ELAPSED)?;
+        let estimate = Duration::try_from_secs_f64(elapsed.as_secs_f64() * total as f64 / done as f64).ok()?;
+        (estimate > MIN_TOTAL).then(|| estimate.saturating_sub(elapsed))
+    }
+
     pub(crate) fn is_visible(&self) -> bool {
         !self.bar.is_hidden()
     }
@@ -126,5 +137,13 @@ mod tests {
             (0..=20u64).map(|tick| rate.record(Duration::from_millis(tick * 100), tick.min(10) * 5)).collect();
         assert_eq!((rates[0], rates[5], rates[10]), (0.0, 50.0, 50.0));
         assert_eq!((rates[15], rates[20]), (25.0, 0.0));
+    }
+
+    #[test]
+    fn only_a_long_run_shows_the_time_left() {
+        let (progress, seconds) = (ProgressDisplay::new(1000, ProgressBarVisibility::Hidden), Duration::from_secs);
+        let left =
+            [(1, 1), (10, 0), (10, 500), (10, 10)].map(|(elapsed, done)| progress.time_left(seconds(elapsed), done));
+        assert_eq!(left, [None, None, None, Some(seconds(990))]);
     }
 }

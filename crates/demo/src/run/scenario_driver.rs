@@ -13,7 +13,7 @@ use image_cloud_client::{Cluster, SimulatedFailureTarget};
 use crate::cluster::failure_scenario::{FailureCommand, FailureScenario, ScenarioObservation};
 use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
 use crate::console::progress::{ProgressDisplay, RequestRateMeter};
-use crate::format::format_ms;
+use crate::format::{format_estimate, format_ms};
 use crate::load::request_task::LoadTestCounters;
 
 /// How often the observer polls the nodes.
@@ -22,6 +22,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 /// The P95 is computed less often, because that takes time from the clients.
 const STEPS_PER_P95: u64 = 10;
+/// A run that needs longer than this says so.
+const LONG_RUN: Duration = Duration::from_mins(5);
 
 /// Polls the nodes indefinitely and prints their events above the progress bar.
 pub async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressDisplay, start_unix_ms: u64) {
@@ -63,7 +65,7 @@ impl FailureScenarioDriver {
     pub(crate) async fn drive_with(&mut self, stats: &SharedRequestStats) {
         let mut ticks = Ticker::new(STEP_INTERVAL);
         let mut rate = RequestRateMeter::default();
-        let mut p95 = String::new();
+        let (mut p95, mut has_warned) = (String::new(), false);
         for step in 0_u64.. {
             ticks.tick().await;
             if step.is_multiple_of(STEPS_PER_P95) && self.progress.is_visible() {
@@ -73,9 +75,21 @@ impl FailureScenarioDriver {
             let failed = self.counters.failed.load(Ordering::Relaxed);
             let snapshot = self.observer.snapshot();
             let failed = if failed > 0 { format!("  {failed} failed") } else { String::new() };
+            let left = self.progress.time_left(elapsed, done);
+            if let Some(left) = left.filter(|left| *left > LONG_RUN && !std::mem::replace(&mut has_warned, true)) {
+                let hint = "press Ctrl-C for a partial report, and limit the next run with --duration or --requests";
+                self.progress.println(&format!("at this rate, the run needs {} more; {hint}", format_estimate(left)));
+            }
+            let left =
+                left.map(|left| format!("{} left  ", format_estimate(left).replace("about ", ""))).unwrap_or_default();
             self.progress.show(
                 done,
-                format!("{:.0} req/s{}{failed}  nodes {}", rate.record(elapsed, done), p95, snapshot.compact_line()),
+                format!(
+                    "{left}{:.0} req/s{}{failed}  nodes {}",
+                    rate.record(elapsed, done),
+                    p95,
+                    snapshot.compact_line()
+                ),
             );
             self.step(done, &snapshot).await;
         }

@@ -29,7 +29,7 @@ use self::results::{RunOutcome, SweepResults};
 pub use self::setup::Sweep;
 use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
 use crate::console::{interrupt, terminal};
-use crate::format::{format_count, wrap_text};
+use crate::format::{format_count, format_estimate, wrap_text};
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::host_info::host_info;
 use crate::reader;
@@ -66,7 +66,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     let progress = ProgressDisplay::new(total as u64, bar);
     let mut interrupted_by = None;
     for planned in &plan.runs {
-        let left = plan.remaining_time(&took, expected).map(|time| format!(" ({} left)", text::format_estimate(time)));
+        let left = plan.remaining_time(&took, expected).map(|time| format!(" ({} left)", format_estimate(time)));
         let (position, name) = (format!("[{}/{total}]", planned.number), plan.describe(planned));
         progress.println(&format!("{position} {name}{}", left.unwrap_or_default()));
         progress.show(took.len() as u64, "press Ctrl-C to stop and keep the finished runs".to_owned());
@@ -126,7 +126,7 @@ fn render_header(sweep: &Sweep, estimate: Option<Duration>, directory: &Path) ->
         format_count(plan.combinations.len() as u64, "combination"),
         format_count(plan.repeats.into(), "repeat"),
         plan.seed,
-        estimate.map(|time| format!(", {}", text::format_estimate(time))).unwrap_or_default()
+        estimate.map(|time| format!(", {}", format_estimate(time))).unwrap_or_default()
     );
     let notes: String = sweep.notes.iter().map(|note| wrap_text("", note, 80) + "\n").collect();
     format!("{size}\nDirectory: {}\n{notes}\n", directory.display())

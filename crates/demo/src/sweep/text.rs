@@ -1,7 +1,5 @@
 //! A sweep's results as text: the findings, the table cells and the terminal table.
 
-use std::time::Duration;
-
 use super::axis::Axis;
 use super::findings::findings;
 use super::measurements::{P95, THROUGHPUT};
@@ -11,15 +9,6 @@ use crate::render::table::Table;
 
 /// Placeholder for a value that was not measured.
 pub const MISSING: &str = "-";
-
-/// Formats an estimate, e.g. `about 45 s` or `about 3 min`.
-pub fn format_estimate(time: Duration) -> String {
-    match time.as_secs().max(1) {
-        seconds @ ..100 => format!("about {seconds} s"),
-        seconds @ ..6000 => format!("about {} min", (seconds + 30) / 60),
-        seconds => format!("about {:.1} h", seconds as f64 / 3600.0),
-    }
-}
 
 /// Describes a run's result in a few words.
 pub fn describe_outcome(outcome: &RunOutcome) -> String {
