@@ -139,7 +139,6 @@ async fn non_members_are_rejected_with_distinct_log_messages() {
     let foreign_ca = CertificateAuthority::generate(CertificateValidity::for_ca(now)).unwrap();
     let error = expect_dial_error(&node_2_tls(&foreign_ca, CertificateValidity::for_node(now)), &cluster).await;
     assert!(error.contains("peer belongs to another cluster") && error.contains(foreign_ca.cluster()), "{error}");
-    wait_for_log(&cluster, 1, "peer rejected this node's certificate").await;
 
     // An expired certificate from this cluster's CA.
     let cluster_ca = CertificateAuthority::open(&cluster.directory().join("data/cluster")).unwrap();
@@ -191,8 +190,8 @@ async fn nodes_of_different_clusters_reject_each_other() {
     // Same configuration, but a different data directory gives the node different secrets.
     cluster.spawn_with_args(2, &["--data", path_str(&other_data_dir)]);
     wait_for_log(&cluster, 2, "cannot open heartbeat connection to node 1").await;
-    wait_for_log(&cluster, 2, "peer belongs to another cluster").await;
-    wait_for_log(&cluster, 1, "peer belongs to another cluster").await;
+    wait_for_log(&cluster, 2, "start all nodes in the same directory").await;
+    wait_for_log(&cluster, 1, "node 2 on this computer belongs to another cluster").await;
     assert!(cluster.wait_for_status(1).await.peers.iter().all(|peer| peer.last_seen_ms.is_none()));
 }
 

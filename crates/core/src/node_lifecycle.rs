@@ -141,6 +141,8 @@ pub struct NodeRecovery {
     sync: StateSyncProgress,
     /// When the last recovery started.
     started_at: MonotonicTime,
+    /// The same, or when the node last had no cluster to sync with.
+    sync_started_at: MonotonicTime,
     /// Number of applied entries when the last recovery started.
     applied_at_start: u64,
     applied: u64,
@@ -164,6 +166,7 @@ impl NodeRecovery {
             state: NodeState::Recovering,
             sync: StateSyncProgress::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now },
             started_at: now,
+            sync_started_at: now,
             applied_at_start: 0,
             applied: 0,
             has_own_term_entry: false,
@@ -212,6 +215,14 @@ impl NodeRecovery {
     /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: MonotonicTime, input: NodeRecoveryInput) -> Vec<NodeRecoveryEffect> {
         let mut effects = Vec::new();
+        // Encryption needs the cluster's ID, which is in its first log entry.
+        let is_unformed = self.log.is_some_and(|log| log.length == 0);
+        if is_unformed {
+            self.jobs_deadline = now + self.settings.jobs_only_after;
+        }
+        if self.coordinator.is_none() && (is_unformed || now >= self.jobs_deadline) {
+            self.sync_started_at = now;
+        }
         match input {
             NodeRecoveryInput::Failed { why: reason }
                 if matches!(self.state, NodeState::Active | NodeState::Recovering) =>
@@ -265,7 +276,7 @@ impl NodeRecovery {
 
     fn start_recovery(&mut self, now: MonotonicTime) {
         self.sync = StateSyncProgress::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now };
-        self.started_at = now;
+        (self.started_at, self.sync_started_at) = (now, now);
         self.applied_at_start = self.applied;
         self.log_at_start = self.log;
         self.jobs_deadline = now + self.settings.jobs_only_after;
@@ -388,7 +399,7 @@ impl NodeRecovery {
         });
         let received = self.applied.saturating_sub(own_entries.max(self.applied_at_start));
         let entries = if from == Some(self.settings.me) { 0 } else { received };
-        effects.push(NodeRecoveryEffect::Recovered { from, entries, took: now.since(self.started_at) });
+        effects.push(NodeRecoveryEffect::Recovered { from, entries, took: now.since(self.sync_started_at) });
     }
 
     fn transition_to(&mut self, to: NodeState, reason: String, effects: &mut Vec<NodeRecoveryEffect>) {

@@ -114,6 +114,16 @@ fn new_coordinator_is_active_after_first_entry_of_term() {
 }
 
 #[test]
+fn node_accepts_no_jobs_before_its_cluster_has_formed() {
+    let mut recovery = NodeRecovery::new(settings(), at(0));
+    recovery.record_log(0, 0);
+    assert_eq!(recovery.step(at(60_000), NodeRecoveryInput::Tick), []);
+    recovery.record_log(1, 0);
+    recovery.step(at(62_000), NodeRecoveryInput::Tick);
+    assert_eq!(recovery.state(), NodeState::Active);
+}
+
+#[test]
 fn leaderless_node_accepts_jobs_after_timeout_and_syncs_later() {
     let mut recovery = NodeRecovery::new(settings(), at(0));
     assert_eq!(recovery.step(at(1995), NodeRecoveryInput::Tick), []);
@@ -129,7 +139,7 @@ fn leaderless_node_accepts_jobs_after_timeout_and_syncs_later() {
     let effects = recovery.step(at(5001), NodeRecoveryInput::Synced(sync_response(LEADER, 0)));
     assert_eq!(
         effects[1],
-        NodeRecoveryEffect::Recovered { from: Some(LEADER), entries: 0, took: Duration::from_millis(5001) }
+        NodeRecoveryEffect::Recovered { from: Some(LEADER), entries: 0, took: Duration::from_millis(1) }
     );
     assert_eq!(recovery.state_for_elections(), NodeState::Active);
 }

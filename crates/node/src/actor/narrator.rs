@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, Term};
+use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::narration;
@@ -77,9 +78,15 @@ pub fn describe_wait(now: MonotonicTime, core: &NodeCore) -> Option<String> {
     let missing: Vec<NodeId> = missing.map(|peer| peer.node).collect();
     let (nodes, names) = (peers.len() + 1, missing.iter().map(|node| format!("node {node}")).collect::<Vec<_>>());
     match core.raft.voters.is_empty() {
-        true => missing
-            .first()
-            .map(|first| format!("waiting for {} to start (run `cloud-node {first}`)", names.join(" and "))),
+        true => missing.first().map(|first| {
+            let is_local = peers.iter().all(|peer| {
+                peer.address
+                    .as_ref()
+                    .is_some_and(|address| address.parse().is_ok_and(|address: HostAndPort| address.is_loopback()))
+            });
+            let place = if is_local { " in this directory" } else { "" };
+            format!("waiting for {} to start (run `cloud-node {first}`{place})", names.join(" and "))
+        }),
         false => (nodes - missing.len() < majority(nodes)).then(|| {
             format!("waiting for {}: an election needs {} of {nodes} nodes", names.join(" or "), majority(nodes))
         }),

@@ -194,11 +194,13 @@ fn http_settings(
     let tls = is_tls.then(|| http::server_config(certificate.clone())).transpose()?;
     // Error responses name the token file. Local clients get the full path. Remote clients keep the file elsewhere and
     // should not see local paths.
+    let auth_required = config.http.needs_token(&node.http);
+    let path = config.secrets_directory().join(ADMIN_TOKEN_FILE);
     let token_file = match config.secrets {
-        None => config.secrets_directory().join(ADMIN_TOKEN_FILE).display().to_string(),
+        None if auth_required => path.display().to_string(),
+        None => std::path::absolute(&path).unwrap_or(path).display().to_string(),
         Some(_) => format!("secrets/operator/{ADMIN_TOKEN_FILE}"),
     };
-    let auth_required = config.http.needs_token(&node.http);
     let hosts = config.http.hosts.clone();
     // The configured connection limit is split evenly across all listeners.
     let connections = fd_limit::connection_limit(config.http.connections) / (1 + lan_addresses.len() as u32);

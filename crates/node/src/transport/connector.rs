@@ -1,7 +1,7 @@
 //! Outbound connection management for one peer: reconnect backoff and logging of state changes.
 
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use image_cloud_base::config::max_supported_version;
@@ -22,6 +22,7 @@ use crate::transport::handshake_state::PeerRegistry;
 use crate::transport::log_position::LogPositionSource;
 use crate::transport::peer_addresses::PeerAddresses;
 use crate::transport::tls::NodeTlsConfig;
+use crate::transport::tls_error::PeerTlsFailure;
 use crate::transport::watchdog::PeerWatchdog;
 
 /// Minimum time between a successful attempt and the next. If two processes run as the same node, each one's connection
@@ -240,6 +241,13 @@ impl PeerConnector {
         let message = error.to_string();
         if self.last_logged_error.as_ref() == Some(&message) {
             return;
+        }
+        if let DialError::Wire { address, error: PeerProtocolError::Tls(PeerTlsFailure::OtherCluster { .. }) } = error
+            && address.is_loopback()
+        {
+            static WARNING: Once = Once::new();
+            return WARNING.call_once(|| log::warn!("node {}: node {} on this computer belongs to another cluster, probably because it was started in a \
+                     different directory; hint: start all nodes in the same directory, so that they share data/cluster", self.dialer.local_id.node, self.peer_id));
         }
         // The heartbeat connection is representative of all connections to the peer, so the others log only at debug
         // level.

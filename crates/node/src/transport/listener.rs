@@ -280,7 +280,10 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         match tokio::time::timeout(timeout, self.config.tls.accept(stream)).await {
             Ok(Ok(accepted)) => return accepted,
             // A node that looks for a peer on its own computer may find itself. The dialing side logs any real fault.
-            Ok(Err(rejected)) if is_own_network_address(remote_addr.ip()) => {
+            Ok(Err(rejected))
+                if is_own_network_address(remote_addr.ip())
+                    || (remote_addr.ip().is_loopback() && rejected.why.is_unknown_to_peer()) =>
+            {
                 rejected.close_gracefully(WRITE_TIMEOUT).await;
             }
             Ok(Err(rejected)) => {

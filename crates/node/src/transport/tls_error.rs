@@ -108,6 +108,11 @@ pub enum TlsHandshakeError {
 }
 
 impl TlsHandshakeError {
+    /// Whether the peer rejected this node for its cluster or its ID, which the peer's own log explains.
+    pub(crate) fn is_unknown_to_peer(&self) -> bool {
+        matches!(self, TlsHandshakeError::Fault(PeerTlsFailure::RefusesUs(alert)) if alert == "CertificateUnknown")
+    }
+
     /// Returns a low-cardinality key for the kind of error. The message is unsuitable as a key because it may contain
     /// untrusted bytes.
     pub fn kind(&self) -> String {
