@@ -33,7 +33,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "platform",
             "buffers id time fs logging task thread_scheduling terminal units",
             "cli signals timer protocol",
-            "completion_time identity config",
+            "completion_time dns identity config",
         ],
     ),
     (
@@ -82,7 +82,8 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("tokio_rustls::", &["node/transport/tls"]),
     ("indicatif::", &["demo"]),
     ("hdrhistogram::", &["demo", "client/latency"]),
-    ("sysinfo::", &["node/actor/process_stats", "node/transport/lan_addresses", "demo"]),
+    ("sysinfo::", &["node/actor/process_stats", "demo"]),
+    ("if_addrs::", &["node/transport/lan_addresses"]),
     ("toml::", &["base/config", "demo", "node/data_dir"]),
     ("png::", &["image"]),
     ("rustls::crypto::hpke", &["base/identity"]),

@@ -72,7 +72,8 @@ pub struct CodeArguments {
 
 impl NewNodeArguments {
     fn location(&self) -> Result<NodeLocation, JoinError> {
-        let offline = "this computer has no network address; hint: connect it to a network, or pass --address";
+        let offline =
+            "this computer has no IPv4 address; hint: connect it to a network, or pass its IPv6 address with --address";
         let host = self
             .address
             .or_else(|| plausible_addresses().first().copied())

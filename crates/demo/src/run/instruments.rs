@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::time::{MonotonicTime, now};
 
@@ -84,11 +85,9 @@ impl Instruments {
 }
 
 fn local_nodes(rows: &[NodeReportRow]) -> BTreeSet<NodeId> {
-    let networks = sysinfo::Networks::new_with_refreshed_list();
-    let is_own = |ip| networks.values().flat_map(|network| network.ip_networks()).any(|network| network.addr == ip);
     let if_local = |row: &NodeReportRow| {
         let address: HostAndPort = row.address.trim_start_matches("https://").parse().ok()?;
-        (address.is_loopback() || is_own(address.to_socket_addr()?.ip())).then_some(row.node)
+        (address.is_loopback() || net::is_local(address.to_socket_addr()?.ip())).then_some(row.node)
     };
     rows.iter().filter_map(if_local).collect()
 }

@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
+use if_addrs::IfOperStatus;
 use image_cloud_base::platform::net::{DefaultRoute, INTERNET_ADDRESS, default_route, route_source};
 use image_cloud_base::protocol::pasted_code::MAX_NODES;
-use sysinfo::Networks;
 
 struct NetworkInterface {
     name: String,
-    /// Most VPN tunnels have none.
-    has_mac_address: bool,
+    /// Whether it is a shared network, like Ethernet or Wi-Fi, instead of a tunnel.
+    is_shared: bool,
     addresses: Vec<IpAddr>,
 }
 
@@ -19,13 +19,18 @@ pub fn addresses() -> Vec<IpAddr> {
 }
 
 fn interfaces() -> Vec<NetworkInterface> {
-    let networks = Networks::new_with_refreshed_list();
-    let interfaces = networks.iter().map(|(name, network)| NetworkInterface {
-        name: name.clone(),
-        has_mac_address: !network.mac_address().is_unspecified(),
-        addresses: network.ip_networks().iter().map(|network| network.addr).collect(),
-    });
-    interfaces.collect()
+    let mut interfaces: Vec<NetworkInterface> = Vec::new();
+    for entry in if_addrs::get_if_addrs().unwrap_or_default() {
+        // Windows also lists disconnected adapters, and does not flag Wintun adapters as tunnels.
+        let is_connected = matches!(entry.oper_status, IfOperStatus::Up | IfOperStatus::Unknown);
+        let is_shared = !entry.is_p2p && entry.mac_addr.is_some_and(|address| !address.is_zero());
+        match interfaces.iter_mut().find(|known| known.name == entry.name) {
+            _ if !is_connected => {}
+            Some(known) => known.addresses.push(entry.ip()),
+            None => interfaces.push(NetworkInterface { addresses: vec![entry.ip()], name: entry.name, is_shared }),
+        }
+    }
+    interfaces
 }
 
 /// An IPv4 address of this machine. The order of the fields sorts the likeliest ones first.
@@ -47,7 +52,7 @@ enum LinkKind {
 
 fn rank(interfaces: Vec<NetworkInterface>, default: Option<IpAddr>) -> Vec<Candidate> {
     let mut ranked = Vec::new();
-    for NetworkInterface { name, has_mac_address, addresses } in interfaces {
+    for NetworkInterface { name, is_shared, addresses } in interfaces {
         for address in addresses.into_iter().filter(|address| !address.is_loopback()) {
             let IpAddr::V4(ip) = address else { continue };
             let lacks_default_route = Some(address) != default;
@@ -55,7 +60,7 @@ fn rank(interfaces: Vec<NetworkInterface>, default: Option<IpAddr>) -> Vec<Candi
             let is_bridge = ip.octets()[3] == 1
                 && lacks_default_route
                 && !["wl", "en", "eth"].iter().any(|prefix| name.starts_with(prefix));
-            let link = match has_mac_address {
+            let link = match is_shared {
                 false => LinkKind::Tunnel,
                 true if is_bridge || ip.is_link_local() => LinkKind::Internal,
                 true => LinkKind::Physical,
@@ -103,7 +108,7 @@ fn select_lan_addresses(mut interfaces: Vec<NetworkInterface>, route: &DefaultRo
             interfaces.retain(|interface| names.is_empty() || names.contains(&interface.name));
         }
         DefaultRoute::Source(source) => {
-            interfaces.retain(|interface| interface.has_mac_address);
+            interfaces.retain(|interface| interface.is_shared);
             let has_route = |interface: &NetworkInterface| source.is_some_and(|ip| interface.addresses.contains(&ip));
             if interfaces.iter().any(has_route) {
                 interfaces.retain(has_route);
@@ -127,9 +132,9 @@ mod tests {
     ];
 
     fn parse(interfaces: &[(&str, bool, &str)]) -> Vec<NetworkInterface> {
-        let interfaces = interfaces.iter().map(|&(name, has_mac_address, addresses)| NetworkInterface {
+        let interfaces = interfaces.iter().map(|&(name, is_shared, addresses)| NetworkInterface {
             name: name.to_owned(),
-            has_mac_address,
+            is_shared,
             addresses: addresses.split(' ').map(|address| address.parse().unwrap()).collect(),
         });
         interfaces.collect()
@@ -174,5 +179,28 @@ mod tests {
         assert_eq!(select_for("192.168.1.10"), "192.168.1.10");
         assert_eq!(select_for("10.8.0.2"), "172.17.0.1 192.168.1.10");
         assert_eq!(select_for("no route"), "172.17.0.1 192.168.1.10");
+    }
+
+    #[test]
+    fn typical_laptops_offer_their_network_first_and_keep_their_vpn() {
+        let macos = [
+            ("bridge100", true, "192.168.64.1"),
+            ("en0", true, "fe80::1 203.0.113.11"),
+            ("lo0", false, "127.0.0.1"),
+            ("utun0", false, "fe80::2"),
+        ];
+        let windows = [
+            ("vEthernet (WSL)", true, "172.20.0.1"),
+            ("Tailscale", false, "100.99.0.11"),
+            ("Wi-Fi", true, "192.168.1.10"),
+        ];
+        for (interfaces, expected) in [
+            (&macos[..], "203.0.113.11 192.168.64.1"),
+            (&windows, "192.168.1.10 100.99.0.11 172.20.0.1"),
+            (HOME_HOST, "192.168.1.10 10.8.0.2 172.17.0.1"),
+        ] {
+            let expected: Vec<IpAddr> = expected.split(' ').map(|address| address.parse().unwrap()).collect();
+            assert_eq!(select_plausible(&rank(parse(interfaces), Some(expected[0]))), expected);
+        }
     }
 }
