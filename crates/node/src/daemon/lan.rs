@@ -59,7 +59,7 @@ pub(super) fn bind_listeners(
     certificate: &Arc<ServerCertificate>,
 ) -> Result<Vec<HttpListener>, NodeError> {
     let bind_one = |address: &IpAddr| -> Result<HttpListener, NodeError> {
-        let listener = bind(node.id, &SocketAddr::new(*address, node.http.port()).into(), "--home")?;
+        let listener = bind(node.id, &SocketAddr::new(*address, node.http.port()).into(), "--home")?.remove(0);
         // Do not expose local paths to remote clients.
         let token_file = format!("data/cluster/{ADMIN_TOKEN_FILE}");
         let access = HttpAccessPolicy { every_call: true, token_file, ..base_settings.access.clone() };

@@ -1,5 +1,6 @@
 //! Node startup options and socket binding.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, TcpListener};
 use std::path::PathBuf;
@@ -35,16 +36,24 @@ pub struct NodeOptions {
 /// Length of the accept queue.
 const BACKLOG: i32 = 1024;
 
-/// Binds `address`. If a host name resolves to several IP addresses, the first local one is used.
-pub(super) fn bind(node: NodeId, address: &HostAndPort, flag: &'static str) -> Result<TcpListener, NodeError> {
-    let candidates =
+/// Binds `address`. A host name gets a listener on each of its local IP addresses, so the result is never empty.
+pub(super) fn bind(node: NodeId, address: &HostAndPort, flag: &'static str) -> Result<Vec<TcpListener>, NodeError> {
+    let mut candidates =
         resolve_blocking(address).map_err(|source| NodeError::NoAddress { address: address.clone(), flag, source })?;
-    let is_nonlocal = |error: &io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;
-    let listen = |address| net::listen(address, BACKLOG);
-    let result = candidates.into_iter().map(listen).find(|result| !result.as_ref().is_err_and(is_nonlocal));
-    let socket = result
-        .unwrap_or_else(|| Err(io::ErrorKind::AddrNotAvailable.into()))
-        .map_err(|source| NodeError::PortInUse { address: address.clone(), flag, source })?;
+    let (mut seen, mut sockets, mut source) = (BTreeSet::new(), Vec::new(), io::ErrorKind::AddrNotAvailable.into());
+    candidates.retain(|candidate| seen.insert(*candidate));
+    candidates.sort_by_key(|candidate| candidate.ip().is_loopback());
+    for candidate in candidates {
+        match net::listen(candidate, BACKLOG) {
+            Ok(socket) => sockets.push(socket),
+            Err(source) if source.kind() == io::ErrorKind::AddrInUse => {
+                return Err(NodeError::PortInUse { address: address.clone(), flag, source });
+            }
+            // The address may belong to another computer, or to a protocol that is turned off here.
+            Err(error) => source = error,
+        }
+    }
+    let socket = sockets.first().ok_or_else(|| NodeError::PortInUse { address: address.clone(), flag, source })?;
     // Some systems map their own host name to a loopback address in /etc/hosts.
     if !address.is_loopback()
         && let Ok(local_addr) = socket.local_addr()
@@ -58,5 +67,9 @@ pub(super) fn bind(node: NodeId, address: &HostAndPort, flag: &'static str) -> R
             address.port()
         );
     }
-    Ok(socket)
+    Ok(sockets)
+}
+
+pub(super) fn duplicate(sockets: &[TcpListener]) -> Result<Vec<TcpListener>, NodeError> {
+    sockets.iter().map(|socket| socket.try_clone().map_err(NodeError::system)).collect()
 }

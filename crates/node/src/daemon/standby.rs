@@ -28,10 +28,10 @@ pub enum NodeRunOutcome {
     Moved(IpAddr, Option<Arc<StandbyState>>),
     /// The node continues at this address, and prefers it from now on.
     Reached(IpAddr),
-    /// The node leaves standby, and keeps this listener.
-    Restart(TcpListener),
-    /// The node enters standby and keeps serving HTTP on this listener.
-    Standby(Arc<StandbyState>, TcpListener),
+    /// The node leaves standby, and keeps these listeners.
+    Restart(Vec<TcpListener>),
+    /// The node enters standby and keeps serving HTTP on these listeners.
+    Standby(Arc<StandbyState>, Vec<TcpListener>),
 }
 
 /// Captures the status that the node reports in standby.
@@ -80,14 +80,14 @@ pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError>
 pub(super) async fn wait_for_restart(
     standby: Arc<StandbyState>,
     settings: HttpServerSettings,
-    socket: TcpListener,
+    sockets: Vec<TcpListener>,
     parent: Option<ParentProcess>,
     chooser: Option<AddressChooser>,
 ) -> Result<NodeRunOutcome, NodeError> {
-    let (node, host) = (standby.status.node, socket.local_addr().map_err(NodeError::system)?.ip());
+    let (node, host) = (standby.status.node, sockets[0].local_addr().map_err(NodeError::system)?.ip());
     let address_change = async { Some(chooser?.wait_for_change(Some(host), Vec::new).await) };
-    let restart_socket = socket.try_clone().map_err(NodeError::system)?;
-    let server = http::serve_standby(socket, settings, standby.clone()).map_err(NodeError::system)?;
+    let serve = |socket| http::serve_standby(socket, settings.clone(), standby.clone()).map_err(NodeError::system);
+    let servers = super::options::duplicate(&sockets)?.into_iter().map(serve).collect::<Result<Vec<_>, _>>()?;
     let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
     log::info!("node {node}: in standby; run `client restart {node}` to rejoin the cluster");
     let outcome = tokio::select! {
@@ -98,10 +98,10 @@ pub(super) async fn wait_for_restart(
         }
         () = standby.restart.notified() => {
             log::info!("node {node}: restart requested");
-            NodeRunOutcome::Restart(restart_socket)
+            NodeRunOutcome::Restart(sockets)
         }
     };
-    server.stop().await;
+    futures::future::join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
     // A pending signal takes precedence over a restart request.
     Ok(if signals.next().now_or_never().is_some() { NodeRunOutcome::Stopped } else { outcome })
 }

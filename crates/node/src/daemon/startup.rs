@@ -79,7 +79,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     if (joined.is_some() || existing.is_some()) && !relocate(&mut options, chooser.as_ref(), None)? {
         return Ok(());
     }
-    let (mut http_socket, mut peer_socket) = (bind_http_socket(&options)?, bind_peer_socket(&options)?);
+    let (mut http_sockets, mut peer_sockets) = (bind_http_sockets(&options)?, bind_peer_sockets(&options)?);
     let directory = Arc::new(existing.map_or_else(|| open_directory(options.id), Ok)?);
     let mut on_start = roaming.on_start;
     // One iteration per active period. After standby or a move, the node starts like a new process.
@@ -94,7 +94,8 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
         )?);
         let tls = NodeTlsConfig::new(&secrets.credentials)?;
         let certificate = Arc::new(http::ServerCertificate::new(&secrets.credentials)?);
-        let http = http_settings(&options.config, &configured, &secrets, &lan_addresses, &certificate)?;
+        let mut http = http_settings(&options.config, &configured, &secrets, &lan_addresses, &certificate)?;
+        http.connections = http.connections.div_ceil(http_sockets.len() as u32);
         let lan_listeners = lan::bind_listeners(&configured, &lan_addresses, &http, &certificate)?;
         let reloader = CertificateReloader {
             lan_addresses,
@@ -103,7 +104,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
             credentials: secrets.credentials.clone(),
         };
         let listeners =
-            NodeListeners { http_socket, http: http.clone(), lan: lan_listeners, peer_socket, tls, reloader };
+            NodeListeners { http_sockets, http: http.clone(), lan: lan_listeners, peer_sockets, tls, reloader };
         let process = ProcessContext {
             options: options.clone(),
             directory: directory.clone(),
@@ -114,7 +115,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
             on_start: on_start.take(),
         };
         let mut outcome = run_in_system(run_member(process, worker_context, listeners))?;
-        http_socket = loop {
+        http_sockets = loop {
             match outcome {
                 NodeRunOutcome::Stopped => return Ok(()),
                 NodeRunOutcome::Restart(socket) => break socket,
@@ -132,21 +133,21 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
                     if !relocate(&mut options, chooser.as_ref(), Some(host))? {
                         return Ok(());
                     }
-                    let socket = bind_http_socket(&options)?;
+                    let socket = bind_http_sockets(&options)?;
                     let Some(standby) = standby else { break socket };
                     outcome = NodeRunOutcome::Standby(standby, socket);
                 }
             }
         };
-        peer_socket = bind_peer_socket(&options)?;
+        peer_sockets = bind_peer_sockets(&options)?;
     }
 }
 
-fn bind_http_socket(options: &NodeOptions) -> Result<TcpListener, NodeError> {
+fn bind_http_sockets(options: &NodeOptions) -> Result<Vec<TcpListener>, NodeError> {
     bind(options.id, &options.config.node(options.id)?.http, "--listen")
 }
 
-fn bind_peer_socket(options: &NodeOptions) -> Result<TcpListener, NodeError> {
+fn bind_peer_sockets(options: &NodeOptions) -> Result<Vec<TcpListener>, NodeError> {
     bind(options.id, &options.config.node(options.id)?.peer_address(), "--peer-listen")
 }
 

@@ -1,6 +1,5 @@
 //! The composition root: builds, runs and stops the components of an active cluster member.
 
-use std::iter;
 use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,13 +68,12 @@ pub struct ProcessContext {
 
 /// The node's HTTP and peer listeners, with their access settings.
 pub struct NodeListeners {
-    /// Listener for the client API.
-    pub http_socket: TcpListener,
+    /// Listeners for the client API. The first has the node's main address.
+    pub http_sockets: Vec<TcpListener>,
     pub http: http::HttpServerSettings,
     /// Listeners on the LAN. Empty without `--home`.
     pub lan: Vec<HttpListener>,
-    /// Listener for peer connections.
-    pub peer_socket: TcpListener,
+    pub peer_sockets: Vec<TcpListener>,
     pub tls: NodeTlsConfig,
     /// Reloads certificates while the node runs.
     pub reloader: CertificateReloader,
@@ -104,18 +102,21 @@ pub async fn run_member(
     // Subscribe to signals first. After standby the handler is still installed, so a signal without a subscriber would
     // be lost.
     let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
-    let NodeListeners { http_socket, http, lan, peer_socket, tls, reloader } = sockets;
-    let standby_socket = http_socket.try_clone().map_err(NodeError::system)?;
-    log_start(&process, &http_socket, &http, &lan)?;
+    let NodeListeners { http_sockets, http, lan, peer_sockets, tls, reloader } = sockets;
+    let standby_sockets = super::options::duplicate(&http_sockets)?;
+    log_start(&process, &http_sockets[0], &http, &lan)?;
 
     let network = NodeNetworkStack::open(&process.options, &process.directory, &tls).await?;
-    let node = Arc::new(start_node(&process, &network, worker_context, &http_socket)?);
+    let node = Arc::new(start_node(&process, &network, worker_context, &http_sockets[0])?);
     let peer_server = peer_server(&network, &node, tls);
-    let peer_listener = peer_server.serve(peer_socket, None).map_err(NodeError::system)?;
+    let peer_listeners: Result<Vec<_>, _> =
+        peer_sockets.into_iter().map(|socket| peer_server.serve(socket, None)).collect();
+    let peer_listener = futures::future::select_all(peer_listeners.map_err(NodeError::system)?).map(drop).boxed();
     let tasks = start_tasks(&process, &network, &node, peer_listener, reloader);
     let is_discoverable = process.chooser.as_ref().is_some_and(|chooser| chooser.is_discoverable);
     let mut discovery = is_discoverable.then(|| Discovery::new(node.clone(), &http, peer_server));
-    let listeners = iter::once(HttpListener { listener: http_socket, settings: http }).chain(lan).collect();
+    let listeners =
+        http_sockets.into_iter().map(|listener| HttpListener { listener, settings: http.clone() }).chain(lan).collect();
     let mut servers = http::serve(listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
     servers.extend(share_link_listener::serve(&node, &process.options.config)?);
     if let Some(on_start) = process.on_start {
@@ -129,7 +130,7 @@ pub async fn run_member(
         biased;
         reason = supervisor.wait_for_failure() => Err(internal_error(&reason)),
         fault = wait_for_raft_fault(&network.raft) => Err(fault.into()),
-        outcome = run_until_stopped(&process, &node, &mut signals, standby_socket, discovery.as_mut()) => outcome,
+        outcome = run_until_stopped(&process, &node, &mut signals, standby_sockets, discovery.as_mut()) => outcome,
     };
     // Stop the peer listener and heartbeats first, so that peers detect the shutdown immediately.
     tasks.iter().for_each(JoinHandle::abort);
@@ -322,7 +323,7 @@ async fn run_until_stopped(
     process: &ProcessContext,
     node: &Node,
     signals: &mut ShutdownSignalListener,
-    standby_socket: TcpListener,
+    standby_sockets: Vec<TcpListener>,
     discovery: Option<&mut Discovery>,
 ) -> Result<NodeRunOutcome, NodeError> {
     let ProcessContext { options: NodeOptions { id, config, .. }, directory, parent, .. } = process;
@@ -365,7 +366,7 @@ async fn run_until_stopped(
     match reason {
         StopReason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
         StopReason::ShutdownCommand if !should_exit => {
-            Ok(NodeRunOutcome::Standby(standby::standby_status(node).await?, standby_socket))
+            Ok(NodeRunOutcome::Standby(standby::standby_status(node).await?, standby_sockets))
         }
         _ => Ok(NodeRunOutcome::Stopped),
     }
