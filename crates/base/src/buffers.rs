@@ -3,11 +3,11 @@
 //! Large allocations come from fresh pages, and filling 36 MB of fresh pages takes ten times as long as filling reused
 //! ones. **A reused buffer still holds another user's data.**
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{mem, thread};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 /// Allocators reuse smaller blocks well. This is where glibc starts to map pages.
 const MIN_POOLED_BYTES: usize = 128 << 10;
@@ -68,16 +68,13 @@ impl FreeList {
     }
 }
 
-/// Returns the pool. It exists only while the thread that empties it is running.
-fn pool() -> MutexGuard<'static, Option<FreeList>> {
-    static POOL: Mutex<Option<FreeList>> = Mutex::new(None);
-    POOL.lock().unwrap_or_else(PoisonError::into_inner)
-}
+/// Exists only while the thread that empties it is running.
+static POOL: Mutex<Option<FreeList>> = Mutex::new(None);
 
 /// Returns a buffer with room for `length` bytes, and an unspecified length and contents.
 pub fn take(length: usize) -> Vec<u8> {
     let mut replaced = Vec::new();
-    if let Some(pool) = pool().as_mut().filter(|_| length >= MIN_POOLED_BYTES) {
+    if let Some(pool) = POOL.lock().as_mut().filter(|_| length >= MIN_POOLED_BYTES) {
         // Half of the excess that `max_capacity` allows is left for output that is shorter than expected.
         if let Some(buffer) = pool.take(length, length.midpoint(max_capacity(length as u64) as usize)) {
             return buffer;
@@ -98,7 +95,7 @@ pub fn with_capacity(length: usize) -> Vec<u8> {
 
 pub fn recycle(buffer: Vec<u8>) {
     if buffer.capacity() >= MIN_POOLED_BYTES {
-        let mut pool = pool();
+        let mut pool = POOL.lock();
         if pool.is_some() || thread::Builder::new().name("buffers".into()).spawn(free_idle_buffers).is_ok() {
             pool.get_or_insert_default().put(buffer);
         }
@@ -107,9 +104,9 @@ pub fn recycle(buffer: Vec<u8>) {
 
 /// Unmapping hundreds of megabytes takes long, so it has its own thread, and does not hold the lock.
 fn free_idle_buffers() {
-    while pool().take_if(|pool| pool.bytes == 0).is_none() {
+    while POOL.lock().take_if(|pool| pool.bytes == 0).is_none() {
         thread::sleep(IDLE_INTERVAL);
-        let expired = pool().as_mut().map(FreeList::expire);
+        let expired = POOL.lock().as_mut().map(FreeList::expire);
         drop(expired);
     }
 }
@@ -169,6 +166,6 @@ mod tests {
         assert_eq!(take(MIN_POOLED_BYTES)[0], 7);
 
         (1..30).for_each(|mebibytes| recycle(take(mebibytes << 20)));
-        assert!(pool().as_ref().unwrap().bytes() <= MAX_SPARE_BYTES);
+        assert!(POOL.lock().as_ref().unwrap().bytes() <= MAX_SPARE_BYTES);
     }
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{self, Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::platform::fs::{
     create_private_directories, create_private_file, file_id, path_mode, remove_file, rename, restrict_directory,
@@ -15,17 +16,13 @@ use crate::platform::fs::{
 static DURABLE: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 static TEMPORARY: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-fn lock(paths: &Mutex<BTreeSet<PathBuf>>) -> MutexGuard<'_, BTreeSet<PathBuf>> {
-    paths.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Declares that nothing in `directory` is needed after a power failure, so that this module skips its syncs there.
 pub fn mark_temporary(directory: &Path) {
-    lock(&TEMPORARY).insert(directory.to_owned());
+    TEMPORARY.lock().insert(directory.to_owned());
 }
 
 fn is_temporary(path: &Path) -> bool {
-    lock(&TEMPORARY).iter().any(|directory| path.starts_with(directory))
+    TEMPORARY.lock().iter().any(|directory| path.starts_with(directory))
 }
 
 /// Durably creates a directory and any missing parents, accessible only to this user.
@@ -36,7 +33,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
 fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     if !path.exists() {
         // A directory that was removed needs a new entry.
-        lock(&DURABLE).retain(|directory| directory.exists());
+        DURABLE.lock().retain(|directory| directory.exists());
     }
     create_private_directories(path)?;
     // Callers only write to the directory after this function returns, so a non-empty directory has already been
@@ -51,7 +48,7 @@ fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<
     let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
     let device = file_id(&path)?.device;
     for (directory, ancestor) in path.ancestors().zip(path.ancestors().skip(1)) {
-        if lock(&DURABLE).contains(directory) {
+        if DURABLE.lock().contains(directory) {
             continue;
         }
         let result = match file_id(ancestor) {
@@ -62,7 +59,7 @@ fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<
             Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => break,
             result => result?,
         }
-        lock(&DURABLE).insert(directory.to_owned());
+        DURABLE.lock().insert(directory.to_owned());
     }
     Ok(())
 }

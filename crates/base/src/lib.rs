@@ -38,6 +38,7 @@ pub mod cli;
 pub mod completion_time;
 pub mod config;
 mod deprecated;
+pub mod dns;
 pub mod fs;
 pub mod id;
 pub mod identity;

@@ -97,6 +97,12 @@ pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<st
     std::net::TcpStream::connect_timeout(&address, timeout)
 }
 
+/// Returns the text to append to a connection error that has another cause on this system.
+pub fn connect_hint(kind: ErrorKind) -> Option<&'static str> {
+    (cfg!(target_os = "macos") && kind == ErrorKind::HostUnreachable)
+        .then_some(", or this terminal lacks the Local Network permission in System Settings > Privacy & Security")
+}
+
 /// Returns a second handle to the stream's socket.
 ///
 /// # Errors

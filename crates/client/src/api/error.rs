@@ -6,6 +6,7 @@ use std::iter::successors;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::net;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::{format_utc, unix_millis};
@@ -14,10 +15,13 @@ use rustls::CertificateError;
 use thiserror::Error;
 
 use super::loopback::is_loopback;
+use super::resolver::pending_lookup;
 
 /// The next step if nodes on other computers do not respond.
 pub(super) const REMOTE_NODES_ADVICE: &str =
     "check that the nodes are running and reachable from this machine, and pass any changed address with --nodes";
+
+pub(super) const SLOW_LOOKUP_ADVICE: &str = "raise --timeout, add the name to the hosts file, or use IP addresses";
 
 /// The failure of a single attempt at one node.
 #[derive(Clone, Debug, Error)]
@@ -137,10 +141,12 @@ impl NodeRequestError {
         match root.downcast_ref() {
             Some(rustls::Error::InvalidCertificate(defect)) => NodeRequestError::Certificate(describe_defect(defect)),
             _ if !is_connect => NodeRequestError::Broken(root.to_string()),
-            _ if kinds.any(|kind| kind == io::ErrorKind::ConnectionRefused) => {
+            _ if kinds.clone().any(|kind| kind == io::ErrorKind::ConnectionRefused) => {
                 NodeRequestError::Connection(CONNECTION_REFUSED.to_owned())
             }
-            _ => NodeRequestError::Connection(root.to_string()),
+            _ => {
+                NodeRequestError::Connection(format!("{root}{}", kinds.find_map(net::connect_hint).unwrap_or_default()))
+            }
         }
     }
 }
@@ -172,6 +178,9 @@ fn describe_defect(defect: &CertificateError) -> String {
 /// Returns the hint to append if `error` may mean that the node has left `address`.
 fn address_hint(address: &str, error: &NodeRequestError) -> String {
     let is_silent = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Timeout(_));
+    if let Some(lookup) = pending_lookup(address).filter(|_| is_silent) {
+        return format!(" ({lookup}); hint: {SLOW_LOOKUP_ADVICE}");
+    }
     let is_remote = address.parse().is_ok_and(|url| !is_loopback(&url));
     if is_silent && is_remote { format!("; hint: {REMOTE_NODES_ADVICE}") } else { String::new() }
 }

@@ -31,6 +31,7 @@ pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, Cli
         .http1_only()
         .user_agent(concat!("image-cloud/", env!("CARGO_PKG_VERSION")))
         .no_proxy()
+        .dns_resolver(super::resolver::Resolver)
         .redirect(reqwest::redirect::Policy::none())
         .tcp_nodelay(true)
         .connect_timeout(CONNECT_TIMEOUT)

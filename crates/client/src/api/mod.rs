@@ -32,6 +32,7 @@ mod pinned_ca;
 pub(crate) mod placement_policy;
 mod relay;
 mod request_signer;
+mod resolver;
 mod restore_guard;
 mod scheme_probe;
 mod settings;

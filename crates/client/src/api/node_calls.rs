@@ -25,8 +25,9 @@ use serde::de::DeserializeOwned;
 
 use super::client_core::{CallFailure, Health};
 use super::cluster_client::Cluster;
-use super::error::{ClientError, NodeRequestError, REMOTE_NODES_ADVICE};
+use super::error::{ClientError, NodeRequestError, REMOTE_NODES_ADVICE, SLOW_LOOKUP_ADVICE};
 use super::http;
+use super::resolver::pending_lookup;
 use super::settings::{ClientSettings, NodeAddress};
 
 /// A status query gives up on a silent node after this time if the node's peers have lost contact with it too.
@@ -428,6 +429,13 @@ impl Cluster {
             }
             false => REMOTE_NODES_ADVICE,
         };
+        if let Some(lookup) = self.shared.nodes().iter().find_map(|node| pending_lookup(&node.url)) {
+            return ClientError::NobodyAnswers {
+                addresses: self.shared.address_list(),
+                why: lookup.to_string(),
+                advice: SLOW_LOOKUP_ADVICE,
+            };
+        }
         let why = cause.map_or_else(|| "no connection".to_owned(), ToString::to_string);
         ClientError::NobodyAnswers { addresses: self.shared.address_list(), why, advice }
     }

@@ -17,6 +17,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::error::{ClientError, NodeRequestError};
+use super::resolver::{Resolver, pending_lookup};
 use super::settings::{ClientCredentials, ClientSettings, NodeAddress};
 
 /// Timeout for each node. All nodes are contacted concurrently.
@@ -68,6 +69,7 @@ async fn find_ca(
         return Err(ClientError::Exchange { address, source });
     }
     let why = failures.first().map_or_else(|| "the code lists no nodes".to_owned(), |(_, error)| error.to_string());
+    let why = failures.iter().find_map(|(url, _)| pending_lookup(url)).map_or(why, |lookup| lookup.to_string());
     let addresses = nodes.iter().map(https_url).collect::<Vec<_>>().join(", ");
     let advice = "check that the cluster is running, that this computer is on the same network, and that the servers' \
          firewalls allow that port (the code is still valid); if the servers' addresses have changed, ask for a new code; \
@@ -86,7 +88,12 @@ async fn fetch_ca(url: &str, fingerprint: CertificateFingerprint) -> Result<Cert
         .dangerous()
         .with_custom_certificate_verifier(verifier.clone())
         .with_no_client_auth();
-    let http = Client::builder().tls_backend_preconfigured(tls).no_proxy().timeout(CA_FETCH_TIMEOUT).build();
+    let http = Client::builder()
+        .tls_backend_preconfigured(tls)
+        .no_proxy()
+        .dns_resolver(Resolver)
+        .timeout(CA_FETCH_TIMEOUT)
+        .build();
     let result = http.map_err(|error| connection_error(&error))?.get(format!("{url}{LIVEZ}")).send().await;
     match (verifier.matched_ca.lock().take(), result) {
         (Some(Some(ca_cert)), _) => Ok(ca_cert),

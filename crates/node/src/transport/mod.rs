@@ -3,7 +3,7 @@
 //! are opened eagerly (`dial_schedule.rs`), and the rest on first use.
 
 pub mod dial;
-pub mod dns;
+pub use image_cloud_base::dns;
 pub mod failure_gate;
 pub mod faults;
 pub mod framing;

@@ -1,0 +1,125 @@
+//! DNS resolution. Each connection starts a lookup, because a host's IP address may change. If that is slow, as it often
+//! is for `.local` names, the connection uses the previous result.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::sync::watch;
+
+use crate::protocol::address::HostAndPort;
+
+/// A working resolver responds sooner, and even the shortest connect timeout leaves time for a handshake after it.
+const FRESH_RESULT_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A failed DNS lookup.
+#[derive(Clone, Debug, Error)]
+#[error("cannot resolve {host}: {reason}")]
+pub struct DnsLookupError {
+    host: String,
+    reason: String,
+}
+
+type DnsLookupResult = Result<Vec<SocketAddr>, DnsLookupError>;
+#[derive(Default)]
+struct Lookups {
+    /// Concurrent lookups share this one, so a hung resolver ties up one thread per name rather than one per attempt.
+    pending: Option<watch::Receiver<Option<DnsLookupResult>>>,
+    previous: Option<Vec<SocketAddr>>,
+}
+
+static LOOKUPS: Mutex<BTreeMap<HostAndPort, Lookups>> = Mutex::new(BTreeMap::new());
+
+/// Resolves an address, with the preferred result first. Blocks the calling thread, possibly for many seconds.
+pub fn resolve_blocking(address: &HostAndPort) -> DnsLookupResult {
+    match address.to_socket_addr() {
+        Some(socket_addr) => Ok(vec![socket_addr]),
+        None => {
+            let result = (address.host(), address.port()).to_socket_addrs();
+            result.map(Iterator::collect).map_err(|error| resolve_error(address, &error))
+        }
+    }
+}
+
+/// Async version of [`resolve_blocking`]. The caller is responsible for the timeout.
+pub async fn resolve(address: &HostAndPort) -> DnsLookupResult {
+    if let Some(socket_addr) = address.to_socket_addr() {
+        return Ok(vec![socket_addr]);
+    }
+    resolve_with(address, resolve_blocking).await
+}
+
+async fn resolve_with(address: &HostAndPort, look_up: fn(&HostAndPort) -> DnsLookupResult) -> DnsLookupResult {
+    let mut receiver = start_lookup(address, look_up).map_err(|error| resolve_error(address, &error))?;
+    let previous = async {
+        tokio::time::sleep(FRESH_RESULT_TIMEOUT).await;
+        LOOKUPS.lock().get(address)?.previous.clone()
+    };
+    let result = tokio::select! {
+        biased;
+        result = receiver.wait_for(Option::is_some) => result.ok().and_then(|result| result.clone()),
+        Some(previous) = previous => Some(Ok(previous)),
+    };
+    result.unwrap_or_else(|| Err(resolve_error(address, &io::ErrorKind::Interrupted.into())))
+}
+
+/// Returns an error if `address` has no result yet. Used to attribute a connect timeout to DNS.
+pub fn pending_lookup_error(address: &HostAndPort) -> Option<DnsLookupError> {
+    let is_pending =
+        LOOKUPS.lock().get(address).is_some_and(|lookups| lookups.pending.is_some() && lookups.previous.is_none());
+    is_pending.then(|| DnsLookupError { host: address.host(), reason: "DNS lookup is still pending".to_owned() })
+}
+
+/// Starts a lookup on a dedicated thread, or joins the one in flight. On tokio's blocking pool, a hung lookup would
+/// delay shutdown.
+fn start_lookup(
+    address: &HostAndPort,
+    look_up: fn(&HostAndPort) -> DnsLookupResult,
+) -> io::Result<watch::Receiver<Option<DnsLookupResult>>> {
+    let mut lookups = LOOKUPS.lock();
+    let pending = &mut lookups.entry(address.clone()).or_default().pending;
+    if let Some(receiver) = pending {
+        return Ok(receiver.clone());
+    }
+    let (sender, receiver) = watch::channel(None);
+    let query = address.clone();
+    std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
+        let result = look_up(&query);
+        LOOKUPS.lock().insert(query, Lookups { pending: None, previous: result.clone().ok() });
+        sender.send_replace(Some(result));
+    })?;
+    Ok(pending.insert(receiver).clone())
+}
+
+fn resolve_error(address: &HostAndPort, error: &io::Error) -> DnsLookupError {
+    DnsLookupError { host: address.host(), reason: error.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_lookup_is_named_at_first_and_then_bypassed() {
+        static RESOLVER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        let name = HostAndPort::Name("slow.local".to_owned(), 1);
+        let resolve = || {
+            resolve_with(&name, |_| {
+                let _turn = RESOLVER.blocking_lock();
+                Ok(vec![([10, 0, 0, 1], 1).into()])
+            })
+        };
+        let stall = RESOLVER.lock().await;
+        assert!(
+            tokio::time::timeout(Duration::ZERO, resolve()).await.is_err() && pending_lookup_error(&name).is_some()
+        );
+        drop(stall);
+        let first = resolve().await.unwrap();
+        let _stall = RESOLVER.lock().await;
+        assert_eq!(resolve().await.unwrap(), first);
+        assert!(pending_lookup_error(&name).is_none());
+    }
+}
