@@ -47,7 +47,7 @@ async fn heal_and_verify(cluster: &TestCluster) -> ElectedCoordinator {
     coordinator
 }
 
-/// E2 and the table of planes: the majority confirms a new coordinator, while the isolated one commits nothing but
+/// E2: the majority confirms a new coordinator, while the isolated one commits nothing but
 /// still seals images. After healing, all nodes agree on one coordinator.
 #[tokio::test(flavor = "multi_thread")]
 async fn minority_coordinator_is_replaced_and_rejoins_as_follower() {

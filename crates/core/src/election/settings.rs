@@ -55,7 +55,7 @@ pub struct ElectionSettings {
     pub hand_over_cool_down: Duration,
     /// A coordinator steps down if its disk completes no fsync for this long (500 ms).
     pub disk_stall: Duration,
-    /// Rules disabled for mutation testing in `tests/model/election_model/` and `load_swings`. Empty everywhere else.
+    /// Rules disabled for mutation testing in `tests/model/election_model/` and `tests/load_oscillation.rs`. Otherwise empty.
     #[doc(hidden)]
     pub broken: Vec<ElectionRule>,
 }

@@ -5,7 +5,7 @@ Usage: demo [OPTIONS]
        demo <COMMAND>
 
 Commands:
-  lesson   Run five guided experiments with failures and partitions
+  lesson   Run five guided lessons with failures and partitions
   tour     Follow one photo through encryption
   compare  Compare two runs
   merge    Combine runs from several client machines

@@ -1,4 +1,4 @@
-//! `demo lesson`: five guided experiments on a real cluster, for learners. Each step states the expected result, runs
+//! `demo lesson`: five guided lessons on a real cluster, for learners. Each step states the expected result, runs
 //! the experiment and shows the nodes' responses. The verdict is derived only from those responses.
 //!
 //! | Module | Purpose |
@@ -46,7 +46,7 @@ const WALKTHROUGH_HTML: &str = include_str!("inside.html");
 const EXIT_USAGE: u8 = 2;
 const EXIT_UNAVAILABLE: u8 = 4;
 
-/// Run five guided experiments with node failures and network partitions
+/// Run five guided lessons with node failures and network partitions
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Examples:

@@ -17,7 +17,7 @@ fn print_paragraph(prefix: &str, text: &str) {
 
 /// Prints the lessons with their commands.
 pub fn print_lesson_list() {
-    print("Five guided experiments on a five-node cluster:\n\n");
+    print("Five guided lessons on a five-node cluster:\n\n");
     for (index, lesson) in DemoLesson::ALL.iter().enumerate() {
         let command = format!("demo lesson {}", lesson.name());
         print_paragraph(&format!("  {}  {command:<23}  ", index + 1), lesson.guarantee());

@@ -29,10 +29,12 @@ pub fn render_html(report: &LoadTestReport) -> String {
 pub(super) fn html_report(report: &RunReport) -> String {
     let timeline = RunTimeline::new(report);
     let (nodes, notes) = (sections::nodes(report), sections::notes(report));
-    let details = [sections::elections(report), sections::failures(report), sections::latencies(report)];
+    let details = [sections::latencies(report), sections::images(report)];
     let html = [
         page::tiles(&headline_tiles(&report.metrics)),
         overview(report, &timeline),
+        sections::elections(report).to_html(),
+        sections::failures(report).to_html(),
         utilization(report).to_html(),
         sections::merged_runs(report).to_html(),
         sections::permissions(report).to_html(),
@@ -46,10 +48,9 @@ pub(super) fn html_report(report: &RunReport) -> String {
             "Details",
             &details.map(|section| page::disclosure(section.title, &section.content_html())).concat(),
         ),
-        sections::job_time(report).to_html(),
         page::columns(&[
             sections::results(report, sections::counts(report)).to_html(),
-            sections::images(report).to_html(),
+            sections::job_time(report).to_html(),
         ]),
         sections::errors(report).to_html(),
         page::section(

@@ -25,7 +25,7 @@ const EXAMPLES: &str = "\
 Examples:
   demo                             run 3 nodes and 50 clients, with two failures
   demo tour                        follow one photo through encryption
-  demo lesson                      choose one of five guided experiments
+  demo lesson                      choose one of five guided lessons
   demo compare runs/A runs/B       compare two runs
   demo --clients 10 --requests 20 --seed 7
                                    start a small, reproducible run
@@ -156,7 +156,7 @@ fn parse_threshold(text: &str) -> Result<MetricThreshold, String> {
 pub enum DemoSubcommand {
     /// Follow one photo through encryption, step by step, with illustrations
     Tour(tour::TourArguments),
-    /// Run five guided experiments with node failures and network partitions
+    /// Run five guided lessons with node failures and network partitions
     Lesson(lesson::LessonArguments),
     /// Compare two runs and show whether the differences exceed noise
     Compare(compare_runs::CompareArguments),

@@ -155,11 +155,6 @@ impl Plot<'_> {
                         &format!("fill=\"{color}\" class=\"bar\""),
                         &tooltip,
                     );
-                    canvas.text(
-                        (x, high - 3.0),
-                        "middle",
-                        &if all.len() > 1 { format!("{marker} {value}") } else { value },
-                    );
                 }
                 if low - high >= 1.0 {
                     canvas.line((x, low), (x, high), Stroke::Class("whisker"));
