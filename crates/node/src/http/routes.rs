@@ -30,6 +30,10 @@ pub struct ApiRoute {
 /// Returns all routes. Routes with the same path must be adjacent, because [`register`] groups consecutive entries.
 pub fn all() -> Vec<ApiRoute> {
     vec![
+        // Routes are tried in order, and each one with a parameter costs a regular expression match.
+        user_or_admin(endpoint::<announcements::__path_announcements, _, _>(announcements::announcements)),
+        user_or_admin(endpoint::<image_jobs::__path_seal, _, _>(image_jobs::seal)),
+        user_or_admin(endpoint::<image_jobs::__path_label, _, _>(image_jobs::label)),
         endpoint::<kv::__path_get, _, _>(kv::get),
         endpoint::<kv::__path_put, _, _>(kv::put),
         endpoint::<kv::__path_delete, _, _>(kv::delete),
@@ -38,7 +42,6 @@ pub fn all() -> Vec<ApiRoute> {
         endpoint::<kv::__path_batch, _, _>(kv::batch),
         endpoint::<kv_bulk::__path_bulk, _, _>(kv_bulk::bulk),
         endpoint::<kv_watch::__path_watch, _, _>(kv_watch::watch),
-        user_or_admin(endpoint::<announcements::__path_announcements, _, _>(announcements::announcements)),
         public(endpoint::<users::__path_identity, _, _>(users::identity)),
         user_or_admin(endpoint::<users::__path_list, _, _>(users::list)),
         signed(endpoint::<users::__path_register, _, _>(users::register)).verified_by(SignatureCheckStage::Handler),
@@ -62,8 +65,6 @@ pub fn all() -> Vec<ApiRoute> {
         signed(endpoint::<blobs::__path_lost, _, _>(blobs::lost)),
         read_only(endpoint::<blobs::__path_status, _, _>(blobs::status)),
         signed(endpoint::<relay::__path_joint, _, _>(relay::joint)),
-        user_or_admin(endpoint::<image_jobs::__path_seal, _, _>(image_jobs::seal)),
-        user_or_admin(endpoint::<image_jobs::__path_label, _, _>(image_jobs::label)),
         endpoint::<kv::__path_hash, _, _>(kv::hash),
         read_only(endpoint::<node_control::__path_elections, _, _>(node_control::elections)),
         endpoint::<log_tail::__path_log, _, _>(log_tail::log),

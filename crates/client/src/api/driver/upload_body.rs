@@ -4,10 +4,12 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use image_cloud_base::protocol::upload_progress::UPLOAD_ID;
+use image_cloud_base::time::{MonotonicTime, now};
 use reqwest::RequestBuilder;
 
 use super::Driver;
@@ -15,13 +17,21 @@ use crate::api::client_core::{ClientInput, ExchangeId, Progress, RECORD_BYTES};
 
 /// The HTTP client queues 16 frames of a body without sending any.
 const BUFFERED_BYTES: u64 = 16 * RECORD_BYTES;
+/// A connection takes many frames at once, and timers cannot tell shorter times apart.
+const REPORT_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Driver {
     /// Adds the body to an attempt's request, so that its progress is followed.
     pub fn with_upload(self: &Arc<Self>, request: RequestBuilder, id: ExchangeId, bytes: Bytes) -> RequestBuilder {
         request.header(UPLOAD_ID, id).body(match bytes.len() as u64 {
             ..=BUFFERED_BYTES => bytes.into(),
-            _ => reqwest::Body::wrap(TrackedBody { remaining: bytes, accepted: 0, driver: self.clone(), id }),
+            _ => reqwest::Body::wrap(TrackedBody {
+                remaining: bytes,
+                accepted: 0,
+                next_report: now(),
+                driver: self.clone(),
+                id,
+            }),
         })
     }
 }
@@ -29,6 +39,7 @@ impl Driver {
 struct TrackedBody {
     remaining: Bytes,
     accepted: u64,
+    next_report: MonotonicTime,
     driver: Arc<Driver>,
     id: ExchangeId,
 }
@@ -40,7 +51,8 @@ impl Body for TrackedBody {
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let length = self.remaining.len().min(RECORD_BYTES as usize);
         self.accepted += length as u64;
-        if self.accepted > BUFFERED_BYTES {
+        if self.accepted > BUFFERED_BYTES && now() >= self.next_report {
+            self.next_report = now() + REPORT_INTERVAL;
             self.driver.step(ClientInput::Progress(self.id, Progress::Buffered));
         }
         Poll::Ready((length > 0).then(|| Ok(Frame::data(self.remaining.split_to(length)))))
