@@ -134,7 +134,7 @@ impl RequestStatistics {
             LoadRequestOutcome::NotSent => self.not_sent += 1,
             // A request can time out while it waits for the link. Rows estimated from a histogram have no image or attempts.
             LoadRequestOutcome::Failed { .. } => {
-                self.not_sent += u64::from(record.attempts.is_empty() && record.picture != usize::MAX)
+                self.not_sent += u64::from(record.attempts.is_empty() && record.picture != usize::MAX);
             }
         }
     }

@@ -26,7 +26,7 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
         if prepared.own.is_some() {
             tokio::join!(renew_loads(prepared), send_light_traffic(prepared));
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     tokio::select! {
         () = load => {}

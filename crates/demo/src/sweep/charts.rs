@@ -162,6 +162,13 @@ impl Plot<'_> {
                         .into_iter()
                         .for_each(|y| canvas.line((x - 0.006, y), (x + 0.006, y), Stroke::Class("whisker")));
                 }
+                if !has_lines {
+                    canvas.text(
+                        (x, y - 5.0),
+                        "middle halo",
+                        &if all.len() > 1 { format!("{marker} {value}") } else { value },
+                    );
+                }
             }
         }
         canvas.x_axis(panel.bottom, x_axis.labels(), &x_axis.title);

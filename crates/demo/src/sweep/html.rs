@@ -9,8 +9,7 @@ use super::{SUMMARY_FILE, charts, child};
 use crate::format::{format_count, format_thousands, format_value};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::ToolVersion;
-use crate::render::chart::escape;
-use crate::render::page::{facts, link, list, note, render_page, section};
+use crate::render::page::{command, facts, link, list, note, render_page, section};
 use crate::render::table::{Cell, Table};
 
 pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
@@ -53,7 +52,7 @@ fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
     let files = files.map(|name| link(&name, &name)).collect::<Vec<_>>().join(", ");
     let build = format!("{}, {}", tool.version, tool.profile);
     [
-        page::command(&results.command),
+        command(&results.command),
         facts(&[("Sweep", results.id.clone()), ("Version", build), ("Machine", machine)]),
         results.notes.iter().map(|text| note(text)).collect(),
         format!("<p class=\"note\">Files: {files}</p>\n"),

@@ -41,7 +41,7 @@ fn encoders_match_the_reference() {
     for (index, row) in (0..500).flat_map(|_| random_rows(&mut rng)).enumerate() {
         let expected = reference_encode(index % 8, &row);
         for encode in [encode_row, |row: &[u8], writer: &mut BitWriter, output: &mut [u8]| {
-            *writer = table::encode_row(row, *writer, output)
+            *writer = table::encode_row(row, *writer, output);
         }] {
             let (mut writer, mut output) = (BitWriter { position: index % 8, pending: 0 }, vec![0xff; 2 * row.len()]);
             encode(&row, &mut writer, &mut output);

@@ -2,14 +2,14 @@
 
 mod buckets;
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::time::Duration;
 
 use comfy_table::{Cell, CellAlignment, Color};
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::protocol::network_faults;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
-use image_cloud_base::terminal::{escape_for, terminal_width};
+use image_cloud_base::terminal::{accepts_escape_codes, escape_for, terminal_width};
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::observe::{ClusterOverview, NodeOverview};
 
@@ -65,7 +65,8 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
             return Err(rejection.into());
         }
         let buckets = buckets::query(&cluster, &overview).await;
-        let should_clear = arguments.watch && arguments.output == OutputFormat::Table && io::stdout().is_terminal();
+        let should_clear =
+            arguments.watch && arguments.output == OutputFormat::Table && accepts_escape_codes(&io::stdout());
         let text = match arguments.output {
             OutputFormat::Json => {
                 overview.remove_former_members();
