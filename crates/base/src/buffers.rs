@@ -71,24 +71,23 @@ impl FreeList {
 /// Exists only while the thread that empties it is running.
 static POOL: Mutex<Option<FreeList>> = Mutex::new(None);
 
-/// Returns a buffer with room for `length` bytes, and an unspecified length and contents.
-pub fn take(length: usize) -> Vec<u8> {
-    let mut replaced = Vec::new();
-    if let Some(pool) = POOL.lock().as_mut().filter(|_| length >= MIN_POOLED_BYTES) {
-        // Half of the excess that `max_capacity` allows is left for output that is shorter than expected.
-        if let Some(buffer) = pool.take(length, length.midpoint(max_capacity(length as u64) as usize)) {
-            return buffer;
-        }
-        replaced = pool.shrink_to(pool.bytes.saturating_sub(length).max(MAX_SPARE_BYTES.saturating_sub(length)));
+/// Returns a used buffer with room for `length` bytes, and an unspecified length and contents. Otherwise, makes room for
+/// a new one.
+pub fn take(length: usize) -> Option<Vec<u8>> {
+    let mut guard = (length >= MIN_POOLED_BYTES).then(|| POOL.lock())?;
+    let pool = guard.as_mut()?;
+    // Half of the excess that `max_capacity` allows is left for output that is shorter than expected.
+    let buffer = pool.take(length, length.midpoint(max_capacity(length as u64) as usize));
+    if buffer.is_none() {
+        let replaced = pool.shrink_to(pool.bytes.max(MAX_SPARE_BYTES).saturating_sub(length));
+        drop((guard, replaced));
     }
-    drop(replaced);
-    // The OS zeroes these pages lazily, on first access.
-    vec![0; length]
+    buffer
 }
 
 /// Returns an empty buffer with room for `length` bytes.
 pub fn with_capacity(length: usize) -> Vec<u8> {
-    let mut buffer = take(length);
+    let mut buffer = take(length).unwrap_or_else(|| Vec::with_capacity(length));
     buffer.clear();
     buffer
 }
@@ -118,6 +117,9 @@ pub fn max_capacity(length: u64) -> u64 {
 
 /// Makes a buffer shareable. It returns to the pool when the last clone is dropped.
 pub fn freeze(mut buffer: Vec<u8>) -> Bytes {
+    if buffer.capacity() < MIN_POOLED_BYTES {
+        return buffer.into_boxed_slice().into();
+    }
     if buffer.capacity() as u64 > max_capacity(buffer.len() as u64) {
         let mut fitting = with_capacity(buffer.len());
         fitting.extend_from_slice(&buffer);
@@ -160,12 +162,12 @@ mod tests {
         let mut oversized = vec![7; 1 << 20];
         oversized.truncate(MIN_POOLED_BYTES);
         let frozen = freeze(oversized);
-        assert_eq!(take(1 << 20)[0], 7, "a short output must not pin its buffer");
+        assert_eq!(take(1 << 20).unwrap()[0], 7, "a short output must not pin its buffer");
         assert_eq!(frozen, vec![7; MIN_POOLED_BYTES]);
         drop(frozen);
-        assert_eq!(take(MIN_POOLED_BYTES)[0], 7);
+        assert_eq!(take(MIN_POOLED_BYTES).unwrap()[0], 7);
 
-        (1..30).for_each(|mebibytes| recycle(take(mebibytes << 20)));
+        (1..30).for_each(|mebibytes| recycle(with_capacity(mebibytes << 20)));
         assert!(POOL.lock().as_ref().unwrap().bytes() <= MAX_SPARE_BYTES);
     }
 }

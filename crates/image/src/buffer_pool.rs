@@ -29,28 +29,30 @@ impl BufferPool {
 
     /// Returns a buffer of exactly `length` bytes **with unspecified contents**, possibly left by an earlier job.
     pub(crate) fn take(&mut self, length: usize) -> Vec<u8> {
-        let mut buffer = self.take_any_length(length);
+        // The OS zeroes new pages lazily, on first access.
+        let mut buffer = self.take_used(length).unwrap_or_else(|| vec![0; length]);
         buffer.resize(length, 0);
         buffer
     }
 
     /// Returns a buffer for a decoder library, which may skip parts of its output if the file is corrupt.
     pub(crate) fn take_zeroed(&mut self, length: usize) -> Vec<u8> {
-        let mut buffer = self.take_empty(length);
+        let Some(mut buffer) = self.take_used(length) else { return vec![0; length] };
+        buffer.clear();
         buffer.resize(length, 0);
         buffer
     }
 
     pub(crate) fn take_empty(&mut self, capacity: usize) -> Vec<u8> {
-        let mut buffer = self.take_any_length(capacity);
+        let mut buffer = self.take_used(capacity).unwrap_or_else(|| Vec::with_capacity(capacity));
         buffer.clear();
         buffer
     }
 
-    fn take_any_length(&mut self, capacity: usize) -> Vec<u8> {
+    fn take_used(&mut self, capacity: usize) -> Option<Vec<u8>> {
         let Some(own) = &mut self.own else { return buffers::take(capacity) };
         // Skip greatly oversized buffers. The caller may hold the result for a long time, and a larger job may need them.
-        own.take(capacity, capacity.max(64 << 10).saturating_mul(4)).unwrap_or_else(|| vec![0; capacity])
+        own.take(capacity, capacity.max(64 << 10).saturating_mul(4))
     }
 
     /// Returns a buffer to the pool. A full pool drops its least recently used buffers.

@@ -86,7 +86,9 @@ fn encode_png(
     form: SealedImageEncoding,
     scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, EncodingError> {
-    let mut file = scratch.take_empty(decoded.samples.len());
+    // Stored output adds a filter byte per row, 5 bytes per block and the headers.
+    let overhead = decoded.info.height as usize + decoded.samples.len() / 1024 + 4096;
+    let mut file = scratch.take_empty(decoded.samples.len() + overhead);
     let mut encoder = Encoder::with_info(&mut file, decoded.info.clone())?;
     encoder.set_compression(match form {
         SealedImageEncoding::Compact => Compression::Fastest,

@@ -74,8 +74,9 @@ pub(super) async fn upload(
     let report = |progress| driver.step(ClientInput::Progress(attempt.id, progress));
     report(Progress::Response(ResponseHead { bytes, node, report: parse_node_report(headers), queue_and_work }));
     let on_chunk = |bytes| report(Progress::Received(bytes as u64));
-    let image =
-        buffers::freeze(http::read_body_with(response, settings.answer_limit, buffers::with_capacity, on_chunk).await?);
+    // A buffer that grows as the body arrives did not come from the pool.
+    let freeze = if response.content_length().is_some() { buffers::freeze } else { Into::into };
+    let image = freeze(http::read_body_with(response, settings.answer_limit, buffers::with_capacity, on_chunk).await?);
     Ok(JobUploadResponse { image, node, job_time, repeated, queue_and_work })
 }
 
