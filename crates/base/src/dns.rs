@@ -28,7 +28,7 @@ type DnsLookupResult = Result<Vec<SocketAddr>, DnsLookupError>;
 struct Lookups {
     /// Concurrent lookups share this one, so a hung resolver ties up one thread per name rather than one per attempt.
     pending: Option<watch::Receiver<Option<DnsLookupResult>>>,
-    previous: Option<Vec<SocketAddr>>,
+    previous: Option<DnsLookupResult>,
 }
 
 static LOOKUPS: Mutex<BTreeMap<HostAndPort, Lookups>> = Mutex::new(BTreeMap::new());
@@ -56,7 +56,7 @@ async fn resolve_with(address: &HostAndPort, look_up: fn(&HostAndPort) -> DnsLoo
     let mut receiver = start_lookup(address, look_up).map_err(|error| resolve_error(address, &error))?;
     let previous = async {
         tokio::time::sleep(FRESH_RESULT_TIMEOUT).await;
-        LOOKUPS.lock().get(address)?.previous.clone()
+        LOOKUPS.lock().get(address)?.previous.clone()?.ok()
     };
     let result = tokio::select! {
         biased;
@@ -66,11 +66,11 @@ async fn resolve_with(address: &HostAndPort, look_up: fn(&HostAndPort) -> DnsLoo
     result.unwrap_or_else(|| Err(resolve_error(address, &io::ErrorKind::Interrupted.into())))
 }
 
-/// Returns an error if `address` has no result yet. Used to attribute a connect timeout to DNS.
+/// Returns an error if a connection to `address` is waiting for a lookup. Used to attribute a connect timeout to DNS.
 pub fn pending_lookup_error(address: &HostAndPort) -> Option<DnsLookupError> {
-    let is_pending =
-        LOOKUPS.lock().get(address).is_some_and(|lookups| lookups.pending.is_some() && lookups.previous.is_none());
-    is_pending.then(|| DnsLookupError { host: address.host(), reason: "DNS lookup is still pending".to_owned() })
+    let previous = LOOKUPS.lock().get(address).filter(|lookups| lookups.pending.is_some())?.previous.clone();
+    let pending = || DnsLookupError { host: address.host(), reason: "DNS lookup is still pending".to_owned() };
+    previous.map_or_else(|| Some(pending()), Result::err)
 }
 
 /// Starts a lookup on a dedicated thread, or joins the one in flight. On tokio's blocking pool, a hung lookup would
@@ -88,7 +88,7 @@ fn start_lookup(
     let query = address.clone();
     std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
         let result = look_up(&query);
-        LOOKUPS.lock().insert(query, Lookups { pending: None, previous: result.clone().ok() });
+        LOOKUPS.lock().insert(query, Lookups { pending: None, previous: Some(result.clone()) });
         sender.send_replace(Some(result));
     })?;
     Ok(pending.insert(receiver).clone())

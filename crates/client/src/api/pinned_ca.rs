@@ -17,11 +17,14 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::error::{ClientError, NodeRequestError};
-use super::resolver::{Resolver, pending_lookup};
+use super::resolver::{Resolver, pending_lookup, without_port};
 use super::settings::{ClientCredentials, ClientSettings, NodeAddress};
 
 /// Timeout for each node. All nodes are contacted concurrently.
 const CA_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// glibc tries a name server twice, for 5 s each.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ClientSettings {
     /// Builds settings for the cluster in an invitation, verifying its CA against the invitation's fingerprint.
@@ -53,7 +56,13 @@ async fn find_ca(
     nodes: &[HostAndPort],
     fingerprint: CertificateFingerprint,
 ) -> Result<(CertificateDer<'static>, HostAndPort), ClientError> {
-    let fetch = async |address: &HostAndPort| (address.clone(), fetch_ca(&https_url(address), fingerprint).await);
+    let fetch = async |address: &HostAndPort| {
+        if let HostAndPort::Name(name, _) = address {
+            // The request reuses the result, or reports the error.
+            let _ = tokio::time::timeout(LOOKUP_TIMEOUT, image_cloud_base::dns::resolve(&without_port(name))).await;
+        }
+        (address.clone(), fetch_ca(&https_url(address), fingerprint).await)
+    };
     let mut requests: FuturesUnordered<_> = nodes.iter().map(fetch).collect();
     let mut failures = Vec::new();
     while let Some((address, result)) = requests.next().await {

@@ -8,7 +8,7 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 pub(super) struct Resolver;
 
 /// The HTTP client sets the port itself.
-fn without_port(name: &str) -> HostAndPort {
+pub(super) fn without_port(name: &str) -> HostAndPort {
     HostAndPort::Name(name.to_owned(), 0)
 }
 
