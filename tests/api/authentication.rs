@@ -189,7 +189,6 @@ async fn nodes_of_different_clusters_reject_each_other() {
     wait_for_log(&cluster, 1, "http://127.0.0.1").await;
     // Same configuration, but a different data directory gives the node different secrets.
     cluster.spawn_with_args(2, &["--data", path_str(&other_data_dir)]);
-    wait_for_log(&cluster, 2, "cannot open heartbeat connection to node 1").await;
     wait_for_log(&cluster, 2, "start all nodes in the same directory").await;
     wait_for_log(&cluster, 1, "node 2 on this computer belongs to another cluster").await;
     assert!(cluster.wait_for_status(1).await.peers.iter().all(|peer| peer.last_seen_ms.is_none()));

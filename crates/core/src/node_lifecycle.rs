@@ -9,7 +9,7 @@
 //!    the target log index.
 //! 3. Once Raft has caught up to that index, the node is Active.
 //!
-//! If that takes more than two seconds, for whatever reason, the node accepts jobs anyway, because sealing does not
+//! If that takes more than two seconds in a cluster that has formed, the node accepts jobs anyway, because sealing does not
 //! need the ledger. The sync continues in the background.
 
 use std::collections::BTreeSet;
@@ -220,7 +220,8 @@ impl NodeRecovery {
         if is_unformed {
             self.jobs_deadline = now + self.settings.jobs_only_after;
         }
-        if self.coordinator.is_none() && (is_unformed || now >= self.jobs_deadline) {
+        let is_waiting = self.coordinator.is_none() && matches!(self.sync, StateSyncProgress::Requesting { .. });
+        if is_waiting && (is_unformed || now >= self.jobs_deadline) {
             self.sync_started_at = now;
         }
         match input {

@@ -417,6 +417,9 @@ fn in_flight_entry_does_not_hold_queue_slots() {
 #[test]
 fn native_elections_elect_leader_when_enabled() {
     let mut cluster = RaftTestCluster::bootstrapped(3);
+    // A node can know the leader before it has the entry that makes it a voter.
+    cluster.commit(1, 0);
+    cluster.wait_for_applied(&[0]);
     cluster.kill(1);
     for node in cluster.nodes.values() {
         node.raft.group().set_native_elections(true);

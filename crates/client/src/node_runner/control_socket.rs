@@ -36,7 +36,7 @@ pub enum RunnerControlRequest {
     Stop(Option<Vec<NodeId>>),
     /// Performs a rolling restart of the given nodes, or all nodes.
     Restart(Option<Vec<NodeId>>),
-    /// Kills a node, simulating a power failure.
+    /// Kills a node, simulating a crash.
     Kill(NodeId),
     /// Reports the state of each node.
     Status,

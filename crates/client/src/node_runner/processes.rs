@@ -99,7 +99,7 @@ impl NodeProcesses {
         self.children.get_mut(&node).ok_or(ErrorKind::NotFound)?.kill()
     }
 
-    /// Kills a node, simulating a power failure, and waits for it to exit.
+    /// Kills a node, simulating a crash, and waits for it to exit.
     ///
     /// # Errors
     /// Fails if the node is not running.

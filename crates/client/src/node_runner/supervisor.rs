@@ -289,13 +289,13 @@ impl NodeRunner {
         while !pending.is_empty() {
             sleep(READY_POLL_INTERVAL).await;
             let elapsed = now().since(start);
-            let overview = match elapsed > JOIN_GRACE_WINDOW {
-                true => Some(ClusterOverview::from_reports(&self.client.status().await)),
-                false => None,
-            };
+            let reports = if elapsed > JOIN_GRACE_WINDOW { Some(self.client.status().await) } else { None };
+            let overview = reports.as_ref().map(|reports| ClusterOverview::from_reports(reports));
             let mut lines = Vec::new();
             pending.retain(|&node| {
-                let outcome = self.startup_outcome(node, overview.as_ref(), elapsed);
+                let mut statuses = reports.iter().flatten().filter_map(|report| report.result.as_ref().ok());
+                let is_unformed = statuses.any(|status| status.node == node && status.cluster_id.is_none());
+                let outcome = self.startup_outcome(node, overview.as_ref(), is_unformed, elapsed);
                 if let Some((line, ready)) = &outcome {
                     lines.push(if *ready { split_hints(line) } else { format_error(line) });
                     success &= ready;
@@ -314,6 +314,7 @@ impl NodeRunner {
         &self,
         node: NodeId,
         overview: Option<&ClusterOverview>,
+        is_unformed: bool,
         elapsed: Duration,
     ) -> Option<(String, bool)> {
         match self.phase(node) {
@@ -342,6 +343,14 @@ impl NodeRunner {
                 return Some((format!("node {node} failed to start; last log lines:\n{tail}"), false));
             }
             NodeProcessPhase::Starting | NodeProcessPhase::Backoff(_) => {}
+        }
+        // A new cluster needs all of its nodes, and the user may start the others next.
+        let is_partial = self.options.config.nodes.len() > self.state().nodes.len();
+        if is_partial && is_unformed && overview.is_some_and(|overview| overview.coordinator.is_none()) {
+            return Some((
+                format!("node {node} has started, and is waiting for the other nodes of the new cluster"),
+                true,
+            ));
         }
         // Without a coordinator, the cluster may not have formed yet, so no node can be considered an outsider.
         let overview = overview.filter(|overview| overview.coordinator.is_some());
@@ -427,7 +436,7 @@ impl NodeRunner {
         }
     }
 
-    /// Kills a node, simulating a power failure. The usual restart policy applies.
+    /// Kills a node, simulating a crash. The usual restart policy applies.
     pub async fn kill(&self, node: NodeId, progress: &ProgressSender) -> bool {
         let killed = self.state().processes.start_kill(node).is_ok();
         let action = if self.options.restarts { "will be restarted" } else { "will not be restarted" };

@@ -85,7 +85,7 @@ pub enum FailureDetectorInput {
     },
     /// The membership changed; replaces the set of peers.
     Peers(BTreeSet<NodeId>),
-    /// The local Raft's leader changed.
+    /// The node that must send Raft appends changed.
     Follows {
         /// The leader, if there is one.
         leader: Option<NodeId>,

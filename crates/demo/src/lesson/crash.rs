@@ -41,7 +41,7 @@ async fn kill_follower(
             title: "Kill a follower",
             done: format!(
                 "The client writes {} values. After half of them are acknowledged, node {victim} is killed without \
-             warning, as in a power failure. A write is acknowledged once a majority has stored it on disk. Four of \
+             warning. A write is acknowledged once a majority has stored it on disk. Four of \
              five nodes are still a majority, so writes do not wait for node {victim}.",
                 2 * WRITES_PER_PHASE
             ),

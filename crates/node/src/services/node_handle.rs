@@ -141,6 +141,13 @@ impl Node {
         RequestId(bytes)
     }
 
+    /// Names the missing nodes, if they are the reason why this node is not Active.
+    fn check_formed(&self) -> Result<(), ProblemDetails> {
+        let is_waiting =
+            self.rights.tools.cluster_id.get().is_none() && self.shared.view().state == NodeState::Recovering;
+        if is_waiting { Err(self.ledger.no_cluster_id()) } else { Ok(()) }
+    }
+
     /// Handles a job announcement.
     ///
     /// # Errors
@@ -150,6 +157,7 @@ impl Node {
         announcement: JobAnnouncementBatch,
         hints: PlacementHints,
     ) -> Result<Vec<EncryptionResponse>, ProblemDetails> {
+        self.check_formed()?;
         self.actor.send(PlaceJobs(announcement, hints)).await.map_err(stopping_error)
     }
 
@@ -158,6 +166,7 @@ impl Node {
     /// # Errors
     /// Fails if the node is not Active or is overloaded, or if the request ID belongs to another job.
     pub(crate) async fn admit(&self, job: JobAdmissionRequest, terms: JobTerms) -> Result<Admission, ProblemDetails> {
+        self.check_formed()?;
         let state = self.shared.view().state;
         if state != NodeState::Active {
             return Err(not_active_error(state));

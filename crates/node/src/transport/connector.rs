@@ -246,8 +246,9 @@ impl PeerConnector {
             && address.is_loopback()
         {
             static WARNING: Once = Once::new();
-            return WARNING.call_once(|| log::warn!("node {}: node {} on this computer belongs to another cluster, probably because it was started in a \
-                     different directory; hint: start all nodes in the same directory, so that they share data/cluster", self.dialer.local_id.node, self.peer_id));
+            WARNING.call_once(|| log::warn!("node {}: node {} on this computer belongs to another cluster, probably because it was started in a \
+                     different directory; hint: start all nodes in the same directory, with the same --data and --secrets", self.dialer.local_id.node, self.peer_id));
+            return log::debug!("node {}: {message}", self.dialer.local_id.node);
         }
         // The heartbeat connection is representative of all connections to the peer, so the others log only at debug
         // level.
