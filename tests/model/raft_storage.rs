@@ -11,31 +11,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{MemberId, NodeId, RequestId, Term};
-use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
 use image_cloud_base::protocol::ledger::{KvOperation, LedgerWriteCommand};
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_node::data_dir::DataDir;
 use image_cloud_node::raft::replicated_state::MAX_ELECTION_HISTORY;
-use image_cloud_node::raft::{RaftCommand, RaftConfig, RaftError, RaftNode};
+use image_cloud_node::raft::{RaftConfig, RaftError, RaftNode};
+use sim::raft_cluster::test_command;
 use testkit::single_raft::NullTransport;
 use testkit::wait::{WAIT_TIMEOUT, full_test_name, wait_for};
 
 const DIRECTORY_VAR: &str = "RAFT_STORAGE_TEST_DIRECTORY";
-
-fn marker_command(marker: u64) -> RaftCommand {
-    RaftCommand::RecordElection(ElectionResult {
-        coordinator: ElectedCoordinator { term: Term(0), node: NodeId(1) },
-        vacancy: None,
-        caller: None,
-        cause: ElectionCause::FirstStart,
-        standings: Vec::new(),
-        campaign: None,
-        votes: Vec::new(),
-        voters: 1,
-        took_micros: marker,
-        handed_over_to: None,
-    })
-}
 
 fn settings(member: MemberId, directory: PathBuf) -> RaftConfig {
     let mut settings = RaftConfig::new(member, directory);
@@ -62,7 +46,7 @@ fn kill_target_process() {
         let raft = start_leader(&data).await;
         let first = raft.elections().last().map_or(0, |result| result.took_micros + 1);
         for marker in first.. {
-            raft.group().propose(marker_command(marker)).await.unwrap();
+            raft.group().propose(test_command(marker)).await.unwrap();
             println!("\nacknowledged {marker}");
         }
     });
@@ -94,7 +78,7 @@ fn acknowledged_entries_survive_sigkill() {
         runtime().block_on(async {
             let data = DataDir::open(&directory, NodeId(1)).unwrap();
             let raft = start_leader(&data).await;
-            raft.group().propose(marker_command(u64::MAX)).await.unwrap();
+            raft.group().propose(test_command(u64::MAX)).await.unwrap();
             let recovered: Vec<u64> = raft.elections().iter().map(|result| result.took_micros).collect();
             let last_recovered = recovered[recovered.len() - 2];
             assert!(
@@ -111,7 +95,7 @@ fn acknowledged_entries_survive_sigkill() {
             term = new_term;
             assert_eq!(*cluster_id.get_or_insert(raft.cluster_id()), raft.cluster_id());
             // The next process continues counting from this marker.
-            raft.group().propose(marker_command(last_recovered)).await.unwrap();
+            raft.group().propose(test_command(last_recovered)).await.unwrap();
             raft.shutdown().await;
         });
     }
@@ -126,7 +110,7 @@ fn corrupt_snapshot_is_rejected() {
         let raft = start_leader(&data).await;
         // Write enough for exactly one snapshot. A second one in progress could overwrite the corrupted file.
         for marker in 0..60 {
-            raft.group().propose(marker_command(marker)).await.unwrap();
+            raft.group().propose(test_command(marker)).await.unwrap();
         }
         let path = data.raft().join("snapshot/snapshot");
         let deadline = Instant::now() + WAIT_TIMEOUT;

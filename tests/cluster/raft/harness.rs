@@ -13,7 +13,7 @@ use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidit
 use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionMessage, ElectionResult, Heartbeat};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
@@ -25,10 +25,11 @@ use image_cloud_node::daemon::raft_log_source::WeakRaftHandle;
 use image_cloud_node::data_dir::DataDir;
 use image_cloud_node::raft::replicated_state::MAX_ELECTION_HISTORY;
 use image_cloud_node::raft::{
-    ElectionCampaignError, LeadershipTransferError, RaftCommand, RaftConfig, RaftNode, RaftTransport, TransportError,
+    ElectionCampaignError, LeadershipTransferError, RaftConfig, RaftNode, RaftTransport, TransportError,
 };
 use image_cloud_node::transport::listener::{self, PeerListenerConfig, PeerMessageHandler};
 use image_cloud_node::transport::{FailureGate, NetworkFaults, NodeTlsConfig, PeerPool, RpcError, TransportConfig};
+use sim::raft_cluster::test_command;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -154,7 +155,7 @@ impl RunningRaftNode {
     }
 
     pub fn propose(&self, marker: u64) -> Result<LogPosition, String> {
-        let result = self.block_on(self.raft.group().propose(marker_command(marker)));
+        let result = self.block_on(self.raft.group().propose(test_command(marker)));
         result.map(|applied| applied.position).map_err(|error| error.to_string())
     }
 
@@ -193,22 +194,6 @@ impl Drop for RunningRaftNode {
             runtime.shutdown_timeout(Duration::from_secs(5));
         }
     }
-}
-
-/// Builds a command that tests can identify by its marker.
-pub fn marker_command(marker: u64) -> RaftCommand {
-    RaftCommand::RecordElection(ElectionResult {
-        coordinator: ElectedCoordinator { term: Term(0), node: NodeId(1) },
-        vacancy: None,
-        caller: None,
-        cause: ElectionCause::NoCoordinator,
-        standings: Vec::new(),
-        campaign: None,
-        votes: Vec::new(),
-        voters: 3,
-        took_micros: marker,
-        handed_over_to: None,
-    })
 }
 
 pub fn heartbeat(member: MemberId, sequence: u64) -> Heartbeat {

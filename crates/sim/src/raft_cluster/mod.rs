@@ -379,6 +379,7 @@ impl SimWorld {
     }
 }
 
+/// Builds a command that tests can identify by its number, which is stored in `took_micros`.
 pub fn test_command(number: u64) -> RaftCommand {
     RaftCommand::RecordElection(ElectionResult {
         coordinator: ElectedCoordinator { term: Term(0), node: NodeId(1) },
