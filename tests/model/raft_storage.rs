@@ -16,6 +16,7 @@ use image_cloud_node::data_dir::DataDir;
 use image_cloud_node::raft::replicated_state::MAX_ELECTION_HISTORY;
 use image_cloud_node::raft::{RaftConfig, RaftError, RaftNode};
 use sim::raft_cluster::test_command;
+use testkit::files::directory_size;
 use testkit::single_raft::NullTransport;
 use testkit::wait::{WAIT_TIMEOUT, full_test_name, wait_for};
 
@@ -139,17 +140,6 @@ fn minimum_timings_are_accepted() {
         (settings.heartbeat, settings.election_min, settings.election_max) = (millis(1), millis(3), millis(4));
         RaftNode::open(settings, Arc::new(NullTransport)).await.unwrap().shutdown().await;
     });
-}
-
-/// Returns the total size in bytes of the files under `directory`, tolerating concurrent deletions.
-fn directory_size(directory: &Path) -> u64 {
-    let entries = std::fs::read_dir(directory).unwrap().filter_map(Result::ok);
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => directory_size(&entry.path()),
-        Ok(metadata) => metadata.len(),
-        Err(_) => 0,
-    };
-    entries.map(size).sum()
 }
 
 const MIB: u64 = 1 << 20;

@@ -1,25 +1,12 @@
 //! A node's disk usage stays bounded, even while a follower that will need the log is down.
 
-use std::fs;
-use std::path::Path;
-
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_client::{ClientSettings, Cluster};
+use testkit::files::directory_size;
 use testkit::{TestCluster, wait_for};
 
 const MIB: usize = 1 << 20;
-
-/// Returns the total size in bytes of the files under `directory`, tolerating concurrent deletions.
-fn directory_size(directory: &Path) -> u64 {
-    let entries = fs::read_dir(directory).unwrap().filter_map(Result::ok);
-    let size = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => directory_size(&entry.path()),
-        Ok(metadata) => metadata.len(),
-        Err(_) => 0,
-    };
-    entries.map(size).sum()
-}
 
 /// Allows for two 4 MiB snapshots, up to 4 MiB of log, writes during a snapshot, and 8 MiB log segments.
 const MAX_DISK_BYTES: u64 = 64 * MIB as u64;

@@ -36,6 +36,17 @@ pub fn copy_dir(from: &Path, to: &Path) {
     fs::set_permissions(to, fs::metadata(from).unwrap().permissions()).unwrap();
 }
 
+/// Returns the total size in bytes of the files under `directory`, tolerating concurrent deletions.
+pub fn directory_size(directory: &Path) -> u64 {
+    let entries = fs::read_dir(directory).unwrap().filter_map(Result::ok);
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => directory_size(&entry.path()),
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
+    };
+    entries.map(size).sum()
+}
+
 /// Writes to the start of a file without truncating it, because a node may have it memory-mapped.
 pub fn overwrite_in_place(path: &Path, bytes: &[u8]) {
     File::options().create(true).truncate(false).write(true).open(path).unwrap().write_all(bytes).unwrap();
