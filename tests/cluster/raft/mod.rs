@@ -49,6 +49,15 @@ fn campaign_until_elected(
     })
 }
 
+/// Starts three nodes and waits until all have applied marker 1. Also returns the term in which node 1 leads.
+fn cluster_with_first_marker() -> (RaftTestCluster, Term) {
+    let cluster = RaftTestCluster::bootstrapped(3);
+    let term = cluster.wait_for_leader(1);
+    cluster.commit(1, 1);
+    cluster.wait_for_applied(&[1]);
+    (cluster, term)
+}
+
 fn leadership(term: Term, node: u16) -> Option<ElectedCoordinator> {
     Some(ElectedCoordinator { term, node: NodeId(node) })
 }
@@ -94,10 +103,7 @@ fn concurrent_bootstrap_elects_one_leader() {
 
 #[test]
 fn confirmed_failure_elects_immediately_without_data_loss() {
-    let mut cluster = RaftTestCluster::bootstrapped(3);
-    let term = cluster.wait_for_leader(1);
-    cluster.commit(1, 1);
-    cluster.wait_for_applied(&[1]);
+    let (mut cluster, term) = cluster_with_first_marker();
     cluster.kill(1);
 
     let killed_at = Instant::now();
@@ -118,10 +124,7 @@ fn confirmed_failure_elects_immediately_without_data_loss() {
 /// switch.
 #[test]
 fn leader_without_appends_is_replaced_immediately() {
-    let mut cluster = RaftTestCluster::bootstrapped(3);
-    let first_term = cluster.wait_for_leader(1);
-    cluster.commit(1, 1);
-    cluster.wait_for_applied(&[1]);
+    let (mut cluster, first_term) = cluster_with_first_marker();
     cluster.drop_appends.store(true, Ordering::Relaxed);
     cluster.kill(1);
     let second_term = campaign_until_elected(&cluster, 2, CampaignKind::AgreedDeath, leadership(first_term, 1));
@@ -156,10 +159,7 @@ fn campaign_for_mismatched_vacancy_is_rejected() {
 
 #[test]
 fn confirmed_failure_does_not_bypass_log_check() {
-    let mut cluster = RaftTestCluster::bootstrapped(3);
-    let term = cluster.wait_for_leader(1);
-    cluster.commit(1, 1);
-    cluster.wait_for_applied(&[1]);
+    let (mut cluster, term) = cluster_with_first_marker();
     cluster.node(3).gate.close();
     cluster.commit(1, 2);
     eventually("node 2 has the entry", || (cluster.node(2).applied_markers() == [1, 2]).then_some(()));
@@ -215,10 +215,7 @@ fn pre_vote_succeeds_after_lease_expires() {
 
 #[test]
 fn leadership_transfer_requires_ready_target() {
-    let mut cluster = RaftTestCluster::bootstrapped(3);
-    let term = cluster.wait_for_leader(1);
-    cluster.commit(1, 1);
-    cluster.wait_for_applied(&[1]);
+    let (mut cluster, term) = cluster_with_first_marker();
     let (member_2, member_3) = (cluster.node(2).member, cluster.node(3).member);
 
     let leader = cluster.node(1);
@@ -245,10 +242,7 @@ fn leadership_transfer_requires_ready_target() {
 /// the lease expires, another node's pre-vote replaces it.
 #[test]
 fn pre_vote_recovers_from_lost_transfer() {
-    let cluster = RaftTestCluster::bootstrapped(3);
-    let term = cluster.wait_for_leader(1);
-    cluster.commit(1, 1);
-    cluster.wait_for_applied(&[1]);
+    let (cluster, term) = cluster_with_first_marker();
     let leader = cluster.node(1);
     eventually("the transfer to node 2 is accepted", || {
         // Deliver only the query for the target's last log position, and drop everything after it.
@@ -273,10 +267,7 @@ fn pre_vote_recovers_from_lost_transfer() {
 /// since.
 #[test]
 fn leadership_transfers_to_restarted_node() {
-    let mut cluster = RaftTestCluster::bootstrapped(3);
-    let term = cluster.wait_for_leader(1);
-    cluster.commit(1, 1);
-    cluster.wait_for_applied(&[1]);
+    let (mut cluster, term) = cluster_with_first_marker();
     cluster.kill(2);
     cluster.start(2);
     assert_eq!(cluster.wait_for_leader(1), term);
@@ -489,10 +480,7 @@ fn lagging_node_receives_snapshot() {
 
 #[test]
 fn wiped_node_neither_votes_nor_appends() {
-    let mut cluster = RaftTestCluster::bootstrapped(3);
-    let term = cluster.wait_for_leader(1);
-    cluster.commit(1, 1);
-    cluster.wait_for_applied(&[1]);
+    let (mut cluster, term) = cluster_with_first_marker();
     let old_member = cluster.node(3).member;
     cluster.kill(3);
     cluster.wipe(3);
