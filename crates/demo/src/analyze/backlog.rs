@@ -3,9 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::comparison::student_t;
+use super::report::Backlog;
 use crate::load::request_record::LoadRequestRecord;
 
 /// Consecutive latencies are correlated, but the means of a few long batches hardly are.
@@ -16,16 +15,6 @@ const ERROR_PROBABILITY: f64 = 0.01;
 const ERROR_DEVIATIONS: f64 = 2.58;
 /// This many requests give the capacity within about 1%, and bound the memory.
 const MAX_REQUESTS: usize = 100_000;
-
-/// `docs/report.schema.json` describes the fields.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Backlog {
-    pub growth: f64,
-    pub growth_error: f64,
-    pub min_capacity: f64,
-    pub job_times: f64,
-    pub longest_work_s: f64,
-}
 
 #[derive(Default)]
 pub(super) struct BacklogMeter {
@@ -69,7 +58,7 @@ impl BacklogMeter {
         Some(Backlog {
             growth,
             growth_error,
-            min_capacity: rate * (-error).exp(),
+            min_busy_rate: rate * (-error).exp(),
             job_times,
             longest_work_s: self.longest_work.as_secs_f64(),
         })

@@ -77,6 +77,10 @@ pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
     else {
         return Some(format!("Responses by node: {responses}."));
     };
+    // One request more or less must not decide the verdict.
+    if (report.totals.requests as f64) < 2.0 / SHARE_TOLERANCE {
+        return Some(format!("Responses by node: {responses}; more requests would show the balance."));
+    }
     if known().all(|(share, capacity)| (share.requests - capacity).abs() <= SHARE_TOLERANCE) {
         return Some(format!("Responses by node: {responses}, in line with capacity."));
     }
@@ -110,6 +114,7 @@ mod tests {
     fn balance_is_judged_by_capacity() {
         assert_eq!(describe([48, 47, 5], true), "Responses by node: 48%, 47%, 5%, in line with capacity.");
         assert_eq!(describe([20, 20, 20], true), "Node 3 received 33% of the requests with 5% of the capacity.");
+        assert!(describe([1, 0, 1], true).contains("more requests"));
         assert_eq!(describe([20, 20, 20], false), "Responses by node: 33%, 33%, 33%.");
     }
 }

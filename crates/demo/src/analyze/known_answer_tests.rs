@@ -182,13 +182,23 @@ fn judge_queue(rng: &mut SmallRng, load: f64, length: f64) -> Option<bool> {
         due += factor(has_random_arrivals) / rate;
     }
     records.sort_by_key(|record| record.finished);
-    is_rate_sustained(&analyze(&manifest, &[], &records))
+    // The percentiles of each second would take most of the time, and the verdict does not use them.
+    let (mut report, mut backlog) =
+        (analyze(&manifest, &[], &records[..1]), super::backlog::BacklogMeter::new((0.0, duration_s)));
+    records.iter().for_each(|record| backlog.add(record));
+    let ms = |time: Duration| time.as_secs_f64() * 1000.0;
+    report.concurrency.as_mut().unwrap().backlog = backlog.finish(has_random_arrivals);
+    report.totals.requests = records.len() as u64;
+    report.longest_gap_ms = records.windows(2).map(|pair| pair[1].finished - pair[0].finished).max().map(ms);
+    report.metrics.latency_ms.as_mut().unwrap().max =
+        ms(records.iter().map(LoadRequestRecord::service_time).max().unwrap());
+    is_rate_sustained(&report)
 }
 
 #[test]
 fn rate_verdict_is_rarely_wrong() {
     let (mut rng, runs) =
-        (SmallRng::seed_from_u64(1), std::env::var("RUNS").map_or(100, |count| count.parse().unwrap()));
+        (SmallRng::seed_from_u64(1), std::env::var("RUNS").map_or(400, |count| count.parse().unwrap()));
     let overloads =
         (0..runs).map(|run| judge_queue(&mut rng, [1.05, 1.05, 1.2][run % 3], [0.02, 0.1, 0.3, 1.0][run % 4]));
     let accepted = overloads.filter(|verdict| *verdict == Some(true)).count();

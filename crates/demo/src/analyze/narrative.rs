@@ -212,7 +212,7 @@ fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> Str
         (NodeRole::Coordinator, _) => format!("{opening} No successor was reported."),
         (NodeRole::Follower, Some(leader)) => format!("{opening} Node {leader} remained the coordinator."),
         (NodeRole::Follower, None) => opening,
-        (NodeRole::Unknown, _) => format!("{opening} Its role is unknown."),
+        (NodeRole::Unknown, _) => format!("{opening} Its role is unknown; check its log."),
     }
 }
 

@@ -11,7 +11,6 @@ use image_cloud_base::protocol::node_counters::MessageCounts;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::backlog::Backlog;
 use super::failure::NodeFailureReport;
 use super::failure_impact::FailurePeriodMetrics;
 use super::leadership::Election;
@@ -259,6 +258,16 @@ pub enum Bottleneck {
     Clients,
     /// Other programs took the largest share of this computer's saturated processors.
     OtherPrograms,
+}
+
+/// `docs/report.schema.json` describes the fields.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Backlog {
+    pub growth: f64,
+    pub growth_error: f64,
+    pub min_busy_rate: f64,
+    pub job_times: f64,
+    pub longest_work_s: f64,
 }
 
 impl LoadTestReport {

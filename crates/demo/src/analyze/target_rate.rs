@@ -21,12 +21,17 @@ pub(crate) fn is_rate_sustained(report: &LoadTestReport) -> Option<bool> {
 
 /// Returns whether the cluster sustained `rate`, or else what would settle that.
 pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> Result<bool, &'static str> {
-    const LONGER: &str = "use a longer --duration";
+    let longer = if report.run.operation == "share" { "use more --requests" } else { "use a longer --duration" };
     let (metrics, conditions, limits) = (&report.metrics, &report.conditions, &report.generator_limits);
     // An overloaded cluster fills all slots. Other limits are the load generator's own.
     let is_overload = |hit: &GeneratorLimitHit| hit.name == "in_flight" && hit.limit >= MAX_OPEN_LOOP_IN_FLIGHT.into();
     if report.run.partial || !limits.iter().all(is_overload) {
-        return Err("the load was not sent as planned, so repeat the run");
+        return Err("the load was not sent as planned, so remove the cause and repeat the run");
+    }
+    let parts = || report.merged_from.iter();
+    let delay_s = |start_ms: u64| start_ms.saturating_sub(report.run.started_unix_ms) as f64 / 1000.0;
+    if parts().any(|part| delay_s(part.started_unix_ms) > MIN_OVERLOAD * part.duration_s) {
+        return Err("start the merged runs together");
     }
     // With a number of requests, the clients of a ramp or a Poisson process end at different times.
     if conditions.schedule_s(&report.run, report.totals.requests).ok_or("set a --duration")? <= conditions.ramp_end_s()
@@ -36,17 +41,21 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> Result<bool, &'s
     if metrics.success_rate < MIN_SUSTAINED_SUCCESS_RATE {
         return Ok(false);
     }
-    let backlog = report.concurrency.as_ref().and_then(|run| run.backlog).ok_or(LONGER)?;
-    if backlog.growth - backlog.growth_error > MIN_GROWTH {
+    let backlog = report.concurrency.as_ref().and_then(|run| run.backlog).ok_or(longer)?;
+    // A late collapse fits no line, so its error is large.
+    let has_collapsed = backlog.growth > 2.0 * MIN_OVERLOAD && backlog.growth * backlog.job_times > MIN_JOB_TIMES;
+    if backlog.growth - backlog.growth_error > MIN_GROWTH || has_collapsed {
         return Ok(false);
     }
-    // A gap in which no request waited is part of the schedule.
+    // A gap in which no request waited is part of the schedule. Random arrivals pause for longer in 1 of 100 runs.
+    let intervals = if conditions.arrivals == "poisson" { (100.0 * report.totals.requests as f64).ln() } else { 1.0 };
     let slowest = [&metrics.latency_ms, &report.failed_requests.latency_ms].into_iter().flatten().map(|ms| ms.max);
-    let stall_ms = slowest.fold(0.0, f64::max).min(report.longest_gap_ms.unwrap_or(0.0));
+    let stall_ms = slowest.fold(0.0, f64::max).min(report.longest_gap_ms.unwrap_or(0.0) - 1000.0 * intervals / rate);
     let usual_ms = metrics.latency_ms.as_ref().map_or(0.0, |ms| ms.min).max(1000.0 * backlog.longest_work_s);
     if stall_ms > 1000.0 * MAX_SUSTAINED_GAP_S + usual_ms || !limits.is_empty() {
-        return Err("the responses stalled, so repeat the run without failures");
+        return Err("requests piled up for a while, so repeat the run without failures or other load");
     }
-    let is_steady = backlog.growth < MIN_OVERLOAD / 2.0 && backlog.job_times >= MIN_JOB_TIMES;
-    if is_steady && rate < backlog.min_capacity * (1.0 + MIN_OVERLOAD) { Ok(true) } else { Err(LONGER) }
+    let is_steady = backlog.growth + backlog.growth_error.max(MIN_OVERLOAD / 2.0) < MIN_OVERLOAD
+        && backlog.job_times >= MIN_JOB_TIMES;
+    if is_steady && rate < backlog.min_busy_rate * (1.0 + MIN_OVERLOAD) { Ok(true) } else { Err(longer) }
 }

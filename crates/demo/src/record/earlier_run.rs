@@ -33,17 +33,27 @@ pub(crate) fn check(directory: &Path) -> Result<bool, String> {
 }
 
 pub(crate) fn check_unused<'a>(directory: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), String> {
-    let Some(path) = names.map(|name| directory.join(name)).find(|path| path.is_file()) else { return Ok(()) };
+    let has_content = |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0);
+    let Some(path) = names.map(|name| directory.join(name)).find(has_content) else { return Ok(()) };
     Err(format!(
         "{} already exists, and would be overwritten; hint: move it, or choose another --out DIR",
         path.display()
     ))
 }
 
-/// Makes room for the logs of `nodes` nodes. Those without a run may be the user's, so they get a number appended.
+/// Returns the number of nodes whose logs belong to a finished run. An attached run has none.
+fn logged_nodes(directory: &Path) -> u64 {
+    let run = read_json(&directory.join("report.json")).unwrap_or_default()["run"].clone();
+    run["nodes"].as_u64().filter(|_| run["attached"][0].is_null()).unwrap_or(0)
+}
+
+/// Makes room for the logs of `nodes` nodes. Those of no finished run may be the user's, so they get a number appended.
 pub(crate) fn rotate_logs(directory: &Path, nodes: u16) -> std::io::Result<()> {
-    let logs = (1..=nodes).map(|node| directory.join(format!("node-{node}.log")));
-    for log in logs.filter(|log| log.is_file() && check(directory) != Ok(true)) {
+    let was_killed = has_requests(directory) && !has_report(directory);
+    let logs = (logged_nodes(directory).saturating_add(1)..u64::MAX)
+        .map(|node| (node, directory.join(format!("node-{node}.log"))));
+    let logs = logs.take_while(|(node, log)| *node <= nodes.into() || (was_killed && log.is_file()));
+    for (_, log) in logs.filter(|(_, log)| log.is_file()) {
         let unused =
             (1..u32::MAX).map(|number| log.with_added_extension(number.to_string())).find(|path| !path.exists());
         fs::rename(&log, unused.unwrap_or_default())?;
@@ -66,9 +76,7 @@ pub(crate) fn remove(directory: &Path, nodes: usize, own_part: Option<&Path>) {
     }
     if check(directory) == Ok(true) {
         let node_of = |log: &PathBuf| name(log).strip_prefix("node-")?.strip_suffix(".log")?.parse().ok();
-        // An attached run had no logs.
-        let run = read_json(&directory.join("report.json")).unwrap_or_default()["run"].clone();
-        let earlier_nodes = run["nodes"].as_u64().filter(|_| run["attached"][0].is_null()).unwrap_or(0);
+        let earlier_nodes = logged_nodes(directory);
         let logs = entries(directory)
             .filter(|log| node_of(log).is_some_and(|node| (nodes as u64 + 1..=earlier_nodes).contains(&node)));
         logs.chain(run_files().map(|name| directory.join(name))).for_each(|path| _ = fs::remove_file(path));
@@ -98,6 +106,8 @@ mod tests {
             .for_each(|directory| _ = write_run(directory, manifest(), Vec::new(), &[]));
         parts[..4].iter().for_each(|part| fs::remove_file(part.join("report.json")).unwrap());
         assert_eq!(check(out), Ok(true));
+        rotate_logs(out, 4).unwrap();
+        fs::rename(out.join("node-4.log.1"), out.join("node-4.log")).unwrap();
         remove(out, 1, Some(&parts[0]));
         assert_eq!(check(out), Ok(false));
         assert_eq!(names.map(|name| out.join(name).exists()), [false, true, false, true, true]);

@@ -117,7 +117,11 @@ fn footer(report: &RunReport) -> String {
         ));
         let rate = sustainable_rate(report.metrics.requests_per_sec);
         steps.extend(
-            report.run.rate.is_none().then(|| ("Open loop:", options.with("rate", format_rate(rate)).to_string())),
+            report
+                .run
+                .rate
+                .is_none()
+                .then(|| ("Open loop:", options.with("rate", format_rate(rate)).without("threshold").to_string())),
         );
     }
     let names: Vec<&str> = report.files.iter().filter_map(|path| path.rsplit(std::path::is_separator).next()).collect();

@@ -41,7 +41,7 @@ pub(super) async fn renew_loads(PreparedLoadTest { cluster, observer, run, .. }:
     let configured =
         Vec::from_iter(observer.statuses().iter().map(|status| status.load_parts.map(|parts| parts.simulated)));
     // With --simulated-load, the user has already ranked the nodes.
-    if configured.windows(2).any(|pair| pair[0] != pair[1]) {
+    if configured.len() > 1 && configured.iter().enumerate().all(|(index, load)| !configured[..index].contains(load)) {
         return;
     }
     loop {

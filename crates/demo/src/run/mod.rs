@@ -111,7 +111,10 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         if signals.run_until_interrupted(keep_alive).await.is_err() {
             // A terminal still shows the summary, but in a log the events have followed it.
-            terminal::print(&format!("\nstopping\n{}", if terminal::is_terminal() { "" } else { &summary }));
+            terminal::print(&format!(
+                "\nstopping\n{}",
+                if image_cloud_base::terminal::accepts_escape_codes(&std::io::stdout()) { "" } else { &summary }
+            ));
         }
     }
     Ok(exit_code(arguments, &report, all_recovered))

@@ -39,6 +39,7 @@ pub async fn run(
 ) -> io::Result<(u8, Option<ShutdownSignal>)> {
     fs::create_dir_all(directory)?;
     // An earlier sweep in the same directory must not supply the results of this run.
+    crate::record::earlier_run::remove(directory, 0, None);
     match fs::remove_file(directory.join("report.json")) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

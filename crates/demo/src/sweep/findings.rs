@@ -26,7 +26,7 @@ pub fn findings(results: &SweepResults) -> Vec<String> {
     add(
         "",
         (paused > 0).then(|| {
-            format!("The demo was suspended in {paused} of the runs, which distorts the results; repeat the sweep")
+            format!("The demo was suspended or stalled in {paused} of the runs, which distorts the results; repeat the sweep")
         }),
     );
     let trends: [(Axis, Trend); 4] = [
@@ -52,6 +52,8 @@ pub fn findings(results: &SweepResults) -> Vec<String> {
             groups.iter().for_each(|(name, group)| add(name, judge(group, axis, *contest, comparisons)));
         }
     }
+    let paced = runs().filter(|run| run.follows_rate() && summaries.len() > 1 && !plan.varies(Axis::RATE)).count();
+    add("", (paced > 0).then(|| format!("In {paced} of the runs, the throughput shows --rate and not the capacity; omit it to compare capacities")));
     let unelected: usize = summaries.iter().map(|summary| summary.runs.saturating_sub(summary.elections)).sum();
     let needs = "the coordinator must fail for long enough, while a majority remains";
     add(
@@ -146,14 +148,16 @@ fn capacity(group: &[&CombinationSummary]) -> Option<String> {
     let below = overloaded.and_then(|index| group[..index].last()).filter(|summary| summary.sustained.is_none());
     let unclear = below
         .and_then(|summary| summary.number(Axis::RATE))
-        .map(|rate| format!("; {rate} is inconclusive, so try a longer --duration"));
+        .map(|rate| format!("; {rate} is inconclusive, so try a longer --duration, or see its runs' reports"));
     let sustained = sustained + &unclear.unwrap_or_default();
     Some(match overloaded.and_then(|index| group[index].number(Axis::RATE)) {
         Some(rate) => {
             format!("{sustained}; {rate} was too much, and the throughput peaked at {} req/s", format_value(peak))
         }
         None if group.last()?.sustained.is_none() => {
-            format!("{sustained}; higher rates are inconclusive, so try a longer --duration")
+            format!(
+                "{sustained}; higher rates are inconclusive, so try a longer --duration, or see their runs' reports"
+            )
         }
         None => format!("{sustained}; add a higher rate to find the limit"),
     })

@@ -57,6 +57,12 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
         earlier_run::check_unused(out, names).map_err(SetupError::Usage)?;
     }
     let directory = run_directory::create(arguments.out.as_deref(), &id)?;
+    for run in plan.runs.iter().map(|planned| directory.join(&planned.directory)) {
+        // A run that could not start has left only its log.
+        if !earlier_run::check(&run).map_err(SetupError::Usage)? && !directory.join(SUMMARY_FILE).exists() {
+            earlier_run::check_unused(&run, [child::LOG_FILE].into_iter()).map_err(SetupError::Usage)?;
+        }
+    }
     let (command, notes) = (sweep.command.clone(), sweep.notes.clone());
     let mut results = SweepResults { id, command, notes, plan: plan.clone(), outcomes: Vec::new() };
     let (total, mut took) = (plan.runs.len(), Vec::new());

@@ -168,9 +168,9 @@ impl SweepResults {
                 runs: runs.len(),
                 figures: keys.iter().map(|key| (key.clone(), spread(key))).collect(),
                 processor_limited_runs: runs.iter().filter(|run| run.is_processor_limited).count(),
-                has_spare_capacity: runs
-                    .iter()
-                    .any(|run| matches!(run.limited_by, Bottleneck::Clients | Bottleneck::TargetRate)),
+                has_spare_capacity: runs.iter().any(|run| {
+                    matches!(run.limited_by, Bottleneck::Clients | Bottleneck::TargetRate) || run.follows_rate()
+                }),
                 winners: winners.clone().map(|winner| winner.node).collect(),
                 elections: winners.clone().count(),
                 least_loaded_wins: winners.filter(|winner| winner.was_least_loaded).count(),

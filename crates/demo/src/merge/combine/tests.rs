@@ -114,6 +114,9 @@ fn histories_of_different_clusters_are_not_mixed() {
     let mut other = run("b", 0, 0, &records(5, 10));
     other.manifest.cluster.cluster_id = Some("other".to_owned());
     let report = merged_report(&[run("a", 0, 0, &records(5, 10)), other]);
-    assert!(report.failures.is_empty() && report.story.contains(&"Whether any node failed is unknown.".to_owned()));
+    assert!(
+        report.failures.is_empty()
+            && report.story.contains(&"Whether any node failed is unknown; check the nodes' logs.".to_owned())
+    );
     assert!(report.notes[0].contains("different clusters"), "{:?}", report.notes);
 }
