@@ -192,9 +192,9 @@ mod tests {
             "<h2>Timeline</h2>",
             "<h2>60 of 61 requests succeeded.</h2>",
             ">FAIL<",
-            "<h2>Latency distribution",
-            "<summary>Elections</summary>",
+            "<h2>Elections</h2>",
             "node\u{a0}2:\u{a0}0.25",
+            "<h2>Latency distribution",
         ] {
             rest = rest
                 .split_once(expected)

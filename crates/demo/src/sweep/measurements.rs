@@ -41,6 +41,13 @@ pub struct RunMeasurements {
     pub winners: Vec<Winner>,
 }
 
+impl RunMeasurements {
+    /// Whether `--rate` may have set the throughput.
+    pub fn follows_rate(&self) -> bool {
+        self.run.rate.is_some() && self.sustained != Some(false)
+    }
+}
+
 impl From<RunReport> for RunMeasurements {
     fn from(report: RunReport) -> RunMeasurements {
         let (sustained, is_processor_limited) = (is_rate_sustained(&report), is_limited_by_processors(&report));
