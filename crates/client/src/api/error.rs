@@ -21,7 +21,8 @@ use super::resolver::pending_lookup;
 pub(super) const REMOTE_NODES_ADVICE: &str =
     "check that the nodes are running and reachable from this machine, and pass any changed address with --nodes";
 
-pub(super) const SLOW_LOOKUP_ADVICE: &str = "raise --timeout, add the name to the hosts file, or use IP addresses";
+pub(super) const SLOW_LOOKUP_ADVICE: &str =
+    "DNS lookups are too slow, so add the names to the hosts file, or use IP addresses";
 
 /// The failure of a single attempt at one node.
 #[derive(Clone, Debug, Error)]
