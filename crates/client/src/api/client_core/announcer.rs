@@ -7,6 +7,7 @@ use std::time::Duration;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::placement::{NodeReport, PlacementHints};
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::MonotonicTime;
 
 use super::call::Call;
@@ -205,7 +206,8 @@ impl ClientCore {
             round.pending.retain(|pending| *pending != index);
             match &result {
                 Ok((responses, _)) => round.responses.extend(responses.get(position).cloned()),
-                Err(error) if error.is_retryable() => {}
+                // The rejection of a new cluster names the nodes that it is waiting for.
+                Err(error) if error.is_retryable() && error.problem_code() != Some(ProblemCode::NoClusterId) => {}
                 Err(error) => round.rejection = Some(error.clone()),
             }
             if round.awaited.is_none_or(|(coordinator, limit)| !round.pending.contains(&coordinator) || now >= limit) {
