@@ -49,7 +49,7 @@ fn logged_nodes(directory: &Path) -> u64 {
 
 /// Makes room for the logs of `nodes` nodes. Those of no finished run may be the user's, so they get a number appended.
 pub(crate) fn rotate_logs(directory: &Path, nodes: u16) -> std::io::Result<()> {
-    let was_killed = has_requests(directory) && !has_report(directory);
+    let was_killed = directory.join(request_csv::FILE_NAME).is_file() && !has_report(directory);
     let logs = (logged_nodes(directory).saturating_add(1)..u64::MAX)
         .map(|node| (node, directory.join(format!("node-{node}.log"))));
     let logs = logs.take_while(|(node, log)| *node <= nodes.into() || (was_killed && log.is_file()));

@@ -105,7 +105,11 @@ impl Screen {
         if let Some(event) = events.last().and_then(|event| event.lines().next()) {
             // Keep only what happened, without its time and details.
             let text = event.trim_start().split_once("  ").map_or(event, |(_, text)| text);
-            text.split([';', '(']).next().unwrap_or(text).clone_into(&mut self.latest_event);
+            text.split([';', '('])
+                .next()
+                .and_then(|text| text.split(" after ").next())
+                .unwrap_or(text)
+                .clone_into(&mut self.latest_event);
         }
         let elections = events.iter().filter(|event| event.contains("coordinator"));
         let elections: String = elections.flat_map(|event| [event.trim_end(), "\n"]).collect();
