@@ -248,7 +248,7 @@ impl PeerConnector {
             static WARNING: Once = Once::new();
             WARNING.call_once(|| log::warn!("node {}: node {} on this computer belongs to another cluster, probably because it was started in a \
                      different directory; hint: start all nodes in the same directory, with the same --data and --secrets", self.dialer.local_id.node, self.peer_id));
-            return log::debug!("node {}: {message}", self.dialer.local_id.node);
+            return;
         }
         // The heartbeat connection is representative of all connections to the peer, so the others log only at debug
         // level.
