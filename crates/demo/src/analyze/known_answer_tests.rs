@@ -184,7 +184,7 @@ fn judge_queue(rng: &mut SmallRng, load: f64, length: f64) -> Option<bool> {
     records.sort_by_key(|record| record.finished);
     // The percentiles of each second would take most of the time, and the verdict does not use them.
     let (mut report, mut backlog) =
-        (analyze(&manifest, &[], &records[..1]), super::backlog::BacklogMeter::new((0.0, duration_s)));
+        (analyze(&manifest, &[], &records[..1].to_vec()), super::backlog::BacklogMeter::new((0.0, duration_s)));
     records.iter().for_each(|record| backlog.add(record));
     let ms = |time: Duration| time.as_secs_f64() * 1000.0;
     report.concurrency.as_mut().unwrap().backlog = backlog.finish(has_random_arrivals);
