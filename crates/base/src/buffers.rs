@@ -49,6 +49,11 @@ impl FreeList {
         Some(self.remove(index))
     }
 
+    /// Returns the smallest capacity of at least `min` bytes.
+    pub fn best_fit(&self, min: usize) -> Option<usize> {
+        self.buffers.iter().map(Vec::capacity).filter(|capacity| *capacity >= min).min()
+    }
+
     /// Removes the least recently used buffers, until at most `bytes` are left.
     pub fn shrink_to(&mut self, bytes: usize) -> Vec<Vec<u8>> {
         std::iter::from_fn(|| (self.bytes > bytes).then(|| self.remove(0))).collect()

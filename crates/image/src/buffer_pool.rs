@@ -52,7 +52,9 @@ impl BufferPool {
     fn take_used(&mut self, capacity: usize) -> Option<Vec<u8>> {
         let Some(own) = &mut self.own else { return buffers::take(capacity) };
         // Skip greatly oversized buffers. The caller may hold the result for a long time, and a larger job may need them.
-        own.take(capacity, capacity.max(64 << 10).saturating_mul(4))
+        let limit = capacity.max(64 << 10).saturating_mul(4);
+        // The best fit keeps each buffer in one role. A buffer that shrinks and grows again has to be zeroed.
+        own.take(capacity, own.best_fit(capacity)?.min(limit))
     }
 
     /// Returns a buffer to the pool. A full pool drops its least recently used buffers.
@@ -88,5 +90,14 @@ mod tests {
             pool.recycle(vec![0; 300_000]);
         }
         assert!(pool.pooled_bytes() <= 1 << 20);
+    }
+
+    #[test]
+    fn repeated_job_neither_allocates_nor_zeroes() {
+        for lengths in [[100_000, 102_000], [100_000, 200_000], [300_000, 100_000]] {
+            let mut pool = BufferPool::default();
+            lengths.into_iter().for_each(|length| pool.recycle(vec![7; length]));
+            assert_eq!(lengths.map(|length| pool.take(length)[length - 1]), [7, 7], "{lengths:?}");
+        }
     }
 }

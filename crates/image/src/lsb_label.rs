@@ -86,7 +86,7 @@ fn encode_png(
     form: SealedImageEncoding,
     scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, EncodingError> {
-    // Stored output adds a filter byte per row, 5 bytes per block and the headers.
+    // Stored output adds a filter byte per row, 5 bytes per 64 KiB block, and the headers, of which an sRGB profile takes 3 KB.
     let overhead = decoded.info.height as usize + decoded.samples.len() / 1024 + 4096;
     let mut file = scratch.take_empty(decoded.samples.len() + overhead);
     let mut encoder = Encoder::with_info(&mut file, decoded.info.clone())?;
