@@ -1,4 +1,4 @@
-//! Compares our placement with two baselines. CPU contention is not modeled.
+//! Compares our placement with two baselines.
 
 use std::time::Duration;
 
@@ -42,6 +42,7 @@ struct Scenario {
     /// Returns a job's size and its real cost.
     job: fn(&mut SmallRng) -> (f64, f64),
     extra_load: [f64; 3],
+    handoff_ms: u64,
 }
 
 /// Equal nodes with a simulated delay, so that job times do not depend on the sizes.
@@ -55,6 +56,7 @@ const EQUAL: Scenario = Scenario {
     link: |_, _| (1e5, 1),
     job: |rng| (SIZES[rng.random_range(0..SIZES.len())] * 1024.0, 1.0),
     extra_load: [0.0; 3],
+    handoff_ms: 0,
 };
 
 const ONE_SLOW: Scenario = Scenario { job_ms: |node, _| [50.0, 50.0, 500.0][node], ..EQUAL };
@@ -94,6 +96,7 @@ fn run(scenario: Scenario, seed: u64) -> Outcome {
             let (mbit, round_trip_ms) = (scenario.link)(index, second);
             world.network.links[index] =
                 NodeLink { rate: mbit * MBIT, round_trip: round_trip_ms as f64 / 1e3, ..NodeLink::FAST };
+            node.handoff = Duration::from_millis(scenario.handoff_ms);
             node.job_time = (scenario.job_ms)(index, second) / 1e3;
             node.queue.external_load.set_added(world.now, scenario.extra_load[index].into(), Duration::from_secs(2));
         }
@@ -172,6 +175,18 @@ fn unequal_workers_get_equal_latencies_from_the_coordinator() {
         compare(Scenario { workers: [1, 2, 8], clients: 33, processes, ..EQUAL }, |ours, baseline| {
             let is_coordinated = ours.by_coordinator * 10 >= ours.placed.iter().sum::<usize>() * 9;
             keeps_throughput(ours, baseline) && ours.p99_ms <= 210.0 && is_coordinated
+        });
+    }
+}
+
+/// On a busy computer, queues move more slowly than the times of short jobs explain.
+#[test]
+fn coordinator_places_the_jobs_that_queue_for_any_reason() {
+    let short =
+        Scenario { workers: [1; 3], clients: 50, seconds: 4, job_ms: |_, _| 1.0, link: |_, _| (1e5, 6), ..EQUAL };
+    for handoff_ms in [30, 100] {
+        compare(Scenario { handoff_ms, ..short }, |ours, baseline| {
+            keeps_throughput(ours, baseline) && ours.by_coordinator * 10 >= ours.placed.iter().sum::<usize>() * 9
         });
     }
 }

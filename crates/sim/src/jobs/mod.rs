@@ -175,7 +175,7 @@ impl JobWorld {
                 .iter()
                 .map(ClientCore::wake_at)
                 .chain(timers)
-                .chain(self.nodes.iter().map(JobNode::next_completion));
+                .chain(self.nodes.iter().map(JobNode::next_event));
             let now = timers.flatten().fold(end, MonotonicTime::min).max(MonotonicTime(self.now.0 + 1));
             hosts.observe(now, &mut self.nodes);
             for (id, direction, delivery) in

@@ -26,10 +26,12 @@ pub struct JobNode {
     pub job_time: f64,
     /// While this is set, no job finishes.
     pub is_stalled: bool,
+    /// The time from a job's turn until a worker can start it, as on a busy computer.
+    pub handoff: Duration,
     pub queue: JobQueueState<()>,
     pub workers: u32,
     pub(super) jobs: BTreeMap<Ticket, AdmittedJob>,
-    mailbox: VecDeque<Ticket>,
+    mailbox: VecDeque<(MonotonicTime, Ticket)>,
     /// The start and the end of each job on a worker.
     running: BTreeMap<Ticket, (MonotonicTime, MonotonicTime)>,
 }
@@ -46,11 +48,12 @@ impl JobNode {
             smoothing: Duration::from_millis(500),
         };
         let (queue, (jobs, mailbox, running)) = (JobQueueState::new(settings, MonotonicTime(0)), Default::default());
-        JobNode { job_time, is_stalled: false, queue, workers, jobs, mailbox, running }
+        JobNode { job_time, is_stalled: false, handoff: Duration::ZERO, queue, workers, jobs, mailbox, running }
     }
 
-    pub(super) fn next_completion(&self) -> Option<MonotonicTime> {
-        self.running.values().map(|(_, end)| *end).min().filter(|_| !self.is_stalled)
+    pub(super) fn next_event(&self) -> Option<MonotonicTime> {
+        let start = self.mailbox.front().filter(|_| self.running.len() < self.workers as usize).map(|(time, _)| *time);
+        self.running.values().map(|(_, end)| *end).chain(start).min().filter(|_| !self.is_stalled)
     }
 
     /// Cancels a job, unless it is running.
@@ -72,12 +75,13 @@ impl JobNode {
         }
         for (ticket, turn) in self.queue.take_turns() {
             match turn {
-                Ok(()) => self.mailbox.push_back(ticket),
+                Ok(()) => self.mailbox.push_back((now + self.handoff, ticket)),
                 Err(problem) => ended.extend(self.jobs.remove(&ticket).map(|job| (job.exchange, Err(problem)))),
             }
         }
         while self.running.len() < self.workers as usize
-            && let Some(ticket) = self.mailbox.pop_front()
+            && self.mailbox.front().is_some_and(|(time, _)| *time <= now)
+            && let Some((_, ticket)) = self.mailbox.pop_front()
         {
             if let Some(job) = self.jobs.get(&ticket) {
                 self.queue.start(now, ticket);

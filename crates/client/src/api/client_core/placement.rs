@@ -73,6 +73,9 @@ impl ClientCore {
             let Some(coordinator) = self.nodes.coordinator().filter(is_reachable) else {
                 return self.announce_choice(now, call, node);
             };
+            // On a busy computer, a queue moves more slowly than the times of its jobs explain.
+            let measured = self.transfers.window.queue_time().min(self.settings.announce_timeout.as_secs_f64());
+            let worker_wait = if worker_wait > 0.0 { worker_wait.max(measured) } else { 0.0 };
             let cost = self.nodes[coordinator].link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
             let limit =
                 self.nodes[coordinator].contact.asked_at.unwrap_or(now) + TICK_INTERVAL + seconds(cost + worker_wait);

@@ -114,6 +114,11 @@ impl Window {
         };
     }
 
+    /// The seconds that recent jobs have spent in a node's queue.
+    pub fn queue_time(&self) -> f64 {
+        self.mean(self.jobs.queue)
+    }
+
     /// Records that the link is full, so that the measured rates are its limits.
     pub fn record_saturation(&mut self, now: MonotonicTime) {
         self.saturated_until = now + STALL_TIMEOUT;
@@ -159,7 +164,7 @@ impl Window {
             // Sharing the link may double the time. Without a margin, overload would start each job at the last moment,
             // and every error of the prediction would waste it.
             let is_comfortable = !is_saturated
-                || left >= 2.0 * SAFETY_FACTOR * (time + self.mean(self.jobs.queue) + 2.0 * self.horizon());
+                || left >= 2.0 * SAFETY_FACTOR * (time + self.queue_time() + 2.0 * self.horizon());
             if is_comfortable || best.as_ref().is_none_or(|(slack, ..)| left - time > *slack) {
                 best = Some((left - time, key, job));
             }
@@ -270,7 +275,7 @@ impl Window {
     fn download_wait(&self, forecast: &Forecast, job: &Remainder) -> f64 {
         let ([_, work, response], [(up_rate, _), _, (down_rate, _)]) = (job.stages, forecast.0);
         let upload_time = self.upload_load(job) / up_rate;
-        let ready_in = upload_time.max(forecast.alone(job)[0]) + self.mean(self.jobs.queue) + work;
+        let ready_in = upload_time.max(forecast.alone(job)[0]) + self.queue_time() + work;
         let backlog =
             self.down.backlog as f64 + self.awaited_bytes as f64 * self.response_ratio() - down_rate * ready_in;
         let ahead = backlog.min((self.down.transfers + self.awaited_jobs) as f64 * response);
