@@ -208,6 +208,19 @@ fn rate_verdict_is_rarely_wrong() {
 }
 
 #[test]
+fn late_collapse_is_not_sustained() {
+    for start in [60, 80, 90, 100] {
+        // From `start` on, the capacity is a quarter of the rate.
+        let record =
+            |index: u64| success_record(index, 1, index * 100, index * 100 + 6 + 300 * index.saturating_sub(start));
+        let mut records = Vec::from_iter((0..120).map(record));
+        records.iter_mut().for_each(|record| record.times.insert(JobTimes::default()).work = Duration::from_millis(6));
+        let report = crate::test_fixtures::build_report(&[], &[], &records, Some(10.0));
+        assert_eq!(is_rate_sustained(&report), Some(false), "{start}");
+    }
+}
+
+#[test]
 fn rate_is_sustained_unless_requests_waited_during_a_gap() {
     for (is_outage, limit) in [(true, Unknown), (false, TargetRate)] {
         let record = |index: u64| match index {

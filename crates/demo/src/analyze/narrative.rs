@@ -14,7 +14,7 @@ use super::report::{Concurrency, LoadTestReport};
 use super::silences::ConnectionLoss;
 use super::target_rate::judge_rate;
 use super::utilization::{NodeUtilization, Utilization};
-use crate::format::{format_count, format_ms, format_rate, format_thousands, format_value};
+use crate::format::{format_count, format_latency, format_ms, format_rate, format_thousands, format_value};
 
 /// Maximum number of failures, connection losses and other elections that are described, each. The rest are counted.
 pub(crate) const MAX_SENTENCES: usize = 3;
@@ -241,17 +241,17 @@ pub(crate) fn warnings(report: &LoadTestReport) -> impl Iterator<Item = String> 
 fn impact_sentence(report: &LoadTestReport) -> Option<String> {
     let worst = |is_failure: bool, pick: fn(&FailurePeriodMetrics) -> Option<f64>| {
         let periods = report.periods.iter().filter(|period| period.failed.is_some() == is_failure);
-        periods.filter_map(pick).reduce(f64::max).map(format_ms)
+        periods.filter_map(pick).reduce(f64::max)
     };
-    let compare = |name: &str, pick| {
-        let baseline = worst(false, pick).map(|normal| format!(" (otherwise {normal})")).unwrap_or_default();
-        Some(format!("{name} {}{baseline}", worst(true, pick)?))
+    let compare = |name: &str, pick, format: fn(f64) -> String| {
+        let baseline = worst(false, pick).map(|normal| format!(" (otherwise {})", format(normal))).unwrap_or_default();
+        Some(format!("{name} {}{baseline}", format(worst(true, pick)?)))
     };
-    let latency = compare("max latency", |period| period.max_ms);
-    let gap = compare("longest gap between responses", |period| period.longest_silence_ms);
+    let latency = compare("max latency", |period| period.max_ms, format_latency);
+    let gap = compare("longest gap between responses", |period| period.longest_silence_ms, format_ms);
     let values = latency.into_iter().chain(gap).reduce(|latency, gap| format!("{latency}, {gap}"));
-    let without_failures =
-        || Some(format!("Longest gap between responses: {}.", worst(false, |period| period.longest_silence_ms)?));
+    let normal_gap = worst(false, |period| period.longest_silence_ms).map(format_ms);
+    let without_failures = || Some(format!("Longest gap between responses: {}.", normal_gap?));
     values.map(|values| format!("During failures: {values}.")).or_else(without_failures)
 }
 
@@ -286,7 +286,7 @@ pub fn period_name(period: &FailurePeriodMetrics) -> String {
 
 /// Formats a period's metrics in the order of [`PERIOD_METRIC_NAMES`].
 pub fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
-    let format_optional = |ms: Option<f64>| ms.map_or_else(|| "–".to_owned(), format_ms);
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
     let writes = period.writes.as_ref().map_or_else(
         || "–".to_owned(),
         |writes| match writes.failed {
@@ -296,9 +296,9 @@ pub fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
     );
     [
         format_value(period.answers_per_sec),
-        format_optional(period.p50_ms),
-        format_optional(period.max_ms),
-        format_optional(period.longest_silence_ms),
+        or_dash(period.p50_ms.map(format_latency)),
+        or_dash(period.max_ms.map(format_latency)),
+        or_dash(period.longest_silence_ms.map(format_ms)),
         writes,
     ]
 }
@@ -324,7 +324,7 @@ mod tests {
             "60 of 61 requests succeeded.",
             "Node 1, the coordinator, failed at 2.0 s for 2.0 s. Node 2 took over after 180 ms because it had the \
              lowest load (0.25 vs. 0.51).",
-            "During failures: max latency 46 ms (otherwise 46 ms), longest gap between responses 101 ms (otherwise",
+            "During failures: max latency 46.0 ms (otherwise 46.0 ms), longest gap between responses 101 ms (otherwise",
         ] {
             assert!(story.contains(expected), "{expected:?} is missing in\n{story}");
         }

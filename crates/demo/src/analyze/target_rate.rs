@@ -42,7 +42,8 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> Result<bool, &'s
         return Ok(false);
     }
     let backlog = report.concurrency.as_ref().and_then(|run| run.backlog).ok_or(longer)?;
-    // A late collapse fits no line, so its error is large.
+    // A late collapse fits no line, so its error is large. Its slope must instead exceed the smallest overload by as much again,
+    // which is the largest error that a steady run may have.
     let has_collapsed = backlog.growth > 2.0 * MIN_OVERLOAD && backlog.growth * backlog.job_times > MIN_JOB_TIMES;
     if backlog.growth - backlog.growth_error > MIN_GROWTH || has_collapsed {
         return Ok(false);

@@ -16,7 +16,7 @@ use super::setup::PreparedLoadTest;
 
 /// The lowest and the highest added load. A gap of 1 would cause leadership transfers.
 const LOAD_RANGE: (f64, f64) = (0.2, 0.8);
-/// Gives each second of the dashboard's charts a few samples.
+/// With a job of up to 100 ms, each second of the dashboard's charts still gets two samples.
 const MIN_JOB_INTERVAL: Duration = Duration::from_millis(400);
 /// A job's pause is this many times its time on the node, so that even large images take about 3% of a core.
 const PAUSE_FACTOR: u32 = 30;

@@ -80,8 +80,12 @@ pub fn findings(results: &SweepResults) -> Vec<String> {
 
 fn judge(group: &[&CombinationSummary], axis: Axis, (key, name, unit): Contest, comparisons: usize) -> Option<String> {
     let entries = group.iter().map(|summary| Some((summary.get(key).filter(|spread| spread.has_repeats())?, summary)));
-    let mut ranked: Vec<_> = entries.collect::<Option<_>>()?;
     let (sign, best) = if key == THROUGHPUT { (-1.0, "Highest") } else { (1.0, "Lowest") };
+    let mut ranked: Vec<_> = entries.flatten().collect();
+    if (1..group.len()).contains(&ranked.len()) {
+        let reason = "not every combination measured it twice; use a higher --repeat";
+        return Some(format!("The {} {name} is inconclusive: {reason}", best.to_lowercase()));
+    }
     ranked.sort_by(|left, right| (sign * left.0.median).total_cmp(&(sign * right.0.median)));
     let verdict = |a: Spread, b: Spread, comparisons| {
         let (change, noise) = if sign < 0.0 { a.change_from(b, comparisons) } else { b.change_from(a, comparisons) };
@@ -208,11 +212,12 @@ mod tests {
     use crate::sweep::results::RunOutcome;
     use crate::sweep::results::tests::sample_results;
 
-    /// `value` returns a throughput or a P95 for the combination with this index.
+    /// `value` returns a throughput or a P95 for the combination with this index, or NaN if the run measured none.
     fn conclude(lists: &[(Axis, &str)], repeats: u32, mut value: impl FnMut(usize) -> f64) -> String {
         let plan = plan(lists, repeats).unwrap();
         let outcome = |planned: &PlannedRun| {
-            let figures = [THROUGHPUT, P95].map(|key| (key.to_owned(), value(planned.combination))).into();
+            let figures = [THROUGHPUT, P95].map(|key| (key.to_owned(), value(planned.combination)));
+            let figures = figures.into_iter().filter(|(_, value)| !value.is_nan()).collect();
             let run = RunMeasurements { figures, sustained: Some(planned.combination > 0), ..Default::default() };
             RunOutcome { planned: planned.clone(), exit_code: 0, measurements: Some(run), was_stopped: false }
         };
@@ -250,6 +255,12 @@ mod tests {
         for (gain, noise, repeats) in [(1.3, 0.05, 2), (1.3, 0.15, 2), (1.3, 0.2, 3), (1.3, 0.5, 9), (3.0, 0.3, 2)] {
             assert!(count(gain, noise, repeats, EQUAL) <= 2, "{gain}, {noise}, {repeats}");
         }
+    }
+
+    #[test]
+    fn missing_figure_is_inconclusive() {
+        let text = conclude(&[(Axis::PLACEMENT, "a,b,c")], 3, |index| [1.0, 9.0, f64::NAN][index]);
+        assert!(text.starts_with("The highest throughput is inconclusive"), "{text}");
     }
 
     #[test]
