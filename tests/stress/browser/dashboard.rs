@@ -129,22 +129,38 @@ async fn added_load_starts_the_transfer_countdown_until_healed() {
     assert!(browser.query(By::Css("#nodes .added")).not_exists().await.unwrap());
 }
 
+/// Starts a demo that runs until the result is dropped, and opens its page.
+async fn open_live_page(browser: &WebDriverBrowser, sandbox: &DemoSandbox, arguments: &str) -> impl Sized + use<> {
+    let mut demo = Command::from(sandbox.demo_command(&Vec::from_iter(arguments.split(' '))));
+    let mut demo = demo.arg("--keep-running").stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(demo.stderr.take().unwrap()).lines();
+    loop {
+        if let Some(address) = lines.next_line().await.unwrap().unwrap().strip_prefix("live page: ") {
+            browser.goto(address).await.unwrap();
+            return (demo, lines);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_demo_renews_its_loads_after_the_user_has_cleared_them() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let (browser, sandbox) = (WebDriverBrowser::start().await, DemoSandbox::new());
+    let _demo = open_live_page(&browser, &sandbox, "--clients 1 --requests 1 --failures none").await;
+    browser.wait_for_text("#nodes", "+0.20 simulated").await;
+    for (button, load) in [("add-load-2", "+5.20 simulated"), ("heal", "+0.20 simulated")] {
+        browser.find(By::Id(button)).await.unwrap().send_keys(Key::Enter + "").await.unwrap();
+        browser.wait_for_text("#nodes", load).await;
+    }
+}
+
 /// The demo's live page and its report both show the report's numbers and their charts on the first screen.
 #[tokio::test(flavor = "multi_thread")]
 async fn live_page_and_report_lead_with_the_same_numbers() {
     let _shared = testkit::HOST_LOCK.read().await;
     let browser = WebDriverBrowser::start().await;
     let sandbox = DemoSandbox::new();
-    let arguments = ["--clients", "4", "--duration", "4s", "--keep-running"];
-    let mut demo = Command::from(sandbox.demo_command(&arguments));
-    let mut demo = demo.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let mut lines = BufReader::new(demo.stderr.take().unwrap()).lines();
-    let address = loop {
-        if let Some(address) = lines.next_line().await.unwrap().unwrap().strip_prefix("live page: ") {
-            break address.to_owned();
-        }
-    };
-    browser.goto(&address).await.unwrap();
+    let _demo = open_live_page(&browser, &sandbox, "--clients 4 --duration 4s").await;
     browser.wait_for_text("#latency-title", "p95").await;
     browser.wait_for_text("#story", "The run has finished").await;
     let live_numbers = browser.wait_for_text("#totals", "P95 latency").await.text().await.unwrap();
