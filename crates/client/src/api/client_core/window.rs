@@ -163,8 +163,8 @@ impl Window {
             let (time, left) = (forecast.alone(&job)[1], job.limits[1]);
             // Sharing the link may double the time. Without a margin, overload would start each job at the last moment,
             // and every error of the prediction would waste it.
-            let is_comfortable = !is_saturated
-                || left >= 2.0 * SAFETY_FACTOR * (time + self.queue_time() + 2.0 * self.horizon());
+            let is_comfortable =
+                !is_saturated || left >= 2.0 * SAFETY_FACTOR * (time + self.queue_time() + 2.0 * self.horizon());
             if is_comfortable || best.as_ref().is_none_or(|(slack, ..)| left - time > *slack) {
                 best = Some((left - time, key, job));
             }
