@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::request_csv;
 use super::run_directory::{REPORT_FILES, TAGGED_LOG_FILE};
-use super::run_record::{MANIFEST_FILE, read_json};
+use super::run_record::{EVENTS_FILE, MANIFEST_FILE, read_json};
 
 /// The subdirectory of a run that holds each machine's own record.
 pub(crate) const PARTS: &str = "machines";
@@ -28,8 +28,11 @@ fn has_requests(directory: &Path) -> bool {
 
 /// Returns whether a new run would replace one, or an error if it would overwrite anything else.
 pub(crate) fn check(directory: &Path) -> Result<bool, String> {
-    let has_run = has_requests(directory) || has_report(directory);
-    check_unused(directory, run_files().filter(|_| !has_run)).map(|()| has_run)
+    let has_requests = has_requests(directory);
+    // A single file may be a copy among the user's own. A run writes its events before any report.
+    let is_whole = (has_requests || has_report(directory)) && directory.join(EVENTS_FILE).is_file();
+    let is_replaced = |name: &str| is_whole || (has_requests && name == request_csv::FILE_NAME);
+    check_unused(directory, run_files().filter(|name| !is_replaced(name))).map(|()| is_whole || has_requests)
 }
 
 pub(crate) fn check_unused<'a>(directory: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), String> {
@@ -87,6 +90,18 @@ pub(crate) fn remove(directory: &Path, nodes: usize, own_part: Option<&Path>) {
 mod tests {
     use super::*;
     use crate::test_fixtures::{manifest, write_run};
+
+    #[test]
+    fn copied_file_does_not_make_a_run() {
+        let run = tempfile::tempdir().unwrap();
+        write_run(run.path(), manifest(), Vec::new(), &[]);
+        for name in ["requests.csv", "report.json"] {
+            let out = tempfile::tempdir().unwrap();
+            fs::copy(run.path().join(name), out.path().join(name)).unwrap();
+            fs::write(out.path().join("report.txt"), "mine").unwrap();
+            assert!(check(out.path()).is_err(), "{name}");
+        }
+    }
 
     #[test]
     fn only_an_earlier_run_is_replaced() {

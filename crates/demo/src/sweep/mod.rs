@@ -58,8 +58,10 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     }
     let directory = run_directory::create(arguments.out.as_deref(), &id)?;
     for run in plan.runs.iter().map(|planned| directory.join(&planned.directory)) {
-        // A run that could not start has left only its log.
-        if !earlier_run::check(&run).map_err(SetupError::Usage)? && !directory.join(SUMMARY_FILE).exists() {
+        if earlier_run::check(&run).map_err(SetupError::Usage)? {
+            eprintln!("note: this sweep replaces the run in {}", run.display());
+        } else if !directory.join(SUMMARY_FILE).exists() {
+            // A run that could not start has left only its log.
             earlier_run::check_unused(&run, [child::LOG_FILE].into_iter()).map_err(SetupError::Usage)?;
         }
     }
