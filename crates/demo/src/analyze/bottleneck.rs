@@ -18,6 +18,9 @@ const SATURATED_LINK_WAIT: f64 = 0.5;
 /// A CPU quota is the limit if it ran out in most of its periods. Bursts exhaust it in a few even under light load.
 const THROTTLED: f64 = 0.5;
 
+/// A throughput matches the target rate if it is within 1%, which is the resolution of three printed digits.
+const KEPT_UP: f64 = 0.99;
+
 /// A wait matters if it holds this fraction of the requests in flight, and about one at least.
 const SIGNIFICANT_WAIT: (f64, f64) = (0.25, 0.9);
 
@@ -35,7 +38,13 @@ pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> V
     }
     // An overloaded cluster also fills the load generator's slots.
     let is_held_back = report.generator_limits.iter().any(GeneratorLimitHit::limits_load);
+    let has_kept_up = is_rate_sustained(report).is_none()
+        && report.run.rate.is_some_and(|rate| report.metrics.requests_per_sec >= KEPT_UP * rate);
     match (saturated, evidence.doubt()) {
+        (Some(_), _) if has_kept_up => verdict(
+            Bottleneck::Unknown,
+            "The limit is unknown: a resource was busy, but the throughput matched the rate; use a longer --duration.",
+        ),
         (Some(saturated), _) => saturated,
         _ if is_held_back => verdict(Bottleneck::LoadGenerator, "Limited by the load generator."),
         (_, Some(doubt)) => (Bottleneck::Unknown, format!("The limit is unknown: {doubt}.")),
@@ -46,7 +55,8 @@ pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> V
 
 /// Whether the verdict names this computer's processors.
 pub(crate) fn is_limited_by_processors(report: &LoadTestReport) -> bool {
-    let run = report.concurrency.as_ref().filter(|run| run.limited_by != Bottleneck::TargetRate);
+    let run = report.concurrency.as_ref();
+    let run = run.filter(|run| !matches!(run.limited_by, Bottleneck::TargetRate | Bottleneck::Unknown));
     run.is_some_and(|run| Evidence { report, usage: &run.utilization }.processors().is_some())
 }
 

@@ -233,6 +233,16 @@ fn rate_is_sustained_unless_requests_waited_during_a_gap() {
 }
 
 #[test]
+fn busy_processors_do_not_limit_a_rate_that_was_delivered() {
+    let (mut manifest, ..) = generate(&mut SmallRng::seed_from_u64(3), OtherPrograms);
+    let conditions = &mut manifest.conditions;
+    [conditions.duration_s, conditions.warm_up_s, conditions.ramp_s] = [3.0, 0.0, 0.0].map(Some);
+    (conditions.arrivals, manifest.run.rate) = ("uniform".to_owned(), Some(2.0));
+    let records = Vec::from_iter((0..6).map(|index| success_record(index, 1, index * 500, index * 500 + 400)));
+    assert_eq!(analyze(&manifest, &[], &records).concurrency.unwrap().limited_by, Unknown);
+}
+
+#[test]
 fn neither_jitter_nor_slow_start_is_a_saturated_link() {
     for seed in 0..20 {
         let mut rng = SmallRng::seed_from_u64(seed);

@@ -13,6 +13,9 @@ type Contest = (&'static str, &'static str, &'static str);
 const CONTESTS: [Contest; 3] =
     [(THROUGHPUT, "throughput", " req/s"), (P95, "P95", " ms"), (FAILOVER, "failover time", " ms")];
 
+/// Latencies omit failed requests, which are often the slowest. Above this rate, that moves P95 by less than one percentile.
+const MIN_SUCCESS_RATE_FOR_P95: f64 = 0.99;
+
 /// Describes the combinations along one axis, which are in ascending order.
 type Trend = fn(&[&CombinationSummary]) -> Option<String>;
 
@@ -82,9 +85,14 @@ fn judge(group: &[&CombinationSummary], axis: Axis, (key, name, unit): Contest, 
     let entries = group.iter().map(|summary| Some((summary.get(key).filter(|spread| spread.has_repeats())?, summary)));
     let (sign, best) = if key == THROUGHPUT { (-1.0, "Highest") } else { (1.0, "Lowest") };
     let mut ranked: Vec<_> = entries.flatten().collect();
+    let inconclusive = |reason: &str| format!("The {} {name} is inconclusive: {reason}", best.to_lowercase());
+    let omitted = "it omits the failed requests; raise --timeout, or see the runs' errors";
+    let omits_failures = |summary: &CombinationSummary| {
+        key == P95 && summary.success_rate.is_some_and(|rate| rate < MIN_SUCCESS_RATE_FOR_P95)
+    };
     if (1..group.len()).contains(&ranked.len()) {
-        let reason = "not every combination measured it twice; use a higher --repeat";
-        return Some(format!("The {} {name} is inconclusive: {reason}", best.to_lowercase()));
+        let unrepeated = "not every combination measured it twice; use a higher --repeat";
+        return Some(inconclusive(if group.iter().copied().any(omits_failures) { omitted } else { unrepeated }));
     }
     ranked.sort_by(|left, right| (sign * left.0.median).total_cmp(&(sign * right.0.median)));
     let verdict = |a: Spread, b: Spread, comparisons| {
@@ -94,6 +102,9 @@ fn judge(group: &[&CombinationSummary], axis: Axis, (key, name, unit): Contest, 
     let (first, last) = (ranked.first()?.0, ranked.last()?.0);
     let (beaten, leaders): (Vec<_>, Vec<_>) =
         ranked.into_iter().partition(|(other, _)| verdict(first, *other, comparisons) == (Verdict::Different, true));
+    if leaders.iter().any(|(_, summary)| omits_failures(summary)) {
+        return Some(inconclusive(omitted));
+    }
     // Equality needs no correction, because every pair must pass.
     let mut pairs =
         leaders.iter().enumerate().flat_map(|(index, (a, _))| leaders[index + 1..].iter().map(|(b, _)| (*a, *b)));
@@ -104,11 +115,16 @@ fn judge(group: &[&CombinationSummary], axis: Axis, (key, name, unit): Contest, 
         ([first.median, last.median].map(format_value), "use a higher --repeat or a longer --duration");
     let subject = if axis.is_numeric() { format!("number of {}", axis.name) } else { format!("{} rule", axis.name) };
     Some(match (beaten.first().map(|(next, _)| format_value(next.median)), are_equal) {
+        (None, true) if key == THROUGHPUT && first.max == 0.0 => {
+            inconclusive("no request succeeded; see the runs' errors")
+        }
+        (None, true) if key == THROUGHPUT && group.iter().any(|summary| summary.follows_rate) => {
+            inconclusive("it follows --rate; raise or omit that to compare capacities")
+        }
         (None, true) => format!("The {subject} does not change the {name} by more than {margin}"),
-        (None, false) => format!(
-            "The {} {name} is inconclusive: medians run from {own} to {worst}{unit}, but the repeats vary too much; {remedy}",
-            best.to_lowercase()
-        ),
+        (None, false) => {
+            inconclusive(&format!("medians run from {own} to {worst}{unit}, but the repeats vary too much; {remedy}"))
+        }
         (Some(next), true) => {
             let tie = if names.len() > 1 { format!(" (equal within {margin})") } else { String::new() };
             format!("{best} {name}: {}{tie}, {own}{unit} against {next} for the next", names.join(" and "))
@@ -261,6 +277,30 @@ mod tests {
     fn missing_figure_is_inconclusive() {
         let text = conclude(&[(Axis::PLACEMENT, "a,b,c")], 3, |index| [1.0, 9.0, f64::NAN][index]);
         assert!(text.starts_with("The highest throughput is inconclusive"), "{text}");
+    }
+
+    #[test]
+    fn throughput_that_is_zero_or_paced_is_not_equal() {
+        assert!(conclude(&[(Axis::PLACEMENT, "a,b")], 3, |_| 0.0).contains("no request succeeded"));
+        let mut results = sample_results();
+        for run in results.outcomes.iter_mut().flat_map(|outcome| &mut outcome.measurements) {
+            (run.run.rate, run.sustained) = (Some(4.0), Some(true));
+            run.figures.insert(THROUGHPUT.to_owned(), 4.0);
+        }
+        assert!(findings(&results).join(" ").contains("it follows --rate"));
+    }
+
+    #[test]
+    fn failed_requests_never_win_the_lowest_p95() {
+        for (p95s, expected) in [([500.0, 200.0], "it omits the failed requests"), ([200.0, 500.0], "Lowest P95: load")]
+        {
+            // A quarter of the second combination's requests fail.
+            let mut results = sample_results();
+            for RunOutcome { planned, measurements, .. } in &mut results.outcomes {
+                measurements.as_mut().unwrap().figures.insert(P95.to_owned(), p95s[planned.combination]);
+            }
+            assert!(findings(&results).join(" ").contains(expected), "{p95s:?}");
+        }
     }
 
     #[test]

@@ -97,6 +97,9 @@ pub struct CombinationSummary {
     /// Whether a run had too little load to saturate anything.
     #[serde(skip)]
     pub has_spare_capacity: bool,
+    /// Whether `--rate` may have set the throughput of a run.
+    #[serde(skip)]
+    pub follows_rate: bool,
     pub winners: BTreeSet<NodeId>,
     pub elections: usize,
     pub least_loaded_wins: usize,
@@ -171,6 +174,7 @@ impl SweepResults {
                 has_spare_capacity: runs.iter().any(|run| {
                     matches!(run.limited_by, Bottleneck::Clients | Bottleneck::TargetRate) || run.follows_rate()
                 }),
+                follows_rate: runs.iter().any(|run| run.follows_rate()),
                 winners: winners.clone().map(|winner| winner.node).collect(),
                 elections: winners.clone().count(),
                 least_loaded_wins: winners.filter(|winner| winner.was_least_loaded).count(),

@@ -173,8 +173,8 @@ single           15.0   800  10.0–20.0  700–900   75.00%
 
 5 of 6 runs finished. Values are medians of the finished repeats.
 Highest throughput: load placement, 70.0 req/s against 15.0 for the next.
-The lowest P95 is inconclusive: medians run from 110 to 800 ms, but the repeats
-vary too much; use a higher --repeat or a longer --duration.
+The lowest P95 is inconclusive: it omits the failed requests; raise --timeout,
+or see the runs' errors.
 Run 4 (single placement, repeat 2): 20.0 req/s, P95 700 ms, 50 failed requests.
 Run 6 (single placement, repeat 3): interrupted.
 ";
