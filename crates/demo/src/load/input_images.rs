@@ -5,6 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::synthetic_photo::{EncodingError, generate_photos};
 use image_cloud_image::{ImageFileFormat, ImageSizeLimits, capacity, has_sealed_prefix, probe};
 use thiserror::Error;
@@ -105,7 +106,7 @@ pub(crate) fn load_usable(
     for path in &paths {
         // Nodes reject names with control characters, and terminals would interpret them.
         let name = path.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, "?");
-        match read_image(path, name.clone(), mix, limits, room) {
+        match read_image(path, sanitize_name(&name), mix, limits, room) {
             Ok(image) => {
                 room -= image.bytes.len() as u64;
                 images.push(image);
@@ -172,6 +173,13 @@ mod tests {
             assert!(expected.contains(&kib), "{} {}: {kib} KiB", input.name, input.format);
         }
         assert!(generate(43).unwrap()[0].bytes != images[0].bytes);
+    }
+
+    #[test]
+    fn names_are_those_that_an_encrypted_image_returns() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("\u{200e}photo.jpg"), small_jpeg()).unwrap();
+        assert_eq!(load(directory.path(), false).unwrap().pictures[0].name, "photo.jpg");
     }
 
     #[test]
