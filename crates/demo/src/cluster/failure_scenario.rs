@@ -229,6 +229,11 @@ impl RandomFailureScheduler {
         }
         commands
     }
+
+    /// Like [`Self::step`], but never takes a second node down, which could cost the quorum during a user's experiment.
+    pub(crate) fn step_singly(&mut self, observed: &ScenarioObservation) -> Option<FailureCommand> {
+        self.step(observed).into_iter().next().filter(|_| observed.all_active())
+    }
 }
 
 #[cfg(test)]
@@ -392,5 +397,15 @@ mod tests {
             assert!((10.0..=20.0).contains(&duration.as_secs_f64()));
         }
         assert!(RandomFailureScheduler::new(5, Duration::ZERO).step(&observe(29_999, 0, 1, [ACTIVE; 3])).is_empty());
+    }
+
+    #[test]
+    fn single_failures_wait_until_every_node_is_active() {
+        let count = |states| {
+            let mut failures = RandomFailureScheduler::new(5, Duration::ZERO);
+            (1..=100).filter_map(|draw| failures.step_singly(&observe(draw * 30_000, 0, 1, states))).count()
+        };
+        assert!(count([ACTIVE; 3]) > 0);
+        assert_eq!(count([ACTIVE, None, ACTIVE]), 0);
     }
 }

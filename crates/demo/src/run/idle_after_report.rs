@@ -58,14 +58,14 @@ async fn fail_and_show(prepared: &PreparedLoadTest, start_unix_ms: u64) {
         ticks.tick().await;
         let events = observer.poll_lines(start_unix_ms).await;
         let (elapsed, snapshot) = (now().since(start), observer.snapshot());
-        if injects_failures {
-            for command in random_failures.step(&build_observation(elapsed, 0, &snapshot)) {
-                let at_unix_ms = observer.now_ms();
-                match (execute_command(cluster, inputs.as_ref(), &command).await, command) {
-                    (Ok(_), FailureCommand::Fail { node, .. }) => observer.record_injection(node, at_unix_ms),
-                    (Ok(_), FailureCommand::Recover { .. }) => {}
-                    (Err(error), _) => observer.record_action(at_unix_ms, error),
-                }
+        if injects_failures
+            && let Some(command) = random_failures.step_singly(&build_observation(elapsed, 0, &snapshot))
+        {
+            let at_unix_ms = observer.now_ms();
+            match (execute_command(cluster, inputs.as_ref(), &command).await, command) {
+                (Ok(_), FailureCommand::Fail { node, .. }) => observer.record_injection(node, at_unix_ms),
+                (Ok(_), FailureCommand::Recover { .. }) => {}
+                (Err(error), _) => observer.record_action(at_unix_ms, error),
             }
         }
         let loads = simulated_loads(prepared).into_iter().map(|(node, load)| format!("node {node} +{load}"));
