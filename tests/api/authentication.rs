@@ -192,6 +192,10 @@ async fn nodes_of_different_clusters_reject_each_other() {
     wait_for_log(&cluster, 2, "start all nodes in the same directory").await;
     wait_for_log(&cluster, 1, "node 2 on this computer belongs to another cluster").await;
     assert!(cluster.wait_for_status(1).await.peers.iter().all(|peer| peer.last_seen_ms.is_none()));
+    wait_for_log(&cluster, 2, "http://127.0.0.1").await;
+    let (_, stdout, stderr) = cluster.run_client("status").await;
+    let status = stdout + stderr.as_str();
+    assert!(status.contains("different cluster") && !status.contains("start node 2"), "{status}");
 }
 
 /// Starting with another node's bundle fails, and the error names the file.

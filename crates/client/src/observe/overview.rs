@@ -146,7 +146,10 @@ impl ClusterOverview {
     /// Explains why a new cluster has not started yet.
     fn bootstrap_advice(&self) -> Option<String> {
         let missing = self.missing_nodes();
-        let hint = missing.first().map_or_else(String::new, |node| {
+        // A node of another cluster is running already, and its error has the right hint.
+        let mut problems = self.nodes.iter().filter_map(|row| row.problem.as_deref());
+        let has_foreign_node = problems.any(|problem| problem.contains("belongs to a different cluster"));
+        let hint = missing.first().filter(|_| !has_foreign_node).map_or_else(String::new, |node| {
             let can_bootstrap = self.nodes.len() - missing.len() >= majority(self.nodes.len());
             let bootstrap =
                 if can_bootstrap { ", or restart a running node with --bootstrap to begin without" } else { "" };
