@@ -236,8 +236,12 @@ impl Election {
     /// network link drops large packets but delivers heartbeats.
     pub(super) fn is_replication_stalled(&self) -> bool {
         let timeout = REPLICATION_STALL_FACTOR * self.settings.disk_stall + self.slow_disk_delay();
-        let Some(waited) = self.leadership.as_ref().map(|leadership| leadership.unacked_time) else { return false };
-        waited >= timeout || (waited >= self.settings.disk_stall && self.has_avoidable_disk_wait())
+        let Some(leadership) = &self.leadership else { return false };
+        // A node that slow disks have elected allows for them. It cannot see the disks behind its peers, and would otherwise
+        // return the role to a predecessor whose quorum is just as slow.
+        let disk_timeout = self.settings.disk_stall + leadership.initial_disk_delay;
+        let waited = leadership.unacked_time;
+        waited >= timeout || (waited >= disk_timeout && self.has_avoidable_disk_wait())
     }
 
     /// Steps down by transferring leadership to the best ready node, if there is one.

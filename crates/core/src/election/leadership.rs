@@ -20,6 +20,8 @@ pub(super) struct Leadership {
     pub targets: TransferTargets,
     /// Time that an entry has waited for a quorum acknowledgment.
     pub unacked_time: Duration,
+    /// What slow disks added to a commit when this term began.
+    pub initial_disk_delay: Duration,
     /// Whether a transfer has failed, so that Raft rejects writes.
     pub is_transfer_stuck: bool,
 }
@@ -51,7 +53,8 @@ impl Election {
         let term = (self.raft.leader == Some(self.local_id())).then_some(self.raft.term);
         if self.leadership.as_ref().map(|leadership| leadership.term) != term {
             effects.extend(self.is_silent().then_some(ElectionEffect::SpeakAgain));
-            self.leadership = term.map(|term| Leadership { term, ..Leadership::default() });
+            let initial_disk_delay = self.slow_disk_delay();
+            self.leadership = term.map(|term| Leadership { term, initial_disk_delay, ..Leadership::default() });
         }
     }
 
