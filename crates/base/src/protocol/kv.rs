@@ -32,8 +32,17 @@ pub const MAX_REQUEST_OVERHEAD_BYTES: usize = 64 << 10;
 /// Returns the value as text if it is UTF-8 with no control characters other than tabs and line endings. JSON would
 /// expand any other control character to six bytes.
 pub fn as_printable_text(value: &[u8]) -> Option<&str> {
-    let is_printable = |character: char| !character.is_control() || matches!(character, '\t' | '\r' | '\n');
-    std::str::from_utf8(value).ok().filter(|text| text.chars().all(is_printable))
+    // Decoding each character would take a tenth of a node's time on reads, because this crate is optimized for size.
+    let mut rest = value;
+    while let [byte, tail @ ..] = rest {
+        match (byte, tail) {
+            (0x20..=0x7e | b'\t' | b'\r' | b'\n', _) => rest = tail,
+            // The second pattern is U+0080 to U+009F.
+            (0..=0x7f, _) | (0xc2, [0x80..=0x9f, ..]) => return None,
+            _ => rest = tail,
+        }
+    }
+    std::str::from_utf8(value).ok()
 }
 
 /// Returns the `value` and `value_base64` fields. Exactly one is set, depending on whether [`as_printable_text`]
@@ -474,6 +483,14 @@ mod tests {
             expires: None,
         };
         assert!(serde_json::to_vec(&KvItem::from(entry)).unwrap().len() < 3 * DEFAULT_MAX_VALUE_BYTES / 2);
+    }
+
+    #[test]
+    fn text_is_printable_unless_it_has_a_control_character() {
+        for character in ('\0'..'\u{1000}').chain([char::MAX]) {
+            let (text, expected) = (format!("é{character}"), !character.is_control() || "\t\r\n".contains(character));
+            assert_eq!(as_printable_text(text.as_bytes()).is_some(), expected, "{character:?}");
+        }
     }
 
     #[test]
