@@ -76,9 +76,12 @@ impl ClientCore {
             // On a busy computer, a queue moves more slowly than the times of its jobs explain.
             let measured = self.transfers.window.queue_time().min(self.settings.announce_timeout.as_secs_f64());
             let worker_wait = if worker_wait > 0.0 { worker_wait.max(measured) } else { 0.0 };
-            let cost = self.nodes[coordinator].link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
-            let limit =
-                self.nodes[coordinator].contact.asked_at.unwrap_or(now) + TICK_INTERVAL + seconds(cost + worker_wait);
+            let (link, contact) = (&self.nodes[coordinator].link, &self.nodes[coordinator].contact);
+            let cost = link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
+            // A response is late only once it has taken longer than the recent ones.
+            let spread = link.longest_round_trip.saturating_sub(link.shortest_round_trip);
+            let patience = TICK_INTERVAL + spread.min(self.settings.announce_timeout) + seconds(cost + worker_wait);
+            let limit = contact.asked_at.unwrap_or(now) + patience;
             (awaited, is_urgent) = (Some((coordinator, limit)), ROUND_TRIPS_IN_QUEUE * cost > worker_wait);
             if (is_urgent && cost > ASKING_SHARE_OF_JOB * alone) || limit <= now {
                 return self.announce_choice(now, call, node);
