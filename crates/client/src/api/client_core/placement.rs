@@ -80,8 +80,8 @@ impl ClientCore {
             let cost = link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
             // A response is late only once it has taken longer than the recent ones.
             let spread = link.longest_round_trip.saturating_sub(link.shortest_round_trip);
-            let patience = TICK_INTERVAL + spread.min(self.settings.announce_timeout) + seconds(cost + worker_wait);
-            let limit = contact.asked_at.unwrap_or(now) + patience;
+            let max_wait = TICK_INTERVAL + spread.min(self.settings.announce_timeout) + seconds(cost + worker_wait);
+            let limit = contact.asked_at.unwrap_or(now) + max_wait;
             (awaited, is_urgent) = (Some((coordinator, limit)), ROUND_TRIPS_IN_QUEUE * cost > worker_wait);
             if (is_urgent && cost > ASKING_SHARE_OF_JOB * alone) || limit <= now {
                 return self.announce_choice(now, call, node);
