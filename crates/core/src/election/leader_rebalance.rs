@@ -237,8 +237,8 @@ impl Election {
     pub(super) fn is_replication_stalled(&self) -> bool {
         let timeout = REPLICATION_STALL_FACTOR * self.settings.disk_stall + self.slow_disk_delay();
         let Some(leadership) = &self.leadership else { return false };
-        // A node that slow disks have elected allows for them. It cannot see the disks behind its peers, and would otherwise
-        // return the role to a predecessor whose quorum is just as slow.
+        // A node cannot see the disks behind its peers. Without the initial delay, it would return the role to a
+        // predecessor whose quorum is just as slow.
         let disk_timeout = self.settings.disk_stall + leadership.initial_disk_delay;
         let waited = leadership.unacked_time;
         waited >= timeout || (waited >= disk_timeout && self.has_avoidable_disk_wait())

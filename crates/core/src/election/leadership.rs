@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::id::{NodeId, Term};
+use image_cloud_base::protocol::election::ElectionCause;
 use image_cloud_base::time::MonotonicTime;
 
 use super::check_quorum::QuorumContact;
@@ -20,7 +21,7 @@ pub(super) struct Leadership {
     pub targets: TransferTargets,
     /// Time that an entry has waited for a quorum acknowledgment.
     pub unacked_time: Duration,
-    /// What slow disks added to a commit when this term began.
+    /// What slow disks added to a commit when this term began, if the predecessor left because its replication stalled.
     pub initial_disk_delay: Duration,
     /// Whether a transfer has failed, so that Raft rejects writes.
     pub is_transfer_stuck: bool,
@@ -53,7 +54,10 @@ impl Election {
         let term = (self.raft.leader == Some(self.local_id())).then_some(self.raft.term);
         if self.leadership.as_ref().map(|leadership| leadership.term) != term {
             effects.extend(self.is_silent().then_some(ElectionEffect::SpeakAgain));
-            let initial_disk_delay = self.slow_disk_delay();
+            let was_stalled = self.transfer_notice.is_some_and(|notice| {
+                notice.cause == ElectionCause::HandOver && self.latest_leadership == Some(notice.from)
+            });
+            let initial_disk_delay = if was_stalled { self.slow_disk_delay() } else { Duration::ZERO };
             self.leadership = term.map(|term| Leadership { term, initial_disk_delay, ..Leadership::default() });
         }
     }

@@ -100,7 +100,7 @@
 //!   In the last case, the new coordinator does not wait for in-flight entries, because a network link may deliver
 //!   heartbeats but drop larger messages. That timeout grows by three fsyncs if the quorum's disks are slow (E9). It is only
 //!   `disk_stall_ms` if each quorum that the coordinator reaches is waiting for a disk, and the target reaches another.
-//!   If the disks were already slow at its election, it also allows for three of their fsyncs.
+//!   The target then allows for three fsyncs of the disks that are already slow, so that the role does not bounce.
 //! - *The transfer target* is always a voter that reaches a majority, has all committed entries and whose disk is not
 //!   currently slow. A better node must not have been slow to sync its latest entry either. The target
 //!   must be Active, except that a coordinator that must step down falls back to a Recovering node if no
