@@ -14,6 +14,7 @@ use thiserror::Error;
 
 use crate::raft::error::RaftError;
 use crate::raft::handle::RaftGroup;
+use crate::raft::server_changes::ServerChanges;
 use crate::raft::types::{StoredMembership, TypeConfig, log_position};
 
 /// Time to wait for a change to commit before its outcome is reported as unknown.
@@ -152,11 +153,13 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Completes the membership changes that a previous leader left unfinished. Runs until Raft stops.
     pub async fn finish_abandoned_changes(self) {
-        let mut server_metrics = self.raft().server_metrics();
+        let mut changes = ServerChanges::new(&self);
         loop {
             let membership = self.membership();
             if !membership.is_changing() {
-                let Ok(()) = server_metrics.changed().await else { return };
+                if !changes.next().await {
+                    return;
+                }
                 continue;
             }
             TypeConfig::<R>::sleep(JOINT_CONFIG_TIMEOUT).await;

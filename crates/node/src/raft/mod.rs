@@ -38,6 +38,7 @@ mod partial_snapshot;
 mod proposals;
 mod read_index;
 mod role_log;
+mod server_changes;
 mod startup;
 mod state_export;
 #[cfg(test)]

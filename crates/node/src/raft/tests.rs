@@ -16,6 +16,7 @@ use image_cloud_core::membership::Membership;
 
 use crate::raft::messages::{AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse};
 use crate::raft::replicated_state::ReplicatedState;
+use crate::raft::server_changes::ServerChanges;
 use crate::raft::types::{RaftCommand, Vote};
 use crate::raft::{
     ElectionCampaignError, ProposeError, RaftConfig, RaftNode, RaftTransport, StateHashError, TransportError,
@@ -101,6 +102,22 @@ async fn removed_node_cannot_append_under_any_incarnation() {
     }
     assert_eq!(raft.views().borrow().term, term);
     raft.group().propose(RaftCommand::ProveLeadership).await.expect("node 1 should still be the leader");
+}
+
+#[tokio::test]
+async fn appends_from_the_same_leader_are_no_server_change() {
+    let directory = tempfile::tempdir().unwrap();
+    let (local_id, leader) = (MemberId::from(1), MemberId::from(2));
+    let config = RaftConfig::new(local_id, directory.path().join("raft"));
+    let raft = RaftNode::open(config, Arc::new(NoPeers)).await.unwrap();
+    let mut changes = ServerChanges::new(raft.group());
+    for is_new_leader in [true, false, false] {
+        raft.receive(leader, forged_append(leader, leader, local_id)).await;
+        // Raft publishes its metrics before it takes the next request.
+        raft.group().log_end().await.unwrap();
+        assert_eq!(changes.next().now_or_never(), is_new_leader.then_some(true));
+    }
+    raft.shutdown().await;
 }
 
 /// A full deduplication table is drained only by time, and keys must still expire on schedule. Ledger time must

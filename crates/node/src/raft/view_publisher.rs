@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use super::RaftError;
 use super::forward_to_leader::connect_to_leader;
 use super::handle::RaftGroup;
+use super::server_changes::ServerChanges;
 use super::types::Tokio;
 
 /// Maximum delay before log progress appears in a view. Progress changes several times per write, and every new view
@@ -25,7 +26,7 @@ pub(super) async fn watch_metrics(
     fault: watch::Sender<Option<RaftError>>,
 ) {
     let mut metrics = group.raft().metrics();
-    let mut server_metrics = group.raft().server_metrics();
+    let mut server_changes = ServerChanges::new(&group);
     let (mut last_positions, mut last_leader) = (None, None);
     loop {
         let running_state = metrics.borrow_watched().running_state.clone();
@@ -41,7 +42,7 @@ pub(super) async fn watch_metrics(
                 changed
             });
         }
-        let leader = server_metrics.borrow_watched().current_leader;
+        let leader = group.raft().server_metrics().borrow_watched().current_leader;
         if std::mem::replace(&mut last_leader, leader) != leader
             && let Some(leader) = leader.filter(|leader| *leader != group.me())
         {
@@ -66,7 +67,7 @@ pub(super) async fn watch_metrics(
         };
         // Vote, leader and membership changes bypass the throttle.
         let is_alive = tokio::select! {
-            changed = server_metrics.changed() => changed.is_ok(),
+            is_alive = server_changes.next() => is_alive,
             is_alive = progress => is_alive,
         };
         // If Raft stopped, its final metrics hold the cause and the next iteration reports it. After a panic, they
