@@ -58,6 +58,16 @@ fn jobs_leave_hung_workers_within_six_seconds() {
     }
 }
 
+/// The client's address changes, while it has more open jobs than the budget covers.
+#[test]
+fn jobs_leave_dead_connections_within_six_seconds() {
+    let (mut world, mut hosts) = equal_nodes(3, 0.3, Workload { clients: 48, ..Workload::ONE_CLIENT });
+    world.run_for(2.0, &mut hosts);
+    (0..3).for_each(|node| world.break_connections(node));
+    world.run_for(12.0, &mut hosts);
+    assert!((1..6).contains(&longest_job(&world).as_secs()), "{:?}", longest_job(&world));
+}
+
 /// The outage begins during the upload, the work or the download, which take a second each.
 #[test]
 fn old_job_is_no_slower_than_a_new_one_after_the_only_link_returns() {
@@ -87,5 +97,6 @@ fn budget_limits_the_hedges_of_jobs_that_are_slow_everywhere() {
     let job = |rng: &mut rand::rngs::SmallRng| (1.0, if rng.random_bool(0.1) { 30.0 } else { 1.0 });
     let (mut world, mut hosts) = equal_nodes(3, 0.1, Workload { clients: 4, job, ..Workload::ONE_CLIENT });
     world.run_for(40.0, &mut hosts);
-    assert!((10..=10 + world.jobs.len() / 20).contains(&(world.uploads - world.jobs.len())), "{}", world.uploads);
+    let hedges = world.uploads[0] - world.jobs.len();
+    assert!((10..=10 + world.jobs.len() / 20).contains(&hedges), "{hedges}");
 }

@@ -1,8 +1,8 @@
 //! The upload window on generated networks. Rates are in bytes per second, and times in seconds.
 
-use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 use sim::jobs::hosts::FixedCoordinator;
 use sim::jobs::network::{MBIT, NodeLink, Reach};
 use sim::jobs::node::JobNode;
@@ -168,20 +168,30 @@ fn throughput_is_close_to_that_of_the_best_number_of_clients() {
     });
 }
 
+/// Checks each process, because each has a budget of its own.
+fn check_extra_uploads(rng: &mut SmallRng) -> Result<(), String> {
+    let scenario = Scenario::random(rng);
+    let scenario = Scenario { fault: None, link: NodeLink { loss: 0.0, ..scenario.link }, ..scenario };
+    // Without a deadline, nodes reject nothing.
+    let processes = rng.random_range(1..=scenario.workload.clients.min(4));
+    let (_, world) = scenario.run(Workload { processes, has_stall_timeout: true, ..scenario.workload });
+    world.uploads.iter().enumerate().try_for_each(|(process, uploads)| {
+        let sent = world.jobs.iter().filter(|job| job.process == process && !job.uploads.is_empty()).count();
+        (*uploads <= sent + sent / 20 + 10)
+            .then_some(())
+            .ok_or(format!("{uploads} uploads of {sent} jobs from one of {processes} processes; {scenario:.3?}"))
+    })
+}
+
 #[test]
 fn busy_links_cause_few_extra_uploads() {
-    for_each_seed(6, 0.0, |rng| {
-        let scenario = Scenario::random(rng);
-        let scenario = Scenario { fault: None, link: NodeLink { loss: 0.0, ..scenario.link }, ..scenario };
-        // Without a deadline, nodes reject nothing.
-        let processes = rng.random_range(1..=scenario.workload.clients.min(4));
-        let (_, world) = scenario.run(Workload { processes, has_stall_timeout: true, ..scenario.workload });
-        let sent = world.jobs.iter().filter(|job| !job.uploads.is_empty()).count();
-        let is_frugal = world.uploads <= sent + sent / 20 + 10;
-        is_frugal
-            .then_some(())
-            .ok_or(format!("{} uploads of {sent} jobs from {processes} processes; {scenario:.3?}", world.uploads))
-    });
+    for_each_seed(6, 0.0, check_extra_uploads);
+}
+
+/// On this network, 196 clients share 1.6 Mbit/s, so that a TLS record takes seconds.
+#[test]
+fn crowded_link_is_no_failed_node() {
+    check_extra_uploads(&mut SmallRng::seed_from_u64(1156)).unwrap();
 }
 
 #[test]

@@ -43,6 +43,7 @@ struct Scenario {
     job: fn(&mut SmallRng) -> (f64, f64),
     extra_load: [f64; 3],
     handoff_ms: u64,
+    jitter_ms: f64,
 }
 
 /// Equal nodes with a simulated delay, so that job times do not depend on the sizes.
@@ -57,6 +58,7 @@ const EQUAL: Scenario = Scenario {
     job: |rng| (SIZES[rng.random_range(0..SIZES.len())] * 1024.0, 1.0),
     extra_load: [0.0; 3],
     handoff_ms: 0,
+    jitter_ms: 0.0,
 };
 
 const ONE_SLOW: Scenario = Scenario { job_ms: |node, _| [50.0, 50.0, 500.0][node], ..EQUAL };
@@ -89,6 +91,7 @@ fn run(scenario: Scenario, seed: u64) -> Outcome {
     let workload = Workload { balancer, clients, processes, bytes: 1.0, job, ..Workload::ONE_CLIENT };
     let mut world =
         JobWorld::new(START, seed, workload, scenario.workers.map(|workers| JobNode::new(workers, 0.0)).into());
+    world.network.jitter = scenario.jitter_ms / 1e3;
     let mut hosts = FixedCoordinator::default();
     hosts.reports_only_load = policy == Policy::LoadOnly;
     for second in 0..scenario.seconds {
@@ -110,7 +113,7 @@ fn run(scenario: Scenario, seed: u64) -> Outcome {
         throughput: latencies.len() as f64 / (scenario.seconds - WARM_UP_SECONDS) as f64,
         p99_ms: latencies[latencies.len() * 99 / 100].as_secs_f64() * 1e3,
         placed: [0, 1, 2].map(|node| jobs().filter(|job| job.uploads[0].0 == node).count()),
-        trials: world.uploads - world.jobs.iter().map(|job| job.uploads.len()).sum::<usize>(),
+        trials: world.uploads.iter().sum::<usize>() - world.jobs.iter().map(|job| job.uploads.len()).sum::<usize>(),
         by_coordinator: jobs().filter(|job| job.is_by_coordinator).count(),
     }
 }
@@ -189,6 +192,12 @@ fn coordinator_places_the_jobs_that_queue_for_any_reason() {
             keeps_throughput(ours, baseline) && ours.by_coordinator * 10 >= ours.placed.iter().sum::<usize>() * 9
         });
     }
+}
+
+#[test]
+fn coordinator_places_queued_jobs_although_its_response_times_vary() {
+    let scenario = Scenario { workers: [1; 3], clients: 50, seconds: 8, job_ms: |_, _| 10.0, jitter_ms: 80.0, ..EQUAL };
+    compare(scenario, |ours, _| ours.by_coordinator * 10 >= ours.placed.iter().sum::<usize>() * 9);
 }
 
 #[test]

@@ -75,6 +75,7 @@ impl Workload {
 
 #[derive(Clone, Debug, Default)]
 pub struct JobRecord {
+    pub process: usize,
     pub started_at: MonotonicTime,
     pub ended_at: Option<MonotonicTime>,
     pub bytes: u64,
@@ -113,8 +114,8 @@ pub struct JobWorld {
     pub network: Network,
     pub nodes: Vec<JobNode>,
     pub jobs: Vec<JobRecord>,
-    /// Includes trials.
-    pub uploads: usize,
+    /// For each process. Includes trials.
+    pub uploads: Vec<usize>,
     pub longest_upload: Duration,
     /// When a process last had no retry budget.
     out_of_budget_at: Option<MonotonicTime>,
@@ -147,7 +148,7 @@ impl JobWorld {
             network: Network::new(nodes.len()),
             nodes,
             jobs: Vec::new(),
-            uploads: 0,
+            uploads: vec![0; workload.processes],
             longest_upload: Duration::ZERO,
             out_of_budget_at: None,
             out_of_trials_at: None,
@@ -233,7 +234,8 @@ impl JobWorld {
     fn start_job(&mut self, client: usize, hosts: &mut dyn Hosts) {
         let (job, (size, cost)) = (self.jobs.len(), (self.workload.job)(&mut self.job_rng));
         let (bytes, cost) = ((size * self.workload.bytes) as u64, cost * self.job_rng.random_range(1.0..1.04));
-        self.jobs.push(JobRecord { started_at: self.now, bytes, cost, ..JobRecord::default() });
+        let process = client % self.cores.len();
+        self.jobs.push(JobRecord { process, started_at: self.now, bytes, cost, ..JobRecord::default() });
         let node = match self.workload.balancer {
             Balancer::Ours => None,
             Balancer::CoordinatorOnly => hosts.announce(self.now, 0, &[self.request(job)], Default::default())[0]
@@ -248,7 +250,7 @@ impl JobWorld {
                 })
             }
         };
-        self.call(client % self.cores.len(), job, Some(client), node.map(|node| node.to_string().into()));
+        self.call(process, job, Some(client), node.map(|node| node.to_string().into()));
     }
 
     /// A job for a `preferred` node is sent there once, and not announced.
@@ -291,7 +293,7 @@ impl JobWorld {
             Request::Probe(Probe { url, timeout, .. }) => (self.cores[process].next_id(), url, 0, Some(*timeout)),
             Request::Job(call, Attempt { id, url, .. }) => {
                 let (job, client) = self.calls[call];
-                self.uploads += 1;
+                self.uploads[process] += 1;
                 self.jobs[job].uploads.extend(client.map(|_| (url.parse().unwrap(), self.now)));
                 (*id, url, self.jobs[job].bytes, None)
             }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_client::api::client_core::{ExchangeId, RECORD_BYTES};
-use rand::RngExt;
 use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 
 pub const MBIT: f64 = 125_000.0;
 pub(super) const UP: usize = 0;
@@ -76,6 +76,8 @@ pub struct Network {
     pub links: Vec<NodeLink>,
     /// What a full link adds to the round trip of a small message.
     pub queue_delay: f64,
+    /// An exchange's round trip is longer by a random part of this.
+    pub jitter: f64,
     /// How each node's process treats connections.
     pub(super) hosts: Vec<Reach>,
     messages: Vec<Message>,
@@ -84,7 +86,7 @@ pub struct Network {
 impl Network {
     pub(super) fn new(nodes: usize) -> Network {
         let (links, hosts) = (vec![NodeLink::FAST; nodes], vec![Reach::Open; nodes]);
-        Network { client_link: [1e6 * MBIT; 2], links, hosts, queue_delay: 0.0, messages: Vec::new() }
+        Network { client_link: [1e6 * MBIT; 2], links, hosts, queue_delay: 0.0, jitter: 0.0, messages: Vec::new() }
     }
 
     pub(super) fn reach(&self, node: usize) -> Reach {
@@ -102,7 +104,8 @@ impl Network {
         let queue =
             self.messages.iter().filter(is_queued).map(|other| (other.bytes as f64 - other.arrived) / other.rate);
         let queue = if bytes == 0 { queue.fold(0.0, f64::max).min(self.queue_delay / 2.0) } else { 0.0 };
-        let check_at = at + Duration::from_secs_f64(link.round_trip / 2.0 + queue);
+        let round_trip = link.round_trip + self.jitter * SmallRng::seed_from_u64(id).random::<f64>();
+        let check_at = at + Duration::from_secs_f64(round_trip / 2.0 + queue);
         self.messages.push(Message {
             id,
             node,

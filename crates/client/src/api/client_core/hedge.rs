@@ -174,10 +174,12 @@ impl ClientCore {
         let has_failed = |attempt: &OpenAttempt| match self.health_of(now, attempt) {
             Health::Lost => true,
             health if health > Health::Live && !self.nodes.is_congested(now) => is_first_hedge,
-            // Another call has shown that waiting at this node does not pay.
+            // Another call has shown that waiting at this node does not pay. Free hedges of uploads would crowd the
+            // link further, and so justify each other.
             _ => {
                 is_first_hedge
                     && !call.is_repeating()
+                    && !self.transfers.is_arriving(attempt.id)
                     && self.is_halted(now, attempt)
                     && self.nodes[attempt.node].contact.overtaken_at >= Some(attempt.sent_at)
             }

@@ -53,6 +53,11 @@ impl Transfers {
         }
     }
 
+    /// Whether the node is waiting for the rest of this upload. On a crowded link, that can take seconds per TLS record.
+    pub fn is_arriving(&self, id: ExchangeId) -> bool {
+        self.get(id).is_some_and(|transfer| transfer.phase == Phase::Uploading && transfer.has_reached_node)
+    }
+
     /// Estimates from its past how much longer a job takes. It last advanced in the node's queue at `advanced_at`.
     pub fn expected_delay(
         &self,
