@@ -27,7 +27,7 @@ impl Election {
         let is_new_term_or_cluster =
             view.term > self.raft.term || (self.raft.voters.is_empty() && !view.voters.is_empty());
         self.raft = view;
-        self.update_leadership(effects);
+        self.update_leadership(now, effects);
         if !self.is_uninitialized() {
             let voters = &self.raft.voters;
             self.peer_reports.retain(|_, report| voters.contains(&report.member));
@@ -147,14 +147,18 @@ impl Election {
         }
     }
 
+    /// Returns the notice of the transfer that explains a leadership which begins now.
+    pub(super) fn current_transfer_notice(&self, now: MonotonicTime) -> Option<LeaderTransferNotice> {
+        self.transfer_notice.filter(|notice| {
+            self.latest_leadership == Some(notice.from)
+                && now.since(notice.received_at) < TRANSFER_NOTICE_TTL + self.slow_disk_delay()
+        })
+    }
+
     /// Returns the cause and duration of a leader change that this node did not campaign for: a leadership transfer or
     /// a native Raft election.
     fn cause_without_candidacy(&self, now: MonotonicTime) -> (ElectionCause, Duration) {
-        let is_valid = |notice: &LeaderTransferNotice| {
-            self.latest_leadership == Some(notice.from)
-                && now.since(notice.received_at) < TRANSFER_NOTICE_TTL + self.slow_disk_delay()
-        };
-        if let Some(notice) = self.transfer_notice.filter(is_valid) {
+        if let Some(notice) = self.current_transfer_notice(now) {
             return (notice.cause, now.since(notice.received_at));
         }
         let suspicion = self.latest_leadership.and_then(|latest| self.suspected.get(&latest.node));

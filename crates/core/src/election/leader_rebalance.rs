@@ -178,9 +178,10 @@ impl Election {
 
     fn has_fast_quorum(&self, report: &PeerElectionStatus) -> bool {
         let is_slow = |peer: &PeerElectionStatus| MIN_DISK_SPEEDUP * peer.disk.pending >= self.settings.disk_stall;
-        self.reaches_other_majority(report, |node| {
-            self.suspects(node) || !self.peer_reports.get(&node).is_some_and(is_slow)
-        })
+        !self.has_slow_disk(report)
+            && self.reaches_other_majority(report, |node| {
+                self.suspects(node) || !self.peer_reports.get(&node).is_some_and(is_slow)
+            })
     }
 
     /// Whether the peer could take over, ignoring replication lag.

@@ -50,13 +50,12 @@ impl TransferTargets {
 
 impl Election {
     /// Starts or ends this node's leadership to match the Raft state.
-    pub(super) fn update_leadership(&mut self, effects: &mut Vec<ElectionEffect>) {
+    pub(super) fn update_leadership(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let term = (self.raft.leader == Some(self.local_id())).then_some(self.raft.term);
         if self.leadership.as_ref().map(|leadership| leadership.term) != term {
             effects.extend(self.is_silent().then_some(ElectionEffect::SpeakAgain));
-            let was_stalled = self.transfer_notice.is_some_and(|notice| {
-                notice.cause == ElectionCause::HandOver && self.latest_leadership == Some(notice.from)
-            });
+            let was_stalled =
+                self.current_transfer_notice(now).is_some_and(|notice| notice.cause == ElectionCause::HandOver);
             let initial_disk_delay = if was_stalled { self.slow_disk_delay() } else { Duration::ZERO };
             self.leadership = term.map(|term| Leadership { term, initial_disk_delay, ..Leadership::default() });
         }
