@@ -58,14 +58,17 @@ fn jobs_leave_hung_workers_within_six_seconds() {
     }
 }
 
-/// The client's address changes, while it has more open jobs than the budget covers.
+/// The client's address changes while it has more jobs than the budget covers: at the nodes, or in mid-upload.
 #[test]
-fn jobs_leave_dead_connections_within_six_seconds() {
-    let (mut world, mut hosts) = equal_nodes(3, 0.3, Workload { clients: 48, ..Workload::ONE_CLIENT });
-    world.run_for(2.0, &mut hosts);
-    (0..3).for_each(|node| world.break_connections(node));
-    world.run_for(12.0, &mut hosts);
-    assert!((1..6).contains(&longest_job(&world).as_secs()), "{:?}", longest_job(&world));
+fn jobs_leave_dead_connections_without_budget() {
+    for (bytes, loss, limit) in [(1e3, 0.0, 8), (1e5, 0.02, 18)] {
+        let (mut world, mut hosts) = equal_nodes(3, 0.3, Workload { clients: 48, bytes, ..Workload::ONE_CLIENT });
+        world.network.links.iter_mut().for_each(|link| (link.round_trip, link.loss) = (0.05, loss));
+        world.run_for(20.0, &mut hosts);
+        (0..3).for_each(|node| world.break_connections(node));
+        world.run_for(limit as f64, &mut hosts);
+        assert!((1..limit).contains(&longest_job(&world).as_secs()), "{bytes} bytes: {:?}", longest_job(&world));
+    }
 }
 
 /// The outage begins during the upload, the work or the download, which take a second each.

@@ -113,7 +113,7 @@ async fn appends_from_the_same_leader_are_no_server_change() {
     let mut changes = ServerChanges::new(raft.group());
     for is_new_leader in [true, false, false] {
         raft.receive(leader, forged_append(leader, leader, local_id)).await;
-        // Raft publishes its metrics before it takes the next request.
+        // On this test's single thread, Raft publishes its metrics before it yields.
         raft.group().log_end().await.unwrap();
         assert_eq!(changes.next().now_or_never(), is_new_leader.then_some(true));
     }

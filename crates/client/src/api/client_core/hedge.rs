@@ -179,7 +179,7 @@ impl ClientCore {
             _ => {
                 is_first_hedge
                     && !call.is_repeating()
-                    && !self.transfers.is_arriving(attempt.id)
+                    && !self.transfers.is_arriving(attempt.id, &self.nodes)
                     && self.is_halted(now, attempt)
                     && self.nodes[attempt.node].contact.overtaken_at >= Some(attempt.sent_at)
             }

@@ -61,8 +61,8 @@ pub(super) struct Transfer {
     demand: Demand,
     processing_time: Duration,
     link_wait: Duration,
-    /// Whether the node has reported the request, so that its connection has worked.
-    has_reached_node: bool,
+    /// Whether the node's last report included the request.
+    is_known_to_node: bool,
     /// Whether the node no longer has the request, so that its response must be on the way.
     has_left_node: bool,
     /// The time without reports before the last progress, which may thus be that much older than it seems.
@@ -344,7 +344,7 @@ impl Transfers {
         let (mut unfinished, sent_at) = (None, nodes[node].contact.probed_at.unwrap_or(now));
         for (id, received) in ids.into_iter().zip(received) {
             let Some(transfer) = self.open.get_mut(&id) else { continue };
-            transfer.has_reached_node |= received.is_some();
+            transfer.is_known_to_node = received.is_some();
             if received.is_none() && transfer.phase == Phase::AtNode && !transfer.has_left_node {
                 (transfer.has_left_node, transfer.phase_started_at) = (true, transfer.queried_at);
             }

@@ -6,6 +6,9 @@ use image_cloud_base::time::MonotonicTime;
 
 use super::{ExchangeId, NodeTable, Phase, RECENT, SLOW_TRANSFER, STALL_TIMEOUT, Transfer, Transfers, seconds};
 
+/// The longest that a crowded link takes for one TLS record: 200 uploads on 3 Mbit/s.
+const MAX_RECORD_TIME: Duration = Duration::from_secs(9);
+
 impl Transfers {
     pub fn has_just_moved(&self, now: MonotonicTime, id: ExchangeId) -> bool {
         self.get(id).is_some_and(|transfer| {
@@ -53,9 +56,13 @@ impl Transfers {
         }
     }
 
-    /// Whether the node is waiting for the rest of this upload. On a crowded link, that can take seconds per TLS record.
-    pub fn is_arriving(&self, id: ExchangeId) -> bool {
-        self.get(id).is_some_and(|transfer| transfer.phase == Phase::Uploading && transfer.has_reached_node)
+    /// Whether the node is receiving this upload, however slowly.
+    pub fn is_arriving(&self, id: ExchangeId, nodes: &NodeTable) -> bool {
+        self.get(id).is_some_and(|transfer| {
+            transfer.phase == Phase::Uploading
+                && transfer.is_known_to_node
+                && transfer.stall(&nodes[transfer.node].contact) < MAX_RECORD_TIME
+        })
     }
 
     /// Estimates from its past how much longer a job takes. It last advanced in the node's queue at `advanced_at`.
