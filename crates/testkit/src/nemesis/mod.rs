@@ -285,15 +285,16 @@ impl Nemesis {
             (is_ahead_of_backup || now() > deadline).then_some(is_ahead_of_backup)
         })
         .await;
+        if !is_ahead_of_backup {
+            // The backup may or may not be stale, so neither outcome could be checked.
+            return fs::remove_dir_all(&backup).unwrap();
+        }
         self.sleep(200..600).await;
         let leader = cluster.wait_until_stable().await;
         cluster.kill(victim);
         fs::remove_dir_all(&data).unwrap();
         fs::rename(&backup, &data).unwrap();
         self.clocks.spawn(cluster, victim);
-        if !is_ahead_of_backup {
-            return;
-        }
         let is_detected = wait_for(&format!("the stale data on node {victim} is detected"), async || {
             let (_, stdout, stderr) = cluster.run_client("status").await;
             let is_reported = (stdout + &stderr).contains(&format!("members replace {victim}"));
