@@ -6,7 +6,7 @@ use image_cloud_base::time::MonotonicTime;
 
 use super::{ExchangeId, NodeTable, Phase, RECENT, SLOW_TRANSFER, STALL_TIMEOUT, Transfer, Transfers, seconds};
 
-/// The longest that a crowded link takes for one TLS record: 200 uploads on 3 Mbit/s.
+/// The time of one TLS record if 200 uploads share 3 Mbit/s. A longer stall counts as a dead connection.
 const MAX_RECORD_TIME: Duration = Duration::from_secs(9);
 
 impl Transfers {
