@@ -242,3 +242,14 @@ fn window_protects_the_link_without_progress_reports() {
         assert!(world.jobs.iter().all(|job| job.uploads.len() <= 1), "{mbit}");
     }
 }
+
+/// More jobs wait at the node than one probe can ask about. None completes, so only probes show that an upload has arrived.
+#[test]
+fn jobs_at_the_node_do_not_hold_back_further_uploads() {
+    let scenario = Scenario::behind_modem(1000.0 * MBIT, 1000.0 * MBIT, 600, 2e5, 0.0);
+    let mut world = JobWorld::new(START, 0, scenario.workload, vec![JobNode::new(600, 6.0)]);
+    world.network.client_link = scenario.client_link;
+    // The link needs one second.
+    world.run_for(2.0, &mut FixedCoordinator::default());
+    assert_eq!(world.uploads, [600]);
+}

@@ -8,7 +8,7 @@ mod delay;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use image_cloud_base::protocol::upload_progress::{MAX_QUERIED_UPLOADS, UploadReport};
@@ -314,13 +314,14 @@ impl Transfers {
         STALL_TIMEOUT + (HANDSHAKE_ROUND_TRIPS - 1) * queue.max(self.window.round_trip.min(STALL_TIMEOUT))
     }
 
-    /// Returns the uploads that a probe of this node should ask about.
+    /// Returns the uploads that a probe of this node should ask about, oldest first. If there are too many, they take
+    /// turns, and unfinished ones go first, because they occupy the window until a report shows that they have arrived.
     pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
-        let uploads = self
-            .open
-            .iter()
-            .filter(|(_, open)| open.node == node && matches!(open.phase, Phase::Uploading | Phase::AtNode));
-        let ids: Vec<ExchangeId> = uploads.map(|(id, _)| *id).take(MAX_QUERIED_UPLOADS).collect();
+        let is_open = |open: &Transfer| open.node == node && matches!(open.phase, Phase::Uploading | Phase::AtNode);
+        let turn = |(id, open): (&ExchangeId, &Transfer)| (open.phase == Phase::AtNode, open.queried_at, *id);
+        let turns: BTreeSet<_> = self.open.iter().filter(|(_, open)| is_open(open)).map(turn).collect();
+        let mut ids: Vec<ExchangeId> = turns.iter().take(MAX_QUERIED_UPLOADS).map(|(.., id)| *id).collect();
+        ids.sort_unstable();
         self.queried.insert(node, ids.clone());
         ids
     }

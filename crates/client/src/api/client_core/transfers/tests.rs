@@ -88,3 +88,25 @@ fn only_an_upload_that_has_arrived_or_whose_node_has_failed_leaves_the_window() 
         assert_eq!(transfers.admit(at(50)), next, "{received:?}");
     }
 }
+
+#[test]
+fn each_probe_asks_about_the_uploads_and_the_jobs_at_the_node_take_turns() {
+    for (at_node, uploading) in [(0, 600), (255, 1), (256, 1), (300, 100), (1000, 56)] {
+        let (mut transfers, mut nodes) = one_node();
+        for id in 0..at_node + uploading {
+            let phase = if id < at_node { Phase::AtNode } else { Phase::Uploading };
+            transfers.open.insert(id, Transfer { phase, ..Transfer::default() });
+        }
+        let (limit, mut unasked) = (MAX_QUERIED_UPLOADS as u64, Vec::from_iter(0..at_node + uploading));
+        let probes = if uploading < limit { at_node.div_ceil(limit - uploading) } else { uploading.div_ceil(limit) };
+        for probe in 0..probes {
+            let ids = transfers.query(0);
+            assert_eq!(ids.len(), MAX_QUERIED_UPLOADS);
+            assert_eq!(ids.iter().filter(|id| **id >= at_node).count() as u64, uploading.min(limit), "{at_node}");
+            unasked.retain(|id| !ids.contains(id));
+            let report = UploadReport { received: vec![Some(0); ids.len()], limits: None };
+            transfers.on_report(at(probe), 0, Some(report), &mut nodes);
+        }
+        assert_eq!(unasked.len(), 0, "{at_node} at the node, {uploading} uploading");
+    }
+}
