@@ -51,7 +51,7 @@ impl Election {
         }
         self.latest_leadership = Some(leadership);
         if leadership.node != self.local_id() {
-            self.cooldown.attempts = 0;
+            self.cooldown.record_successor();
         }
         // A late report of the same leadership that the round considers vacant must not cancel the round.
         self.round.take_if(|round| leadership.is_later_than(round.vacancy));

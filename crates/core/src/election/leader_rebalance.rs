@@ -45,7 +45,7 @@ const MAX_COOLDOWN_DOUBLINGS: u32 = 4;
 /// A transfer for load is a repeat if it follows the node's previous one within this many of its cooldowns.
 const REPEAT_WINDOW_COOLDOWNS: u32 = 4;
 
-/// The period in which this node does not transfer leadership to a better node.
+/// The periods in which this node does not transfer leadership to a better node, or because of its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct TransferCooldown {
     until: MonotonicTime,
@@ -54,13 +54,30 @@ pub(super) struct TransferCooldown {
     /// Until this time, another transfer for load doubles the cooldown.
     repeat_until: MonotonicTime,
     /// The transfers for load that this node has attempted since another node was coordinator.
-    pub attempts: u32,
+    attempts: u32,
+    /// The transfers after a disk stall that have timed out since then.
+    lost_disk_transfers: u32,
+    /// Until this time, a slow disk is no reason to step down.
+    tolerates_disk_until: MonotonicTime,
 }
 
 impl TransferCooldown {
     /// Extends the cooldown. Never shortens it.
     pub fn extend(&mut self, until: MonotonicTime) {
         self.until = self.until.max(until);
+    }
+
+    /// Ends the backoff of failed transfers, because another node has become coordinator.
+    pub fn record_successor(&mut self) {
+        (self.attempts, self.lost_disk_transfers, self.tolerates_disk_until) = Default::default();
+    }
+
+    /// Records that a transfer after a disk stall has timed out. The target may just have crashed, so the first retry is
+    /// immediate. If it needs slow disks that a partition hides, this node wins each time, and is better than none.
+    pub fn record_lost_disk_transfer(&mut self, now: MonotonicTime, base_cooldown: Duration) {
+        self.tolerates_disk_until =
+            now + base_cooldown.saturating_mul(2_u32.saturating_pow(self.lost_disk_transfers) - 1);
+        self.lost_disk_transfers = self.lost_disk_transfers.saturating_add(1);
     }
 
     /// Records a transfer for load, and backs off if it is a repeat. Load that leadership itself causes, e.g. CPU
@@ -224,7 +241,9 @@ impl Election {
             Some(ElectionCause::PlannedStop)
         } else if now < self.step_down_until {
             Some(ElectionCause::MembershipChange)
-        } else if self.disk.pending >= self.settings.disk_stall {
+        } else if self.disk.pending >= self.settings.disk_stall
+            && (now >= self.cooldown.tolerates_disk_until || self.disk.is_stalled())
+        {
             Some(ElectionCause::DiskStall)
         } else if self.is_replication_stalled() {
             Some(ElectionCause::HandOver)

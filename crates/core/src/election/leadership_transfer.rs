@@ -104,6 +104,9 @@ impl Election {
                             format!("leadership transfer to node {} timed out; starting a new election", to.node);
                         self.raise_alarm(now, message, effects);
                     }
+                    if cause == ElectionCause::DiskStall {
+                        self.cooldown.record_lost_disk_transfer(now, self.settings.hand_over_cool_down);
+                    }
                     self.finish_transfer(now, None, effects);
                 }
                 None => {}

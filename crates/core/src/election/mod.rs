@@ -107,7 +107,7 @@
 //!   Active node is ready. After a disk stall, the target's disk must have been twice as fast for the last 10 s.
 //! - *A transfer that does not complete* within 800 ms leaves a leader that rejects writes. That leader starts a round
 //!   for its own leadership. The other nodes treat this as proof that it is gone and agree immediately, as after a
-//!   crash (E3).
+//!   crash (E3). If it wins again after a second such transfer for its disk, it backs off.
 
 mod campaign;
 mod candidate_ranking;
