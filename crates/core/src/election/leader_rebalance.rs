@@ -39,7 +39,7 @@ const REPLICATION_STALL_FACTOR: u32 = 4;
 /// After a disk stall, the target's disk must be faster than the coordinator's by this factor.
 const MIN_DISK_SPEEDUP: u32 = 2;
 
-/// Maximum number of times that a node's cooldown doubles after repeated transfers for load.
+/// Maximum number of times that a node's cooldown doubles after repeated transfers.
 const MAX_COOLDOWN_DOUBLINGS: u32 = 4;
 
 /// A transfer for load is a repeat if it follows the node's previous one within this many of its cooldowns.
@@ -73,11 +73,11 @@ impl TransferCooldown {
     }
 
     /// Records that a transfer after a disk stall has timed out. The target may just have crashed, so the first retry is
-    /// immediate. If it needs slow disks that a partition hides, this node wins each time, and is better than none.
+    /// immediate. If it needs slow disks that a partition hides, this node wins each time, and is better than none. The
+    /// backoff has a limit, because the disk stays slow after the partition ends.
     pub fn record_lost_disk_transfer(&mut self, now: MonotonicTime, base_cooldown: Duration) {
-        self.tolerates_disk_until =
-            now + base_cooldown.saturating_mul(2_u32.saturating_pow(self.lost_disk_transfers) - 1);
-        self.lost_disk_transfers = self.lost_disk_transfers.saturating_add(1);
+        self.tolerates_disk_until = now + base_cooldown.saturating_mul((1 << self.lost_disk_transfers) - 1);
+        self.lost_disk_transfers = MAX_COOLDOWN_DOUBLINGS.min(self.lost_disk_transfers + 1);
     }
 
     /// Records a transfer for load, and backs off if it is a repeat. Load that leadership itself causes, e.g. CPU

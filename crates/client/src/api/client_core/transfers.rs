@@ -67,8 +67,9 @@ pub(super) struct Transfer {
     has_left_node: bool,
     /// The time without reports before the last progress, which may thus be that much older than it seems.
     outage: Duration,
-    /// When the node was last asked about it.
-    queried_at: MonotonicTime,
+    /// When the node's last answered probe was sent, and the last one that listed this transfer.
+    probed_at: MonotonicTime,
+    listed_at: MonotonicTime,
     first_buffered_at: Option<MonotonicTime>,
     /// Whether the transfer leaves its room to others, because it has stalled or its node is silent.
     is_suspended: bool,
@@ -315,10 +316,11 @@ impl Transfers {
     }
 
     /// Returns the uploads that a probe of this node should ask about, oldest first. If there are too many, they take
-    /// turns, and unfinished ones go first, because they occupy the window until a report shows that they have arrived.
+    /// turns. Those in the window go first, because they occupy it until a report shows that they have arrived.
     pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
         let is_open = |open: &Transfer| open.node == node && matches!(open.phase, Phase::Uploading | Phase::AtNode);
-        let turn = |(id, open): (&ExchangeId, &Transfer)| (open.phase == Phase::AtNode, open.queried_at, *id);
+        let can_wait = |open: &Transfer| open.phase == Phase::AtNode || open.is_suspended;
+        let turn = |(id, open): (&ExchangeId, &Transfer)| (can_wait(open), open.listed_at, *id);
         let turns: BTreeSet<_> = self.open.iter().filter(|(_, open)| is_open(open)).map(turn).collect();
         let mut ids: Vec<ExchangeId> = turns.iter().take(MAX_QUERIED_UPLOADS).map(|(.., id)| *id).collect();
         ids.sort_unstable();
@@ -345,13 +347,11 @@ impl Transfers {
         let (mut unfinished, sent_at) = (None, nodes[node].contact.probed_at.unwrap_or(now));
         for (id, received) in ids.into_iter().zip(received) {
             let Some(transfer) = self.open.get_mut(&id) else { continue };
-            transfer.is_known_to_node = received.is_some();
+            (transfer.is_known_to_node, transfer.listed_at) = (received.is_some(), sent_at);
             if received.is_none() && transfer.phase == Phase::AtNode && !transfer.has_left_node {
-                (transfer.has_left_node, transfer.phase_started_at) = (true, transfer.queried_at);
+                (transfer.has_left_node, transfer.phase_started_at) = (true, transfer.probed_at);
             }
-            let gap = now.since(
-                std::mem::replace(&mut transfer.queried_at, sent_at).max(transfer.moved_at).max(transfer.started_at),
-            );
+            let gap = now.since(transfer.probed_at.max(transfer.moved_at).max(transfer.started_at));
             let Some(received) = received.filter(|bytes| *bytes > 0 && transfer.phase == Phase::Uploading) else {
                 continue;
             };
@@ -364,6 +364,8 @@ impl Transfers {
                 self.is_full = false;
             }
         }
+        // The wait for a turn is neither a stall nor an outage.
+        self.open.values_mut().filter(|open| open.node == node).for_each(|open| open.probed_at = sent_at);
         unfinished.into_iter().for_each(|id| self.sample_link(now, id, nodes));
     }
 

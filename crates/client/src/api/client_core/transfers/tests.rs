@@ -110,3 +110,18 @@ fn each_probe_asks_about_the_uploads_and_the_jobs_at_the_node_take_turns() {
         assert_eq!(unasked.len(), 0, "{at_node} at the node, {uploading} uploading");
     }
 }
+
+#[test]
+fn wait_for_a_turn_in_the_probes_is_no_stall() {
+    let (mut transfers, mut nodes) = one_node();
+    let job = Transfer { phase: Phase::AtNode, ..Transfer::default() };
+    transfers.open.extend((0..4 * MAX_QUERIED_UPLOADS as u64).map(|id| (id, job)));
+    // The first job has left the node when it is listed again, by the fifth probe.
+    for (second, received) in [Some(0), Some(0), Some(0), Some(0), None].into_iter().enumerate() {
+        let now = at(1000 * second as u64);
+        let report = UploadReport { received: vec![received; transfers.query(0).len()], limits: None };
+        nodes[0].contact.heard_at = Some(now);
+        transfers.on_report(now, 0, Some(report), &mut nodes);
+    }
+    assert_eq!(transfers.open[&0].stall(&nodes[0].contact), Duration::from_secs(1));
+}
