@@ -232,6 +232,32 @@ fn backup_is_restored_on_a_new_computer_that_others_can_join() {
     });
 }
 
+#[test]
+fn jobs_are_sent_again_when_the_client_gets_another_address() {
+    run_test(module_path!(), "jobs_are_sent_again_when_the_client_gets_another_address", async || {
+        let [mut server, mut laptop] = Computer::on_lan(["10.77.0.11", "10.77.0.21"]);
+        fs::write(server.path("cluster.toml"), "[jobs]\nsimulated_delay_ms = 1000\n").unwrap();
+        server.start("cloud-node create", "");
+        laptop.run("client join", &server.wait_for_code()).expect_success();
+        laptop.retry("client set color blue");
+        fs::create_dir(laptop.path("photos")).unwrap();
+        fs::write(laptop.path("photos/a.png"), test_png(1)).unwrap();
+        laptop.start("demo --attach --clients 2 --duration 1h --failures none --images photos --out out", "");
+        let count = |text: &str| {
+            let requests = fs::read_to_string(laptop.path("out/requests.csv")).unwrap_or_default();
+            requests.lines().filter(|row| row.contains(",success,") && row.contains(text)).count()
+        };
+        eventually("the load has started", || (count("") > 0).then_some(()));
+        // A change may fall between two jobs.
+        for address in ["10.77.0.22", "10.77.0.23", "10.77.0.24"] {
+            laptop.set_address(address);
+            let earlier = count("");
+            eventually("the jobs continue", || (count("") >= earlier + 4).then_some(()));
+        }
+        assert!(count("/connection") > 0, "the client waited for its dead connections");
+    });
+}
+
 fn read_json(computer: &Computer, path: &str) -> Value {
     serde_json::from_str(&fs::read_to_string(computer.path(path)).unwrap()).unwrap()
 }

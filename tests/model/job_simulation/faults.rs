@@ -58,7 +58,7 @@ fn jobs_leave_hung_workers_within_six_seconds() {
     }
 }
 
-/// The client's address changes while it has more jobs than the budget covers: at the nodes, or in mid-upload.
+/// The connections die unnoticed while the client has more jobs than the budget covers: at the nodes, or in mid-upload.
 #[test]
 fn jobs_leave_dead_connections_without_budget() {
     for (bytes, loss, limit) in [(1e3, 0.0, 8), (1e5, 0.02, 18)] {
@@ -69,6 +69,23 @@ fn jobs_leave_dead_connections_without_budget() {
         world.run_for(limit as f64, &mut hosts);
         assert!((1..limit).contains(&longest_job(&world).as_secs()), "{bytes} bytes: {:?}", longest_job(&world));
     }
+}
+
+/// A job loses its time so far, waits for a worker that has a lost job, and runs again.
+#[test]
+fn change_of_address_costs_at_most_two_job_times_and_a_second() {
+    for_each_seed(8, 0.0, |rng| {
+        let (count, job_time) = (rng.random_range(1..=4), rng.random_range(1.0..8.0));
+        let workload = Workload { clients: rng.random_range(1..=8 * count), ..Workload::ONE_CLIENT };
+        let (mut world, mut hosts) = equal_nodes(count, job_time, workload);
+        world.run_for(rng.random_range(0.0..3.0 * job_time), &mut hosts);
+        world.change_client_address();
+        world.run_for(4.0 * job_time + 1.0, &mut hosts);
+        let longest = longest_job(&world).as_secs_f64();
+        (longest <= 3.0 * job_time + 1.0 && world.jobs.iter().all(|job| job.node.is_some() == job.ended_at.is_some()))
+            .then_some(())
+            .ok_or(format!("{longest:.1} s for a job of {job_time:.1} s; {count} nodes; {workload:?}"))
+    });
 }
 
 /// The outage begins during the upload, the work or the download, which take a second each.

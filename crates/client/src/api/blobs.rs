@@ -41,7 +41,7 @@ impl Cluster {
         let driver = &self.shared.driver;
         let put = |Attempt { id: attempt, url, .. }| {
             let authorization = signer.authorization("PUT", route::BLOBS, hash, id);
-            let request = self.shared.http.put(format!("{url}{}", route::BLOBS));
+            let request = self.shared.driver.pool.client().put(format!("{url}{}", route::BLOBS));
             let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
             let request = driver.with_upload(request, attempt, blob.clone());
             async move {
@@ -70,7 +70,7 @@ impl Cluster {
         let id = new_request_id();
         let get = |Attempt { url, .. }| {
             let authorization = signer.authorization("GET", &path, BodyHash::from_body(&[]), id);
-            let request = self.shared.http.get(format!("{url}{path}"));
+            let request = self.shared.driver.pool.client().get(format!("{url}{path}"));
             http::send(request.header("authorization", authorization).header(REQUEST_ID, id.to_string()))
         };
         self.call_blob_store(RetryRules::new(&self.shared.settings, recovery), CallKind::Request, get).await

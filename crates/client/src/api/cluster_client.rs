@@ -11,7 +11,6 @@ use tokio::sync::Semaphore;
 use super::client_core::{LinkStatus, NodeUrl};
 use super::driver::Driver;
 use super::error::{ClientError, NodeRequestError};
-use super::http;
 use super::placement_policy::PlacementPolicy;
 use super::settings::{ClientSettings, NodeAddress};
 
@@ -26,7 +25,6 @@ pub struct Cluster {
 /// State shared by all clones of a [`Cluster`].
 pub(crate) struct ClusterClientState {
     pub settings: Arc<ClientSettings>,
-    pub http: reqwest::Client,
     pub driver: Arc<Driver>,
     pub upload_permits: Semaphore,
     /// The error of each address whose last query failed.
@@ -48,17 +46,15 @@ impl Cluster {
             return Err(ClientError::NoNodes);
         }
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| ClientError::NoRuntime)?;
-        let http = http::build_http_client(&settings)?;
         let nodes = settings.nodes.iter().map(|node| check_address(&settings, node)).collect::<Result<_, _>>()?;
         let settings = Arc::new(ClientSettings { nodes, ..settings });
         let shared = ClusterClientState {
             upload_permits: Semaphore::new(settings.upload_limit.clamp(1, Semaphore::MAX_PERMITS)),
-            driver: Driver::start(settings.clone(), http.clone(), runtime),
+            driver: Driver::start(settings.clone(), runtime)?,
             query_errors: Mutex::default(),
             discovered_urls: Mutex::default(),
             leader_url: Mutex::default(),
             settings,
-            http,
         };
         Ok(Cluster { shared: Arc::new(shared), placement: PlacementPolicy::default(), has_stall_timeout: false })
     }

@@ -470,7 +470,7 @@ impl Cluster {
 
     /// Builds a request that carries the client's credentials instead of a user's signature.
     pub(super) fn unsigned_request(&self, method: Method, url: &str) -> RequestBuilder {
-        self.shared.settings.credentials.apply(url, self.shared.http.request(method, url))
+        self.shared.settings.credentials.apply(url, self.shared.driver.pool.client().request(method, url))
     }
 
     pub(super) async fn get<T: DeserializeOwned>(&self, url: &str, route: &str) -> Result<T, NodeRequestError> {

@@ -65,7 +65,7 @@ impl Cluster {
     ) -> Result<(NodeId, Upgraded), NodeRequestError> {
         let query = item_number.map_or_else(String::new, |item_number| format!("?letter={item_number}"));
         let (path, id) = (format!("{}{query}", route::RELAY), new_request_id());
-        let request = self.shared.http.get(format!("{address}{path}"));
+        let request = self.shared.driver.pool.client().get(format!("{address}{path}"));
         let request = request
             .header(CONNECTION, "upgrade")
             .header(UPGRADE, "websocket")

@@ -263,7 +263,7 @@ impl Cluster {
         let hash = BodyHash::from_body(&body);
         let build = |base: &str| -> RequestBuilder {
             trace(base);
-            let request = self.shared.http.request(method.clone(), format!("{base}{path}"));
+            let request = self.shared.driver.pool.client().request(method.clone(), format!("{base}{path}"));
             let request = request
                 .header("authorization", signer.authorization(method.as_str(), path, hash, id))
                 .header(REQUEST_ID, id.to_string());

@@ -50,7 +50,7 @@ pub(super) async fn upload(
     attempt: Attempt,
 ) -> Result<JobUploadResponse, NodeRequestError> {
     let (settings, driver, url) = (&shared.settings, &shared.driver, job_url(&attempt.url, job)?);
-    let request = shared.http.post(url.clone());
+    let request = shared.driver.pool.client().post(url.clone());
     let request = match signature(&url, job) {
         Some(signature) => request.header("authorization", signature),
         None => settings.credentials.apply(url.as_str(), request),

@@ -203,7 +203,14 @@ impl JobWorld {
         }
     }
 
-    /// Kills the open connections to a node silently, as a change of address does. New ones work.
+    /// Changes the address of the clients' computer, which their drivers notice.
+    pub fn change_client_address(&mut self) {
+        let urls: Vec<NodeUrl> = (0..self.nodes.len()).map(|node| node.to_string().into()).collect();
+        (0..self.nodes.len()).for_each(|node| self.break_connections(node));
+        (0..self.cores.len()).for_each(|process| self.step(process, ClientInput::Disconnected(urls.clone())));
+    }
+
+    /// Kills the open connections to a node silently, as a router that forgets them does. New ones work.
     pub fn break_connections(&mut self, node: usize) {
         for (id, exchange) in self.exchanges.iter_mut().filter(|(_, exchange)| exchange.node == node) {
             exchange.is_half_open = true;

@@ -168,11 +168,17 @@ impl ClientCore {
             if age >= self.settings.announce_timeout && !std::mem::replace(&mut announcer.is_late, true) {
                 contact.watchers += 1;
             }
-            hung.extend(announcer.in_flight.filter(|_| age >= self.settings.announce_hang && contact.is_silent()));
+            hung.extend((age >= self.settings.announce_hang && contact.is_silent()).then_some(*node));
         }
-        for id in hung {
+        for node in hung {
+            self.cancel_announcement(now, node, NodeRequestError::Timeout(self.settings.announce_hang));
+        }
+    }
+
+    pub(super) fn cancel_announcement(&mut self, now: MonotonicTime, node: NodeIndex, error: NodeRequestError) {
+        if let Some(id) = self.announcers.get(&node).and_then(|announcer| announcer.in_flight) {
             self.effects.push(ClientEffect::Cancel(None, id));
-            self.on_announced(now, id, Err(NodeRequestError::Timeout(self.settings.announce_hang)));
+            self.on_announced(now, id, Err(error));
         }
     }
 

@@ -36,6 +36,8 @@ pub enum ClientInput {
     Probed(NodeUrl, Result<Option<UploadReport>, NodeRequestError>),
     Progress(ExchangeId, Progress),
     Ended(CallId, ExchangeId, Result<(), NodeRequestError>),
+    /// This computer no longer has the address from which it connected to these nodes.
+    Disconnected(Vec<NodeUrl>),
     /// [`wake_at`](super::ClientCore::wake_at) has passed.
     Time,
 }

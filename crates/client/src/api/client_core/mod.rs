@@ -163,6 +163,7 @@ impl ClientCore {
             ClientInput::Probed(url, result) => self.on_probed(now, &url, result),
             ClientInput::Progress(id, progress) => self.transfers.on_progress(now, id, progress, &mut self.nodes),
             ClientInput::Ended(call, id, result) => self.on_ended(now, call, id, result),
+            ClientInput::Disconnected(urls) => urls.iter().for_each(|url| self.on_disconnected(now, url)),
             ClientInput::Time => self.on_time(now),
         }
         self.advance_ready_calls(now);
@@ -210,6 +211,20 @@ impl ClientCore {
         if let Ok(report) = result {
             self.transfers.on_report(now, node, report, &mut self.nodes);
         }
+    }
+
+    /// Fails the jobs and the announcement at a node, whose responses cannot arrive. A connection that is newer than the
+    /// change of address may be among them, so other calls, which may not outlast an error, keep waiting.
+    fn on_disconnected(&mut self, now: MonotonicTime, url: &str) {
+        let Some(node) = self.nodes.find(url) else { return };
+        let error = NodeRequestError::Broken("this computer's address has changed".to_owned());
+        let at_node = |call: &Call| Some((call.id, call.open.iter().find(|attempt| attempt.node == node)?.id));
+        let jobs = self.calls.values().filter(|call| call.job_size().is_some());
+        for (call, id) in Vec::from_iter(jobs.filter_map(|call| at_node(call))) {
+            self.effects.push(ClientEffect::Cancel(Some(call), id));
+            self.on_ended(now, call, id, Err(error.clone()));
+        }
+        self.cancel_announcement(now, node, error);
     }
 
     fn forget(&mut self, id: CallId) {

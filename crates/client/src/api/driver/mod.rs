@@ -1,6 +1,7 @@
 //! Executes the effects of the [`ClientCore`]. A call's attempts run in the caller's task, so dropping its future closes
 //! their connections. Announcements, probes and the timer have their own tasks.
 
+mod pool;
 mod requests;
 mod upload_body;
 
@@ -20,12 +21,13 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use self::pool::ConnectionPool;
 pub(crate) use self::requests::parse_node_report;
 use super::client_core::{
     Attempt, CallFailure, CallId, CallKind, CallOutcome, CallSpec, ClientCore, ClientEffect, ClientInput, ExchangeId,
     Health, NodeUrl, RetryRules,
 };
-use super::error::NodeRequestError;
+use super::error::{ClientError, NodeRequestError};
 use super::request_signer::new_request_id;
 use super::settings::ClientSettings;
 
@@ -34,9 +36,9 @@ type Request<'a> = BoxFuture<'a, Result<(), NodeRequestError>>;
 pub(crate) struct Driver {
     /// Identifies this client to the nodes' job queues.
     pub client_id: String,
+    pub pool: Arc<ConnectionPool>,
     state: Mutex<State>,
     settings: Arc<ClientSettings>,
-    http: reqwest::Client,
     runtime: Handle,
     timer: Arc<Notify>,
     has_reported_wait: AtomicBool,
@@ -67,14 +69,15 @@ impl Drop for Registration {
 }
 
 impl Driver {
-    pub fn start(settings: Arc<ClientSettings>, http: reqwest::Client, runtime: Handle) -> Arc<Driver> {
+    pub fn start(settings: Arc<ClientSettings>, runtime: Handle) -> Result<Arc<Driver>, ClientError> {
+        let pool = Arc::new(ConnectionPool::new(settings.clone())?);
         let core = ClientCore::new(settings.clone(), rand::random());
         let state =
             Mutex::new(State { core, callers: BTreeMap::new(), announcements: BTreeMap::new(), timer_due: None });
         let (client_id, (timer, has_reported_wait)) = (new_request_id().to_string(), Default::default());
-        let driver = Arc::new(Driver { client_id, state, settings, http, runtime, timer, has_reported_wait });
+        let driver = Arc::new(Driver { client_id, pool, state, settings, runtime, timer, has_reported_wait });
         driver.runtime.spawn(run_timer(Arc::downgrade(&driver), driver.timer.clone()));
-        driver
+        Ok(driver)
     }
 
     pub fn core(&self) -> MappedMutexGuard<'_, ClientCore> {
@@ -198,12 +201,16 @@ impl Driver {
         if let ClientInput::Announced(id, _) = &input {
             state.announcements.remove(id);
         }
+        let mut disconnected = Vec::new();
         for effect in state.core.step(now(), input) {
             match effect {
                 ClientEffect::Announce(announcement) => {
                     state.announcements.insert(announcement.id, self.spawn(self.clone().announce(announcement)));
                 }
-                ClientEffect::Probe(probe) => _ = self.spawn(requests::probe(self.http.clone(), probe)),
+                ClientEffect::Probe(probe) => {
+                    disconnected.extend(self.pool.renew_if_moved(&probe.url));
+                    self.spawn(requests::probe(self.pool.clone(), probe));
+                }
                 ClientEffect::Cancel(None, id) => _ = state.announcements.remove(&id).map(|task| task.abort()),
                 ClientEffect::Send(call, _)
                 | ClientEffect::Cancel(Some(call), _)
@@ -214,6 +221,9 @@ impl Driver {
                     _ = state.callers.remove(&call).map(|caller| caller.unbounded_send(effect).is_ok());
                 }
             }
+        }
+        if !disconnected.is_empty() {
+            self.step_locked(state, ClientInput::Disconnected(disconnected));
         }
         if let Some(due) = state.core.wake_at().filter(|due| state.timer_due.is_none_or(|set| *due < set)) {
             state.timer_due = Some(due);
