@@ -15,6 +15,7 @@ use super::messages::{
 };
 use super::nodes::NodeIndex;
 use super::placement::Placement;
+use super::rules::Hedging;
 use super::transfers::Phase;
 use super::window::Demand;
 use crate::api::error::NodeRequestError;
@@ -181,6 +182,22 @@ impl ClientCore {
             }
             Err(failure) => self.finish(now, &mut call, Err(failure)),
         }
+    }
+
+    /// Replaces the attempts at a node, which is not at fault. Some may be on newer connections that still work, so a
+    /// call that is not idempotent keeps waiting.
+    pub(super) fn on_disconnected(&mut self, now: MonotonicTime, url: &str) {
+        let Some(node) = self.nodes.find(url) else { return };
+        let error = NodeRequestError::Broken("this computer's address has changed".to_owned());
+        let mut calls = std::mem::take(&mut self.calls);
+        for call in calls.values_mut().filter(|call| call.rules.hedging != Hedging::Never) {
+            let Some(attempt) = call.open.iter().copied().find(|attempt| attempt.node == node) else { continue };
+            self.effects.push(ClientEffect::Cancel(Some(call.id), attempt.id));
+            self.fail_attempt(now, call, &attempt, error.clone());
+            self.ready.insert(call.id);
+        }
+        self.calls = calls;
+        self.cancel_announcement(now, node, error);
     }
 
     fn fail_attempt(&mut self, now: MonotonicTime, call: &mut Call, attempt: &OpenAttempt, error: NodeRequestError) {

@@ -213,20 +213,6 @@ impl ClientCore {
         }
     }
 
-    /// Fails the jobs and the announcement at a node, whose responses cannot arrive. A connection that is newer than the
-    /// change of address may be among them, so other calls, which may not outlast an error, keep waiting.
-    fn on_disconnected(&mut self, now: MonotonicTime, url: &str) {
-        let Some(node) = self.nodes.find(url) else { return };
-        let error = NodeRequestError::Broken("this computer's address has changed".to_owned());
-        let at_node = |call: &Call| Some((call.id, call.open.iter().find(|attempt| attempt.node == node)?.id));
-        let jobs = self.calls.values().filter(|call| call.job_size().is_some());
-        for (call, id) in Vec::from_iter(jobs.filter_map(|call| at_node(call))) {
-            self.effects.push(ClientEffect::Cancel(Some(call), id));
-            self.on_ended(now, call, id, Err(error.clone()));
-        }
-        self.cancel_announcement(now, node, error);
-    }
-
     fn forget(&mut self, id: CallId) {
         if let Some(mut call) = self.calls.remove(&id) {
             self.release(&mut call);

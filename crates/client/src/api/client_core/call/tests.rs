@@ -325,3 +325,15 @@ fn hedge_that_keeps_failing_needs_budget() {
     }
     assert_eq!(call.sent.len(), 4, "{:?}", call.sent);
 }
+
+#[test]
+fn change_of_address_repeats_idempotent_calls_and_excludes_no_node() {
+    for (hedging, sent) in
+        [(Hedging::OnSilence, &["a@0", "b@0", "c@0", "c@100"][..]), (Hedging::Never, &["a@0", "b@0", "c@0"])]
+    {
+        let mut call = Call::start(RetryRules { hedging, ..rules() }, &[]);
+        call.fail("a", no_quorum()).fail("b", no_quorum()).at(100).step(ClientInput::Disconnected(vec!["c".into()]));
+        assert_eq!(call.at(1000).failure(), None);
+        assert_eq!(call.sent, sent);
+    }
+}
