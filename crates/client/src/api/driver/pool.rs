@@ -1,5 +1,5 @@
-//! The client's connections. When this computer's address changes, they die without an error, and each idle one would
-//! swallow another request.
+//! The client's connection pool. When this computer's address changes, its connections become half-open, and a request
+//! that reused one would wait without an error.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
