@@ -28,7 +28,7 @@ struct OldRelease {
 
 impl OldRelease {
     fn previous() -> OldRelease {
-        let version = ClusterVersion(11);
+        let version = ClusterVersion(12);
         match std::env::var_os("OLD_PROGRAMS") {
             Some(directory) => OldRelease { version, binary: PathBuf::from(directory).join("cloud-node") },
             None => OldRelease::emulated(version),

@@ -10,8 +10,8 @@
 //! 2. An addition is not sent, logged or stored until the cluster version enables it. This also applies to rules that
 //!    all nodes must agree on, such as the effect of a ledger command or a ledger limit.
 //!
-//! A release without such additions needs no new version. Versions 7 to 11 are frozen (`tests/levels/`). Version 12 may
-//! change until 0.6.0 is released. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.
+//! A release without such additions needs no new version. Versions 7 to 12 are frozen (`tests/levels/`). Version 13 may
+//! change until 0.7.0 is released. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.
 
 use std::fmt;
 
@@ -25,13 +25,14 @@ use utoipa::ToSchema;
 pub struct ClusterVersion(pub u16);
 
 /// The first release of each cluster version, oldest first.
-const RELEASES: [(ClusterVersion, &str); 6] = [
+const RELEASES: [(ClusterVersion, &str); 7] = [
     (ClusterVersion(7), "0.1.0"),
     (ClusterVersion(8), "0.2.0"),
     (ClusterVersion(9), "0.3.0"),
     (ClusterVersion(10), "0.4.0"),
     (ClusterVersion(11), "0.5.0"),
     (ClusterVersion(12), "0.6.0"),
+    (ClusterVersion(13), "0.7.0"),
 ];
 
 impl ClusterVersion {
@@ -44,7 +45,7 @@ impl ClusterVersion {
     /// The first version with blob storage.
     pub const BLOB_STORAGE: ClusterVersion = ClusterVersion(8);
     /// The newest version that this binary supports.
-    pub const NEWEST: ClusterVersion = ClusterVersion(12);
+    pub const NEWEST: ClusterVersion = ClusterVersion(13);
     /// The first version in which all nodes accept invitations bound to a user name.
     pub const NAMED_INVITATIONS: ClusterVersion = ClusterVersion(8);
     /// The first version that stores an invitation and its receipt atomically.
@@ -79,6 +80,8 @@ impl ClusterVersion {
     pub const SPARSE_HEARTBEATS: ClusterVersion = ClusterVersion(12);
     /// The first version in which nodes exchange their whole key rings, and merge them.
     pub const MERGED_KEY_RINGS: ClusterVersion = ClusterVersion(12);
+    /// The first version in which the ledger remembers its latest key-value writes, however old they are.
+    pub const WRITE_HISTORY: ClusterVersion = ClusterVersion(13);
 }
 
 impl Default for ClusterVersion {
