@@ -1,5 +1,6 @@
-//! Benchmarks the ledger against etcd and NATS JetStream in one run: `cargo bench --bench ledger -- --help`. Four
-//! further benchmarks run separately: high-latency links, leader changes, store growth and restart time.
+//! Benchmarks the ledger against etcd and NATS JetStream in one run: `cargo bench --bench ledger -- --help`. Five
+//! further benchmarks run separately: high-latency links, leader changes, store growth, restart time and the write
+//! history.
 //!
 //! Each system runs as three processes with separate data directories. Every write is synced on a majority before it is
 //! acknowledged.
@@ -26,6 +27,7 @@ mod nats_client;
 mod restart;
 mod results_table;
 mod store_growth;
+mod write_history;
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -47,7 +49,8 @@ const HELP: &str = "Benchmark the ledger against etcd and NATS JetStream: durabl
      (default: 20)\ncargo bench --bench ledger -- late         measure only writes and catch-up time over links with \
      50 ms latency\ncargo bench --bench ledger -- growth       measure only the cost of a larger store; --keys N \
      (default: 1000000)\ncargo bench --bench ledger -- restart      measure only the startup time from a snapshot \
-     plus 100,000 entries\n  --rounds N      number of rounds, each with fresh clusters (default: 3)\n  --seconds \
+     plus 100,000 entries\ncargo bench --bench ledger -- history      measure only the cost of remembering 100,000 \
+     writes\n  --rounds N      number of rounds, each with fresh clusters (default: 3)\n  --seconds \
      S     measurement time per row (default: 3)\n  --rows LIST     any of put-1, put-16, put-256, large-64, sum-64, \
      hot-16, hot-64, read-256, old-64, mixed-64, view-64, alone-put-64,\n                  alone-read-64, put-64, \
      read-64, dead-put-64, dead-read-64 (default: all, in this order)\n  --against WHAT  `peers` (etcd and \
@@ -92,6 +95,9 @@ fn main() {
     testkit::require_linux("this benchmark");
     if has_arg("restart") {
         return restart::run();
+    }
+    if has_arg("history") {
+        return write_history::run();
     }
     if has_arg("late") {
         return high_latency::run();

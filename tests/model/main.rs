@@ -24,3 +24,4 @@ mod released_paths;
 mod released_traits;
 mod slow_disks;
 mod slow_links;
+mod write_history;

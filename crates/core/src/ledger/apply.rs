@@ -3,6 +3,7 @@
 //! | Write | Its result is kept | For |
 //! |---|---|---|
 //! | key-value | in `Ledger::dedup` | one minute |
+//! | key-value, from cluster version 13 | also in `Ledger::write_history` | the next 100,000 such writes |
 //! | one that changes an image's rights, including a view | in the image's record | the record's lifetime |
 //! | an invitation or a key reset | as a receipt in the user table | until it expires |
 //! | a rejected view | nowhere, because the client repeats it with the same ID until it has the image | |
@@ -24,7 +25,7 @@ use image_cloud_base::protocol::share_links::{ShareLinkAction, ShareLinkCommand}
 use image_cloud_base::protocol::user::{SignatureKeyAndTime, UserAccountCommand};
 
 use super::Ledger;
-use super::dedup::{DedupLookup, fingerprint};
+use super::dedup::{DedupLookup, RequestFingerprint, WriteDigest, fingerprint};
 use super::image_rights::{AppliedCommandOutput, ImageCommandContext};
 use super::inbox::InboxCommandContext;
 
@@ -73,14 +74,17 @@ impl Ledger {
 
     /// Whether the write's result is already known, so that applying it changes nothing.
     pub fn is_duplicate(&self, write: &LedgerWriteCommand) -> bool {
-        let table = if matches!(write.request, LedgerRequest::Kv(_)) { &self.dedup } else { &self.command_results };
-        let is_cached =
-            || !matches!(table.lookup(write.caller, write.id, fingerprint(&write.request)), DedupLookup::Miss);
+        let fingerprint = fingerprint(&write.request);
+        let lookup = match write.request {
+            LedgerRequest::Kv(_) => self.lookup_kv_write(write, fingerprint, WriteDigest::new(write, fingerprint)),
+            _ => self.command_results.lookup(write.caller, write.id, fingerprint),
+        };
+        let is_cached = !matches!(lookup, DedupLookup::Miss);
         match (&write.request, write.caller) {
             (LedgerRequest::Image(command), CommandCaller::User(user)) => {
-                is_cached() || self.images.is_no_op(user, write.id, command)
+                is_cached || self.images.is_no_op(user, write.id, command)
             }
-            _ => self.is_deduplicated(write) && is_cached(),
+            _ => self.is_deduplicated(write) && is_cached,
         }
     }
 
@@ -112,6 +116,20 @@ impl Ledger {
         self.users.authenticate(write.caller, signed.ok_or(LedgerError::UnknownCaller)?, self.entry_timestamp)
     }
 
+    /// Looks for an earlier copy of a key-value write. The history may have one even if another write has reused the ID.
+    fn lookup_kv_write(
+        &self,
+        write: &LedgerWriteCommand,
+        fingerprint: RequestFingerprint,
+        digest: WriteDigest,
+    ) -> DedupLookup {
+        let recent = self.dedup.lookup(write.caller, write.id, fingerprint);
+        if matches!(recent, DedupLookup::Hit(_)) {
+            return recent;
+        }
+        self.write_history.get(digest).map_or(recent, DedupLookup::Hit)
+    }
+
     fn apply_operations(
         &mut self,
         commit: u64,
@@ -119,7 +137,8 @@ impl Ledger {
         operations: &[KvOperation],
     ) -> Result<LedgerCommandResult, LedgerError> {
         let fingerprint = fingerprint(&write.request);
-        match self.dedup.lookup(write.caller, write.id, fingerprint) {
+        let digest = WriteDigest::new(write, fingerprint);
+        match self.lookup_kv_write(write, fingerprint, digest) {
             DedupLookup::Hit(result) => return Ok(result),
             DedupLookup::IdReused => return Err(LedgerError::IdReused),
             DedupLookup::Miss => {}
@@ -132,6 +151,9 @@ impl Ledger {
         self.revision += u64::from(changed);
         let result = LedgerCommandResult { commit, revision: self.revision, outcome };
         self.dedup.insert(self.time, write.caller, write.id, fingerprint, &result);
+        if self.version >= ClusterVersion::WRITE_HISTORY {
+            self.write_history.push(digest, &result);
+        }
         Ok(result)
     }
 

@@ -21,7 +21,8 @@ impl Ledger {
         self.kv.size_bytes()
     }
 
-    /// Approximate size of all tables, in bytes.
+    /// Approximate size of all tables, in bytes. It excludes cached results and the write history, which have their own
+    /// limits, and which users cannot delete.
     pub fn footprint_bytes(&self) -> u64 {
         let sharing_bytes = self.users.footprint_bytes() + self.images.footprint_bytes() + self.inbox.footprint_bytes();
         let sharing_bytes = sharing_bytes + self.share_links.footprint_bytes() + self.uploads.footprint_bytes();

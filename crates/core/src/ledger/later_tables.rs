@@ -4,6 +4,7 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 
 use super::{
     ImageTombstoneTable, InboxTable, Ledger, ShareLinkTable, UploadTable, UserKeyResetTable, WithdrawnBlobTable,
+    WriteHistory,
 };
 
 impl Ledger {
@@ -63,5 +64,13 @@ impl Ledger {
     pub fn with_tombstones(mut self, tombstones: ImageTombstoneTable) -> Ledger {
         self.images.tombstones = tombstones;
         self
+    }
+
+    pub fn write_history(&self) -> &WriteHistory {
+        &self.write_history
+    }
+
+    pub fn with_write_history(self, write_history: WriteHistory) -> Ledger {
+        Ledger { write_history, ..self }
     }
 }

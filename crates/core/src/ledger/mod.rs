@@ -38,7 +38,7 @@ mod withdrawn_blobs;
 use serde::{Deserialize, Serialize};
 
 pub use self::blobs::OfferBlobTable;
-pub use self::dedup::DEDUP_TTL_MS;
+pub use self::dedup::{DEDUP_TTL_MS, WriteHistory};
 pub use self::inbox::{InboxRecord, InboxTable};
 pub use self::kv::{KvPage, MAX_PAGE_BYTES};
 pub use self::leader_clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
@@ -102,6 +102,9 @@ pub struct Ledger {
     /// Serialized separately, from cluster version 9.
     #[serde(skip)]
     uploads: UploadTable,
+    /// Empty before cluster version 13, and serialized separately from then on.
+    #[serde(skip)]
+    write_history: WriteHistory,
     /// The cluster version, which selects the rules. Serialized separately.
     #[serde(skip)]
     version: ClusterVersion,

@@ -10,7 +10,7 @@ use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::ledger::{KvChange, LedgerWriteCommand};
 use image_cloud_core::ledger::{
     ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UploadTable, UserKeyResetTable,
-    WithdrawnBlobTable,
+    WithdrawnBlobTable, WriteHistory,
 };
 use serde::{Serialize, Serializer};
 
@@ -36,10 +36,12 @@ pub struct ReplicatedState {
 /// The snapshot format that predates the inbox. Current snapshots start with the same fields.
 type SnapshotFormatPreInbox = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
 
-/// Snapshot formats of the frozen cluster versions. Version 9 appends [`TablesV9`] to the version 8 format.
+/// Snapshot formats by cluster version. From version 9, each appends tables to the previous format.
 type SnapshotV7 = (SnapshotFormatPreInbox, InboxTable);
 type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobTable, ShareLinkTable, UserKeyResetTable);
 type TablesV9 = (WithdrawnBlobTable, UploadTable, ImageTombstoneTable);
+type SnapshotV9 = (SnapshotV8, TablesV9);
+type SnapshotV13 = (SnapshotV9, WriteHistory);
 
 /// First byte of a snapshot that records its cluster version in the next field. Version 7 snapshots have no such tag:
 /// they start with 0 or 1, the `Option` tag of the cluster ID.
@@ -60,7 +62,11 @@ impl Serialize for ReplicatedState {
         if version < ClusterVersion::WITHDRAWALS {
             return v8.serialize(serializer);
         }
-        (v8, (ledger.withdrawals(), ledger.uploads(), ledger.tombstones())).serialize(serializer)
+        let v9 = (v8, (ledger.withdrawals(), ledger.uploads(), ledger.tombstones()));
+        if version < ClusterVersion::WRITE_HISTORY {
+            return v9.serialize(serializer);
+        }
+        (v9, ledger.write_history()).serialize(serializer)
     }
 }
 
@@ -70,26 +76,11 @@ impl ReplicatedState {
     /// # Errors
     /// Fails if the bytes are malformed or were written at a cluster version that this binary does not support.
     pub fn from_snapshot(bytes: &[u8]) -> Result<ReplicatedState, CodecError> {
-        let (v8, (withdrawals, uploads, tombstones)): (SnapshotV8, TablesV9) = match *bytes {
-            [VERSIONED_SNAPSHOT_TAG, version, ..] => match ClusterVersion(version.into()) {
-                // Check the version first, because the rest of a newer snapshot has an unknown format.
-                version if version > max_supported_version() => {
-                    return Err(CodecError::Malformed(format!("the snapshot requires {version}")));
-                }
-                version if version >= ClusterVersion::WITHDRAWALS => decode_v9(bytes)?,
-                _ => (codec::decode_snapshot(bytes)?, TablesV9::default()),
-            },
-            _ => {
-                let decode_pre_inbox =
-                    |error| Ok((codec::decode_snapshot(bytes).map_err(|_| error)?, InboxTable::default()));
-                let v7 = codec::decode_snapshot::<SnapshotV7>(bytes).or_else(decode_pre_inbox)?;
-                let (blobs, share_links, resets, v9) = Default::default();
-                ((VERSIONED_SNAPSHOT_TAG, ClusterVersion::UNVERSIONED, v7, blobs, share_links, resets), v9)
-            }
-        };
+        let ((v8, (withdrawals, uploads, tombstones)), write_history) = decode_any_version(bytes)?;
         let (_, version, ((cluster_id, elections, ledger, removed), inbox), blobs, share_links, resets) = v8;
         let ledger = ledger.with_inbox(inbox.with_offer_blobs(blobs)).with_links(share_links).with_resets(resets);
         let ledger = ledger.with_withdrawals(withdrawals).with_uploads(uploads).with_tombstones(tombstones);
+        let ledger = ledger.with_write_history(write_history);
         Ok(ReplicatedState { cluster_id, elections, ledger: ledger.with_cluster_version(version), removed })
     }
 
@@ -164,8 +155,41 @@ impl ReplicatedState {
     }
 }
 
+/// Decodes a snapshot into the newest format. The tables that its version lacks are empty.
+fn decode_any_version(bytes: &[u8]) -> Result<SnapshotV13, CodecError> {
+    let [VERSIONED_SNAPSHOT_TAG, version, ..] = *bytes else {
+        return Ok(((decode_unversioned(bytes)?, TablesV9::default()), WriteHistory::default()));
+    };
+    let version = ClusterVersion(version.into());
+    // Check the version first, because the rest of a newer snapshot has an unknown format.
+    if version > max_supported_version() {
+        return Err(CodecError::Malformed(format!("the snapshot requires {version}")));
+    }
+    if version >= ClusterVersion::WRITE_HISTORY {
+        return codec::decode_snapshot(bytes);
+    }
+    if version >= ClusterVersion::WITHDRAWALS {
+        return Ok((decode_v9(bytes)?, WriteHistory::default()));
+    }
+    Ok(((codec::decode_snapshot(bytes)?, TablesV9::default()), WriteHistory::default()))
+}
+
+/// Decodes a version 7 snapshot, which may end before the inbox.
+fn decode_unversioned(bytes: &[u8]) -> Result<SnapshotV8, CodecError> {
+    let decode_pre_inbox = |error| Ok((codec::decode_snapshot(bytes).map_err(|_| error)?, InboxTable::default()));
+    let v7 = codec::decode_snapshot::<SnapshotV7>(bytes).or_else(decode_pre_inbox)?;
+    Ok((
+        VERSIONED_SNAPSHOT_TAG,
+        ClusterVersion::UNVERSIONED,
+        v7,
+        OfferBlobTable::default(),
+        ShareLinkTable::default(),
+        UserKeyResetTable::default(),
+    ))
+}
+
 /// Decodes a version 9 snapshot, which may end after the withdrawals.
-fn decode_v9(bytes: &[u8]) -> Result<(SnapshotV8, TablesV9), CodecError> {
+fn decode_v9(bytes: &[u8]) -> Result<SnapshotV9, CodecError> {
     codec::decode_snapshot(bytes).or_else(|error| {
         let (v8, withdrawals): (SnapshotV8, WithdrawnBlobTable) = codec::decode_snapshot(bytes).map_err(|_| error)?;
         let (_, _, ((_, _, ledger, _), _), ..) = &v8;

@@ -21,13 +21,13 @@ impl RequestIdHash {
     }
 }
 
-/// A Bloom filter (Bloom 1970) over the IDs in a group of runs. It rules out almost every new request ID without a
+/// A Bloom filter (Bloom 1970) over a set of IDs. It rules out almost every new request ID without a
 /// search. All bits for an ID are in one cache line, so a lookup costs one memory access (Putze, Sanders and Singler,
 /// Cache-, Hash- and Space-Efficient Bloom Filters, 2007).
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BloomFilter(Vec<BloomFilterBlock>);
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[repr(align(64))]
 struct BloomFilterBlock([u64; 8]);
 
@@ -35,16 +35,25 @@ struct BloomFilterBlock([u64; 8]);
 const BITS_PER_ID: u32 = 6;
 
 impl BloomFilter {
-    /// Builds a filter for `count` IDs, sized at 16 bits per ID.
+    /// Creates an empty filter for `count` IDs, sized at 16 bits per ID.
+    pub fn with_capacity(count: usize) -> BloomFilter {
+        BloomFilter(vec![BloomFilterBlock::default(); count / 32 + 1])
+    }
+
+    /// Builds a filter that contains the `count` IDs.
     pub fn new(count: usize, ids: impl Iterator<Item = RequestIdHash>) -> BloomFilter {
-        let mut filter = BloomFilter(vec![BloomFilterBlock::default(); count / 32 + 1]);
+        let mut filter = BloomFilter::with_capacity(count);
         for id in ids {
-            let line = filter.line_index(id);
-            for (word, bit) in bit_positions(id) {
-                filter.0[line].0[word] |= bit;
-            }
+            filter.insert(id);
         }
         filter
+    }
+
+    pub fn insert(&mut self, id: RequestIdHash) {
+        let line = self.line_index(id);
+        for (word, bit) in bit_positions(id) {
+            self.0[line].0[word] |= bit;
+        }
     }
 
     pub fn may_contain(&self, id: RequestIdHash) -> bool {

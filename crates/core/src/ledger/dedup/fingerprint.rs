@@ -7,7 +7,7 @@ use image_cloud_base::protocol::user::UserAccountCommand;
 
 /// A hash of a request's contents: the first 8 bytes of its BLAKE3-256. It detects mistakes, not attacks: a client that
 /// finds a collision gets the first request's result for the second.
-pub(super) type RequestFingerprint = u64;
+pub(in crate::ledger) type RequestFingerprint = u64;
 
 /// Hashes the parts of a request that every retry repeats. That excludes the signature, and whatever the receiving node
 /// adds: its ID, its limits, expiry times, encrypted names and an image's terms. User, inbox and share link commands

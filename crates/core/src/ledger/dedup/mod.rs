@@ -5,10 +5,15 @@
 //! map, they would exceed the 256 MiB limit and writes would be rejected. Only the newest results are therefore kept in
 //! a map; the rest are stored in sorted runs (`compact_run.rs`) at 38 bytes each. Most requests are new, and Bloom
 //! filters (`bloom_filter.rs`) rule out their IDs without searching the runs.
+//!
+//! From cluster version 13, the write history (`history.rs`) also recognizes key-value writes after that minute.
 
 mod bloom_filter;
 mod compact_run;
 mod fingerprint;
+mod history;
+#[cfg(test)]
+mod history_tests;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -27,8 +32,9 @@ use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use serde::{Deserialize, Serialize};
 
 use self::bloom_filter::RequestIdHash;
-use self::fingerprint::RequestFingerprint;
-pub(super) use self::fingerprint::fingerprint;
+pub(super) use self::fingerprint::{RequestFingerprint, fingerprint};
+pub(super) use self::history::WriteDigest;
+pub use self::history::WriteHistory;
 use self::table::DedupResultStore;
 use super::leader_clock;
 
