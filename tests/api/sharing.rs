@@ -7,9 +7,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::id::{ImageId, RequestId};
+use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::time::now;
+use image_cloud_client::sharing::SealedImageFile;
 use image_cloud_image::{ImageSizeLimits, read_header};
 use testkit::files::{with_forward_slashes, write_private};
+use testkit::p2p::open_session;
 use testkit::signals::Signal;
 use testkit::{SharingFixture, TestCluster, WAIT_TIMEOUT, test_png};
 
@@ -55,7 +58,6 @@ async fn view_quota_is_enforced() {
         "the Access Denied cover should be written as a .png"
     );
     assert!(!fixture.path("c.jpg").exists());
-    assert!(!journal_path(&fixture, "bob").exists(), "a denied view should leave no journal entry");
     fixture.run_expecting(5, "view --input @sealed.png --user bob -o @denied.png").await;
     assert_eq!(
         fixture.read("denied.png"),
@@ -146,6 +148,47 @@ async fn lost_response_does_not_spend_second_view() {
     assert_eq!(fixture.read("b.png"), fixture.original);
     let output = fixture.run_ok("view --input @sealed.png --user bob -o @c.png").await;
     assert!(output.contains("0 of 2 views left"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn view_spent_by_late_copy_of_denied_request_opens_once() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=1 -o @sealed.png").await;
+    let view = "view --input @sealed.png --user bob -o @seen.png --force";
+    fixture.run_ok(view).await;
+    let id = RequestId([7; 16]);
+    simulate_interrupted_view(&fixture, "bob", id);
+    fixture.run_expecting(5, view).await;
+    let bob = open_session(&fixture, "bob").await;
+    assert!(!bob.has_pending_view(image_id(&fixture)).unwrap(), "the gallery must not call a denied view free");
+
+    fixture.run_ok("grant @sealed.png bob --views 1 --user alice").await;
+    let file = SealedImageFile::parse(fixture.read("sealed.png").into(), ImageSizeLimits::default()).unwrap();
+    bob.cluster.apply_rights_action(bob.signer(), id, &file.request(ImageRightsAction::View)).await.unwrap();
+    let output = fixture.run_ok(view).await;
+    assert!(output.contains("0 of 2 views left"), "{output}");
+    fixture.run_expecting(5, view).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_copy_of_denied_lease_spends_nothing() {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("encrypt --input @photo.png --owner alice --to bob=1 -o @sealed.png").await;
+    let bob = open_session(&fixture, "bob").await;
+    let file = SealedImageFile::parse(fixture.read("sealed.png").into(), ImageSizeLimits::default()).unwrap();
+    let request = file.request(ImageRightsAction::Lease { views: 1, for_ms: 60_000 });
+    let lease =
+        async |id: u8| bob.cluster.apply_rights_action(bob.signer(), RequestId([id; 16]), &request).await.is_ok();
+    assert!(lease(1).await);
+    assert!(!lease(2).await, "no views are left");
+    fixture.run_ok("revoke @sealed.png bob --user alice").await;
+    assert!(!lease(1).await, "a replay must not release the key after a revocation");
+    assert!(!lease(3).await, "the right is revoked");
+
+    fixture.run_ok("grant @sealed.png bob --views 1 --user alice").await;
+    assert!(!lease(2).await);
+    assert!(!lease(3).await);
+    assert!(lease(4).await);
 }
 
 /// A retry gets the ledger's cached result, so the key release needs its own revocation check.

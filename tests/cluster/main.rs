@@ -6,6 +6,7 @@ mod blobs;
 mod broken_node;
 mod demo_report;
 mod job_queue;
+mod late_commands;
 mod ledger;
 mod lessons;
 mod linearizability;

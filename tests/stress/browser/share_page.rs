@@ -150,6 +150,38 @@ async fn full_storage_and_lost_responses_cost_no_extra_view() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn view_spent_by_late_copy_of_denied_request_can_be_opened() {
+    // The page gets a denial, while a copy of its request spends the only view.
+    const DENY_VIEWS: &str = "const send = fetch;
+        fetch = async (url, init) => {
+            const response = await send(url, init);
+            return url.endsWith('view') ? Response.json({ code: 'denied' }, { status: 403 }) : response;
+        };";
+    let _shared = testkit::HOST_LOCK.read().await;
+    let browser = WebDriverBrowser::start().await;
+    let fixture = SharingFixture::start(&["alice"]).await;
+    let alice = open_session(&fixture, "alice").await;
+    browser.goto(&publish_album(&alice, Some(1), numbered_images(1)).await).await.unwrap();
+    browser.execute(DENY_VIEWS, Vec::new()).await.unwrap();
+    browser.wait_for_text("button", "View photo").await.click().await.unwrap();
+    browser.wait_for_text("li", "You have no views left").await;
+    browser.refresh().await.unwrap();
+    browser.wait_for_text("button", "Try again").await.click().await.unwrap();
+    browser.wait_for_text("li", "This was your last view").await;
+
+    browser.goto("about:blank").await.unwrap();
+    browser.goto(&publish_album(&alice, Some(1), numbered_images(2)).await).await.unwrap();
+    browser.execute(DENY_VIEWS, Vec::new()).await.unwrap();
+    browser.wait_for_text(".tile", "IMG_1").await.click().await.unwrap();
+    click_in_viewer(&browser, "View photos").await;
+    browser.wait_for_text(".viewer", "You have no views left").await;
+    browser.refresh().await.unwrap();
+    click_in_viewer(&browser, "Try again").await;
+    wait_for_photo(&browser, 1).await;
+    assert_eq!(spent_views(&alice).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn page_warns_before_spending_a_view_on_an_unsupported_format() {
     let _shared = testkit::HOST_LOCK.read().await;
     let browser = WebDriverBrowser::start().await;

@@ -13,6 +13,8 @@ use crate::protocol::address::HostAndPort;
 pub mod route {
     /// `GET` lists the members. `POST` changes the membership.
     pub const MEMBERS: &str = "/api/v1/cluster/members";
+    /// Request header: the change applies only to the membership with this [`commit`](super::MemberList::commit).
+    pub const IF_MEMBERSHIP: &str = "x-if-membership";
 }
 
 /// Maximum timeout for a new member to catch up, in milliseconds: one hour.

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use image_cloud_base::id::Incarnation;
 use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::membership::{MemberList, MembershipChangeRequest, MembershipChangeResponse, route};
+use image_cloud_base::protocol::membership::{
+    MemberList, MemberRole, MemberStatus, MembershipChangeRequest, MembershipChangeResponse, route,
+};
 use image_cloud_base::protocol::problem_details::ProblemCode;
-use reqwest::Method;
+use reqwest::{Method, StatusCode};
 
 use super::client_core::Hedging;
 use super::cluster_client::Cluster;
@@ -14,6 +17,10 @@ use super::http;
 
 /// Timeout for a membership change, on top of the time allowed for a new member to catch up.
 pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How many successive memberships a change is sent for: the one that the user saw, the one with the change's own
+/// learner, and one after a change to another node.
+const MAX_PRECONDITION_ATTEMPTS: usize = 3;
 
 impl Cluster {
     /// Returns the leader's view of the membership or, if there is no leader, the most recent view of any node.
@@ -34,8 +41,7 @@ impl Cluster {
         format!("{scheme}://{address}")
     }
 
-    /// Changes the membership and waits for completion. If the response to a successful attempt is lost, the retry is
-    /// rejected, so after a rejection this checks whether the change has already taken effect.
+    /// Changes the current membership and waits for completion.
     ///
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`] if the change is not currently allowed.
@@ -43,27 +49,155 @@ impl Cluster {
         &self,
         change: &MembershipChangeRequest,
     ) -> Result<MembershipChangeResponse, ClientError> {
-        let before = self.members().await?;
-        let body = http::to_json(change)?;
-        let build = |base: &str| {
-            let request = self.unsigned_request(Method::POST, &format!("{base}{}", route::MEMBERS));
-            request.header("content-type", "application/json").body(body.clone())
-        };
-        let error = match self.call_leader_with(Hedging::Never, build, http::read_json).await {
-            Ok(changed) => return Ok(changed),
-            Err(failure) => failure.error,
-        };
-        let is_rejected = matches!(&error, ClientError::Exchange { source: NodeRequestError::Refused(problem), .. }
-            if matches!(problem.code, ProblemCode::Conflict | ProblemCode::NotFound));
-        if is_rejected {
+        self.change_members_from(&self.members().await?, change).await
+    }
+
+    /// Like [`change_members`](Self::change_members), provided that the affected node is still as in `seen`.
+    ///
+    /// Each request names one membership, so a late copy of it changes nothing. A retry after a lost response is
+    /// rejected too, so after a rejection this checks whether the change is complete or can continue.
+    ///
+    /// # Errors
+    /// Also fails with [`ProblemCode::Conflict`] if another command has changed that node.
+    pub async fn change_members_from(
+        &self,
+        seen: &MemberList,
+        change: &MembershipChangeRequest,
+    ) -> Result<MembershipChangeResponse, ClientError> {
+        let mut commit = seen.commit;
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let error = match self.send_change(change, commit).await {
+                Err(error) if matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::NotFound)) => {
+                    error
+                }
+                result => return result,
+            };
             let members = self.members().await?;
-            if !change.is_applied_in(&before) && change.is_applied_in(&members) {
-                return Ok(MembershipChangeResponse {
-                    done: format!("{} node {}: done", change.change, change.node),
-                    members,
-                });
+            match progress(change, seen, &members) {
+                ChangeProgress::Done => {
+                    let done = format!("{} node {}: done", change.change, change.node);
+                    return Ok(MembershipChangeResponse { done, members });
+                }
+                ChangeProgress::Pending if is_failed_precondition(&error) && attempts < MAX_PRECONDITION_ATTEMPTS => {
+                    commit = members.commit;
+                }
+                ChangeProgress::Pending | ChangeProgress::Superseded => return Err(error),
             }
         }
-        Err(error)
+    }
+
+    /// Sends a change for the membership with this commit index. Nodes before 0.7.0 ignore the header.
+    async fn send_change(
+        &self,
+        change: &MembershipChangeRequest,
+        commit: u64,
+    ) -> Result<MembershipChangeResponse, ClientError> {
+        let body = http::to_json(change)?;
+        let build = |base: &str| {
+            self.unsigned_request(Method::POST, &format!("{base}{}", route::MEMBERS))
+                .header("content-type", "application/json")
+                .header(route::IF_MEMBERSHIP, commit)
+                .body(body.clone())
+        };
+        self.call_leader_with(Hedging::Never, build, http::read_json).await.map_err(|failure| failure.error)
+    }
+}
+
+fn is_failed_precondition(error: &ClientError) -> bool {
+    matches!(error, ClientError::Exchange { source: NodeRequestError::Refused(problem), .. }
+        if problem.status == StatusCode::PRECONDITION_FAILED.as_u16())
+}
+
+/// What has happened to the node of a change since the user saw it.
+#[derive(Debug, PartialEq, Eq)]
+enum ChangeProgress {
+    Done,
+    /// Nothing, except that the change may have added its learner.
+    Pending,
+    /// The node has changed in another way.
+    Superseded,
+}
+
+fn progress(change: &MembershipChangeRequest, seen: &MemberList, current: &MemberList) -> ChangeProgress {
+    let is_unchanged = affected_members(change, seen) == affected_members(change, current);
+    // A replacement at the same address looks applied from the start.
+    let is_news = !is_unchanged || !change.is_applied_in(seen);
+    if change.is_applied_in(current) && is_news {
+        ChangeProgress::Done
+    } else if is_unchanged {
+        ChangeProgress::Pending
+    } else {
+        ChangeProgress::Superseded
+    }
+}
+
+/// Returns the incarnations and addresses of the change's node, without the learner that the change itself adds.
+fn affected_members<'a>(change: &MembershipChangeRequest, list: &'a MemberList) -> Vec<(Incarnation, &'a str)> {
+    let new_address = change.address.as_ref().map(HostAndPort::to_string);
+    let is_own_learner =
+        |member: &MemberStatus| member.role == MemberRole::Learner && Some(&member.address) == new_address.as_ref();
+    let affected = list.members.iter().filter(|member| member.node == change.node && !is_own_learner(member));
+    affected.map(|member| (member.incarnation, member.address.as_str())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::NodeId;
+    use image_cloud_base::protocol::membership::MemberRole::{Learner, Voter};
+    use image_cloud_base::protocol::membership::MembershipChangeKind::{Add, Remove, Replace};
+
+    use super::ChangeProgress::{Done, Pending, Superseded};
+    use super::*;
+
+    fn list(members: &[(u16, u64, MemberRole, &str)]) -> MemberList {
+        let members = members.iter().map(|&(node, incarnation, role, address)| MemberStatus {
+            node: NodeId(node),
+            incarnation: Incarnation(incarnation),
+            role,
+            address: address.to_owned(),
+            peer_address: String::new(),
+            since_unix_ms: None,
+            last_seen_ms: None,
+            entries: None,
+        });
+        let members = members.collect();
+        MemberList {
+            node: NodeId(1),
+            leads: true,
+            commit: 1,
+            entries: 1,
+            is_changing: false,
+            members,
+            warnings: vec![],
+        }
+    }
+
+    #[test]
+    fn change_continues_only_while_its_node_is_as_the_user_saw_it() {
+        let old = (2, 1, Voter, "a:1");
+        let learner = (2, 2, Learner, "a:1");
+        let new = (2, 2, Voter, "a:1");
+        let moved = (2, 1, Voter, "b:1");
+        let other_node = (3, 1, Voter, "c:1");
+        for (change, seen, current, expected) in [
+            (Remove, vec![old], vec![], Done),
+            (Remove, vec![old], vec![old, other_node], Pending),
+            (Remove, vec![old], vec![new], Superseded),
+            (Remove, vec![old], vec![old, learner], Superseded),
+            (Remove, vec![], vec![], Pending),
+            (Add, vec![], vec![learner], Pending),
+            (Add, vec![], vec![new], Done),
+            (Add, vec![new], vec![new], Pending),
+            (Replace, vec![old], vec![old, learner], Pending),
+            (Replace, vec![old], vec![new], Done),
+            (Replace, vec![old], vec![moved], Superseded),
+        ] {
+            let address = (change != Remove).then(|| "a:1".parse().unwrap());
+            let request =
+                MembershipChangeRequest { change, node: NodeId(2), address, peer_address: None, wait_ms: None };
+            assert_eq!(progress(&request, &list(&seen), &list(&current)), expected, "{change}: {seen:?}, {current:?}");
+        }
     }
 }

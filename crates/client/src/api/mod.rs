@@ -50,7 +50,7 @@ pub use kv::{KvLookupResult, ReadConsistency, VersionedValue};
 pub use kv_watch::KvWatchStream;
 pub use members::MEMBERSHIP_CHANGE_TIMEOUT;
 pub use network_faults::NetworkLinkFaults;
-pub use node_calls::{NodeStatusResult, SimulatedFailureTarget, confirmed_coordinator};
+pub use node_calls::{NodeStatusResult, SimulatedFailureTarget, confirmed_coordinator, describe_command_error};
 pub use request_signer::{UserRequestSigner, new_request_id};
 pub use restore_guard::RunningNode;
 pub use scheme_probe::{detect_scheme as find_scheme, is_node_at, is_reachable};

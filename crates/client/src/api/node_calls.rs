@@ -86,6 +86,18 @@ pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<ElectedCoordina
     (!statuses.iter().any(has_lost_quorum)).then_some(coordinator)
 }
 
+/// Returns the message for a failed command that has no request ID, such as [`Cluster::fail`]. It says if the command
+/// may still take effect: a paused node reads the request when it resumes.
+pub fn describe_command_error(error: &ClientError) -> String {
+    let message = error.to_string();
+    if !matches!(error, ClientError::Exchange { source, .. } if source.is_outcome_unknown()) {
+        return message;
+    }
+    let (failure, hint) =
+        message.split_once("; hint: ").unwrap_or((&message, "check `client status` once the node responds"));
+    format!("{failure}, but the command may still take effect; hint: {hint}")
+}
+
 /// Whether `peers` includes `node`, and shows no recent heartbeat from it.
 fn have_lost_contact(peers: &[PeerStatus], node: &NodeAddress) -> bool {
     let address = node.url.split_once("://").map(|(_, address)| address);

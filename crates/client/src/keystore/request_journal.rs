@@ -1,6 +1,10 @@
 //! A write-ahead journal of pending requests. A view's request ID is persisted before the request is sent and removed
 //! only once the image is on disk. After a crash or a lost response, the client resends the same ID, so the view is not
 //! charged twice.
+//!
+//! A denied view keeps its entry too. The ledger does not remember the denial, so a late copy of the request can spend a
+//! view that is granted afterwards, and only the same ID opens that view. An empty file beside the entry marks the
+//! denial, because rewriting the entry could lose the ID in a crash.
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
@@ -52,6 +56,10 @@ impl RequestJournalEntry {
             _ => image.to_string(),
         };
         let mut file = directory.open_locked(&name)?;
+        let marker = denial_marker(&name);
+        if directory.has(&marker) {
+            directory.remove(&marker)?;
+        }
         let io_error = |source| SecretsError::Unusable { path: directory.path(&name), source };
         // Entries are written before the request is sent, so a torn entry was never used and can be overwritten.
         if let Some(RequestJournalRecord { id, action }) = read_record(&mut file).map_err(io_error)? {
@@ -70,18 +78,34 @@ impl RequestJournalEntry {
         Ok(RequestJournalEntry { directory, name, id: new_id, action, is_repeated: false, file })
     }
 
-    /// Whether a view of `image` was requested but the image has not been displayed or saved yet.
+    /// Whether a view of `image` was requested and not denied, but the image has not been displayed or saved yet.
     pub fn has_pending_view(identity: &UserIdentity, image: ImageId) -> Result<bool, SecretsError> {
         let directory = identity.directory.child("journal")?;
-        Ok(std::fs::metadata(directory.path(&image.to_string())).is_ok_and(|metadata| metadata.len() > 0))
+        let name = image.to_string();
+        let has_entry = std::fs::metadata(directory.path(&name)).is_ok_and(|metadata| metadata.len() > 0);
+        Ok(has_entry && !directory.has(&denial_marker(&name)))
     }
 
-    /// Removes the entry. Call this once the request has completed or been rejected.
+    /// Whether the last request for a view of `image` was denied.
+    pub(crate) fn has_denied_view(identity: &UserIdentity, image: ImageId) -> Result<bool, SecretsError> {
+        Ok(identity.directory.child("journal")?.has(&denial_marker(&image.to_string())))
+    }
+
+    /// Records that the view was denied, and keeps its ID for the next attempt.
+    pub(crate) fn mark_denied(self) -> Result<(), SecretsError> {
+        self.directory.write(&denial_marker(&self.name), "")
+    }
+
+    /// Removes the entry. Call this once the request has completed, or no copy of it can succeed.
     pub fn close(self) -> Result<(), SecretsError> {
         // On some file systems, a removed file remains visible to the processes that are waiting for its lock.
         let _ = self.file.set_len(0);
         self.directory.remove(&self.name)
     }
+}
+
+fn denial_marker(entry_name: &str) -> String {
+    format!("{entry_name}.denied")
 }
 
 fn read_record(file: &mut File) -> std::io::Result<Option<RequestJournalRecord>> {

@@ -28,7 +28,8 @@ pub enum ImageViewOutcome {
 
 /// Requests and spends a view. Also returns the nodes that were tried, ending with the one that responded.
 ///
-/// The view may have been spent even if this fails. Retry with the same ID to avoid being charged again.
+/// The view may have been spent even if this fails. Retry with the same ID to avoid being charged again. Also
+/// reuse the ID after a denial, because a late copy of the request can spend a view that is granted afterwards.
 pub async fn request_view<'a>(
     cluster: &Cluster,
     signer: &UserRequestSigner,
@@ -105,8 +106,8 @@ impl UserSession {
         self.open_image_with_id(file, new_request_id()).await
     }
 
-    /// Like [`open_image`](Self::open_image), with a caller-supplied request ID for idempotent retries. A pending
-    /// request for the image is resumed with its original ID. [`OpenedImage::id`] returns the ID that was used.
+    /// Like [`open_image`](Self::open_image), with a caller-supplied request ID for idempotent retries. A pending or
+    /// denied request for the image is resumed with its original ID. [`OpenedImage::id`] returns the ID that was used.
     pub async fn open_image_with_id(&self, file: &SealedImageFile, id: RequestId) -> Result<OpenedImage, SharingError> {
         let denied = |reason: String| SharingError::Denied { why: reason, cover: Ok(None) };
         let image_cluster = file.header.public.cluster_id;
@@ -115,15 +116,14 @@ impl UserSession {
         }
         let entry = RequestJournalEntry::acquire(&self.identity, file.image, ImageRightsAction::View, id)?;
         // Retain the journal entry on error: the request may have committed with its response lost, and if the file is
-        // corrupt, an intact copy can be opened without another view. A denial closes the entry because no key was
-        // released.
+        // corrupt, an intact copy can be opened without another view.
         let (_, outcome) = request_view(&self.cluster, self.signer(), self.identity.secrets(), file, entry.id).await;
         match outcome? {
             ImageViewOutcome::Released(response, view_key) => {
                 Ok(OpenedImage { original: file.open(&view_key)?, released: view_key, right: response.right, entry })
             }
             ImageViewOutcome::Denied(error) => {
-                entry.close()?;
+                entry.mark_denied()?;
                 Err(denied(error.to_string()))
             }
         }
@@ -132,6 +132,11 @@ impl UserSession {
     /// Whether a view may have been spent without the image being displayed. If so, reopening it is free.
     pub fn has_pending_view(&self, image: ImageId) -> Result<bool, SharingError> {
         Ok(RequestJournalEntry::has_pending_view(&self.identity, image)?)
+    }
+
+    /// Whether the last view was denied. If so, the image may open although no views are left.
+    pub(crate) fn has_denied_view(&self, image: ImageId) -> Result<bool, SharingError> {
+        Ok(RequestJournalEntry::has_denied_view(&self.identity, image)?)
     }
 
     /// Records that an opened image was displayed or saved. Opening it again spends another view.

@@ -1,7 +1,8 @@
 //! Cluster membership endpoints. Changes require the admin token.
 
-use actix_web::{HttpResponse, web};
+use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::protocol::membership::{MemberList, MembershipChangeRequest, MembershipChangeResponse, route};
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 
 use super::body_limits::SmallJsonBody;
 use super::error::ApiError;
@@ -22,11 +23,30 @@ pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
 /// a node can discard the only copy. First wait until `GET /api/v1/kept/status` on a remaining member reports
 /// `is_current` and no `missing` images, or run `cloud-node ready`.
 #[utoipa::path(post, path = route::MEMBERS, operation_id = "change_members", tag = "cluster", security(("admin_token" = [])),
+    params(("x-if-membership" = Option<u64>, Header,
+        description = "Apply the change only if the member list still has this `commit`, so that a late copy changes nothing")),
     request_body = MembershipChangeRequest,
-    responses((status = 200, description = "The change is complete", body = MembershipChangeResponse), MembershipErrors))]
+    responses(
+        (status = 200, description = "The change is complete", body = MembershipChangeResponse),
+        (status = 412, description = "`conflict`: the `X-If-Membership` precondition failed", body = ProblemDetails,
+            content_type = "application/problem+json"),
+        MembershipErrors,
+    ))]
 pub async fn change(
     node: web::Data<Node>,
+    request: HttpRequest,
     change: SmallJsonBody<MembershipChangeRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(HttpResponse::Ok().json(node.membership.change(change.0).await?))
+    let if_membership = parse_precondition(&request)?;
+    Ok(HttpResponse::Ok().json(node.membership.change_if(change.0, if_membership).await?))
+}
+
+fn parse_precondition(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
+    let Some(value) = request.headers().get(route::IF_MEMBERSHIP) else { return Ok(None) };
+    let Ok(commit) = value.to_str().unwrap_or_default().parse() else {
+        let detail =
+            format!("{} is not a number; hint: pass the `commit` from GET {}", route::IF_MEMBERSHIP, route::MEMBERS);
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
+    };
+    Ok(Some(commit))
 }

@@ -112,5 +112,5 @@ pub async fn header(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, header_request) =
         signature_auth::parse_signed_query::<SealedImageHeaderRequest>(&node, &request, &body).await?;
-    json(&node.rights.create_header(signer, header_request)?, &request)
+    json(&node.rights.create_header_with_latest_keys(signer, header_request).await?, &request)
 }

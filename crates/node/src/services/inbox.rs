@@ -38,12 +38,12 @@ impl RightsService {
         let AuthenticatedUser { user, signed, id } = signer;
         let action = match inbox_request {
             InboxRequest::Request { header, views } => {
-                let image_header = self.open_base64_header(&header)?;
+                let image_header = self.open_base64_header(&header).await?;
                 let owner = image_header.terms.owner;
                 InboxAction::Write(self.new_inbox_item(image_header, owner, InboxItemKind::Request { views }).await?)
             }
             InboxRequest::Offer { header, to, bytes, hash, kept } => {
-                let image_header = self.open_base64_header(&header)?;
+                let image_header = self.open_base64_header(&header).await?;
                 if image_header.terms.owner != user {
                     return Err(ProblemDetails::new(ProblemCode::Denied, "only the owner of an image can offer it"));
                 }
@@ -73,11 +73,11 @@ impl RightsService {
         Ok(InboxResponse { commit, number, state })
     }
 
-    pub(super) fn open_base64_header(&self, header: &str) -> Result<DecryptedImageHeader, ProblemDetails> {
+    pub(super) async fn open_base64_header(&self, header: &str) -> Result<DecryptedImageHeader, ProblemDetails> {
         let header = BASE64_STANDARD.decode(header).map_err(|error| {
             ProblemDetails::new(ProblemCode::BadRequest, format!("the image header is not valid base64: {error}"))
         })?;
-        self.open_header(&header)
+        self.open_header(&header).await
     }
 
     /// Builds an inbox item for a registered user, with the image name encrypted for that user.

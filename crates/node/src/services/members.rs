@@ -38,6 +38,12 @@
 //! While node 2 has two incarnations, "node 2" refers to the voter, or to the incoming voter during joint consensus
 //! (`Membership::resolve_member`).
 //!
+//! # Late copies
+//!
+//! A request can wait in a paused node while the client completes the change elsewhere. So a change can name the
+//! membership that it is meant for, by its position in the log. The leader compares it with the membership from which
+//! it plans the change, and Raft appends the change only to that one.
+//!
 //! # Security
 //!
 //! Raft connections are accepted from any node with a valid certificate, unless it is known to be removed or to have
@@ -55,6 +61,7 @@ use std::time::Duration;
 
 use actix::Addr;
 use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::{
     HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeKind,
     MembershipChangeRequest, MembershipChangeResponse, cluster_size_warning,
@@ -93,6 +100,30 @@ pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a departing leader abstains from leadership after the transfer, so that its successor can complete the
 /// change.
 const ABSTAIN_WINDOW: Duration = Duration::from_secs(5);
+
+/// The first version in which a forwarded membership change includes its precondition.
+const MEMBERSHIP_PRECONDITIONS: ClusterVersion = ClusterVersion(13);
+
+/// The HTTP status for a failed precondition, as in the key-value store.
+const PRECONDITION_FAILED: u16 = 412;
+
+/// A change with its precondition, as a follower forwards it.
+#[derive(Clone, Serialize, Deserialize)]
+struct ConditionalChange {
+    request: MembershipChangeRequest,
+    /// The [`MemberList::commit`] of the only membership that the change applies to.
+    if_membership: Option<u64>,
+}
+
+/// Rejects a change that is meant for another membership.
+fn check_precondition(if_membership: Option<u64>, membership: &Membership) -> Result<(), ProblemDetails> {
+    if if_membership.is_none_or(|commit| commit == membership.log_length) {
+        return Ok(());
+    }
+    let detail = "the membership has changed since it was read; hint: check `client members`, and repeat the command if \
+                  it is still needed";
+    Err(ProblemDetails { status: PRECONDITION_FAILED, ..ProblemDetails::new(ProblemCode::Conflict, detail) })
+}
 
 /// Lists and changes the cluster membership. Clones share the same state.
 #[derive(Clone)]
@@ -151,14 +182,24 @@ impl MembershipService {
     /// # Errors
     /// Fails if the change is rejected or its outcome is unknown.
     pub async fn change(&self, request: MembershipChangeRequest) -> Result<MembershipChangeResponse, ProblemDetails> {
-        let mut outcome = self.clone().change_as_leader(request.clone()).await;
+        self.change_if(request, None).await
+    }
+
+    /// Like [`change`](Self::change), with a precondition.
+    pub(crate) async fn change_if(
+        &self,
+        request: MembershipChangeRequest,
+        if_membership: Option<u64>,
+    ) -> Result<MembershipChangeResponse, ProblemDetails> {
+        let change = ConditionalChange { request, if_membership };
+        let mut outcome = self.clone().change_as_leader(change.clone()).await;
         // A departing node stops before it could relay the leader's response, so it redirects the client instead.
-        let attempts = if request.node == self.ledger.shared.node() { 0 } else { MAX_FORWARD_ATTEMPTS };
+        let attempts = if change.request.node == self.ledger.shared.node() { 0 } else { MAX_FORWARD_ATTEMPTS };
         for _ in 0..attempts {
             let Some(node) = outcome.as_ref().err().and_then(|problem| problem.leader_id) else { break };
             outcome = match node == self.ledger.shared.node() {
-                true => self.clone().change_as_leader(request.clone()).await,
-                false => self.forward_change(node, &request).await,
+                true => self.clone().change_as_leader(change.clone()).await,
+                false => self.forward_change(node, &change).await,
             };
         }
         outcome
@@ -167,7 +208,7 @@ impl MembershipService {
     async fn forward_change(
         &self,
         leader: NodeId,
-        request: &MembershipChangeRequest,
+        change: &ConditionalChange,
     ) -> Result<MembershipChangeResponse, ProblemDetails> {
         let outcome_unknown = |reason: String| {
             let detail = format!(
@@ -176,8 +217,18 @@ impl MembershipService {
             );
             ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
         };
-        let timeout = request.catch_up_timeout() + FORWARD_TIMEOUT;
-        let request = serde_json::to_vec(request).map_err(|error| outcome_unknown(error.to_string()))?;
+        let timeout = change.request.catch_up_timeout() + FORWARD_TIMEOUT;
+        let request = if change.if_membership.is_none() {
+            serde_json::to_vec(&change.request)
+        } else if self.ledger.raft.cluster_version() >= MEMBERSHIP_PRECONDITIONS {
+            serde_json::to_vec(change)
+        } else {
+            // The leader may not understand the precondition, so this node catches up and checks it.
+            self.ledger.read_barrier().await?;
+            check_precondition(change.if_membership, &self.ledger.raft.group().membership())?;
+            serde_json::to_vec(&change.request)
+        };
+        let request = request.map_err(|error| outcome_unknown(error.to_string()))?;
         let response = self
             .links
             .forward_membership_change(leader, request, timeout)
@@ -193,32 +244,41 @@ impl MembershipService {
         if let Ok(report) = serde_json::from_slice(request) {
             return serde_json::to_vec(&self.record_move(report).await).unwrap_or_default();
         }
-        let outcome = match serde_json::from_slice(request) {
-            Ok(request) => self.change_as_leader(request).await,
+        let change = match serde_json::from_slice(request) {
+            Ok(request) => Ok(ConditionalChange { request, if_membership: None }),
+            Err(_) => serde_json::from_slice(request),
+        };
+        let outcome = match change {
+            Ok(change) => self.change_as_leader(change).await,
             Err(error) => Err(ProblemDetails::new(ProblemCode::BadRequest, error.to_string())),
         };
         serde_json::to_vec(&outcome.map_err(MembershipChangeError::from)).unwrap_or_default()
     }
 
     /// Executes a change on the leader. It runs in its own task, so that a client disconnect cannot cancel it midway.
-    async fn change_as_leader(
-        self,
-        request: MembershipChangeRequest,
-    ) -> Result<MembershipChangeResponse, ProblemDetails> {
-        let request = ValidatedMembershipChange::from_request(&request)
+    async fn change_as_leader(self, change: ConditionalChange) -> Result<MembershipChangeResponse, ProblemDetails> {
+        let request = ValidatedMembershipChange::from_request(&change.request)
             .map_err(|error| ProblemDetails::new(ProblemCode::BadRequest, error.to_string()))?;
         let join_error = |error: tokio::task::JoinError| ProblemDetails::new(ProblemCode::Internal, error.to_string());
-        tokio::spawn(async move { self.execute(request).await }).await.unwrap_or_else(|error| Err(join_error(error)))
+        tokio::spawn(async move { self.execute(request, change.if_membership).await })
+            .await
+            .unwrap_or_else(|error| Err(join_error(error)))
     }
 
-    async fn execute(&self, request: ValidatedMembershipChange) -> Result<MembershipChangeResponse, ProblemDetails> {
+    async fn execute(
+        &self,
+        request: ValidatedMembershipChange,
+        if_membership: Option<u64>,
+    ) -> Result<MembershipChangeResponse, ProblemDetails> {
         // Only a leader with a quorum knows the current membership.
         self.ledger.leader_read_barrier().await.map_err(|problem| self.quorum_loss_error().unwrap_or(problem))?;
         let _guard = self.try_lock()?;
+        let membership = self.ledger.raft.group().membership();
+        check_precondition(if_membership, &membership)?;
         let summary = match request {
-            ValidatedMembershipChange::Remove { node } => self.remove(node).await?,
+            ValidatedMembershipChange::Remove { node } => self.remove(membership, node).await?,
             ValidatedMembershipChange::Admit { change, node, place: addresses, wait } => {
-                self.admit(change, node, addresses, wait).await?
+                self.admit(membership, change, node, addresses, wait).await?
             }
         };
         self.log_change(&summary);
@@ -262,8 +322,7 @@ impl MembershipService {
         self.changing.clone().try_lock_owned().map_err(|_| MembershipChangeRejectedError::Unfinished.problem())
     }
 
-    async fn remove(&self, node: NodeId) -> Result<String, ProblemDetails> {
-        let membership = self.ledger.raft.group().membership();
+    async fn remove(&self, membership: Membership, node: NodeId) -> Result<String, ProblemDetails> {
         let plan = membership::plan_removal(self.context(&membership, &self.live_voters(&membership).await), node);
         match plan.map_err(|error| error.problem())? {
             MembershipChangePlan::Remove { leaves: leaving } => {
@@ -281,13 +340,13 @@ impl MembershipService {
 
     async fn admit(
         &self,
+        membership: Membership,
         change: MembershipChangeKind,
         node: NodeId,
         addresses: MemberAddresses,
         wait: Duration,
     ) -> Result<String, ProblemDetails> {
         let raft = &self.ledger.raft;
-        let membership = raft.group().membership();
         let live = self.live_voters(&membership).await;
         membership::precheck(self.context(&membership, &live), change, node, Some(&addresses))
             .map_err(|error| error.problem())?;

@@ -39,7 +39,9 @@ use image_cloud_base::protocol::sharing_api::{
 };
 use image_cloud_base::protocol::user::{UnixMillis, User, UserPublicKeys, resolve_recipient};
 use image_cloud_base::units::format::{format_duration, format_size};
-use image_cloud_image::{DataKey, ImageAccessTerms, ImageFileFormat, ImageKeyWrap, ImageNonce, SealedImageHeader};
+use image_cloud_image::{
+    DataKey, ImageAccessTerms, ImageError, ImageFileFormat, ImageKeyWrap, ImageNonce, KeyRing, SealedImageHeader,
+};
 
 use super::blobs::BlobService;
 use super::ledger::LedgerService;
@@ -97,19 +99,25 @@ impl RightsService {
     }
 
     /// Parses and decrypts a header. Headers from other clusters are rejected here, before they can create a log entry.
-    pub(super) fn open_header(&self, header: &[u8]) -> Result<DecryptedImageHeader, ProblemDetails> {
+    pub(super) async fn open_header(&self, header: &[u8]) -> Result<DecryptedImageHeader, ProblemDetails> {
         let cluster = self.cluster_id()?;
-        let to_problem = |error: image_cloud_image::ImageError| error.problem();
+        let to_problem = |error: ImageError| error.problem();
         let parsed = SealedImageHeader::read(header, &self.tools.limits).map_err(to_problem)?;
         if parsed.as_bytes().len() != header.len() {
-            return Err(to_problem(image_cloud_image::ImageError::Tampered { part: "header" }));
+            return Err(to_problem(ImageError::Tampered { part: "header" }));
         }
         if parsed.public.cluster_id != cluster {
             let detail =
                 format!("this image belongs to cluster {}, not to this cluster ({cluster})", parsed.public.cluster_id);
             return Err(ProblemDetails::new(ProblemCode::WrongCluster, detail));
         }
-        let wrap = self.tools.keys.open_header(&parsed).map_err(to_problem)?;
+        let mut opened = self.tools.keys.open_header(&parsed);
+        if let Err(ImageError::WrongKey { file: key, .. }) = opened {
+            // This node may have missed a rotation.
+            self.kept.fetch_missing_key(|ring| ring.key(key).is_ok()).await?;
+            opened = self.tools.keys.open_header(&parsed);
+        }
+        let wrap = opened.map_err(to_problem)?;
         let ImageAccessTerms { owner, rights, expires_at_ms, leases_returnable } = wrap.terms.clone();
         let Some(owner) = owner else {
             let detail = "this image has no owner; hint: run `client decrypt` on a machine that has the cluster key";
@@ -140,17 +148,16 @@ impl RightsService {
                 return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
             }
         }
-        let DecryptedImageHeader { image, terms, wrap } = self.open_header(&signed_header.header)?;
+        let DecryptedImageHeader { image, terms, wrap } = self.open_header(&signed_header.header).await?;
         let owner = terms.owner;
         let releases_key = matches!(action, ImageRightsAction::View | ImageRightsAction::Lease { .. });
         // The ledger replays its original response to a duplicate request, but the right may have been revoked since.
         // Views that race with a revocation are ordered by the ledger.
-        if releases_key && self.revocation_error(image, owner, user, id).is_some() {
-            // The local state may be missing a later re-grant.
-            self.read_barrier().await?;
-            if let Some(problem) = self.revocation_error(image, owner, user, id) {
-                return Err(problem);
-            }
+        let seems_revoked = releases_key && self.revocation_error(image, owner, user, id).is_some();
+        // The ledger must see a revoked lease to remember its rejection. Otherwise, a late copy could spend a re-grant.
+        let needs_ledger_rejection = seems_revoked && !action.is_reevaluated_on_retry() && !self.is_expelled(owner);
+        if seems_revoked && !needs_ledger_rejection {
+            self.check_not_revoked(image, owner, user, id).await?;
         }
         // An existing image record already holds the terms. Omitting them keeps the log entries of most views small.
         let terms = if self.ledger.raft.read(|ledger| ledger.has_image(image)).1 { None } else { Some(terms) };
@@ -161,6 +168,9 @@ impl RightsService {
         let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = result else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
+        if needs_ledger_rejection {
+            self.check_not_revoked(image, owner, user, id).await?;
+        }
         let key = if releases_key { Some(self.seal_view_key(image, user, id, &wrap, keys)?) } else { None };
         Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key })
     }
@@ -204,9 +214,25 @@ impl RightsService {
         Ok(ImageRightsActionResponse { commit, image, right: outcome.right, until: outcome.until, key: None })
     }
 
+    fn is_expelled(&self, user: UserId) -> bool {
+        self.user(user).is_some_and(|user| user.is_expelled)
+    }
+
+    async fn check_not_revoked(
+        &self,
+        image: ImageId,
+        owner: UserId,
+        user: UserId,
+        id: RequestId,
+    ) -> Result<(), ProblemDetails> {
+        // The local state may be missing a later re-grant.
+        self.read_barrier().await?;
+        self.revocation_error(image, owner, user, id).map_or(Ok(()), Err)
+    }
+
     /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
     fn revocation_error(&self, image: ImageId, owner: UserId, user: UserId, id: RequestId) -> Option<ProblemDetails> {
-        if self.user(owner).is_some_and(|owner| owner.is_expelled) {
+        if self.is_expelled(owner) {
             let detail = "this image can no longer be opened because its owner was banned from the cluster";
             return Some(ProblemDetails::new(ProblemCode::Denied, detail));
         }
@@ -245,7 +271,7 @@ impl RightsService {
         signed_header: SignedImageHeader,
         after: u64,
     ) -> Result<RightsInfo, ProblemDetails> {
-        let DecryptedImageHeader { image, terms, .. } = self.open_header(&signed_header.header)?;
+        let DecryptedImageHeader { image, terms, .. } = self.open_header(&signed_header.header).await?;
         self.read_barrier().await?;
         let user = signed_header.signer.user;
         let is_owner = terms.owner == user;
@@ -281,6 +307,22 @@ impl RightsService {
         Ok(OwnedImageList { commit, images: images.into_iter().map(to_owned_image).collect(), more })
     }
 
+    /// Like [`create_header`](Self::create_header), but fetches the cluster key for `data_key` if this node lacks it.
+    pub(crate) async fn create_header_with_latest_keys(
+        &self,
+        signer: AuthenticatedUser,
+        request: SealedImageHeaderRequest,
+    ) -> Result<SealedImageHeaderResponse, ProblemDetails> {
+        let problem = match self.create_header(signer, request.clone()) {
+            Err(problem) if problem.code == ProblemCode::BadRequest => problem,
+            result => return result,
+        };
+        let Ok(data_key) = BASE64_STANDARD.decode(&request.data_key) else { return Err(problem) };
+        let cluster = self.cluster_id()?;
+        self.kept.fetch_missing_key(|ring| open_data_key(ring, cluster, signer, &data_key).is_some()).await?;
+        self.create_header(signer, request)
+    }
+
     /// Creates the header for an image that the client seals locally.
     ///
     /// # Errors
@@ -314,14 +356,9 @@ impl RightsService {
                 .map_err(|detail| ProblemDetails::new(ProblemCode::NotFound, detail))?;
         }
         let cluster = self.cluster_id()?;
-        let purpose = HpkeBinding::LocalSeal { cluster, user: signer.user, id: signer.id };
         let data_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad_request(format!("data_key: {error}")))?;
         let ring = self.tools.keys.ring();
-        // Try all keys: the client may have encrypted the data key just before a rotation.
-        let mut decryptors = ring.keys().map(|key| ClusterKeyPair::new(key.secret_bytes()));
-        let data_key = decryptors.find_map(|decryptor| decryptor.open(&data_key, &purpose));
-        let data_key: Option<[u8; 32]> = data_key.and_then(|key| key.try_into().ok());
-        let data_key = data_key.ok_or_else(|| {
+        let data_key = open_data_key(&ring, cluster, signer, &data_key).ok_or_else(|| {
             bad_request("cannot decrypt data_key; hint: encrypt it with the cluster's current public key".into())
         })?;
         let expires_at_ms = expires.map(|timestamp| timestamp.0);
@@ -333,4 +370,11 @@ impl RightsService {
         let header = header.map_err(|error| error.problem())?;
         Ok(SealedImageHeaderResponse { header: BASE64_STANDARD.encode(header.as_bytes()) })
     }
+}
+
+/// Decrypts a client's data key. Tries all keys, because the client may have encrypted it just before a rotation.
+fn open_data_key(ring: &KeyRing, cluster: ClusterId, signer: AuthenticatedUser, sealed: &[u8]) -> Option<[u8; 32]> {
+    let purpose = HpkeBinding::LocalSeal { cluster, user: signer.user, id: signer.id };
+    let data_key = ring.keys().find_map(|key| ClusterKeyPair::new(key.secret_bytes()).open(sealed, &purpose))?;
+    data_key.try_into().ok()
 }

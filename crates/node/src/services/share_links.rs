@@ -99,7 +99,7 @@ impl RightsService {
         };
         self.kept.check_exists(list).await?;
         let validate = |ShareLinkImage { file, header }: ShareLinkImage| async move {
-            let DecryptedImageHeader { image, terms, .. } = self.open_base64_header(&header)?;
+            let DecryptedImageHeader { image, terms, .. } = self.open_base64_header(&header).await?;
             if terms.owner != owner {
                 let detail = "only the owner of an image can create a share link for it";
                 return Err(ProblemDetails::new(ProblemCode::Denied, detail));
@@ -221,7 +221,7 @@ impl RightsService {
         id: UserId,
         view_request: ShareLinkViewRequest,
     ) -> Result<ShareLinkViewResponse, ProblemDetails> {
-        let DecryptedImageHeader { image, wrap, .. } = self.open_base64_header(&view_request.header)?;
+        let DecryptedImageHeader { image, wrap, .. } = self.open_base64_header(&view_request.header).await?;
         // The write checks the link again, so only a rejection needs the current state.
         let has_image = |ledger: &Ledger| ledger.active_link(id).is_some_and(|link| link.pictures.contains_key(&image));
         if !self.ledger.raft.read(has_image).1 && !has_image(&self.current_ledger().await?) {

@@ -10,6 +10,7 @@ use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::terminal::escape_for;
+use image_cloud_client::api::describe_command_error;
 use image_cloud_client::joining::JoinError;
 use image_cloud_client::keystore::ViewLeaseError;
 use image_cloud_client::node_runner::NodeRunnerError;
@@ -131,6 +132,12 @@ impl CommandError {
         let is_retryable = error.is_retryable();
         let is_timeout = matches!(error, NodeRequestError::Timeout(_));
         CommandError { problem, is_retryable, is_timeout, ..CommandError::new(exit_for_attempt(error), message) }
+    }
+
+    /// Converts the error of a command that a node may still execute. See [`describe_command_error`].
+    pub fn from_node_command(error: ClientError) -> Self {
+        let message = Some(describe_command_error(&error));
+        CommandError { message, ..error.into() }
     }
 
     /// Prefixes the message with a file path, unless it already contains it.

@@ -10,6 +10,7 @@ use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use serde::{Deserialize, Serialize};
 
 use super::view_model::DashboardFrame;
+use crate::api::describe_command_error;
 use crate::{Cluster, NetworkLinkFaults, SimulatedFailureTarget};
 
 /// The duration of a simulated node failure.
@@ -131,7 +132,7 @@ impl DashboardButtonSet {
                 let result = cluster
                     .fail(SimulatedFailureTarget::Node(node), FAILURE_DURATION)
                     .await
-                    .map_err(|error| error.to_string());
+                    .map_err(|error| describe_command_error(&error));
                 to_outcome(
                     result.map(|_| ()),
                     &format!("node {node} is simulating a failure for {} s", FAILURE_DURATION.as_secs()),
@@ -167,13 +168,13 @@ async fn add_load(cluster: &Cluster, node: NodeId) -> FaultButtonOutcome {
     let load = NodeLoad::from_hundredths(current.hundredths().saturating_add(LOAD_STEP.hundredths()));
     let result = cluster.add_load(SimulatedFailureTarget::Node(node), load, LOAD_DURATION).await;
     let message = format!("node {node} has {load} added load for {} s", LOAD_DURATION.as_secs());
-    to_outcome(result.map(drop).map_err(|error| error.to_string()), &message)
+    to_outcome(result.map(drop).map_err(|error| describe_command_error(&error)), &message)
 }
 
 async fn clear_added_load(cluster: &Cluster) -> Result<(), String> {
     let nodes = added_loads(cluster).await.into_keys();
     let results = join_all(nodes.map(|node| cluster.clear_load(SimulatedFailureTarget::Node(node)))).await;
-    results.into_iter().try_for_each(|result| result.map(drop).map_err(|error| error.to_string()))
+    results.into_iter().try_for_each(|result| result.map(drop).map_err(|error| describe_command_error(&error)))
 }
 
 /// Cuts or slows the network links of `node`, or heals all links if it is `None`. Sends the faults to every reachable
@@ -201,7 +202,7 @@ async fn apply_link_faults(cluster: &Cluster, node: Option<NodeId>, action: Butt
     }
     let send_faults = async |node: &NodeId| {
         let result = cluster.set_faults(*node, &faults.for_node(*node)).await;
-        result.err().map(|error| format!("node {node}: {error}"))
+        result.err().map(|error| format!("node {node}: {}", describe_command_error(&error)))
     };
     let errors: Vec<String> = join_all(nodes.iter().map(send_faults)).await.into_iter().flatten().collect();
     if errors.is_empty() { Ok(()) } else { Err(format!("failed to update some nodes: {}", errors.join("; "))) }

@@ -237,6 +237,8 @@ struct ReceivedImage {
     expires: Option<UnixMillis>,
     /// Whether the image was opened but never displayed, so reopening it is free.
     is_unseen: bool,
+    /// Whether the last view was denied. A late copy of that request may have spent a view since.
+    was_denied: bool,
     /// The original file name, if the owner's client provided it.
     name: Option<String>,
     albums: Vec<String>,
@@ -287,6 +289,7 @@ async fn list_received(
             expires: info.and_then(|info| info.expires),
             // A journal read error is reported when the image is opened.
             is_unseen: session.has_pending_view(image).unwrap_or(false),
+            was_denied: session.has_denied_view(image).unwrap_or(false),
         }
     };
     Ok(Json(results.into_iter().map(to_card).collect()))

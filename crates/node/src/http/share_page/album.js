@@ -3,7 +3,7 @@
 
 import { UNSUPPORTED_AFTER_VIEW, UNSUPPORTED_BEFORE_VIEW, element, imageUrl, progressText, saveLink, times } from './elements.js';
 import { baseName, canDisplay } from './formats.js';
-import { NO_VIEWS_LEFT, errorCode, errorText } from './link.js';
+import { NO_VIEWS_LEFT, RETRY_AFTER_DENIAL, errorCode, errorText } from './link.js';
 import { ThumbnailLoader } from './thumbnails.js';
 import { Viewer } from './viewer.js';
 
@@ -144,8 +144,9 @@ export class AlbumPage {
    */
   async showPhoto(photo, slide) {
     if (photo.isCounted && !this.journal.has(photo)) {
-      if (photo.viewsLeft === 0) return slide.showMessage(element('p', {}, NO_VIEWS_LEFT));
-      await this.confirmView(photo, slide);
+      if (photo.viewsLeft > 0) await this.confirmView(photo, slide);
+      else if (this.journal.wasDenied(photo)) await confirmOnSlide(slide, 'Try again', element('p', {}, RETRY_AFTER_DENIAL));
+      else return slide.showMessage(element('p', {}, NO_VIEWS_LEFT));
     }
     if (slide.signal.aborted) return;
     const download = this.download(photo);

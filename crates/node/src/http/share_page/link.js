@@ -12,6 +12,7 @@ const NONCE_BYTES = 12;
 const TAG_BYTES = 16;
 const NO_BYTES = new Uint8Array(0);
 export const NO_VIEWS_LEFT = 'You have no views left. Ask the sender for more, then open this link again.';
+export const RETRY_AFTER_DENIAL = 'You had no views left last time. If the sender has added one since, try again.';
 
 /**
  * @typedef {{ kind: 'sharp' | 'blurred', offset: number, size: number, key?: string }} Thumbnail

@@ -3,7 +3,7 @@
 
 import { UNSUPPORTED_AFTER_VIEW, UNSUPPORTED_BEFORE_VIEW, element, formatDate, imageUrl, moreTimes, progressText, saveLink, times } from './elements.js';
 import { baseName, canDisplay, loadImage } from './formats.js';
-import { NO_VIEWS_LEFT, errorText, toBase64 } from './link.js';
+import { NO_VIEWS_LEFT, RETRY_AFTER_DENIAL, errorText, toBase64 } from './link.js';
 
 /** A photo with a greater ratio of height to width, such as a long screenshot, fills the width and scrolls. */
 const MAX_SINGLE_RATIO = 2.5;
@@ -56,6 +56,9 @@ export async function showSinglePhoto(list, { photos: [photo], expiry }, journal
 
   if (journal.has(photo)) {
     button.click();
+  } else if (photo.viewsLeft === 0 && journal.wasDenied(photo)) {
+    status.textContent = RETRY_AFTER_DENIAL;
+    button.textContent = 'Try again';
   } else if (photo.viewsLeft === 0) {
     status.textContent = NO_VIEWS_LEFT;
     button.remove();

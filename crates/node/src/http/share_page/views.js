@@ -2,6 +2,9 @@
 // Remembers the request ID of each view for an hour. The cluster counts an ID once, so a reload, a second tab or a crash
 // costs no further view. An ID is saved before it is sent, in two places: IndexedDB, which unlike `localStorage` can write
 // to disk immediately, and `window.name`, which survives a reload even if storage is full or disabled.
+//
+// The ID of a denied view is kept until the next attempt. A late copy of its request can spend a view that the sender adds
+// afterwards, and only the same ID opens that view.
 
 import { errorCode } from './link.js';
 
@@ -9,11 +12,23 @@ const VIEW_TTL_MS = 3_600_000;
 /** Some browsers never respond to a request to open a database. */
 const STORAGE_TIMEOUT_MS = 3_000;
 
-/** @typedef {{ id: string, at: number }} View */
+/** @typedef {{ id: string, at: number, isDenied?: boolean }} View */
 
 /** @param {View | undefined} view */
-const isCurrent = (view) => Boolean(view && Date.now() - view.at < VIEW_TTL_MS);
+const isCurrent = (view) => Boolean(view && !view.isDenied && Date.now() - view.at < VIEW_TTL_MS);
+/** @param {View | undefined} view */
+const isWorthKeeping = (view) => isCurrent(view) || Boolean(view?.isDenied);
 const randomId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('');
+
+/**
+ * Returns the view to request: a current one, or else a denied one again, or else a new one.
+ * @param {(View | undefined)[]} known
+ * @returns {View}
+ */
+function chooseView(...known) {
+  const denied = known.find((view) => view?.isDenied);
+  return known.find(isCurrent) ?? { id: denied?.id ?? randomId(), at: Date.now() };
+}
 
 /**
  * Runs a transaction. Resolves when it has ended, even if it failed.
@@ -61,7 +76,8 @@ export class ViewJournal {
       const [keys, views] = [store.getAllKeys(range), store.getAll(range)];
       views.onsuccess = () => keys.result.forEach((key, index) => {
         const image = String(key).slice(token.length);
-        if (!isCurrent(this.views.get(image))) this.views.set(image, views.result[index]);
+        const stored = views.result[index];
+        if (!isCurrent(this.views.get(image)) && isWorthKeeping(stored)) this.views.set(image, stored);
       });
     });
   }
@@ -75,6 +91,14 @@ export class ViewJournal {
   }
 
   /**
+   * Whether the photo's last view was denied. If so, it may open although no views are left.
+   * @param {import('./link.js').Photo} photo
+   */
+  wasDenied(photo) {
+    return Boolean(this.views.get(photo.image)?.isDenied);
+  }
+
+  /**
    * Returns the image file, and spends a view unless the photo has a valid one.
    * @param {import('./link.js').Photo} photo
    * @param {Uint8Array} sealed
@@ -82,13 +106,13 @@ export class ViewJournal {
   async open(photo, sealed) {
     const key = this.link.token + photo.image;
     const known = this.views.get(photo.image);
-    let view = known && isCurrent(known) ? known : { id: randomId(), at: Date.now() };
+    let view = chooseView(known);
     this.views.set(photo.image, view);
     await withViewStore('readwrite', (store) => {
       const stored = store.get(key);
       stored.onsuccess = () => {
-        if (view !== known && isCurrent(stored.result)) view = stored.result;
-        else store.put(view, key);
+        if (isWorthKeeping(stored.result)) view = chooseView(known, stored.result);
+        store.put(view, key);
       };
     });
     this.views.set(photo.image, view);
@@ -96,9 +120,14 @@ export class ViewJournal {
     try {
       return await this.link.spendView(photo, sealed, view.id);
     } catch (error) {
-      if (errorCode(error) === 'denied') photo.viewsLeft = 0;
-      // `forgotten` means that the view is over an hour old by the cluster's clock.
-      if (errorCode(error) === 'denied' || errorCode(error) === 'forgotten') {
+      if (errorCode(error) === 'denied') {
+        photo.viewsLeft = 0;
+        const denied = { ...view, isDenied: true };
+        this.views.set(photo.image, denied);
+        this.saveInTab();
+        await withViewStore('readwrite', (store) => store.put(denied, key));
+      } else if (errorCode(error) === 'forgotten') {
+        // The view is over an hour old by the cluster's clock.
         this.views.delete(photo.image);
         this.saveInTab();
         await withViewStore('readwrite', (store) => store.delete(key));
@@ -108,6 +137,6 @@ export class ViewJournal {
   }
 
   saveInTab() {
-    window.name = JSON.stringify([...this.views].filter(([, view]) => isCurrent(view)));
+    window.name = JSON.stringify([...this.views].filter(([, view]) => isWorthKeeping(view)));
   }
 }

@@ -1,4 +1,5 @@
-//! Cluster key synchronization: each node regularly merges the key rings of its peers into its own.
+//! Cluster key synchronization: each node regularly merges the key rings of its peers into its own, and does so
+//! immediately if a request needs a key that it lacks.
 //!
 //! The requests are [`BlobRequest`] variants in the released wire format, so the loop runs on [`BlobService`].
 
@@ -6,15 +7,19 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use image_cloud_base::config::secrets::{CLUSTER_KEY_FILE, ClusterKeyRing, SecretsError, key_ring, read_cluster_keys};
-use image_cloud_base::id::{KeyId, NodeId};
+use image_cloud_base::id::{KeyId, MemberId, NodeId};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::{NodeHealthWarning, ResourceWarningKind};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
-use tokio::time::sleep;
+use image_cloud_image::KeyRing;
+use tokio::time::{sleep, timeout};
 
 use super::BlobService;
 
@@ -22,6 +27,9 @@ const KEY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Covers opening a connection and one request, at round trips of 1 s.
 const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// `Retry-After` value for a missing key, in milliseconds: enough to reconnect to a peer on a local network.
+const KEY_RETRY_AFTER_MS: u64 = 250;
 
 /// How long a peer's last request counts: two intervals, in each of which another peer may time out.
 const MISSING_KEY_TTL: Duration = KEY_POLL_INTERVAL.saturating_add(KEY_REQUEST_TIMEOUT).saturating_mul(2);
@@ -46,29 +54,73 @@ impl BlobService {
                 continue;
             }
             for peer in self.other_voters() {
-                // This may read the key files.
-                let keys = self.keys.clone();
-                let Ok(before) = spawn_blocking(move || keys.ring()).await else { continue };
-                let request = BlobRequest::Keys { current: before.current().id() };
-                let response = self.links.blob_request(peer, request, KEY_REQUEST_TIMEOUT).await;
-                let Ok(BlobResponse::Keys { current, old }) = response else { continue };
-                let (keys, node, peer) = (self.keys.clone(), self.ledger.shared.node(), peer.node);
-                let Ok(adopted) = spawn_blocking(move || keys.adopt(&current, &old)).await else { continue };
-                let failure = adopted.as_ref().err().map(|error| {
-                    format!(
-                        "node {node} lacks cluster keys of node {peer}, and cannot store them: {error}; hint: make its \
-                         secrets directory writable, or run `cloud-node key import` there"
-                    )
-                });
-                self.set_key_warning(peer, Evidence::FailedImport, failure);
-                if let Some(key) = adopted.ok().filter(|key| *key != before.current().id()) {
-                    self.missing_keys.lock().clear();
-                    let text =
-                        format!("node {node} had an outdated cluster key and fetched key {key} from node {peer}");
-                    self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
-                }
+                self.merge_keys_of(peer).await;
             }
         }
+    }
+
+    /// Merges the peers' keys until `has_key` accepts the ring, or no voter has any more. Afterwards, a key that this
+    /// node still lacks is not a key of the cluster.
+    ///
+    /// # Errors
+    /// Returns a retryable error if another voter may have the key.
+    pub(crate) async fn fetch_missing_key(&self, has_key: impl Fn(&KeyRing) -> bool) -> Result<(), ProblemDetails> {
+        if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
+            return Ok(());
+        }
+        let fetch = async {
+            let _turn = self.key_fetch_turn.acquire().await;
+            let mut merges: FuturesUnordered<_> =
+                self.other_voters().into_iter().map(|peer| self.merge_keys_of(peer)).collect();
+            let mut has_merged_all = true;
+            while !has_key(&self.keys.ring()) {
+                let Some(has_merged) = merges.next().await else { return has_merged_all };
+                has_merged_all &= has_merged;
+            }
+            true
+        };
+        // A longer wait would gain nothing over the regular poll.
+        if timeout(KEY_POLL_INTERVAL, fetch).await == Ok(true) {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {} lacks the cluster key for this image, and cannot fetch the keys of every other node; hint: retry, \
+             and run `client status` if the error persists",
+            self.ledger.shared.node()
+        );
+        // Of the released codes, this one makes clients wait for a node that is not fully set up.
+        Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(KEY_RETRY_AFTER_MS))
+    }
+
+    /// Returns whether this node now has all keys that the peer shares.
+    async fn merge_keys_of(&self, peer: MemberId) -> bool {
+        // This may read the key files.
+        let keys = self.keys.clone();
+        let Ok(before) = spawn_blocking(move || keys.current().id()).await else { return false };
+        let request = BlobRequest::Keys { current: before };
+        let Ok(response) = self.links.blob_request(peer, request, KEY_REQUEST_TIMEOUT).await else { return false };
+        let BlobResponse::Keys { current, old } = response else {
+            // In earlier versions, a peer sends its ring only if it is newer.
+            return self.ledger.raft.cluster_version() < ClusterVersion::MERGED_KEY_RINGS;
+        };
+        let keys = self.keys.clone();
+        let Ok(adopted) = spawn_blocking(move || keys.adopt(&current, &old)).await else { return false };
+        let node = self.ledger.shared.node();
+        let peer = peer.node;
+        let failure = adopted.as_ref().err().map(|error| {
+            format!(
+                "node {node} lacks cluster keys of node {peer}, and cannot store them: {error}; hint: make its secrets \
+                 directory writable, or run `cloud-node key import` there"
+            )
+        });
+        self.set_key_warning(peer, Evidence::FailedImport, failure);
+        let Ok(key) = adopted else { return false };
+        if key != before {
+            self.missing_keys.lock().clear();
+            let text = format!("node {node} had an outdated cluster key and fetched key {key} from node {peer}");
+            self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
+        }
+        true
     }
 
     fn set_key_warning(&self, peer: NodeId, evidence: Evidence, text: Option<String>) {

@@ -107,6 +107,8 @@ pub struct BlobService {
     /// New uploads that are being replicated to this node.
     arriving: Mutex<BTreeSet<BlobRef>>,
     missing_keys: Mutex<key_sync::MissingKeys>,
+    /// Lets one request at a time ask the peers for a key, because anyone can make up a key ID.
+    key_fetch_turn: Semaphore,
 }
 
 /// A permit for one upload or download, released on drop.
@@ -141,6 +143,7 @@ impl BlobService {
             repair_window: Arc::new(Semaphore::new(MAX_REPAIR_CHUNKS)),
             arriving: Mutex::default(),
             missing_keys: Mutex::default(),
+            key_fetch_turn: Semaphore::new(1),
         }
     }
 

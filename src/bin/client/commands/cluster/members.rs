@@ -107,14 +107,14 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
     let wait = Duration::from_millis(request.wait_ms.unwrap_or_default());
     // Add the slack twice: once for the change itself and once for leader discovery.
     let cluster = target.open(Some(wait + 2 * MEMBERSHIP_CHANGE_TIMEOUT))?;
+    let before = cluster.members().await?;
     if let MembersSubcommand::Replace { member: NewMemberArguments { node, wait, .. }, force: false }
     | MembersSubcommand::Remove { node, wait, force: false } = command
     {
         ensure_other_copies(&cluster, *node, *wait).await?;
     }
-    let before = cluster.members().await?;
     let response = tokio::select! {
-        response = cluster.change_members(&request) => response?,
+        response = cluster.change_members_from(&before, &request) => response.map_err(CommandError::from_node_command)?,
         never = print_progress(&cluster, request.node) => match never {},
     };
     notify(&response.done);

@@ -58,7 +58,7 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionA
     }
     cluster.shut_down(node).await.map_err(|error| explain_connection_error(error, node))?;
     if !arguments.yes && remaining_voters.has_quorum() && cluster.has_lost_quorum_since(&remaining_voters).await {
-        cluster.restart(node).await?;
+        cluster.restart(node).await.map_err(CommandError::from_node_command)?;
         let text = format!(
             "node {node} was reactivated: another node was shut down concurrently, and losing both would break \
              quorum; hint: pass --yes to shut it down anyway"
@@ -105,7 +105,7 @@ fn explain_connection_error(error: ClientError, node: NodeId) -> CommandError {
                 format!("node {node} is not running; hint: start it with `cloud-node up` or `cloud-node {node}`");
             CommandError::new(CliExitCode::Unavailable, text)
         }
-        _ => error.into(),
+        _ => CommandError::from_node_command(error),
     }
 }
 

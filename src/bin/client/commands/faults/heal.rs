@@ -31,7 +31,7 @@ pub async fn run(arguments: &HealNetworkArguments, target: &ClusterConnectionArg
     let clear_load = |node: &NodeId| cluster.clear_load(SimulatedFailureTarget::Node(*node));
     let cleared = join_all(loaded_nodes.iter().map(clear_load)).await;
     state.apply(&cluster, &nodes, "the heal").await?;
-    cleared.into_iter().try_for_each(|result| result.map(drop))?;
+    cleared.into_iter().try_for_each(|result| result.map(drop)).map_err(CommandError::from_node_command)?;
     let load_note = match loaded_nodes.len() {
         0 => String::new(),
         1 => format!(", and the added load on node {}", format_node_ids(loaded_nodes)),

@@ -59,7 +59,8 @@ fn parse_load_duration(text: &str) -> Result<Duration, String> {
 
 pub async fn run(arguments: &AddLoadArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let (load, duration) = (arguments.add.unwrap_or_default(), arguments.duration.unwrap_or_default());
-    let node = target.open(None)?.add_load(arguments.node, load, duration).await?;
+    let node =
+        target.open(None)?.add_load(arguments.node, load, duration).await.map_err(CommandError::from_node_command)?;
     if arguments.output == OutputFormat::Json {
         let duration_ms = duration.as_millis() as u64;
         return print_line(&json_line(&json!({ "node": node, "load": load, "duration_ms": duration_ms }))?);

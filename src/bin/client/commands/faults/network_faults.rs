@@ -12,6 +12,7 @@ use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::notify;
 use image_cloud_base::id::NodeId;
 pub use image_cloud_client::NetworkLinkFaults as Faults;
+use image_cloud_client::api::describe_command_error;
 use image_cloud_client::{ClientError, Cluster, NodeStatusResult};
 
 /// Two or more disjoint groups of nodes, e.g. `1,2/3`.
@@ -163,7 +164,7 @@ impl LinkFaultEditor {
             _ if self.standby_nodes.contains(&node) && self.faults.for_node(node).is_empty() => None,
             _ => {
                 let result = cluster.set_faults(node, &self.faults.for_node(node)).await;
-                result.err().map(|error| format!("node {node}: {error}"))
+                result.err().map(|error| format!("node {node}: {}", describe_command_error(&error)))
             }
         };
         let errors = join_all(nodes.iter().map(|node| apply_to_node(*node))).await;

@@ -22,6 +22,7 @@ export const UNLIMITED_VIEWS = 1_000_000;
  * @property {string | null} owner Unknown if the user has no permission.
  * @property {ViewBalance | null} balance
  * @property {boolean} isPending Whether a view was spent but never displayed, so that reopening is free.
+ * @property {boolean} wasDenied Whether the last view was denied. A late copy of that request may have spent a view since.
  *
  * @typedef {object} ActiveLink
  * @property {string | null} url Unknown if the link was created with other keys.
@@ -94,6 +95,7 @@ export const listReceived = async (limit) => (await get('pictures', { first: lim
   owner: json.owner,
   balance: json.right,
   isPending: json.is_unseen,
+  wasDenied: json.was_denied,
 }));
 
 /** @type {(json: any) => Recipient} */

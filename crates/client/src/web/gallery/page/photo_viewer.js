@@ -108,7 +108,12 @@ async function showPreview(photo, slide) {
 /** @type {(photo: ReceivedPhoto, slide: Slide) => void} */
 function showNoViews(photo, slide) {
   const title = hasAccess(photo) ? 'No views left' : 'No access';
-  slide.showMessage(element('h3', {}, title), element('p', {}, 'Ask the owner for views of ', isolate(photo.name), '.'), requestViewsButton(photo));
+  const message = [element('h3', {}, title), element('p', {}, 'Ask the owner for views of ', isolate(photo.name), '.'), requestViewsButton(photo)];
+  if (photo.wasDenied && hasAccess(photo)) {
+    message.push(element('p', {}, 'If the owner has added a view since your last attempt, you can still open it.'));
+    message.push(element('button', { type: 'button', onclick: () => showOriginal(photo, slide) }, 'Try again'));
+  }
+  slide.showMessage(...message);
 }
 
 /** @type {(photo: ReceivedPhoto, slide: Slide) => void} */
@@ -138,7 +143,7 @@ function askForConsent(photo, slide) {
 function openOriginal(photo) {
   if (originals.size === MAX_CACHED_ORIGINALS) evict(originals.keys().next().value);
   const original = openImage(photo.id).then(({ content, fileName, viewsLeft }) => {
-    updateReceived(photo, ({ balance }) => ({ isPending: true, balance: balance && { ...balance, left: viewsLeft } }));
+    updateReceived(photo, ({ balance }) => ({ isPending: true, wasDenied: false, balance: balance && { ...balance, left: viewsLeft } }));
     return { url: URL.createObjectURL(content), fileName, isSeen: false };
   });
   original.catch(() => originals.delete(photo.id));
