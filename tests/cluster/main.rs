@@ -17,6 +17,7 @@ mod node_failures;
 mod node_runner;
 mod p2p;
 mod partition;
+mod pauses;
 mod raft;
 mod rights;
 mod share_links;

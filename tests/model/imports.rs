@@ -39,7 +39,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "node",
         &[
-            "console supervisor output panic_injection",
+            "console supervisor output panic_injection pause",
             "raft transport",
             "state cluster_upgrade data_dir",
             "jobs",

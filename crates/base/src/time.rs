@@ -8,6 +8,8 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
+use crate::platform::clock;
+
 /// A point on this process's monotonic clock, in microseconds since its first reading. Values from different processes
 /// are not comparable, so no decision depends on one sent by another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -66,6 +68,39 @@ pub fn now() -> MonotonicTime {
 #[expect(clippy::disallowed_methods, reason = "only this module may read the clock")]
 pub fn unix_millis() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64)
+}
+
+/// A point in time for measuring how old something may be, even if the computer has slept in between.
+///
+/// Neither of its two clocks suffices alone: the wall clock can be set back, and the uptime of a paused virtual machine
+/// stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClockReading {
+    uptime: Duration,
+    unix_ms: u64,
+}
+
+impl ClockReading {
+    /// `uptime` must include sleep.
+    pub const fn new(uptime: Duration, unix_ms: u64) -> ClockReading {
+        ClockReading { uptime, unix_ms }
+    }
+
+    /// Returns the time since `earlier` on whichever clock has advanced more.
+    pub fn since(self, earlier: ClockReading) -> Duration {
+        let on_wall_clock = Duration::from_millis(self.unix_ms.saturating_sub(earlier.unix_ms));
+        self.uptime_since(earlier).max(on_wall_clock)
+    }
+
+    pub fn uptime_since(self, earlier: ClockReading) -> Duration {
+        self.uptime.saturating_sub(earlier.uptime)
+    }
+}
+
+/// Reads the clocks that count sleep, which [`now`] may not.
+pub fn now_with_sleep() -> ClockReading {
+    let uptime = clock::uptime().unwrap_or_else(|| ORIGIN.elapsed());
+    ClockReading::new(uptime, unix_millis())
 }
 
 /// Parses the value of an HTTP `Date` header into Unix milliseconds.

@@ -26,4 +26,5 @@ pub mod member_presence;
 pub mod membership;
 pub mod network_faults;
 pub mod node_lifecycle;
+pub mod pause_detector;
 pub mod service_time;

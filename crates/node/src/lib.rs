@@ -4,7 +4,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `supervisor`, `output`, `panic_injection` | Detecting a broken node; queued stdout and stderr; panics for tests |
+//! | `supervisor`, `pause`, `output`, `panic_injection` | Detecting a broken or paused node; queued stdout and stderr; panics for tests |
 //! | [`raft`], [`transport`] | Consensus and the log store; TLS connections between nodes |
 //! | [`state`], [`data_dir`], [`cluster_upgrade`] | State shared across threads; the data directory; raising the cluster version |
 //! | [`jobs`] | The image job queue and its worker threads |
@@ -27,6 +27,7 @@ pub mod http;
 pub mod jobs;
 pub mod output;
 mod panic_injection;
+mod pause;
 pub mod raft;
 pub mod services;
 pub mod state;

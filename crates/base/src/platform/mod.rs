@@ -2,6 +2,7 @@
 //! `tests/model/imports.rs` keeps operating system APIs out of all other modules.
 
 pub mod allocator;
+pub mod clock;
 pub mod console;
 pub mod fs;
 pub mod net;

@@ -82,6 +82,8 @@ impl ClusterVersion {
     pub const MERGED_KEY_RINGS: ClusterVersion = ClusterVersion(12);
     /// The first version in which the ledger remembers its latest key-value writes, however old they are.
     pub const WRITE_HISTORY: ClusterVersion = ClusterVersion(13);
+    /// The first version in which a forwarded membership change names the membership that it applies to.
+    pub const MEMBERSHIP_PRECONDITIONS: ClusterVersion = ClusterVersion(13);
 }
 
 impl Default for ClusterVersion {

@@ -240,27 +240,21 @@ impl ClientError {
     }
 
     /// Converts a retryable error into [`ProblemCode::OutcomeUnknown`]. Use this when an earlier attempt may have been
-    /// applied, since the error describes only the last attempt. `retry_ids` describes the request IDs to reuse when
-    /// retrying.
-    pub(crate) fn into_outcome_unknown(self, retry_ids: &str) -> Self {
-        let (address, cause) = match self {
-            ClientError::Exchange { address, source }
-                if source.is_retryable() && source.problem_code() != Some(ProblemCode::OutcomeUnknown) =>
-            {
-                let hint = address_hint(&address, &source);
-                (address, source.without_outcome() + hint.as_str())
+    /// applied, since the error describes only the last attempt. `advice` is the next step.
+    pub(crate) fn into_outcome_unknown(self, advice: &str) -> Self {
+        let (address, detail) = match self {
+            ClientError::Exchange { address, source } if source.problem_code() == Some(ProblemCode::OutcomeUnknown) => {
+                (address, replace_last_step(&source.to_string(), advice))
             }
-            ClientError::NobodyAnswers { addresses, advice, .. } => {
-                (addresses, format!("no node responded; hint: {advice}"))
+            ClientError::Exchange { address, source } if source.is_retryable() => {
+                let cause = source.without_outcome() + address_hint(&address, &source).as_str();
+                (address, describe_unknown_outcome(&cause, advice))
+            }
+            ClientError::NobodyAnswers { addresses, advice: remedy, .. } => {
+                (addresses, describe_unknown_outcome(&format!("no node responded; hint: {remedy}"), advice))
             }
             other => return other,
         };
-        let (cause, remedy) = match cause.split_once("; hint: ") {
-            Some((cause, hint)) => (cause, format!("{hint}; then ")),
-            None => (cause.as_str(), String::new()),
-        };
-        let detail =
-            format!("{cause}, but the request may still have been applied; hint: {remedy}retry with {retry_ids}");
         let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)));
         ClientError::Exchange { address, source }
     }
@@ -274,9 +268,39 @@ impl ClientError {
     }
 }
 
+/// Adds the unknown outcome to the message of the last attempt, and `advice` to its hint.
+fn describe_unknown_outcome(message: &str, advice: &str) -> String {
+    let outcome = "but the request may still have been applied";
+    match message.split_once("; hint: ") {
+        Some((cause, remedy)) => format!("{cause}, {outcome}; hint: {remedy}; then {advice}"),
+        None => format!("{message}, {outcome}; hint: {advice}"),
+    }
+}
+
+/// Replaces the end of a node's hint, because only the client knows whether a retry is still safe.
+fn replace_last_step(message: &str, advice: &str) -> String {
+    if let Some((start, _)) = message.rsplit_once("; then ") {
+        return format!("{start}; then {advice}");
+    }
+    let cause = message.split_once("; hint: ").map_or(message, |(cause, _)| cause);
+    format!("{cause}; hint: {advice}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn advice_of_a_node_to_retry_is_replaced() {
+        for (detail, expected) in [
+            ("unknown; hint: retry it", "unknown; hint: check first"),
+            ("unknown; hint: reduce the traffic; then retry it", "unknown; hint: reduce the traffic; then check first"),
+        ] {
+            let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)));
+            let error = ClientError::Exchange { address: "a".to_owned(), source };
+            assert_eq!(error.into_outcome_unknown("check first").reason(), expected);
+        }
+    }
 
     #[test]
     fn unknown_outcome_does_not_also_deny_the_write() {
@@ -286,7 +310,8 @@ mod tests {
             ("no leader, so the request was not applied; hint: wait", "wait; then retry with ID 7"),
         ] {
             let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::NoLeader, detail)));
-            let error = ClientError::Exchange { address: "a".to_owned(), source }.into_outcome_unknown("ID 7");
+            let error =
+                ClientError::Exchange { address: "a".to_owned(), source }.into_outcome_unknown("retry with ID 7");
             assert_eq!(error.reason(), format!("no leader, but the request may still have been applied; hint: {hint}"));
         }
     }
@@ -299,7 +324,7 @@ mod tests {
         let foreign = NodeRequestError::Certificate(describe_defect(&CertificateError::UnknownIssuer));
         for source in [timeout, NodeRequestError::Connection(String::new()), foreign] {
             let error = at("https://192.0.2.1:8001", source);
-            for message in [error.to_string(), error.into_outcome_unknown("ID 7").to_string()] {
+            for message in [error.to_string(), error.into_outcome_unknown("retry with ID 7").to_string()] {
                 assert_eq!(message.matches("--nodes").count(), 1, "{message}");
             }
         }

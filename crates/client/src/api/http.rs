@@ -24,6 +24,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Builds the shared HTTP client. It bounds the number of idle connections.
+///
+/// It keeps reqwest's TCP keepalive and, on Linux, its `TCP_USER_TIMEOUT` of 30 s. They end an attempt at a computer that
+/// acknowledges nothing, whatever the call's deadline, and so limit how late the kernel can retransmit a write.
 pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, ClientError> {
     let setup_error = |error: &dyn std::fmt::Display| ClientError::Setup(error.to_string());
     Client::builder()

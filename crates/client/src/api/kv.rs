@@ -24,6 +24,7 @@ use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::leader::{HEDGE_DELAY, RetriesExhausted};
 use super::node_calls::NodeStatusResult;
+use super::write_guard::WriteGuard;
 
 /// Minimum timeout for hashing a node's state or reading its log, which take longer than other queries.
 const MIN_INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,10 +73,12 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails with [`ProblemCode::Conflict`] if an operation is rejected, or with [`ProblemCode::OutcomeUnknown`] if no
-    /// attempt succeeded but one may have been applied.
+    /// attempt succeeded but one may have been applied. Retries end 30 s after such an attempt, including any time that
+    /// the computer sleeps; observe the same limit if you call this again with the same ID.
     pub async fn write(&self, id: RequestId, batch: &KvAtomicBatch) -> Result<KvWriteResponse, ClientError> {
-        let result = self.post_to_leader(route::KV, Some(id), http::to_json(batch)?).await;
-        result.map_err(|failure| failure.into_write_error(&format!("--request-id {id}")))
+        let guard = WriteGuard::default();
+        let result = self.post_to_leader(Some(&guard), route::KV, Some(id), http::to_json(batch)?).await;
+        result.map_err(|failure| failure.into_write_error(&guard.advice(Some(id))))
     }
 
     /// Sends several independent reads and writes in one request. The responses are returned together when the slowest
@@ -83,19 +86,22 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`ClientError`] only if the request as a whole fails. Individual errors appear in the responses, and
-    /// [retryable](ProblemCode::is_retryable) ones can be resent with the same IDs.
+    /// [retryable](ProblemCode::is_retryable) ones can be resent with the same IDs, within 30 s of the first call.
     pub async fn bulk(&self, requests: Vec<KvBulkRequestItem>) -> Result<Vec<KvBulkItemResult>, ClientError> {
         let has_writes = requests.iter().any(|request| matches!(request, KvBulkRequestItem::Write { .. }));
-        let result = self.post_to_leader(route::BULK, None, http::to_json(&KvBulkRequest { requests })?).await;
-        result.map(|response: KvBulkResponse| response.answers).map_err(|failure| match has_writes {
-            true => failure.into_write_error("the same request IDs"),
-            false => failure.error,
+        let guard = has_writes.then(WriteGuard::default);
+        let result =
+            self.post_to_leader(guard.as_ref(), route::BULK, None, http::to_json(&KvBulkRequest { requests })?).await;
+        result.map(|response: KvBulkResponse| response.answers).map_err(|failure| match guard {
+            Some(guard) => failure.into_write_error(&guard.advice(None)),
+            None => failure.error,
         })
     }
 
     /// Posts a JSON body to the leader and decodes the response.
     async fn post_to_leader<T: DeserializeOwned + Send>(
         &self,
+        guard: Option<&WriteGuard>,
         path: &str,
         id: Option<RequestId>,
         body: Vec<u8>,
@@ -110,7 +116,7 @@ impl Cluster {
         };
         // Allow 1 ms extra per KiB. A large body takes longer to send, and every hedge would write it to the log again.
         let transfer_time = Duration::from_millis(body.len() as u64 >> 10);
-        self.call_leader_with(Hedging::OnSilenceOrAfter(HEDGE_DELAY + transfer_time), build, http::read_json).await
+        self.call_guarded(guard, Hedging::OnSilenceOrAfter(HEDGE_DELAY + transfer_time), build, http::read_json).await
     }
 
     /// Returns the value of a key, or `None` if it does not exist.

@@ -10,6 +10,7 @@ use super::client_core::{Health, Hedging, NodeUrl, Recovery, RetryRules};
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
+use super::write_guard::WriteGuard;
 
 /// How long a request waits at a live node before it is also sent to another one. A leader that is cut off from its
 /// peers still responds to probes, and by then the others have replaced it.
@@ -36,12 +37,24 @@ impl Cluster {
         build: impl Fn(&str) -> RequestBuilder + Sync,
         read: impl Fn(Response) -> Read + Sync,
     ) -> Result<T, RetriesExhausted> {
+        self.call_guarded(None, hedging, build, read).await
+    }
+
+    /// Like [`call_leader_with`](Self::call_leader_with). A write that the ledger deduplicates only for a limited time
+    /// needs a `guard`, which ends the call before a retry could apply it again.
+    pub(super) async fn call_guarded<T: Send, Read: Future<Output = Result<T, NodeRequestError>> + Send>(
+        &self,
+        guard: Option<&WriteGuard>,
+        hedging: Hedging,
+        build: impl Fn(&str) -> RequestBuilder + Sync,
+        read: impl Fn(Response) -> Read + Sync,
+    ) -> Result<T, RetriesExhausted> {
         let (shared, build, read) = (&*self.shared, &build, &read);
         let rules = RetryRules::new(&shared.settings, recovery);
         // The jitter does not grow, because every millisecond of it prolongs a failover.
         let rules = RetryRules { hedging, backoff_cap: shared.settings.back_off_base.min(rules.backoff_cap), ..rules };
         let send = move |url: NodeUrl| async move {
-            let request = http::send(build(&url));
+            let request = send_attempt(guard, &url, build(&url));
             let response = match hedging {
                 // Without a hedge, the only way to leave a hung node is to abandon the attempt.
                 Hedging::Never => shared.driver.run_until(&url, Health::Lost, rules.deadline, request).await,
@@ -54,7 +67,12 @@ impl Cluster {
             Ok((leader, read(response).await?))
         };
         let hint = shared.leader_url.lock().clone();
-        match shared.driver.request(rules, hint, send).await {
+        let result = tokio::select! {
+            biased;
+            result = shared.driver.request(rules, hint, send) => result,
+            error = stopped_by(guard) => return Err(RetriesExhausted { error, outcome_unknown: true }),
+        };
+        match result {
             Ok((url, (leader, value))) => {
                 *shared.leader_url.lock() = Some(leader.unwrap_or(url));
                 Ok(value)
@@ -92,6 +110,24 @@ impl Cluster {
     }
 }
 
+async fn send_attempt(
+    guard: Option<&WriteGuard>,
+    url: &str,
+    request: RequestBuilder,
+) -> Result<Response, NodeRequestError> {
+    match guard {
+        Some(guard) => guard.send(url, request).await,
+        None => http::send(request).await,
+    }
+}
+
+async fn stopped_by(guard: Option<&WriteGuard>) -> ClientError {
+    match guard {
+        Some(guard) => guard.stopped().await,
+        None => std::future::pending().await,
+    }
+}
+
 /// The start of the error message for a redirect to another scheme.
 const UNSAFE_REDIRECT: &str = "not following the redirect to";
 
@@ -103,9 +139,9 @@ pub(super) struct RetriesExhausted {
 }
 
 impl RetriesExhausted {
-    /// Converts to the error for a write. `retry_ids` describes the request IDs to reuse when retrying.
-    pub fn into_write_error(self, retry_ids: &str) -> ClientError {
-        if self.outcome_unknown { self.error.into_outcome_unknown(retry_ids) } else { self.error }
+    /// Converts to the error for a write. `advice` is the next step if its outcome is unknown.
+    pub fn into_write_error(self, advice: &str) -> ClientError {
+        if self.outcome_unknown { self.error.into_outcome_unknown(advice) } else { self.error }
     }
 }
 

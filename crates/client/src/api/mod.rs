@@ -40,6 +40,7 @@ mod share_links;
 mod sharing;
 mod standby;
 mod upgrade;
+mod write_guard;
 
 pub use backup::BackupDownload;
 pub use backup_archive::{BackupArchiveDownload, BackupArchiveSummary};

@@ -20,7 +20,9 @@ use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http::{self, to_json};
+use super::leader::HEDGE_DELAY;
 use super::request_signer::UserRequestSigner;
+use super::write_guard::WriteGuard;
 
 impl Cluster {
     /// Returns the cluster's identity, which a client needs before it can sign requests.
@@ -148,7 +150,7 @@ impl Cluster {
         id: RequestId,
         request: &ImageRightsActionRequest,
     ) -> Result<ImageRightsActionResponse, ClientError> {
-        self.post_signed(signer, id, route::RIGHTS, request).await
+        self.post_repeatable(signer, id, route::RIGHTS, request).await
     }
 
     /// Changes the permissions of one of the signer's images, identified by its ID instead of its header.
@@ -162,7 +164,7 @@ impl Cluster {
         image: ImageId,
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, ClientError> {
-        self.post_signed(signer, id, &route::IMAGE_RIGHTS.replace("{image}", &image.to_string()), &action).await
+        self.post_repeatable(signer, id, &route::IMAGE_RIGHTS.replace("{image}", &image.to_string()), &action).await
     }
 
     /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried.
@@ -180,7 +182,7 @@ impl Cluster {
             Err(error) => return (Vec::new(), Err(error)),
         };
         let trace = |base: &str| attempted_urls.lock().push(base.to_owned());
-        let result = self.send_signed_traced(signer, id, (Method::POST, route::RIGHTS), body, trace).await;
+        let result = self.send_signed_traced(signer, id, (Method::POST, route::RIGHTS), body, None, trace).await;
         let mut attempted_urls = attempted_urls.into_inner();
         if let Ok((responder, _)) | Err(ClientError::Exchange { address: responder, .. }) = &result {
             move_responder_last(&mut attempted_urls, responder);
@@ -199,7 +201,7 @@ impl Cluster {
         id: RequestId,
         request: &ImageRightsLookupRequest,
     ) -> Result<RightsInfo, ClientError> {
-        self.post_signed(signer, id, route::RIGHTS_INFO, request).await
+        self.post_repeatable(signer, id, route::RIGHTS_INFO, request).await
     }
 
     /// Returns the signer's images that have a record in the ledger.
@@ -225,7 +227,7 @@ impl Cluster {
         id: RequestId,
         request: &SealedImageHeaderRequest,
     ) -> Result<SealedImageHeaderResponse, ClientError> {
-        self.post_signed(signer, id, route::HEADER, request).await
+        self.post_repeatable(signer, id, route::HEADER, request).await
     }
 
     pub(super) async fn post_signed<T: DeserializeOwned + Send>(
@@ -238,7 +240,22 @@ impl Cluster {
         self.send_signed(signer, id, Method::POST, path, to_json(body)?).await
     }
 
-    /// Sends a signed request. Retries reuse the request ID but get a fresh signature.
+    /// Posts a signed request that is safe to retry after any pause: a read, or an action on an image, whose record keeps
+    /// the request ID.
+    async fn post_repeatable<T: DeserializeOwned + Send>(
+        &self,
+        signer: &UserRequestSigner,
+        id: RequestId,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, ClientError> {
+        let (_, response) =
+            self.send_signed_traced(signer, id, (Method::POST, path), to_json(body)?, None, |_| {}).await?;
+        Ok(response)
+    }
+
+    /// Sends a signed request. Retries reuse the request ID but get a fresh signature, so only a [`WriteGuard`] limits
+    /// their age.
     pub(super) async fn send_signed<T: DeserializeOwned + Send>(
         &self,
         signer: &UserRequestSigner,
@@ -247,7 +264,9 @@ impl Cluster {
         path: &str,
         body: Vec<u8>,
     ) -> Result<T, ClientError> {
-        self.send_signed_traced(signer, id, (method, path), body, |_| {}).await.map(|(_, response)| response)
+        let guard = (method != Method::GET).then(WriteGuard::default);
+        let (_, response) = self.send_signed_traced(signer, id, (method, path), body, guard.as_ref(), |_| {}).await?;
+        Ok(response)
     }
 
     /// Like [`send_signed`](Self::send_signed), but calls `trace` with the address of each node that is tried,
@@ -258,6 +277,7 @@ impl Cluster {
         id: RequestId,
         (method, path): (Method, &str),
         body: Vec<u8>,
+        guard: Option<&WriteGuard>,
         trace: impl Fn(&str) + Sync,
     ) -> Result<(String, T), ClientError> {
         let hash = BodyHash::from_body(&body);
@@ -273,7 +293,8 @@ impl Cluster {
                 request.header("content-type", "application/json").body(body.clone())
             }
         };
-        self.call_leader(build, read_url_and_json::<T>).await
+        let hedging = Hedging::OnSilenceOrAfter(HEDGE_DELAY);
+        self.call_guarded(guard, hedging, build, read_url_and_json::<T>).await.map_err(|failure| failure.error)
     }
 }
 

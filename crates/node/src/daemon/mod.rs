@@ -18,6 +18,7 @@ mod peer_messages;
 mod persist_cluster_version;
 pub mod raft_log_source;
 mod raft_status_log;
+mod repeated_warnings;
 mod settings;
 mod share_link_listener;
 mod shutdown;
@@ -59,7 +60,9 @@ pub fn init_logging(level: Option<LevelFilter>) {
             false => writeln!(out, "[{} {:<5}] {}", out.timestamp_millis(), record.level(), record.args()),
         });
     }
-    init_logger(logger, level);
+    configure_filters(&mut logger);
+    repeated_warnings::install(logger.build());
+    set_initial_level(level);
 }
 
 /// Like [`init_logging`], for commands that do not run a node: prints `error:`, `warning:` and `hint:` lines.
@@ -73,7 +76,9 @@ pub fn init_command_logging(level: Option<LevelFilter>) {
             writeln!(out, "[{timestamp} {level:<5} {}] {}", record.target(), record.args())
         }
     });
-    init_logger(logger, level);
+    configure_filters(&mut logger);
+    logger.init();
+    set_initial_level(level);
 }
 
 fn env_level() -> Option<LevelFilter> {
@@ -84,14 +89,17 @@ fn has_module_filters() -> bool {
     is_rust_log_set() && env_level().is_none()
 }
 
-fn init_logger(mut logger: env_logger::Builder, level: Option<LevelFilter>) {
-    let level = env_level().or(level);
+fn configure_filters(logger: &mut env_logger::Builder) {
     // Show module names only if `RUST_LOG` filters by module.
     let has_module_filters = has_module_filters();
     // Otherwise the level can change at run time (`set_log_level`), so the filter passes all of our own records.
     logger.parse_filters(&if has_module_filters { filters_from_env("trace") } else { quiet_libraries("trace") });
-    logger.format_timestamp_millis().format_target(has_module_filters).init();
-    if !has_module_filters {
+    logger.format_timestamp_millis().format_target(has_module_filters);
+}
+
+fn set_initial_level(level: Option<LevelFilter>) {
+    let level = env_level().or(level);
+    if !has_module_filters() {
         log::set_max_level(level.unwrap_or(LevelFilter::Info));
         IS_LEVEL_OVERRIDDEN.store(level.is_some(), Ordering::Relaxed);
     }

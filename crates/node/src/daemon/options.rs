@@ -33,9 +33,6 @@ pub struct NodeOptions {
     pub exit_with_parent: bool,
 }
 
-/// Length of the accept queue.
-const BACKLOG: i32 = 1024;
-
 /// Binds `address`. A host name gets a listener on each of its local IP addresses, so the result is never empty.
 pub(super) fn bind(node: NodeId, address: &HostAndPort, flag: &'static str) -> Result<Vec<TcpListener>, NodeError> {
     let mut candidates =
@@ -44,7 +41,7 @@ pub(super) fn bind(node: NodeId, address: &HostAndPort, flag: &'static str) -> R
     candidates.retain(|candidate| seen.insert(*candidate));
     candidates.sort_by_key(|candidate| candidate.ip().is_loopback());
     for candidate in candidates {
-        match net::listen(candidate, BACKLOG) {
+        match net::listen(candidate, crate::pause::ACCEPT_QUEUE_LENGTH) {
             Ok(socket) => sockets.push(socket),
             Err(source) if source.kind() == io::ErrorKind::AddrInUse => {
                 return Err(NodeError::PortInUse { address: address.clone(), flag, source });

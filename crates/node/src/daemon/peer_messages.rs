@@ -18,6 +18,7 @@ use crate::actor::node_core::HeartbeatDetails;
 use crate::actor::{
     DetailedHeartbeatReceived, ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed,
 };
+use crate::pause;
 use crate::services::Node;
 use crate::transport::FailureGate;
 use crate::transport::listener::{self, PeerListenerConfig, PeerMessageHandler};
@@ -47,9 +48,15 @@ struct InboundPeerHandler {
 
 impl InboundPeerHandler {
     /// Logs a message dropped because the actor's mailbox is full. Dropping is safe: senders already retry to tolerate
-    /// network loss.
+    /// network loss. After a pause, all messages of that time arrive at once, and the pause is already reported.
     fn log_dropped(&self, description: &str) {
-        log::warn!("node {}: overloaded, dropped {description}", self.node.shared.node());
+        if pause::observe().is_draining() {
+            return;
+        }
+        log::warn!(
+            "node {}: dropped {description}, because too many messages arrived at once",
+            self.node.shared.node()
+        );
     }
 
     fn receive_heartbeat(

@@ -2,7 +2,8 @@
 //! and standby modes.
 
 use std::net::{IpAddr, TcpListener};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
+use std::thread;
 use std::time::Duration;
 
 use actix::System;
@@ -11,6 +12,7 @@ use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, NodeSecrets};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode, read_bounded};
 use image_cloud_base::platform::net;
 use image_cloud_base::protocol::invitation::CertificateFingerprint;
+use image_cloud_core::pause_detector::OBSERVATION_INTERVAL;
 use image_cloud_image::CoverImage;
 
 use super::housekeeping::{CertificateReloader, check_certificate_address, load_secrets};
@@ -20,12 +22,13 @@ use super::settings::image_limits;
 use super::shutdown::ParentProcess;
 use super::standby::NodeRunOutcome;
 use super::wiring::{NodeListeners, ProcessContext, internal_error, run_member};
-use super::{bind_policy, fd_limit, joined_node, lan, set_log_level, standby};
+use super::{bind_policy, fd_limit, joined_node, lan, repeated_warnings, set_log_level, standby};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
 use crate::http;
 use crate::jobs::WorkerContext;
 use crate::output::NonBlockingOutput;
+use crate::pause;
 use crate::services::Bucket;
 use crate::state::ClusterKeyFileCache;
 use crate::supervisor::{Supervisor, install_panic_hook};
@@ -49,6 +52,8 @@ pub fn run(options: NodeOptions) -> Result<(), NodeError> {
 /// See [`run`].
 pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result<(), NodeError> {
     let _output = NonBlockingOutput::begin();
+    pause::report_as(options.id);
+    start_clock_thread();
     let _lock = DataLock::shared(&options.config.data)?;
     let joined = JoinedNode::load(&options.config)?;
     let exposure_warning = bind_policy::check(&options.config, options.config.node(options.id)?)?;
@@ -149,6 +154,22 @@ fn bind_http_sockets(options: &NodeOptions) -> Result<Vec<TcpListener>, NodeErro
 
 fn bind_peer_sockets(options: &NodeOptions) -> Result<Vec<TcpListener>, NodeError> {
     bind(options.id, &options.config.node(options.id)?.peer_address(), "--peer-listen")
+}
+
+/// Starts the periodic work of the whole process. It has its own thread, because it also runs between the actor systems,
+/// and a slow start must not look like a pause.
+fn start_clock_thread() {
+    static START: Once = Once::new();
+    let run = || {
+        loop {
+            pause::observe();
+            repeated_warnings::print_summaries();
+            thread::sleep(OBSERVATION_INTERVAL);
+        }
+    };
+    START.call_once(|| {
+        thread::Builder::new().name("clock".to_owned()).spawn(run).expect("failed to start the clock thread");
+    });
 }
 
 /// Runs `task` in a dedicated, supervised actor system. Everything that it spawned is dropped with the system.

@@ -95,7 +95,7 @@ pub async fn bulk(
     }
     chunked_body::json(&KvBulkResponse { answers: responses }, &request).map_err(|error| {
         let detail = format!(
-            "{}, but the writes were still processed; hint: retry them with the same request IDs",
+            "{}, but the writes were still processed; hint: retry them with the same request IDs within 30 s",
             error.0.detail
         );
         if has_writes { ApiError::new(ProblemCode::OutcomeUnknown, detail) } else { error }

@@ -21,6 +21,7 @@ use super::connection_fairness::ConnectionYieldBudget;
 use super::error::{self, ApiError};
 use super::request_metrics::{RequestMetricLabel, RequestMetrics};
 use super::{body_limits, lan_addresses, server};
+use crate::pause;
 use crate::services::Node;
 
 /// Runs all pre-routing steps in one middleware, because each actix-web middleware adds 1 to 2 µs per request.
@@ -74,8 +75,9 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
     // Only the request that triggers the failure still gets its response.
     let is_fail_command = request.match_info().as_str() == route::FAIL;
     let local_addr = request.app_config().local_addr();
+    let arrival = server::request_arrival(request.request());
     let response = match check_host_and_origin(local_addr, |name| node.has_host_name(name), access, request.request()) {
-        Ok(()) => next.call(request).await?.map_into_left_body(),
+        Ok(()) => pause::serve_request(arrival, next.call(request)).await?.map_into_left_body(),
         Err(error) => request.error_response(error).map_into_right_body(),
     };
     if !is_fail_command && node.shared.failures() != failures_before {

@@ -2,7 +2,8 @@
 //!
 //! actix-web has timeouts for request headers and idle connections, but waits indefinitely for the rest of an unread
 //! chunked body. Each connection therefore has a maximum age, after which its next response carries
-//! `Connection: close`. At twice that age, it is closed unconditionally.
+//! `Connection: close`. At twice that age, it is closed unconditionally. A long pause of the process expires all of
+//! its connections (`pause.rs`).
 
 use std::any::Any;
 use std::io;
@@ -19,11 +20,14 @@ use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::{App, Error, HttpRequest, HttpServer, rt};
 use image_cloud_base::platform::net;
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_core::pause_detector::Arrival;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
+
+use crate::pause;
 
 /// Timeout for the first byte on a new connection, and for receiving request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,6 +53,8 @@ pub struct RunningHttpServer {
     handle: ServerHandle,
     /// Cloned by each connection, so the reference count tracks the open connections.
     tracker: Arc<()>,
+    /// A second handle to the listener, for emptying its queue after a pause.
+    accept_queue: Arc<TcpListener>,
 }
 
 /// Resource limits of a server. See [`HttpServerSettings`](super::HttpServerSettings).
@@ -83,6 +89,9 @@ impl RunningHttpServer {
         limits: &HttpServerLimits,
         app: Arc<dyn Fn() -> BoxedApp + Send + Sync>,
     ) -> io::Result<RunningHttpServer> {
+        let accept_queue = Arc::new(listener.try_clone()?);
+        accept_queue.set_nonblocking(true)?;
+        pause::register_listener(&accept_queue);
         let tracker = Arc::new(());
         let (connection_tracker, ttl) = (tracker.clone(), limits.connection_time);
         let server = HttpServer::new(move || app())
@@ -96,6 +105,7 @@ impl RunningHttpServer {
             .disable_signals()
             .shutdown_timeout(SHUTDOWN_TIMEOUT.as_secs())
             .on_connect(move |connection, data| {
+                data.insert(pause::observe().connection_arrival());
                 if let Some(deadline) = ConnectionDeadline::start(connection, ttl, connection_tracker.clone()) {
                     data.insert(deadline);
                 }
@@ -111,11 +121,12 @@ impl RunningHttpServer {
                 crate::supervisor::Supervisor::current().fail(format!("the HTTP server failed: {error}"));
             }
         });
-        Ok(RunningHttpServer { handle, tracker })
+        Ok(RunningHttpServer { handle, tracker, accept_queue })
     }
 
     /// Closes the listener and waits up to `SHUTDOWN_TIMEOUT` for in-flight responses.
     pub async fn stop(self) {
+        drop(self.accept_queue);
         // Not awaited, because actix-web checks for closed connections only once per second.
         let _stop_future = self.handle.stop(true);
         let deadline = now() + SHUTDOWN_TIMEOUT;
@@ -180,10 +191,22 @@ pub fn exempt_from_deadline(request: &HttpRequest) {
     }
 }
 
-/// Closes the connection after this response if it has exceeded its maximum age. The `Connection: close` header makes
-/// the client reconnect, so no request is lost.
+/// Returns the arrival of a request whose headers were just read.
+pub fn request_arrival(request: &HttpRequest) -> Arrival {
+    let detector = pause::observe();
+    match request.conn_data::<Arrival>() {
+        Some(connection) => detector.request_arrival(*connection),
+        None => detector.fresh_arrival(),
+    }
+}
+
+/// Closes the connection after this response if it has exceeded its maximum age, or is left from a pause. The
+/// `Connection: close` header makes the client reconnect, so no request is lost.
 pub fn close_if_expired<B>(response: &mut ServiceResponse<B>) {
-    if response.request().conn_data::<ConnectionDeadline>().is_some_and(|deadline| now() >= deadline.expires_at) {
+    let request = response.request();
+    let is_too_old = request.conn_data::<ConnectionDeadline>().is_some_and(|deadline| now() >= deadline.expires_at);
+    let is_stale = request.conn_data::<Arrival>().is_some_and(|arrival| pause::observe().is_stale(*arrival));
+    if is_too_old || is_stale {
         close_connection(response);
     }
 }

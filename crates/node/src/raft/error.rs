@@ -91,6 +91,11 @@ fn full_message(limit: u64) -> String {
     }
 }
 
+/// Returns the error for a write that may have waited through a pause. Another copy of it may have been applied.
+pub(super) fn stale_write_error() -> ProposeError {
+    ProposeError::Unknown("the node was paused, and the request may be out of date".to_owned())
+}
+
 /// A proposed command was rejected, or its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {

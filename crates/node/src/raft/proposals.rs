@@ -23,13 +23,15 @@ use image_cloud_base::protocol::user::{MAX_NAME_BYTES, UnixMillis};
 use image_cloud_base::time;
 use image_cloud_core::group_commit::GroupCommitPolicy;
 use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, LeaderClock, Ledger};
+use image_cloud_core::pause_detector::Arrival;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, Instant, ServerState};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
+use crate::pause;
 use crate::raft::cluster_clock::ClusterClock;
-use crate::raft::error::ProposeError;
+use crate::raft::error::{ProposeError, stale_write_error};
 use crate::raft::handle::RaftGroup;
 use crate::raft::types::{RaftCommand, RaftCommandOutcome, TypeConfig};
 
@@ -73,6 +75,7 @@ type QueuedProposal = (WriteProposal, OwnedSemaphorePermit);
 /// The writes of one request, which go into the same entry and get one response.
 struct WriteProposal {
     writes: Vec<LedgerWriteCommand>,
+    arrival: Arrival,
     reservation: ProposalByteReservation,
     reply_tx: oneshot::Sender<Result<Vec<LedgerCommandResult>, ProposeError>>,
 }
@@ -126,8 +129,9 @@ impl ProposalQueue {
             return Err(ProposeError::Overloaded);
         }
         let (reply_tx, reply_rx) = oneshot::channel();
+        let proposal = WriteProposal { writes, arrival: pause::request_arrival(), reservation, reply_tx };
         // Holding a slot guarantees capacity. If the queue is closed, the receive below fails.
-        let _ = self.queue.try_send((WriteProposal { writes, reservation, reply_tx }, slot));
+        let _ = self.queue.try_send((proposal, slot));
         reply_rx.await.unwrap_or_else(|_| Err(ProposeError::Unknown("Raft is shutting down".to_owned())))
     }
 }
@@ -199,8 +203,10 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
                 Some(first) => {
                     let mut batch = self.collect_batch(first).await;
                     let timestamps = self.admit_batch(&mut batch);
+                    // A pause after this check is harmless, because the entry's earlier timestamp evicts no result.
+                    reject_stale_writes(&mut batch);
                     if batch.is_empty() {
-                        // The deduplication table is full and every write was rejected. Only advancing time evicts its
+                        // Every write was rejected. If the deduplication table is full, only advancing time evicts its
                         // results.
                         self.advance_time().await;
                     } else {
@@ -387,6 +393,15 @@ fn reject_new_writes(batch: &mut Vec<WriteProposal>, is_admissible: impl Fn(&Led
     }
 }
 
+/// Rejects and removes the proposals that may have waited through a pause of this node.
+fn reject_stale_writes(batch: &mut Vec<WriteProposal>) {
+    let detector = pause::observe();
+    for proposal in batch.extract_if(.., |proposal| detector.is_stale(proposal.arrival)) {
+        // The caller may have dropped the receiver.
+        let _ = proposal.reply_tx.send(Err(stale_write_error()));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -460,6 +475,7 @@ mod tests {
             (
                 WriteProposal {
                     writes: vec![write],
+                    arrival: pause::request_arrival(),
                     reservation: ProposalByteReservation { bytes: 0, total: total.clone() },
                     reply_tx,
                 },

@@ -29,6 +29,9 @@
 //!    a snapshot install. While the deduplication table exceeds 256 MiB, new requests are rejected as overload.
 //! 7. The response contains the entry number (`commit`) and the ledger revision.
 //!
+//! **Pauses.** A write that may have waited through a long pause of a node is not executed, because the ledger may have
+//! forgotten its ID (`pause.rs`).
+//!
 //! **Reads.** For a linearizable read, the leader confirms its leadership with a quorum (ReadIndex) and then reads its
 //! applied state. A follower gets the read index from the leader and reads once it has applied that many entries. Reads
 //! that arrive during a ReadIndex round share the next one. Lease reads are not used, because a leader that a quorum
@@ -43,7 +46,9 @@
 
 use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerRequest, LedgerWriteCommand};
 
+use super::error::stale_write_error;
 use super::{AppliedWrite, ProposeError, RaftNode, forward_to_leader};
+use crate::pause;
 
 impl RaftNode {
     /// Returns whether the write queue is full, in which case the next write is rejected.
@@ -79,6 +84,10 @@ impl RaftNode {
     /// # Errors
     /// Returns `NotLeader` only if no leader is known or the known leader has lost leadership.
     pub async fn write_or_forward(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
+        let arrival = pause::request_arrival();
+        if pause::observe().is_stale(arrival) {
+            return Err(stale_write_error());
+        }
         forward_to_leader::write(self, write).await
     }
 

@@ -400,7 +400,10 @@ impl LedgerService {
     }
 
     fn outcome_unknown(&self, request_id: RequestId, reason: &str) -> ProblemDetails {
-        let retry = format!("retry it with {} {request_id}", route::REQUEST_ID);
+        let retry = format!(
+            "retry it with {} {request_id} if you first sent it under 30 s ago, or else check whether it was applied",
+            route::REQUEST_ID
+        );
         let detail = match self.slow_network() {
             Some((cause, remedy)) => {
                 format!("the write may or may not be applied ({reason}; {cause}); hint: {remedy}; then {retry}")

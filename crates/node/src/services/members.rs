@@ -101,9 +101,6 @@ pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// change.
 const ABSTAIN_WINDOW: Duration = Duration::from_secs(5);
 
-/// The first version in which a forwarded membership change includes its precondition.
-const MEMBERSHIP_PRECONDITIONS: ClusterVersion = ClusterVersion(13);
-
 /// The HTTP status for a failed precondition, as in the key-value store.
 const PRECONDITION_FAILED: u16 = 412;
 
@@ -220,7 +217,7 @@ impl MembershipService {
         let timeout = change.request.catch_up_timeout() + FORWARD_TIMEOUT;
         let request = if change.if_membership.is_none() {
             serde_json::to_vec(&change.request)
-        } else if self.ledger.raft.cluster_version() >= MEMBERSHIP_PRECONDITIONS {
+        } else if self.ledger.raft.cluster_version() >= ClusterVersion::MEMBERSHIP_PRECONDITIONS {
             serde_json::to_vec(change)
         } else {
             // The leader may not understand the precondition, so this node catches up and checks it.

@@ -29,20 +29,23 @@ use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::membership::Membership;
 use image_cloud_core::membership::connection_policy::{AckedLogPositions, AdmissionContext, should_disconnect};
+use image_cloud_core::pause_detector::Arrival;
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot, watch};
 
+use crate::pause;
 use crate::supervisor::isolate_future;
 use crate::transport::faults::{FaultInjector, NetworkFaults};
 use crate::transport::framing::{FrameReader, PeerProtocolError, encode_frame, write_with_timeout};
 use crate::transport::log_position::LogPositionSource;
 use crate::transport::peer_addresses::is_own_network_address;
+use crate::transport::peer_pauses::PeerPauses;
 use crate::transport::rate_limited_log::WarningLimiter;
 use crate::transport::tls::{AuthenticatedStream, NodeTlsConfig, PeerTlsStream};
-use crate::transport::{FailureGate, OwnMembershipStatus};
+use crate::transport::{FORWARDED_REQUESTS, FailureGate, OwnMembershipStatus};
 
 /// Maximum number of requests handled concurrently per connection. Further requests stay in the socket buffer.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -146,6 +149,7 @@ struct PeerListener<I> {
     /// One slot per peer and purpose, so that a single peer cannot use up all connections. A new connection evicts the
     /// old one: the peer detects a lost connection first, so the newer one is the one in use.
     slots: Mutex<BTreeMap<(MemberId, PeerTrafficClass), ConnectionSlot>>,
+    peer_pauses: PeerPauses,
     /// Warnings about authenticated peers. Unauthenticated ones are rate-limited separately so that they cannot crowd
     /// these out.
     peer_warnings: WarningLimiter,
@@ -173,6 +177,7 @@ pub async fn serve<I: PeerMessageHandler>(
         faults,
         handler,
         slots: Mutex::default(),
+        peer_pauses: PeerPauses::default(),
         peer_warnings: WarningLimiter::default(),
         unauthenticated_warnings: WarningLimiter::default(),
     });
@@ -212,6 +217,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         // Must be read before the TLS handshake: see `AckedLogPositions::check_stale_data`.
         let confirmed = self.config.logs.confirmed().await;
         let Some(AuthenticatedStream { stream, node }) = self.authenticate(stream, remote_addr).await else { return };
+        // The peer sends no request before it has the response to its hello.
+        let opened = self.peer_pauses.observe(node).fresh_arrival();
         let (reader, mut writer) = tokio::io::split(stream);
         let mut reader = FrameReader::new(reader);
         let hello = match self.handshake(node, &confirmed, start, &mut reader, &mut writer).await {
@@ -231,13 +238,13 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         let (close_tx, close_rx) = oneshot::channel();
         self.lock_slots().insert(key, ConnectionSlot { connection_id, _close_tx: close_tx });
         let result = tokio::select! {
-            result = self.serve_frames(&hello, reader, writer) => result,
+            result = self.serve_frames(&hello, opened, reader, writer) => result,
             _ = close_rx => Ok(()),
             () = self.wait_for_eviction(&hello) => Err(ConnectionCloseReason::Evicted),
         };
         match result {
             Ok(()) | Err(ConnectionCloseReason::Wire(PeerProtocolError::Io(_) | PeerProtocolError::Truncated)) => {
-                verbose!("node {local_id}: node {} closed its {} connection", hello.member, hello.purpose);
+                verbose!("node {local_id}: the {} connection of node {} ended", hello.purpose, hello.member);
             }
             Err(reason) => {
                 let description = format!("the {} connection of node {}", hello.purpose, hello.member);
@@ -396,6 +403,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     async fn serve_frames(
         &self,
         hello: &PeerHandshakeRequest,
+        opened: Arrival,
         mut reader: PeerFrameReader,
         mut writer: PeerWriteHalf,
     ) -> Result<(), ConnectionCloseReason> {
@@ -413,8 +421,14 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                         has_dropped_frames |= is_request(&frame);
                         continue;
                     }
+                    let arrival = pause::observe().fresh_arrival();
+                    let is_stale = self.peer_pauses.observe(peer).is_stale(opened);
+                    if is_stale && hello.purpose == FORWARDED_REQUESTS {
+                        // If the request is recent after all, the follower repeats it on a new connection.
+                        return Ok(());
+                    }
                     if let Some(request) = self.dispatch(hello, frame)? {
-                        responses.push(self.handle_request(hello.member, request));
+                        responses.push(pause::serve_request(arrival, self.handle_request(hello.member, request)));
                     }
                     continue;
                 }

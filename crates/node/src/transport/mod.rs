@@ -9,6 +9,7 @@ pub mod faults;
 pub mod framing;
 pub mod lan_addresses;
 pub mod log_position;
+mod peer_pauses;
 mod rate_limited_log;
 pub mod tls;
 mod tls_error;
@@ -81,6 +82,9 @@ pub const MUTED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Write timeout for a one-way message.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The connection on which a follower forwards its clients' requests to the leader.
+const FORWARDED_REQUESTS: PeerTrafficClass = PeerTrafficClass::Raft(RaftConnectionKind::Write);
 
 /// Time within which a peer's host must respond. It exceeds the default lease, the longest usable round trip.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -402,7 +406,7 @@ impl PeerPool {
         self.enqueue(
             MessageDestination::Node(to),
             PeerTrafficClass::Control,
-            OutgoingFrame { frame, waiter: None, timeout: SEND_TIMEOUT },
+            OutgoingFrame { frame, waiter: None, timeout: SEND_TIMEOUT, forwarded: None },
         )
     }
 
@@ -538,7 +542,8 @@ impl PeerPool {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let frame = framing::encode_frame(&frame(id))?;
-        self.enqueue(to, purpose, OutgoingFrame { frame, waiter: Some((id, sender)), timeout })?;
+        let forwarded = (purpose == FORWARDED_REQUESTS).then(crate::pause::request_arrival);
+        self.enqueue(to, purpose, OutgoingFrame { frame, waiter: Some((id, sender)), timeout, forwarded })?;
         match receiver.await {
             Ok(result) => result.map_err(RpcError::Unreachable),
             Err(_) => Err(RpcError::Unreachable("the message was dropped".to_owned())),

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use image_cloud_base::protocol::codec::{CodecError, MAX_MESSAGE_BYTES};
 use image_cloud_base::protocol::peer_frame::{PeerWireFrame, max_transfer_time};
+use image_cloud_core::pause_detector::Arrival;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::pause;
 use crate::transport::connector::PeerConnector;
 use crate::transport::dial::OutboundPeerConnection;
 use crate::transport::failure_gate::FailureGate;
@@ -47,6 +49,8 @@ pub(crate) struct OutgoingFrame {
     pub frame: Vec<u8>,
     pub waiter: Option<(u64, ResponseSender)>,
     pub timeout: Duration,
+    /// If the frame forwards a client's request, when that arrived.
+    pub forwarded: Option<Arrival>,
 }
 
 pub(crate) type ResponseSender = oneshot::Sender<Result<PeerWireFrame, String>>;
@@ -140,6 +144,11 @@ async fn send(
         }
     }
     let Some(connection) = connection else { return None };
+    // The leader recognizes a late request only on a connection from before the pause, and this one may be new.
+    if outgoing.forwarded.is_some_and(|arrival| pause::observe().has_paused_since(arrival)) {
+        fail_request(outgoing, "this node was paused before it sent the request");
+        return None;
+    }
     waiters.extend(outgoing.waiter);
     let frame = injector.submit(outgoing.frame)?;
     write(connection, &frame, outgoing.timeout).await

@@ -1,7 +1,7 @@
 //! Seeded random fault injection for a cluster of processes. Each fault is healed before the next one, so all nodes are
 //! running in between.
 
-mod clock_skew;
+pub mod clock_skew;
 mod packet_loss;
 mod slow_disk;
 

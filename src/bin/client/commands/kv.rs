@@ -27,7 +27,7 @@ const PAGE_SIZE: usize = 1000;
 /// Arguments shared by all writes.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CommonKvWriteFlags {
-    /// Request ID (32 hex digits). Retries with the same ID within a minute are applied only once [default: a new ID]
+    /// Request ID (32 hex digits). Reuse it only to retry a write, within 30 s of the first attempt [default: a new ID]
     #[arg(long, value_name = "ID")]
     pub request_id: Option<RequestId>,
     /// Send the request to this node and report the coordinator

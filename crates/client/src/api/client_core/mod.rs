@@ -9,7 +9,8 @@
 //! | Does the link have room? | `window`, fed by `transfers` |
 //! | Which node gets a job? | `placement`, with an `announcer` per node and the predictions of `estimates` |
 //!
-//! All of them read one table of `nodes`, which holds each node's `health` and `link`.
+//! All of them read one table of `nodes`, which holds each node's `health` and `link`. A write also has a
+//! `retry_window`, which runs on another clock, and is asked at the moment of sending.
 
 mod announcer;
 mod budget;
@@ -24,6 +25,7 @@ mod link_status;
 mod messages;
 mod nodes;
 mod placement;
+mod retry_window;
 mod rules;
 mod transfers;
 mod window;
@@ -50,6 +52,8 @@ pub use self::link_status::LinkStatus;
 pub use self::messages::*;
 pub use self::nodes::NodeUrl;
 use self::nodes::{NodeIndex, NodeTable};
+pub(crate) use self::retry_window::RETRY_WINDOW;
+pub use self::retry_window::{RetryWindow, WriteAttempt};
 pub use self::rules::{Hedging, Recovery, RetryRules};
 use self::transfers::Transfers;
 use crate::api::error::NodeRequestError;

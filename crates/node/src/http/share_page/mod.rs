@@ -10,8 +10,10 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_web::body::BoxBody;
+use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY};
-use actix_web::middleware::DefaultHeaders;
+use actix_web::middleware::{DefaultHeaders, Next, from_fn};
 use actix_web::{App, HttpRequest, HttpResponse, Route, guard, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -25,6 +27,7 @@ use self::document::DOCUMENT;
 use super::blobs::download_response;
 use super::error::ApiError;
 use super::{body_limits, server};
+use crate::pause;
 use crate::services::Node;
 
 /// The `Authorization` scheme for share link tokens.
@@ -45,6 +48,7 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
             .add(("x-content-type-options", "nosniff"));
         App::new()
             .app_data(node_data.clone())
+            .wrap(from_fn(track_connection_age))
             .wrap(headers)
             .route("/readyz", web::get().to(super::share_link_health::readyz))
             .service(web::resource(["/script.js", "/style.css"]).route(get_or_head().to(redirect_to_older_node)))
@@ -56,6 +60,14 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
     };
     let limits = server::HttpServerLimits { threads: 1, connections: MAX_CONNECTIONS, connection_time: CONNECTION_TTL };
     server::RunningHttpServer::start(listener, None, &limits, app)
+}
+
+/// Lets the ledger reject a view that waited through a pause, and makes the proxy replace an expired connection.
+async fn track_connection_age(request: ServiceRequest, next: Next<BoxBody>) -> actix_web::Result<ServiceResponse> {
+    let arrival = server::request_arrival(request.request());
+    let mut response = pause::serve_request(arrival, next.call(request)).await?;
+    server::close_if_expired(&mut response);
+    Ok(response)
 }
 
 fn register_routes(config: &mut web::ServiceConfig, prefix: &str) {

@@ -774,3 +774,21 @@ async fn session_resumption_fails_after_certificate_expires() {
     let error = error.await.expect("dial should fail once the certificate expires");
     assert!(was_accepted && now_secs() >= until_s, "{error}");
 }
+
+#[tokio::test]
+async fn request_is_not_taken_from_a_forwarding_connection_that_outlasted_a_pause() {
+    let server = start_server(8).await;
+    let request = PeerWireFrame::Raft { id: 1, request: OpaqueBytes(vec![7]) };
+    let mut old = server.connect_with_handshake(FORWARDED_REQUESTS).await;
+    let appends = server.connect_with_handshake(PeerTrafficClass::Raft(RaftConnectionKind::Append)).await;
+    // The pause itself: nothing arrives from the peer.
+    tokio::time::sleep(image_cloud_core::pause_detector::MIN_PAUSE).await;
+
+    send(&mut old, &request).await;
+    assert_eq!(read_until_closed(old).await, b"");
+    let new = server.connect_with_handshake(FORWARDED_REQUESTS).await;
+    for mut connection in [appends, new] {
+        send(&mut connection, &request).await;
+        connection.read_u8().await.expect("the request should get a response");
+    }
+}

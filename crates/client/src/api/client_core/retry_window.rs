@@ -1,0 +1,74 @@
+//! Decides how long a write may be sent again.
+//!
+//! The ledger is only sure to remember a request ID for a minute. So once an attempt may have been applied, further
+//! attempts must follow soon, on a clock that counts sleep. A call's deadline does not ensure that: it can be longer,
+//! and it stops while a laptop's lid is closed. Attempts that certainly had no effect set no limit.
+
+use std::time::Duration;
+
+use image_cloud_base::time::ClockReading;
+
+/// Half of the guaranteed minute. The other half is for the way to the ledger: the network, the nodes' request timeout
+/// of 5 s, and pauses of under 5 s at a follower and at the leader.
+pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(30);
+
+/// The attempts of one write that may have been applied, including the open ones.
+#[derive(Debug, Default)]
+pub struct RetryWindow {
+    /// With their start times, oldest first.
+    uncertain: Vec<(WriteAttempt, ClockReading)>,
+    attempts: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteAttempt(u64);
+
+impl RetryWindow {
+    pub fn start_attempt(&mut self, now: ClockReading) -> WriteAttempt {
+        self.attempts += 1;
+        let attempt = WriteAttempt(self.attempts);
+        self.uncertain.push((attempt, now));
+        attempt
+    }
+
+    /// Records that the attempt was certainly not applied.
+    pub fn rule_out(&mut self, attempt: WriteAttempt) {
+        self.uncertain.retain(|(other, _)| *other != attempt);
+    }
+
+    /// Whether the attempt may be sent now. Ask again after each wait, e.g. for a connection.
+    pub fn may_send(&self, now: ClockReading, attempt: WriteAttempt) -> bool {
+        let oldest_other = self.uncertain.iter().find(|(other, _)| *other != attempt);
+        oldest_other.is_none_or(|(_, started_at)| now.since(*started_at) < RETRY_WINDOW)
+    }
+
+    /// Whether a new attempt would be safe now.
+    pub fn is_open(&self, now: ClockReading) -> bool {
+        self.uncertain.first().is_none_or(|(_, started_at)| now.since(*started_at) < RETRY_WINDOW)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> ClockReading {
+        ClockReading::new(Duration::from_secs(seconds), 0)
+    }
+
+    #[test]
+    fn window_starts_with_the_oldest_attempt_that_may_have_been_applied() {
+        let mut window = RetryWindow::default();
+        let rejected = window.start_attempt(at(0));
+        window.rule_out(rejected);
+        let first = window.start_attempt(at(100));
+        assert!(window.may_send(at(9_000), first), "a single copy cannot be applied twice");
+
+        let hedge = window.start_attempt(at(110));
+        assert!(window.may_send(at(129), hedge));
+        assert!(!window.may_send(at(130), hedge));
+        assert!(!window.may_send(at(140), first), "the first attempt may still be connecting");
+        assert!(window.is_open(at(129)));
+        assert!(!window.is_open(at(130)));
+    }
+}

@@ -1,0 +1,70 @@
+//! Applies a [`RetryWindow`] to the attempts of one write.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+use image_cloud_base::id::RequestId;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::time::now_with_sleep;
+use parking_lot::Mutex;
+use reqwest::{RequestBuilder, Response};
+use tokio::sync::SetOnce;
+
+use super::client_core::{RETRY_WINDOW, RetryWindow};
+use super::error::{ClientError, NodeRequestError};
+use super::http;
+
+const CHECK_FIRST: &str = "check whether it was applied before you send it again";
+
+#[derive(Default)]
+pub(super) struct WriteGuard {
+    window: Mutex<RetryWindow>,
+    /// The node of the first attempt that came too late.
+    stopped_at: SetOnce<String>,
+}
+
+impl WriteGuard {
+    /// Sends one attempt to the node at `url`. If it is too late for that, never resolves, and [`Self::stopped`] does.
+    pub async fn send(&self, url: &str, request: RequestBuilder) -> Result<Response, NodeRequestError> {
+        let attempt = self.window.lock().start_attempt(now_with_sleep());
+        let mut response = pin!(http::send(request));
+        // The computer may sleep while the request waits for a connection, so check before every poll.
+        let guarded = poll_fn(|context| {
+            if self.window.lock().may_send(now_with_sleep(), attempt) {
+                return response.as_mut().poll(context);
+            }
+            // Another attempt may have been stopped already.
+            let _ = self.stopped_at.set(url.to_owned());
+            Poll::Pending
+        });
+        let result = guarded.await;
+        if result.as_ref().is_err_and(|error| !error.is_outcome_unknown()) {
+            self.window.lock().rule_out(attempt);
+        }
+        result
+    }
+
+    /// Resolves with the write's error once an attempt has come too late.
+    pub async fn stopped(&self) -> ClientError {
+        let address = self.stopped_at.wait().await.clone();
+        let detail = format!(
+            "no result arrived while retries were safe, but the request may have been applied; hint: {CHECK_FIRST}"
+        );
+        let problem = ProblemDetails::new(ProblemCode::OutcomeUnknown, detail);
+        ClientError::Exchange { address, source: NodeRequestError::Refused(Box::new(problem)) }
+    }
+
+    /// Returns the next step after an unknown outcome. `id` is `None` for a bulk request, which has several.
+    ///
+    /// The text always contains `id`, because the `client` command adds its own advice to an error without it.
+    pub fn advice(&self, id: Option<RequestId>) -> String {
+        if !self.window.lock().is_open(now_with_sleep()) {
+            let ids = id.map_or("its request IDs".to_owned(), |id| format!("request ID {id}"));
+            return format!("{CHECK_FIRST}, because the cluster may have forgotten {ids}");
+        }
+        let ids = id.map_or("the same request IDs".to_owned(), |id| format!("--request-id {id}"));
+        // This call may itself be a retry, so only the user knows when the first attempt was.
+        format!("retry with {ids} within {} s of your first attempt, or else {CHECK_FIRST}", RETRY_WINDOW.as_secs())
+    }
+}

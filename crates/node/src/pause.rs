@@ -1,0 +1,105 @@
+//! This process's [`PauseDetector`], and the arrival of the request that the current task serves.
+//!
+//! A write is checked wherever it may have waited:
+//!
+//! | It waited | Checked in |
+//! |---|---|
+//! | in an accept queue, in a client's socket, or between two attempts to forward it | `raft/writes.rs` |
+//! | for a connection to the leader | `transport/rpc.rs` |
+//! | in a socket between a follower and the leader, at either end | `transport/peer_pauses.rs` |
+//! | in the leader's queue | `raft/proposals.rs` |
+
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::sync::{Arc, LazyLock, Weak};
+use std::time::Duration;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::time::now_with_sleep;
+use image_cloud_core::pause_detector::{Arrival, PauseDetector, PauseEvent};
+use parking_lot::Mutex;
+
+/// The length of a listener's accept queue.
+pub const ACCEPT_QUEUE_LENGTH: i32 = 1024;
+
+struct Process {
+    detector: PauseDetector,
+    /// The node that reports the pauses.
+    node: Option<NodeId>,
+    listeners: Vec<Weak<TcpListener>>,
+}
+
+static PROCESS: LazyLock<Mutex<Process>> = LazyLock::new(|| {
+    let detector = PauseDetector::new(now_with_sleep());
+    Mutex::new(Process { detector, node: None, listeners: Vec::new() })
+});
+
+tokio::task_local! {
+    static REQUEST_ARRIVAL: Arrival;
+}
+
+/// Records that the process is running, and returns a copy of its detector.
+pub fn observe() -> PauseDetector {
+    let mut process = PROCESS.lock();
+    match process.detector.observe(now_with_sleep()) {
+        Some(PauseEvent::Resumed(length)) => process.report("resumed after a pause of", length),
+        Some(PauseEvent::ClockJumped(length)) => process.report("the clock jumped forward by", length),
+        Some(PauseEvent::Drained) => process.close_queued_connections(),
+        _ => {}
+    }
+    process.detector
+}
+
+/// Runs the handler of a request, in which [`request_arrival`] then returns `arrival`.
+pub fn serve_request<F: Future>(arrival: Arrival, handler: F) -> impl Future<Output = F::Output> {
+    REQUEST_ARRIVAL.scope(arrival, handler)
+}
+
+/// Returns when the current task's request arrived. Work that the node starts by itself arrives now.
+pub fn request_arrival() -> Arrival {
+    REQUEST_ARRIVAL.try_with(|arrival| *arrival).unwrap_or_else(|_| observe().fresh_arrival())
+}
+
+/// Logs later pauses in the name of `node`.
+pub fn report_as(node: NodeId) {
+    PROCESS.lock().node = Some(node);
+}
+
+/// Registers a non-blocking listener until it is dropped. After each pause, its queued connections are closed.
+pub fn register_listener(listener: &Arc<TcpListener>) {
+    let mut process = PROCESS.lock();
+    process.listeners.retain(|listener| listener.strong_count() > 0);
+    process.listeners.push(Arc::downgrade(listener));
+}
+
+impl Process {
+    fn report(&self, event: &str, length: Duration) {
+        if let Some(node) = self.node {
+            log::warn!("node {node}: {event} {}", format_length(length));
+        }
+    }
+
+    /// The queues are empty by now, unless a server is at its connection limit.
+    fn close_queued_connections(&self) {
+        for listener in self.listeners.iter().filter_map(Weak::upgrade) {
+            // Some kernels queue 1.5 times the requested number.
+            for _ in 0..2 * ACCEPT_QUEUE_LENGTH {
+                match listener.accept() {
+                    Ok(connection) => drop(connection),
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                    // The client has abandoned this connection.
+                    Err(_) => {}
+                }
+            }
+        }
+    }
+}
+
+fn format_length(length: Duration) -> String {
+    let seconds = length.as_secs();
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
+        _ => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+    }
+}

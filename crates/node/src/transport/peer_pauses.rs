@@ -1,0 +1,26 @@
+//! Recognizes a forwarded write that may have waited in a socket through a long pause, of the follower or of the leader.
+//!
+//! A follower cannot take back what its kernel holds when the lid closes, so the receiver decides. A running peer sends
+//! heartbeats, so a long gap between its frames means that one of the two nodes was paused, or the link was down.
+
+use std::collections::BTreeMap;
+
+use image_cloud_base::id::NodeId;
+use image_cloud_base::time::now_with_sleep;
+use image_cloud_core::pause_detector::PauseDetector;
+use parking_lot::Mutex;
+
+/// One detector per authenticated peer, which all of its connections feed.
+#[derive(Default)]
+pub(super) struct PeerPauses(Mutex<BTreeMap<NodeId, PauseDetector>>);
+
+impl PeerPauses {
+    /// Records that something has arrived from `peer`, and returns a copy of its detector.
+    pub fn observe(&self, peer: NodeId) -> PauseDetector {
+        let mut detectors = self.0.lock();
+        let now = now_with_sleep();
+        let detector = detectors.entry(peer).or_insert_with(|| PauseDetector::new(now));
+        detector.observe(now);
+        *detector
+    }
+}
