@@ -3,11 +3,13 @@
 //! `SIMULATIONS=1000` runs more seeds. `SIMULATION_SEED=17` replays one, and adds the messages to its trace.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use std::{panic, thread};
 
 use sim::invariants::RaftInvariant;
 use sim::kv_clients::InjectedClientBug;
-use sim::random_faults::{InjectedBug, RunStats, TraceLevel, simulate};
+use sim::late_writes::{LateWriteRules, PauseKind};
+use sim::random_faults::{InjectedBug, LongPause, RunStats, Sleeper, TraceLevel, simulate, simulate_pause};
 use testkit::env_or;
 
 /// Number of seeds that is sure to include every kind of run.
@@ -59,9 +61,10 @@ fn any_connected_majority_makes_progress() {
     );
     println!("{busy} were busy, {failed_over} had further elections, and {changed} changed their members");
     let (with_jobs, nominated) = (count(|run| run.completed_jobs > 10), count(|run| run.has_checked_nomination));
-    println!("{with_jobs} ran jobs, and {nominated} checked a nomination");
+    let paused = count(|run| run.has_long_pause);
+    println!("{with_jobs} ran jobs, {nominated} checked a nomination, and {paused} had a long pause");
     let is_representative = checked * 4 >= runs.len() * 3
-        && [busy, failed_over, changed, with_jobs, nominated].iter().all(|count| count * 20 >= runs.len());
+        && [busy, failed_over, changed, with_jobs, nominated, paused].iter().all(|count| count * 20 >= runs.len());
     assert!(is_representative || runs.len() < REPRESENTATIVE_SEEDS, "the runs exercise too little");
 }
 
@@ -86,4 +89,32 @@ fn injected_bugs_are_detected() {
         let mut violations = (0..60).filter_map(|seed| simulate(seed, Some(bug), TraceLevel::None).result.err());
         assert!(violations.any(|violation| violation.invariant == invariant), "no seed detected {bug:?}");
     }
+}
+
+/// Finds a seed in which the pause repeats a write, and checks that the sleeper's own rule and the ledger's each prevent
+/// that alone.
+fn assert_each_rule_suffices(sleeper: Sleeper, kind: PauseKind, own_rule: LateWriteRules) {
+    let violation = |seed, rules| {
+        let pause = LongPause { sleeper, kind, length: Duration::from_secs(600), skips_idle_time: true, rules };
+        simulate_pause(seed, pause).result.err().map(|violation| violation.invariant)
+    };
+    let repeats_a_write = |seed: &u64| violation(*seed, LateWriteRules::default()) == Some(RaftInvariant::AppliedOnce);
+    let seed = (0..10).find(repeats_a_write).expect("no write was repeated, even without the rules");
+    let ledger_rule = LateWriteRules { ledger_remembers: true, ..LateWriteRules::default() };
+    for rules in [own_rule, ledger_rule] {
+        assert_eq!(violation(seed, rules), None, "seed {seed}, {sleeper:?}, {kind:?}, {rules:?}");
+    }
+}
+
+#[test]
+fn paused_node_repeats_no_write() {
+    let rule = LateWriteRules { nodes_check_pauses: true, ..LateWriteRules::default() };
+    assert_each_rule_suffices(Sleeper::Coordinator, PauseKind::Signal, rule);
+    assert_each_rule_suffices(Sleeper::Follower, PauseKind::Lid, rule);
+}
+
+#[test]
+fn paused_client_repeats_no_write() {
+    let rule = LateWriteRules { clients_limit_retries: true, ..LateWriteRules::default() };
+    assert_each_rule_suffices(Sleeper::Client, PauseKind::Lid, rule);
 }

@@ -24,6 +24,8 @@ pub enum RaftInvariant {
     StateMachineSafety,
     /// No acknowledged write is lost.
     Durability,
+    /// A write is applied at most once, however long a node or its client pauses.
+    AppliedOnce,
     /// Every response is consistent with a single sequential store.
     Linearizability,
     /// A connected majority completes writes and reads, and the replicas become equal once everything heals.

@@ -13,7 +13,7 @@ use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerTime
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_node::raft::types::{RaftCommandOutcome, log_position};
-use image_cloud_node::raft::{ProposeError, RaftCommand};
+use image_cloud_node::raft::{AppliedCommand, ProposeError, RaftCommand};
 use openraft::AsyncRuntime;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -58,11 +58,12 @@ pub struct SimClients {
     bug: InjectedClientBug,
     calls: Arc<Mutex<Vec<RecordedKvCall>>>,
     running: Arc<Mutex<usize>>,
+    skipped_time: Arc<Mutex<Duration>>,
 }
 
 impl SimClients {
     pub fn new(cluster: SimCluster, bug: InjectedClientBug) -> SimClients {
-        SimClients { cluster, bug, calls: Arc::default(), running: Arc::default() }
+        SimClients { cluster, bug, calls: Arc::default(), running: Arc::default(), skipped_time: Arc::default() }
     }
 
     /// Starts the clients that make random calls.
@@ -172,22 +173,36 @@ impl SimClients {
         world.transmit(leader, index, SimMessageBody::Forwarded).await.then_some(result)?
     }
 
+    /// Adds time that was not simulated to the timestamps of all later entries.
+    pub(crate) fn skip_ledger_time(&self, time: Duration) {
+        *self.skipped_time.lock().unwrap() += time;
+    }
+
+    pub(crate) fn write_command(&self, id: u64, operations: Vec<KvOperation>) -> RaftCommand {
+        let write = LedgerWriteCommand::kv(RequestId(u128::from(id).to_be_bytes()), operations);
+        // A client that retries early can send a duplicate, so one entry may contain the same request twice.
+        let copies = if self.cluster.world.random(|rng| rng.random_bool(0.1)) { 2 } else { 1 };
+        let time = now() + *self.skipped_time.lock().unwrap();
+        let millis = time.0 / 1000;
+        RaftCommand::Ledger { stamp: LedgerTime(millis), date: UnixMillis(millis), writes: vec![write; copies].into() }
+    }
+
+    pub(crate) fn write_response(applied: AppliedCommand) -> Option<KvResponse> {
+        let RaftCommandOutcome::Answered(responses) = applied.outcome else { return None };
+        let response = responses.into_iter().last()?;
+        let results = response.kv().map(<[_]>::to_vec).map_err(|rejection| rejection.why);
+        let payload = KvResponsePayload::from_write(results);
+        Some(KvResponse { commit: response.commit, revision: response.revision, payload })
+    }
+
     async fn handle(&self, index: usize, id: u64, request: &KvRequest) -> Option<KvResponse> {
         let world = &self.cluster.world;
         let (group, _) = world.running_group(index)?;
         Some(match request {
             KvRequest::Write(operations) => {
-                let write = LedgerWriteCommand::kv(RequestId(u128::from(id).to_be_bytes()), operations.clone());
-                // A client that retries early can send a duplicate, so one entry may contain the same request twice.
-                let writes = vec![write; if world.random(|rng| rng.random_bool(0.1)) { 2 } else { 1 }].into();
-                let millis = now().0 / 1000;
-                let command = RaftCommand::Ledger { stamp: LedgerTime(millis), date: UnixMillis(millis), writes };
+                let command = self.write_command(id, operations.clone());
                 let applied = self.on_leader(index, |leader| world.commit(leader, command)).await?;
-                let RaftCommandOutcome::Answered(responses) = applied.outcome else { return None };
-                let response = responses.into_iter().last()?;
-                let payload =
-                    KvResponsePayload::from_write(response.kv().map(<[_]>::to_vec).map_err(|rejection| rejection.why));
-                KvResponse { commit: response.commit, revision: response.revision, payload }
+                SimClients::write_response(applied)?
             }
             KvRequest::Get(_) | KvRequest::List => {
                 let read_index = |leader| async move {

@@ -8,6 +8,7 @@ pub mod history;
 pub mod invariants;
 pub mod jobs;
 pub mod kv_clients;
+pub mod late_writes;
 pub mod node_cluster;
 pub mod raft_cluster;
 pub mod random_faults;

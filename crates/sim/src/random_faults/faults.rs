@@ -112,6 +112,11 @@ impl Scenario {
         }
     }
 
+    /// Three idle nodes.
+    pub fn without_faults() -> Scenario {
+        Scenario { faults: Vec::new(), has_busy_clients: false, steps: 0, ..Scenario::for_injected_bug() }
+    }
+
     pub fn gap(&self, rng: &mut SmallRng) -> Duration {
         Duration::from_millis(rng.random_range(0..self.max_gap_ms))
     }
@@ -211,6 +216,6 @@ pub(super) fn names(nodes: &[usize]) -> String {
     nodes.iter().map(|index| format!("n{}", index + 1)).collect::<Vec<_>>().join(" ")
 }
 
-fn pick<T: Copy>(rng: &mut SmallRng, values: &[T]) -> T {
+pub(super) fn pick<T: Copy>(rng: &mut SmallRng, values: &[T]) -> T {
     *values.choose(rng).unwrap()
 }

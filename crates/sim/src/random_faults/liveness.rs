@@ -18,7 +18,7 @@ use crate::raft_cluster::index_of;
 use crate::runtime::now;
 
 /// Time within which a client of the majority must complete a write and a read.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The term has settled after this long without a change. It exceeds the dead-man switch plus Raft's election timeout,
 /// and the longest shortened cooldown.

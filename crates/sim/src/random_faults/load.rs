@@ -104,7 +104,7 @@ impl Run {
             .await
     }
 
-    fn active_voters(&self) -> Vec<usize> {
+    pub(super) fn active_voters(&self) -> Vec<usize> {
         let is_active = |index| {
             self.nodes.cluster.should_run(index)
                 && self.all(&[index], |core| core.recovery.state() == NodeState::Active)

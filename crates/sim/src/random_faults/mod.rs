@@ -1,11 +1,12 @@
 //! One seeded run of a whole cluster: bootstrap, random faults, and then the liveness checks of `liveness.rs`. `load.rs`
-//! checks jobs, placements and nominations.
+//! checks jobs, placements and nominations. Some seeds add a pause of minutes or days (`long_pause.rs`).
 //!
 //! The safety checks hold throughout, and the clients' history must be linearizable.
 
 mod faults;
 mod liveness;
 mod load;
+mod long_pause;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex};
@@ -22,6 +23,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use self::faults::{Scenario, names, random_load};
+pub use self::long_pause::{LongPause, Sleeper};
 use crate::disk::FsyncMode;
 use crate::history::{check_by_commit_index, check_by_search};
 use crate::invariants::{InvariantViolation, RaftInvariant};
@@ -46,6 +48,9 @@ const MAX_WRITE_GAP_MICROS: u64 = 100_000;
 
 /// Each write with an unknown outcome multiplies the cost of the search. Above this, only commit indexes are checked.
 const MAX_UNKNOWN_WRITES: usize = 10;
+
+/// One seed in this many has a long pause, which nearly doubles its cost.
+const SEEDS_PER_LONG_PAUSE: u64 = 8;
 
 type Checked<T = ()> = Result<T, InvariantViolation>;
 
@@ -74,6 +79,7 @@ pub struct RunStats {
     pub completed_jobs: usize,
     pub has_checked_nomination: bool,
     pub has_changed_members: bool,
+    pub has_long_pause: bool,
     /// Whether the run has checked the progress of one majority.
     pub has_majority: bool,
     /// Time until the client of that majority completed its write and its read.
@@ -90,6 +96,27 @@ pub struct RunOutcome {
 pub fn simulate(seed: u64, bug: Option<InjectedBug>, level: TraceLevel) -> RunOutcome {
     let mut rng = SmallRng::seed_from_u64(seed);
     let scenario = if bug.is_some() { Scenario::for_injected_bug() } else { Scenario::random(&mut rng) };
+    let has_long_pause = bug.is_none() && seed.is_multiple_of(SEEDS_PER_LONG_PAUSE);
+    let long_pause = has_long_pause.then(|| LongPause::random(&mut SmallRng::seed_from_u64(!seed)));
+    run_plan(seed, rng, Plan { scenario, bug, long_pause, checks_liveness: bug.is_none() }, level)
+}
+
+/// Runs one long pause in a cluster without other faults.
+pub fn simulate_pause(seed: u64, pause: LongPause) -> RunOutcome {
+    let plan =
+        Plan { scenario: Scenario::without_faults(), bug: None, long_pause: Some(pause), checks_liveness: false };
+    run_plan(seed, SmallRng::seed_from_u64(seed), plan, TraceLevel::None)
+}
+
+struct Plan {
+    scenario: Scenario,
+    bug: Option<InjectedBug>,
+    long_pause: Option<LongPause>,
+    checks_liveness: bool,
+}
+
+fn run_plan(seed: u64, mut rng: SmallRng, plan: Plan, level: TraceLevel) -> RunOutcome {
+    let Plan { scenario, bug, long_pause, checks_liveness } = plan;
     let fsync_mode = if bug == Some(InjectedBug::FalseFsync) { FsyncMode::Lossy } else { FsyncMode::Durable };
     let client_bug = if let Some(InjectedBug::Client(bug)) = bug { bug } else { InjectedClientBug::None };
     let mut world = SimWorld::with_size(scenario.size, rng.random(), fsync_mode);
@@ -128,7 +155,7 @@ pub fn simulate(seed: u64, bug: Option<InjectedBug>, level: TraceLevel) -> RunOu
         stats: RunStats::default(),
     };
     let result = SimRuntime::with_seed(seed).block_on(async {
-        let result = run.run(bug.is_none()).await;
+        let result = run.run(checks_liveness, long_pause).await;
         run.execute("status").await;
         result
     });
@@ -156,7 +183,7 @@ struct Run {
 }
 
 impl Run {
-    async fn run(&mut self, checks_liveness: bool) -> Checked {
+    async fn run(&mut self, checks_liveness: bool, long_pause: Option<LongPause>) -> Checked {
         self.bootstrap().await?;
         let initial_voters = self.world.voter_sets();
         if self.scenario.has_busy_clients {
@@ -209,6 +236,9 @@ impl Run {
             has_changed_members: self.world.voter_sets() != initial_voters,
             ..self.stats
         };
+        if can_converge && let Some(pause) = long_pause {
+            self.check_long_pause(pause).await?;
+        }
         if can_converge && checks_liveness {
             self.check_choices_by_load().await?;
         }

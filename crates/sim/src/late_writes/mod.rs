@@ -1,0 +1,158 @@
+//! Writes that are under way when a node or a client pauses for minutes or days.
+//!
+//! The property: each write is applied at most once, and exactly once if it was acknowledged. Every write increments a
+//! key of its own to show that. `random_faults/long_pause.rs` runs the pause.
+//!
+//! Only the way of a write runs on a paused process's own clocks. Its Raft and its election see the simulator's clock.
+
+mod nodes;
+mod process;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use image_cloud_base::protocol::ledger::KvOperation;
+use image_cloud_client::api::client_core::RetryWindow;
+use image_cloud_core::ledger::Ledger;
+use openraft::AsyncRuntime;
+use rand::RngExt;
+
+use self::nodes::{SimNodes, Write};
+pub use self::process::PauseKind;
+use self::process::SimProcess;
+use crate::history::KvResponse;
+use crate::kv_clients::SimClients;
+use crate::raft_cluster::SimWorld;
+use crate::runtime::SimRuntime;
+
+const WRITE_COUNT: u64 = 12;
+
+/// The IDs lie between those of the other simulated clients.
+const FIRST_ID: u64 = 1 << 20;
+
+/// The writes start within this time, and the pause in its middle.
+pub(crate) const START_WINDOW: Duration = Duration::from_millis(400);
+
+/// As in the real client.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
+
+/// Long enough for an election and a few lost responses.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Which of the three rules against late writes are in effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LateWriteRules {
+    /// Off stands for a cluster before version 13, or for one so busy that it has evicted the write.
+    pub ledger_remembers: bool,
+    pub nodes_check_pauses: bool,
+    /// Off for released clients and curl.
+    pub clients_limit_retries: bool,
+}
+
+#[derive(Clone)]
+pub(crate) struct LateWrites {
+    nodes: Arc<SimNodes>,
+    client: SimProcess,
+    limits_retries: bool,
+    /// The ID of each finished write, and whether it was acknowledged.
+    finished: Arc<Mutex<Vec<(u64, bool)>>>,
+}
+
+impl LateWrites {
+    /// Starts the writes. Each tries `targets` in order.
+    pub fn start(world: &SimWorld, ledger: SimClients, rules: LateWriteRules, targets: &[usize]) -> LateWrites {
+        let writes = LateWrites {
+            nodes: SimNodes::start(world.clone(), ledger, rules.nodes_check_pauses),
+            client: SimProcess::default(),
+            limits_retries: rules.clients_limit_retries,
+            finished: Arc::default(),
+        };
+        for id in FIRST_ID..FIRST_ID + WRITE_COUNT {
+            let delay = world.random(|rng| rng.random_range(Duration::ZERO..START_WINDOW));
+            let writes = writes.clone();
+            let targets = targets.to_vec();
+            SimRuntime::spawn(async move {
+                SimRuntime::sleep(delay).await;
+                writes.client.run(writes.write_as_user(id, &targets)).await;
+            });
+        }
+        writes
+    }
+
+    /// Pauses a node, or else the client.
+    pub fn pause(&self, node: Option<usize>) {
+        self.process(node).pause();
+    }
+
+    pub fn resume(&self, node: Option<usize>, kind: PauseKind, skipped: Duration) {
+        self.process(node).resume(kind, skipped);
+    }
+
+    fn process(&self, node: Option<usize>) -> &SimProcess {
+        node.map_or(&self.client, |node| &self.nodes.processes[node])
+    }
+
+    pub fn are_finished(&self) -> bool {
+        self.finished.lock().unwrap().len() as u64 == WRITE_COUNT
+    }
+
+    /// Checks the property against a ledger that has applied everything.
+    pub fn check(&self, ledger: &Ledger) -> Result<(), String> {
+        for (id, is_acknowledged) in self.finished.lock().unwrap().iter().copied() {
+            let count = ledger.get(&key(id)).map_or(0, |entry| entry.version);
+            if count > 1 || (is_acknowledged && count == 0) {
+                return Err(format!("write {id} was applied {count} times"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a command, and runs it again with the same ID if its error advises that.
+    async fn write_as_user(&self, id: u64, targets: &[usize]) {
+        let write = Write { id, operations: vec![KvOperation::Add { key: key(id), by: 1, floor: None }] };
+        let mut window = RetryWindow::default();
+        let mut response = self.call(&write, targets, &mut window).await;
+        let is_retry_advised = !self.limits_retries || window.is_open(self.client.now_with_sleep());
+        if response.is_none() && is_retry_advised {
+            response = self.call(&write, targets, &mut RetryWindow::default()).await;
+        }
+        self.finished.lock().unwrap().push((id, response.is_some()));
+    }
+
+    /// Hedges with the same ID until a response arrives, the call times out, or the window closes.
+    async fn call(&self, write: &Write, targets: &[usize], window: &mut RetryWindow) -> Option<KvResponse> {
+        let hedging = async {
+            let mut attempts = FuturesUnordered::new();
+            for node in targets.iter().cycle() {
+                let now = self.client.now_with_sleep();
+                let attempt = window.start_attempt(now);
+                if self.limits_retries && !window.may_send(now, attempt) {
+                    break;
+                }
+                attempts.push(self.nodes.clone().send(*node, write.clone()));
+                if let Some(response) = self.client.timeout(HEDGE_DELAY, first_response(&mut attempts)).await {
+                    return Some(response);
+                }
+            }
+            None
+        };
+        self.client.timeout(CALL_TIMEOUT, hedging).await?
+    }
+}
+
+/// Never resolves if all attempts fail.
+async fn first_response(attempts: &mut FuturesUnordered<impl Future<Output = Option<KvResponse>>>) -> KvResponse {
+    while let Some(result) = attempts.next().await {
+        if let Some(response) = result {
+            return response;
+        }
+    }
+    std::future::pending().await
+}
+
+fn key(id: u64) -> Bytes {
+    format!("late-{id}").into()
+}

@@ -1,0 +1,132 @@
+//! Pauses one process of a healed cluster for minutes or days, amid the writes of [`LateWrites`].
+
+use std::time::Duration;
+
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_core::pause_detector::MIN_PAUSE;
+use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
+use rand::RngExt;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
+
+use super::faults::{names, pick};
+use super::liveness::PROGRESS_TIMEOUT;
+use super::{Checked, Run};
+use crate::invariants::{InvariantViolation, RaftInvariant};
+use crate::late_writes::{LateWriteRules, LateWrites, PauseKind, START_WINDOW};
+use crate::runtime::now;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sleeper {
+    Coordinator,
+    Follower,
+    Client,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct LongPause {
+    pub sleeper: Sleeper,
+    pub kind: PauseKind,
+    pub length: Duration,
+    /// Whether to skip the rest of the pause once the other processes are idle, instead of simulating their heartbeats.
+    pub skips_idle_time: bool,
+    pub rules: LateWriteRules,
+}
+
+impl LongPause {
+    /// Draws a pause with only one rule that can help, or with all three.
+    pub(super) fn random(rng: &mut SmallRng) -> LongPause {
+        let sleeper = pick(rng, &[Sleeper::Coordinator, Sleeper::Follower, Sleeper::Client]);
+        let own_rule = LateWriteRules {
+            ledger_remembers: false,
+            nodes_check_pauses: sleeper != Sleeper::Client,
+            clients_limit_retries: sleeper == Sleeper::Client,
+        };
+        let ledger_rule = LateWriteRules { ledger_remembers: true, ..LateWriteRules::default() };
+        let all_rules =
+            LateWriteRules { ledger_remembers: true, nodes_check_pauses: true, clients_limit_retries: true };
+        let skips_idle_time = rng.random_bool(0.9);
+        let max_seconds = if skips_idle_time { pick(rng, &[180, 7 * 86_400]) } else { 180 };
+        LongPause {
+            sleeper,
+            kind: pick(rng, &[PauseKind::Signal, PauseKind::Lid]),
+            length: Duration::from_secs(rng.random_range(15..max_seconds)),
+            skips_idle_time,
+            rules: pick(rng, &[own_rule, own_rule, ledger_rule, all_rules]),
+        }
+    }
+}
+
+impl Run {
+    pub(super) async fn check_long_pause(&mut self, pause: LongPause) -> Checked {
+        self.note(&format!("# {pause:?}"));
+        if pause.rules.ledger_remembers {
+            self.finish_upgrade().await?;
+        }
+        let targets = self.targets_with_sleeper_first(pause.sleeper);
+        let node = (pause.sleeper != Sleeper::Client).then_some(targets[0]);
+        let writes = LateWrites::start(&self.world, self.clients.clone(), pause.rules, &targets);
+        self.wait(START_WINDOW / 2).await?;
+
+        let paused_at = now();
+        writes.pause(node);
+        if let Some(node) = node {
+            self.execute(&format!("pause {}", names(&[node]))).await;
+            self.wait_for_writes(&writes).await?;
+        }
+        // The other nodes' requests end, and they see a gap in the heartbeats.
+        self.wait(REQUEST_TIMEOUT.max(MIN_PAUSE)).await?;
+        let idle_time = pause.length.saturating_sub(now().since(paused_at));
+        let skipped = if pause.skips_idle_time { idle_time } else { Duration::ZERO };
+        self.wait(idle_time - skipped).await?;
+        self.clients.skip_ledger_time(skipped);
+
+        writes.resume(node, pause.kind, skipped);
+        if let Some(node) = node {
+            self.execute(&format!("resume {}", names(&[node]))).await;
+        }
+        self.wait_for_writes(&writes).await?;
+        self.wait(REQUEST_TIMEOUT).await?;
+        self.check_convergence().await?;
+        self.stats.has_long_pause = true;
+
+        let (leader, _) = self.world.leader().expect("a converged cluster has a leader");
+        let (group, _) = self.world.running_group(leader).expect("the leader is running");
+        let result = writes.check(group.machine().applied().state.ledger());
+        result.map_err(|details| InvariantViolation::new(RaftInvariant::AppliedOnce, details))
+    }
+
+    fn targets_with_sleeper_first(&mut self, sleeper: Sleeper) -> Vec<usize> {
+        let leader = self.world.leader().map(|(leader, _)| leader);
+        let mut targets = self.active_voters();
+        targets.shuffle(&mut self.rng);
+        match sleeper {
+            Sleeper::Coordinator => targets.sort_by_key(|node| Some(*node) != leader),
+            Sleeper::Follower => targets.sort_by_key(|node| Some(*node) == leader),
+            Sleeper::Client => {}
+        }
+        targets
+    }
+
+    async fn wait_for_writes(&mut self, writes: &LateWrites) -> Checked {
+        let are_finished = |_: &Run| writes.are_finished();
+        self.expect_within(PROGRESS_TIMEOUT, RaftInvariant::Progress, "the writes did not end", are_finished).await
+    }
+
+    /// Repeats the command, because a leadership transfer may lose it.
+    async fn finish_upgrade(&mut self) -> Checked {
+        let is_upgraded = |run: &Run| {
+            let mut groups = run.world.slots().filter_map(|node| run.world.running_group(node));
+            groups.any(|(group, _)| group.machine().applied().state.cluster_version() >= ClusterVersion::WRITE_HISTORY)
+        };
+        for _ in 0..PROGRESS_TIMEOUT.as_secs() {
+            if let Some((leader, _)) = self.world.leader() {
+                self.execute(&format!("upgrade {}", names(&[leader]))).await;
+            }
+            if self.wait_until(Duration::from_secs(1), is_upgraded).await? {
+                return Ok(());
+            }
+        }
+        Err(InvariantViolation::new(RaftInvariant::Progress, "the upgrade did not finish".to_owned()))
+    }
+}
