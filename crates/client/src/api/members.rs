@@ -14,6 +14,7 @@ use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
+use super::leader::RetriesExhausted;
 
 /// Timeout for a membership change, on top of the time allowed for a new member to catch up.
 pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -64,18 +65,20 @@ impl Cluster {
         seen: &MemberList,
         change: &MembershipChangeRequest,
     ) -> Result<MembershipChangeResponse, ClientError> {
+        let body = http::to_json(change)?;
         let mut commit = seen.commit;
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let error = match self.send_change(change, commit).await {
-                Err(error) if matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::NotFound)) => {
-                    error
-                }
-                result => return result,
+            let RetriesExhausted { error, outcome_unknown } = match self.send_change(&body, commit).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
             };
+            if !matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::NotFound)) {
+                return Err(error);
+            }
             let members = self.members().await?;
-            match progress(change, seen, &members) {
+            match progress(change, seen, &members, outcome_unknown) {
                 ChangeProgress::Done => {
                     let done = format!("{} node {}: done", change.change, change.node);
                     return Ok(MembershipChangeResponse { done, members });
@@ -89,19 +92,14 @@ impl Cluster {
     }
 
     /// Sends a change for the membership with this commit index. Nodes before 0.7.0 ignore the header.
-    async fn send_change(
-        &self,
-        change: &MembershipChangeRequest,
-        commit: u64,
-    ) -> Result<MembershipChangeResponse, ClientError> {
-        let body = http::to_json(change)?;
+    async fn send_change(&self, body: &[u8], commit: u64) -> Result<MembershipChangeResponse, RetriesExhausted> {
         let build = |base: &str| {
             self.unsigned_request(Method::POST, &format!("{base}{}", route::MEMBERS))
                 .header("content-type", "application/json")
                 .header(route::IF_MEMBERSHIP, commit)
-                .body(body.clone())
+                .body(body.to_vec())
         };
-        self.call_leader_with(Hedging::Never, build, http::read_json).await.map_err(|failure| failure.error)
+        self.call_leader_with(Hedging::Never, build, http::read_json).await
     }
 }
 
@@ -116,21 +114,26 @@ enum ChangeProgress {
     Done,
     /// Nothing, except that the change may have added its learner.
     Pending,
-    /// The node has changed in another way.
+    /// The node has changed in another way, or may have.
     Superseded,
 }
 
-fn progress(change: &MembershipChangeRequest, seen: &MemberList, current: &MemberList) -> ChangeProgress {
-    let is_unchanged = affected_members(change, seen) == affected_members(change, current);
-    // A replacement at the same address looks applied from the start.
-    let is_news = !is_unchanged || !change.is_applied_in(seen);
-    if change.is_applied_in(current) && is_news {
-        ChangeProgress::Done
-    } else if is_unchanged {
-        ChangeProgress::Pending
-    } else {
-        ChangeProgress::Superseded
+fn progress(
+    change: &MembershipChangeRequest,
+    seen: &MemberList,
+    current: &MemberList,
+    outcome_unknown: bool,
+) -> ChangeProgress {
+    // Compare the incarnations first, because a replacement at the same address looks applied from the start.
+    if affected_members(change, seen) != affected_members(change, current) {
+        return if change.is_applied_in(current) { ChangeProgress::Done } else { ChangeProgress::Superseded };
     }
+    let is_listed = current.members.iter().any(|member| member.node == change.node);
+    if outcome_unknown && !is_listed {
+        // An earlier attempt may have added the node, and another command may have removed it since.
+        return ChangeProgress::Superseded;
+    }
+    ChangeProgress::Pending
 }
 
 /// Returns the incarnations and addresses of the change's node, without the learner that the change itself adds.
@@ -191,13 +194,27 @@ mod tests {
             (Add, vec![], vec![new], Done),
             (Add, vec![new], vec![new], Pending),
             (Replace, vec![old], vec![old, learner], Pending),
+            (Replace, vec![old, learner], vec![old], Pending),
             (Replace, vec![old], vec![new], Done),
             (Replace, vec![old], vec![moved], Superseded),
         ] {
             let address = (change != Remove).then(|| "a:1".parse().unwrap());
             let request =
                 MembershipChangeRequest { change, node: NodeId(2), address, peer_address: None, wait_ms: None };
-            assert_eq!(progress(&request, &list(&seen), &list(&current)), expected, "{change}: {seen:?}, {current:?}");
+            for is_changing in [false, true] {
+                let seen = MemberList { is_changing, ..list(&seen) };
+                let progress = progress(&request, &seen, &list(&current), false);
+                assert_eq!(progress, expected, "{change}: {seen:?}, {current:?}");
+            }
         }
+    }
+
+    #[test]
+    fn node_is_not_added_again_after_a_lost_response() {
+        let address = Some("a:1".parse().unwrap());
+        let add = MembershipChangeRequest { change: Add, node: NodeId(2), address, peer_address: None, wait_ms: None };
+        assert_eq!(progress(&add, &list(&[]), &list(&[]), false), Pending);
+        assert_eq!(progress(&add, &list(&[]), &list(&[]), true), Superseded);
+        assert_eq!(progress(&add, &list(&[]), &list(&[(2, 2, Learner, "a:1")]), true), Pending);
     }
 }

@@ -241,9 +241,9 @@ impl MembershipService {
         if let Ok(report) = serde_json::from_slice(request) {
             return serde_json::to_vec(&self.record_move(report).await).unwrap_or_default();
         }
-        let change = match serde_json::from_slice(request) {
+        let change = match serde_json::from_slice::<MembershipChangeRequest>(request) {
             Ok(request) => Ok(ConditionalChange { request, if_membership: None }),
-            Err(_) => serde_json::from_slice(request),
+            Err(_) => serde_json::from_slice::<ConditionalChange>(request),
         };
         let outcome = match change {
             Ok(change) => self.change_as_leader(change).await,

@@ -154,8 +154,9 @@ impl RightsService {
         // The ledger replays its original response to a duplicate request, but the right may have been revoked since.
         // Views that race with a revocation are ordered by the ledger.
         let seems_revoked = releases_key && self.revocation_error(image, owner, user, id).is_some();
+        let is_lease = matches!(action, ImageRightsAction::Lease { .. });
         // The ledger must see a revoked lease to remember its rejection. Otherwise, a late copy could spend a re-grant.
-        let needs_ledger_rejection = seems_revoked && !action.is_reevaluated_on_retry() && !self.is_expelled(owner);
+        let needs_ledger_rejection = seems_revoked && is_lease && !self.is_expelled(owner);
         if seems_revoked && !needs_ledger_rejection {
             self.check_not_revoked(image, owner, user, id).await?;
         }
@@ -169,6 +170,7 @@ impl RightsService {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
         if needs_ledger_rejection {
+            // The ledger may have replayed a lease from before the revocation, which must not release the key again.
             self.check_not_revoked(image, owner, user, id).await?;
         }
         let key = if releases_key { Some(self.seal_view_key(image, user, id, &wrap, keys)?) } else { None };

@@ -102,6 +102,7 @@ export class ViewJournal {
    * Returns the image file, and spends a view unless the photo has a valid one.
    * @param {import('./link.js').Photo} photo
    * @param {Uint8Array} sealed
+   * @returns {ReturnType<import('./link.js').ShareLink['spendView']>}
    */
   async open(photo, sealed) {
     const key = this.link.token + photo.image;
@@ -131,6 +132,8 @@ export class ViewJournal {
         this.views.delete(photo.image);
         this.saveInTab();
         await withViewStore('readwrite', (store) => store.delete(key));
+        // The recipient has asked for a new view, so a denied ID that was spent long ago must not stand in its way.
+        if (known?.isDenied && photo.viewsLeft > 0) return this.open(photo, sealed);
       }
       throw error;
     }

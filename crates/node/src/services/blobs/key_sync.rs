@@ -59,8 +59,8 @@ impl BlobService {
         }
     }
 
-    /// Merges the peers' keys until `has_key` accepts the ring, or no voter has any more. Afterwards, a key that this
-    /// node still lacks is not a key of the cluster.
+    /// Merges the other voters' key rings until `has_key` accepts this node's ring. If the key is still missing after a
+    /// success, no voter has it.
     ///
     /// # Errors
     /// Returns a retryable error if another voter may have the key.
@@ -80,7 +80,8 @@ impl BlobService {
             true
         };
         // A longer wait would gain nothing over the regular poll.
-        if timeout(KEY_POLL_INTERVAL, fetch).await == Ok(true) {
+        let is_conclusive = timeout(KEY_POLL_INTERVAL, fetch).await.unwrap_or(false);
+        if is_conclusive {
             return Ok(());
         }
         let detail = format!(
