@@ -25,7 +25,7 @@ use image_cloud_base::protocol::share_links::{ShareLinkAction, ShareLinkCommand}
 use image_cloud_base::protocol::user::{SignatureKeyAndTime, UserAccountCommand};
 
 use super::Ledger;
-use super::dedup::{DedupLookup, RequestFingerprint, WriteDigest, fingerprint};
+use super::dedup::{DedupLookup, RequestFingerprint, WriteKey, fingerprint};
 use super::image_rights::{AppliedCommandOutput, ImageCommandContext};
 use super::inbox::InboxCommandContext;
 
@@ -76,7 +76,7 @@ impl Ledger {
     pub fn is_duplicate(&self, write: &LedgerWriteCommand) -> bool {
         let fingerprint = fingerprint(&write.request);
         let lookup = match write.request {
-            LedgerRequest::Kv(_) => self.lookup_kv_write(write, fingerprint, WriteDigest::new(write, fingerprint)),
+            LedgerRequest::Kv(_) => self.lookup_kv_write(write, fingerprint),
             _ => self.command_results.lookup(write.caller, write.id, fingerprint),
         };
         let is_cached = !matches!(lookup, DedupLookup::Miss);
@@ -117,17 +117,12 @@ impl Ledger {
     }
 
     /// Looks for an earlier copy of a key-value write. The history may have one even if another write has reused the ID.
-    fn lookup_kv_write(
-        &self,
-        write: &LedgerWriteCommand,
-        fingerprint: RequestFingerprint,
-        digest: WriteDigest,
-    ) -> DedupLookup {
+    fn lookup_kv_write(&self, write: &LedgerWriteCommand, fingerprint: RequestFingerprint) -> DedupLookup {
         let recent = self.dedup.lookup(write.caller, write.id, fingerprint);
         if matches!(recent, DedupLookup::Hit(_)) {
             return recent;
         }
-        self.write_history.get(digest).map_or(recent, DedupLookup::Hit)
+        self.write_history.get(WriteKey::new(write, fingerprint)).map_or(recent, DedupLookup::Hit)
     }
 
     fn apply_operations(
@@ -137,8 +132,7 @@ impl Ledger {
         operations: &[KvOperation],
     ) -> Result<LedgerCommandResult, LedgerError> {
         let fingerprint = fingerprint(&write.request);
-        let digest = WriteDigest::new(write, fingerprint);
-        match self.lookup_kv_write(write, fingerprint, digest) {
+        match self.lookup_kv_write(write, fingerprint) {
             DedupLookup::Hit(result) => return Ok(result),
             DedupLookup::IdReused => return Err(LedgerError::IdReused),
             DedupLookup::Miss => {}
@@ -152,7 +146,7 @@ impl Ledger {
         let result = LedgerCommandResult { commit, revision: self.revision, outcome };
         self.dedup.insert(self.time, write.caller, write.id, fingerprint, &result);
         if self.version >= ClusterVersion::WRITE_HISTORY {
-            self.write_history.push(digest, &result);
+            self.write_history.push(WriteKey::new(write, fingerprint), &result);
         }
         Ok(result)
     }

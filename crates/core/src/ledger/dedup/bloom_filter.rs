@@ -40,7 +40,7 @@ impl BloomFilter {
         BloomFilter(vec![BloomFilterBlock::default(); count / 32 + 1])
     }
 
-    /// Builds a filter that contains the `count` IDs.
+    /// Builds a filter for `count` IDs that contains `ids`.
     pub fn new(count: usize, ids: impl Iterator<Item = RequestIdHash>) -> BloomFilter {
         let mut filter = BloomFilter::with_capacity(count);
         for id in ids {

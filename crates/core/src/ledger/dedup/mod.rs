@@ -33,8 +33,8 @@ use serde::{Deserialize, Serialize};
 
 use self::bloom_filter::RequestIdHash;
 pub(super) use self::fingerprint::{RequestFingerprint, fingerprint};
-pub(super) use self::history::WriteDigest;
 pub use self::history::WriteHistory;
+pub(super) use self::history::WriteKey;
 use self::table::DedupResultStore;
 use super::leader_clock;
 
@@ -62,6 +62,7 @@ type DedupId = [u8; 16];
 
 /// A result's ID and the table that holds it. Anonymous callers choose arbitrary IDs, so they use a separate table to
 /// prevent collisions with authenticated callers' hashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum DedupKey {
     Anonymous(DedupId),
     Authenticated(DedupId),
