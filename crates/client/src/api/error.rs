@@ -113,6 +113,14 @@ impl NodeRequestError {
         self.to_string().replace("; the request was not applied", "").replace(", so the request was not applied", "")
     }
 
+    /// Returns the message for a call that continues. The user must not retry as well, which a node may have advised.
+    pub(crate) fn describe_wait(&self) -> String {
+        if self.problem_code() == Some(ProblemCode::OutcomeUnknown) {
+            return replace_last_step(&self.to_string(), "wait while this command retries");
+        }
+        self.without_outcome()
+    }
+
     /// Returns the retry delay that the node requested.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
@@ -297,6 +305,7 @@ mod tests {
             ("unknown; hint: reduce the traffic; then retry it", "unknown; hint: reduce the traffic; then check first"),
         ] {
             let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)));
+            assert_eq!(source.describe_wait(), expected.replace("check first", "wait while this command retries"));
             let error = ClientError::Exchange { address: "a".to_owned(), source };
             assert_eq!(error.into_outcome_unknown("check first").reason(), expected);
         }

@@ -141,7 +141,7 @@ impl Driver {
                         cancellers.iter().filter(|(open, _)| *open == id).for_each(|(_, canceller)| canceller.abort());
                     }
                     ClientEffect::ReportWait(_, reason) if !self.has_reported_wait.swap(true, Ordering::Relaxed) => {
-                        (self.settings.on_wait)(&reason.without_outcome());
+                        (self.settings.on_wait)(&reason.describe_wait());
                     }
                     ClientEffect::Finish(_, mut outcome) => {
                         // If the caller was not polled in time, the response to a small request may have arrived.

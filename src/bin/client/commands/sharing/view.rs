@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::support::batch::run_each;
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::exit_codes::CommandError;
+use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_job::{ForceOverwriteArgument, reject_format_as_file_name, single_output_error};
 use crate::support::input_files::{InputImagesArgument, extension_warning};
 use crate::support::output::format_size;
@@ -136,7 +136,7 @@ impl ViewerSession {
     ) -> Result<Report, CommandError> {
         let (destination, bytes, left, granted, remaining) = match self {
             ViewerSession::Online(session) => {
-                let viewed = session.view(prepared).await?;
+                let viewed = session.view(prepared).await.map_err(|error| with_repeat_hint(error.into()))?;
                 let (left, granted) = viewed.right.map(|right| (right.left, right.granted)).unzip();
                 (viewed.place, viewed.bytes, left, granted, format_views_left(viewed.right))
             }
@@ -154,6 +154,16 @@ impl ViewerSession {
         let message = format!("opened {input} as {output} ({}): {remaining}", format_size(bytes));
         Ok(Report::new("viewed", fields).message(message).warnings(extension_warning(&destination)))
     }
+}
+
+/// Without a response from the cluster, the view may have been spent.
+fn with_repeat_hint(mut error: CommandError) -> CommandError {
+    if error.exit == CliExitCode::Unavailable
+        && let Some(message) = &mut error.message
+    {
+        *message += "; hint: view this image again; if a view was spent, it is not counted twice";
+    }
+    error
 }
 
 /// Formats the remaining views, e.g. "2 of 3 views left".
