@@ -35,7 +35,11 @@ impl BlobService {
         let result = if is_recorded {
             let request = LedgerRequest::ReserveUpload { signed, blob, quota_bytes };
             let write = LedgerWriteCommand { caller: CommandCaller::User(owner), id, request };
-            self.ledger.write(write).await?.answer.outcome.map(drop).map_err(|rejection| rejection.why)
+            // Accept it even on a connection from before a pause, because clients do not retry an upload at the same node.
+            // The signature limits the age of a late copy, which could only store the same bytes again.
+            let arrival = crate::pause::observe().fresh_arrival();
+            let applied = crate::pause::serve_request(arrival, self.ledger.write(write)).await?;
+            applied.answer.outcome.map(drop).map_err(|rejection| rejection.why)
         } else {
             self.check_ledger(|ledger| ledger.check_upload_quota(owner, blob, quota_bytes)).await?
         };
