@@ -103,7 +103,7 @@ async fn dashboard_shows_both_sides_of_partition() {
     browser.wait_for_text("dialog", "will lose quorum").await;
     browser.press(Key::Enter + "").await;
     browser.find(By::Id("heal")).await.unwrap().click().await.unwrap();
-    browser.wait_for_text("#events", "All link faults were cleared").await;
+    browser.wait_for_text("#events", "cleared its link faults").await;
     browser.wait_for_text("#verdicts", "Writes available – 3 of 3 nodes in the quorum").await;
 }
 
@@ -117,7 +117,7 @@ async fn added_load_starts_the_transfer_countdown_until_healed() {
     browser.goto(&page.address).await.unwrap();
     // The button must survive the page's updates.
     let button = browser.wait_for_text(&format!("#add-load-{leader}"), "Add load").await;
-    for total in ["+5.00", "+10.00"] {
+    for total in ["includes 5.00", "includes 10.00"] {
         button.send_keys(Key::Enter + "").await.unwrap();
         browser.wait_for_text("#nodes .leader", total).await;
     }
@@ -147,11 +147,86 @@ async fn idle_demo_renews_its_loads_after_the_user_has_cleared_them() {
     let _shared = testkit::HOST_LOCK.read().await;
     let (browser, sandbox) = (WebDriverBrowser::start().await, DemoSandbox::new());
     let _demo = open_live_page(&browser, &sandbox, "--clients 1 --requests 1 --failures none").await;
-    browser.wait_for_text("#nodes", "+0.20 simulated").await;
-    for (button, load) in [("add-load-2", "+5.20 simulated"), ("heal", "+0.20 simulated")] {
+    browser.wait_for_text("#nodes", "includes 0.20 simulated").await;
+    for (button, load) in [("add-load-2", "includes 5.20 simulated"), ("heal", "includes 0.20 simulated")] {
         browser.find(By::Id(button)).await.unwrap().send_keys(Key::Enter + "").await.unwrap();
         browser.wait_for_text("#nodes", load).await;
     }
+}
+
+/// What a 1366 × 768 screen leaves below the browser's tabs, address and bookmarks (120 px), and above a taskbar (48 px).
+const LAPTOP_VIEWPORT: (u32, u32) = (1366, 600);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn laptop_shows_kill_the_nodes_and_the_election_together() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let browser = WebDriverBrowser::start().await;
+    let sandbox = DemoSandbox::new();
+    let (width, height) = LAPTOP_VIEWPORT;
+    let _demo = open_live_page(&browser, &sandbox, "--clients 1 --requests 1 --failures none").await;
+    browser.set_viewport(width, height).await;
+    let area = async |selector: &str| browser.find(By::Css(selector)).await.unwrap().rect().await.unwrap();
+    let assert_all_visible = async || {
+        for selector in ["#kill", "#nodes", "h1", "#details", "#said"] {
+            let area = area(selector).await;
+            assert!(area.y + area.height <= f64::from(height), "{selector}: {area:?}");
+        }
+        assert!(browser.fits_viewport_width().await);
+    };
+    browser.wait_for_text("#nodes .leader", "simulated").await;
+    assert_all_visible().await;
+    let totals = area("#totals").await;
+    assert!(totals.y + totals.height <= area("#age").await.y, "final results must not appear under \"Live\"");
+
+    browser.find(By::Id("kill")).await.unwrap().click().await.unwrap();
+    browser.wait_for_text("#nodes", "unreachable").await;
+    browser.wait_for_text("#details", "Loads then").await;
+    browser.save_screenshot("live-laptop").await;
+    assert_all_visible().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn buttons_name_the_node_that_they_did_not_reach() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let browser = WebDriverBrowser::start().await;
+    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let follower = cluster.wait_until_stable().await.node.0 % 3 + 1;
+    let page = serve_dashboard(&cluster, "--control").await;
+    browser.goto(&page.address).await.unwrap();
+    let press = async |id: &str| browser.find(By::Id(id)).await.unwrap().send_keys(Key::Enter + "").await.unwrap();
+    cluster.kill(follower);
+    browser.wait_for_text("#verdicts", "2 of 3 nodes in the quorum").await;
+    press("slow").await;
+    browser.wait_for_text("#said", &format!("links to node {follower}, which did not respond")).await;
+    press("heal").await;
+    browser.wait_for_text("#said", &format!("Failed: node {follower} did not respond")).await;
+
+    cluster.spawn(follower);
+    cluster.wait_until_stable().await;
+    browser.wait_for_text("#events", &format!("Node {follower} synced")).await;
+    press("heal").await;
+    browser.wait_for_text("#said", "Done: cleared all link faults").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn low_rate_is_steady_and_a_stall_shows_immediately() {
+    const SMOOTH_SCRIPT: &str = "const samples = arguments[0].map((rate, index) => ({ at: 500 * index, rate }));
+        return import('/rates.js').then(({ rateAt }) => samples.map(({ at }) => rateAt(samples, at).rate));";
+    let _shared = testkit::HOST_LOCK.read().await;
+    let browser = WebDriverBrowser::start().await;
+    let cluster = TestCluster::single("").await;
+    let page = serve_dashboard(&cluster, "").await;
+    browser.goto(&page.address).await.unwrap();
+    let smooth = async |counts: Vec<u32>| -> Vec<f64> {
+        browser.execute(SMOOTH_SCRIPT, vec![counts.into()]).await.unwrap().convert().unwrap()
+    };
+    for interval_ms in [130, 420, 900, 1100, 1550, 3000] {
+        let count_in_second = |frame: u32| (500 * frame + 1000) / interval_ms - 500 * frame / interval_ms;
+        let rates = smooth((0..120).map(count_in_second).collect()).await;
+        let expected = 1000.0 / f64::from(interval_ms);
+        assert!(rates[20..].iter().all(|rate| (rate / expected - 1.0).abs() < 0.1), "{expected}: {rates:?}");
+    }
+    assert_eq!(smooth(vec![200, 3, 0, 0, 250]).await, [200.0, 3.0, 0.0, 0.0, 250.0]);
 }
 
 /// The demo's live page and its report both show the report's numbers and their charts on the first screen.
@@ -162,7 +237,8 @@ async fn live_page_and_report_lead_with_the_same_numbers() {
     let sandbox = DemoSandbox::new();
     let _demo = open_live_page(&browser, &sandbox, "--clients 4 --duration 4s").await;
     browser.wait_for_text("#latency-title", "p95").await;
-    browser.wait_for_text("#story", "The run has finished").await;
+    browser.wait_for_text("#results", "Finished run").await;
+    browser.wait_for_text("#story", "demo --op label").await;
     let live_numbers = browser.wait_for_text("#totals", "P95 latency").await.text().await.unwrap();
     assert_first_screen_shows(&browser, "#latency", "live-demo").await;
 
@@ -270,7 +346,7 @@ async fn dashboard_replays_valid_run_and_rejects_corrupt_run() {
     browser
         .wait_for_text("h1", &format!("Node {} became coordinator in term {} because", leader.node, leader.term))
         .await;
-    browser.wait_for_text("#rate-title", "Throughput: 7 req/s").await;
+    browser.wait_for_text("#rate-title", "Throughput: 7.0 req/s (10 s average)").await;
     browser.wait_for_text("#latency-title", "p95 8 ms").await;
     browser.save_screenshot("live-recorded").await;
 }

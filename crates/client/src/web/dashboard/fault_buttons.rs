@@ -7,11 +7,12 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::units::format::format_list;
 use serde::{Deserialize, Serialize};
 
 use super::view_model::DashboardFrame;
 use crate::api::describe_command_error;
-use crate::{Cluster, NetworkLinkFaults, SimulatedFailureTarget};
+use crate::{Cluster, NetworkLinkFaults, NodeStatusResult, SimulatedFailureTarget};
 
 /// The duration of a simulated node failure.
 const FAILURE_DURATION: Duration = Duration::from_secs(10);
@@ -109,8 +110,7 @@ impl DashboardButtonSet {
             );
         };
         if press.what == ButtonAction::Heal {
-            let results = futures::join!(apply_link_faults(cluster, None, press.what), clear_added_load(cluster));
-            return to_outcome(results.0.and(results.1), "cleared all link faults and added load");
+            return to_outcome(heal(cluster).await, "cleared all link faults and added load");
         }
         let Some(node) = press.node else { return FaultButtonOutcome::Failed("no node was specified".to_owned()) };
         let loses_quorum = !matches!(press.what, ButtonAction::Slow | ButtonAction::AddLoad)
@@ -138,15 +138,15 @@ impl DashboardButtonSet {
                     &format!("node {node} is simulating a failure for {} s", FAILURE_DURATION.as_secs()),
                 )
             }
-            (ButtonAction::CutOff, _) => to_outcome(
-                apply_link_faults(cluster, Some(node), press.what).await,
-                &format!("node {node} is partitioned until you heal the network"),
-            ),
+            (ButtonAction::CutOff, _) => {
+                let message = format!("node {node} is partitioned until you heal the network");
+                link_outcome(apply_link_faults(cluster, Some(node), press.what).await, message)
+            }
             (ButtonAction::AddLoad, _) => add_load(cluster, node).await,
             (ButtonAction::Slow | ButtonAction::Heal, _) => {
                 let message =
                     format!("messages to and from node {node} are delayed by {DELAY_MS} ms until you heal the network");
-                to_outcome(apply_link_faults(cluster, Some(node), press.what).await, &message)
+                link_outcome(apply_link_faults(cluster, Some(node), press.what).await, message)
             }
         }
     }
@@ -154,6 +154,33 @@ impl DashboardButtonSet {
 
 fn to_outcome(result: Result<(), String>, message: &str) -> FaultButtonOutcome {
     result.map_or_else(FaultButtonOutcome::Failed, |()| FaultButtonOutcome::Done(message.to_owned()))
+}
+
+/// Describes a new link fault, and the links that it does not cover.
+fn link_outcome(result: Result<Vec<String>, String>, message: String) -> FaultButtonOutcome {
+    match result {
+        Ok(unreached) if unreached.is_empty() => FaultButtonOutcome::Done(message),
+        Ok(unreached) => FaultButtonOutcome::Done(format!(
+            "{message}; its links to {}, which did not respond, are unchanged",
+            format_list(&unreached)
+        )),
+        Err(error) => FaultButtonOutcome::Failed(error),
+    }
+}
+
+/// Heals the reachable nodes. Fails if there are others, because a node keeps its faults during a simulated failure.
+async fn heal(cluster: &Cluster) -> Result<(), String> {
+    let (links, loads) =
+        futures::join!(apply_link_faults(cluster, None, ButtonAction::Heal), clear_added_load(cluster));
+    let unreached = links?;
+    loads?;
+    if unreached.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "{} did not respond, so only the other nodes were healed. Press Heal again when all nodes are back",
+        format_list(&unreached)
+    ))
 }
 
 /// Returns the added load of each reachable node that has some.
@@ -178,8 +205,12 @@ async fn clear_added_load(cluster: &Cluster) -> Result<(), String> {
 }
 
 /// Cuts or slows the network links of `node`, or heals all links if it is `None`. Sends the faults to every reachable
-/// node.
-async fn apply_link_faults(cluster: &Cluster, node: Option<NodeId>, action: ButtonAction) -> Result<(), String> {
+/// node, and returns the names of the others.
+async fn apply_link_faults(
+    cluster: &Cluster,
+    node: Option<NodeId>,
+    action: ButtonAction,
+) -> Result<Vec<String>, String> {
     let reports = cluster.status().await;
     let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
     // Standby nodes have no network links.
@@ -205,7 +236,17 @@ async fn apply_link_faults(cluster: &Cluster, node: Option<NodeId>, action: Butt
         result.err().map(|error| format!("node {node}: {}", describe_command_error(&error)))
     };
     let errors: Vec<String> = join_all(nodes.iter().map(send_faults)).await.into_iter().flatten().collect();
-    if errors.is_empty() { Ok(()) } else { Err(format!("failed to update some nodes: {}", errors.join("; "))) }
+    if !errors.is_empty() {
+        return Err(format!("failed to update some nodes: {}", errors.join("; ")));
+    }
+    Ok(reports.iter().filter(|report| report.result.is_err()).map(node_name).collect())
+}
+
+fn node_name(report: &NodeStatusResult) -> String {
+    match report.node {
+        Some(node) => format!("node {node}"),
+        None => format!("the node at {}", report.address),
+    }
 }
 
 #[cfg(test)]

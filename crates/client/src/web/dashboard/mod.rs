@@ -7,16 +7,17 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`view_model`], [`added_load`] | Pure conversion of observations to display frames |
+//! | [`view_model`], [`added_load`], `event_text` | Pure conversion of observations to display frames |
 //! | [`poller`] | Polling of a running cluster |
 //! | [`request_stats`], [`run_totals`] | The demo's request statistics, for the last second and the whole run |
 //! | [`replay`] | Conversion of a run directory to frames |
 //! | [`history`] | The frame and event history sent to the page |
 //! | [`fault_buttons`] | Fault injection: kill, fail, partition, slow, add load, heal |
 //! | [`lesson_panel`] | The lesson panel |
-//! | `page.html`, `style.css`, `script.js` | Rendering only |
+//! | `page.html`, `style.css`, `script.js`, `rates.js` | Rendering only |
 
 pub mod added_load;
+mod event_text;
 pub mod fault_buttons;
 pub mod history;
 pub mod lesson_panel;
@@ -65,6 +66,8 @@ const ASSETS: PageAssets = PageAssets {
     style: concat!(include_str!("../common.css"), include_str!("style.css")),
     script: concat!(include_str!("../common.js"), include_str!("script.js")),
 };
+
+const MODULES: &[(&str, &str)] = &[("/rates.js", include_str!("rates.js"))];
 
 /// Appends the path of the full report to a finished run's summary.
 pub fn with_report_path(mut summary: Vec<String>, run_directory: &Path) -> Vec<String> {
@@ -173,6 +176,8 @@ struct DashboardStateResponse {
     summary: Vec<String>,
     /// The numbers of the load test, or `None` if there is no load generator.
     totals: Option<RunTotals>,
+    /// Whether the totals are final.
+    finished: bool,
     #[serde(flatten)]
     lesson: LessonPanelState,
     #[serde(flatten)]
@@ -227,13 +232,14 @@ fn serve(port: u16, source: DashboardSource) -> io::Result<DashboardServer> {
     let board = LessonPanel::default();
     let shared = web::Data::new(DashboardAppState { source: RwLock::new(Arc::new(source)), board: board.clone() });
     let app_state = shared.clone();
-    let page = WebPageServer::open(port, ASSETS, move |api| {
+    let routes = move |api: &mut web::ServiceConfig| {
         api.app_data(app_state.clone())
             .route("/state", web::get().to(get_state))
             .route("/log", web::get().to(get_log))
             .route("/press", web::post().to(press_button))
             .route("/go-on", web::post().to(continue_lesson));
-    })?;
+    };
+    let page = WebPageServer::open_with_modules(port, ASSETS, MODULES, Box::new(routes))?;
     Ok(DashboardServer { address: page.address.clone(), board, _page: page, poll_task: None, shared })
 }
 
@@ -245,6 +251,7 @@ async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<Dashb
             run: None,
             buttons: buttons.actions(),
             summary: stats.as_ref().map_or_else(Vec::new, SharedRequestStats::summary),
+            finished: stats.as_ref().is_some_and(SharedRequestStats::has_final_totals),
             totals: stats.as_ref().and_then(SharedRequestStats::totals),
             lesson: board,
             update: watch.frames_after(query.after),
@@ -254,6 +261,7 @@ async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<Dashb
             run: Some(run.id.clone()),
             buttons: Vec::new(),
             summary: run.story.clone(),
+            finished: true,
             totals: run.totals.clone(),
             lesson: board,
             update: run.recent.after(query.after),

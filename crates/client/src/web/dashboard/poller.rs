@@ -16,18 +16,19 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::added_load::AddedLoadDisplay;
+use super::event_text::timeline_event;
 use super::history::{DashboardHistory, DashboardUpdate, TimelineEvent};
 use super::request_stats::SharedRequestStats;
 use super::view_model::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
 use crate::Cluster;
-use crate::observe::{ClusterObserver, ClusterOverview, ClusterPollResult, NodeOverview, describe_events};
+use crate::observe::{ClusterObserver, ClusterOverview, ClusterPollResult, NodeOverview};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A page that has sent no request for this long is considered closed. Browsers throttle background pages to one
 /// request per second.
 const PAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// History capacity.
-const MAX_FRAMES: usize = 125;
+/// The minute in the charts, and the 10 s before it over which the page averages a low rate.
+const MAX_FRAMES: usize = 140;
 const MAX_EVENTS: usize = 100;
 /// A node is considered live if a peer had contact with it within this window, even if this process cannot reach it.
 const RECENT_CONTACT_WINDOW_MS: u64 = 300;
@@ -120,12 +121,7 @@ impl DashboardPoller {
     async fn frame(&mut self, poll: ClusterPollResult) -> (DashboardFrame, Vec<TimelineEvent>) {
         let ClusterPollResult { overview, events, .. } = poll;
         let (timestamp, poll_time) = (unix_millis(), now());
-        let mut timeline: Vec<TimelineEvent> = events
-            .iter()
-            .filter_map(|event| {
-                Some(TimelineEvent { at: event.at_unix_ms, text: describe_events::describe_event(event)? })
-            })
-            .collect();
+        let mut timeline: Vec<TimelineEvent> = events.iter().filter_map(timeline_event).collect();
         timeline.extend(self.state.detect_unreachable(&overview).map(|text| TimelineEvent { at: timestamp, text }));
         self.state.coordinator = overview.coordinator.or(self.state.coordinator);
         for event in events {

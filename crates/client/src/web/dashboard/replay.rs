@@ -9,10 +9,10 @@ use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use serde::Deserialize;
 
+use super::event_text::timeline_event;
 use super::history::{DashboardHistory, TimelineEvent};
 use super::run_totals::RunTotals;
 use super::view_model::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObservation};
-use crate::observe::describe_events;
 
 /// The interval between frames when there are no events. It is increased for runs that would exceed `MAX_FRAMES`.
 const MIN_FRAME_INTERVAL_MS: u64 = 250;
@@ -90,8 +90,6 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
     let start = start.max(load_start.saturating_sub(MAX_LEAD_IN_MS));
     let end = events.last().map_or(load_end, |event| event.at_unix_ms.max(load_end));
     let step = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
-    let describe =
-        |event: &NodeEvent| Some(TimelineEvent { at: event.at_unix_ms, text: describe_events::describe_event(event)? });
     let time = |at_s: f64| load_start.saturating_add_signed((at_s * 1000.0).round() as i64);
     // A partitioned node keeps running, and its events show the cut links.
     let outages = report.failures.iter().filter(|failure| failure.loss != "cut_off").take(MAX_FRAMES as usize);
@@ -99,7 +97,7 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
         outages.map(|failure| (failure, time(failure.from_s)..failure.until_s.map_or(u64::MAX, time))).collect();
     let mut history = DashboardHistory::default();
     let shown = &events[events.partition_point(|event| event.at_unix_ms < start)..];
-    history.add_events(shown.iter().filter_map(describe), MAX_FRAMES as usize);
+    history.add_events(shown.iter().filter_map(timeline_event), MAX_FRAMES as usize);
     let silent = outages.iter().filter(|(failure, _)| failure.loss == "silent");
     let silent = silent.map(|(failure, period)| TimelineEvent {
         at: period.start.clamp(start, end),
@@ -107,7 +105,7 @@ pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> D
     });
     history.add_events(silent.clone(), MAX_FRAMES as usize);
     // Give each event its own frame, so that the user can step to it.
-    let event_times = shown.iter().filter(|event| describe(event).is_some()).map(|event| event.at_unix_ms);
+    let event_times = shown.iter().filter(|event| timeline_event(event).is_some()).map(|event| event.at_unix_ms);
     let event_times = event_times.chain(silent.map(|event| event.at));
     let frame_times: BTreeSet<u64> =
         (start..=end).step_by(step as usize).chain(event_times.take(MAX_FRAMES as usize)).chain([end]).collect();

@@ -116,6 +116,10 @@ impl SharedRequestStats {
         self.lock_and_prune(now()).final_totals = Some(totals);
     }
 
+    pub(super) fn has_final_totals(&self) -> bool {
+        self.0.lock().final_totals.is_some()
+    }
+
     /// Ends the run and sets the summary that the page displays.
     pub fn finish(&self, summary: Vec<String>) {
         self.lock_and_prune(now()).summary = summary;

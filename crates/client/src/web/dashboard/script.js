@@ -1,14 +1,16 @@
 
 // Shows the frames of a running cluster or of a recorded run. All rules are in the program; this script only decides how a frame looks.
+import { SMOOTHING_WINDOW_MS, formatRate, rateAt } from './rates.js';
+
 const MINUTE = 60_000;
 const GAP = 3000;
 const GOOD = ['leader', 'active'];
 const BUTTONS = {
-  kill: ['Kill', 'Kills the process immediately, like a crash. The headline shows the next coordinator and why it was elected.'],
-  fail: ['Fail for 10 s', 'The node stops responding but keeps its connections open. Watch how quickly the failure is detected and how the node catches up.'],
-  cut_off: ['Partition', 'Drops all traffic between the node and its peers. Only the majority accepts writes; both sides keep processing jobs.'],
-  slow: ['Add latency', 'Delays messages to and from the node by 100 ms. Latency rises, but the coordinator does not change.'],
-  heal: ['Heal', 'Clears all link faults and added load. Partitioned nodes rejoin as followers.'],
+  kill: ['Kill', 'Kills the process immediately, like a crash.'],
+  fail: ['Fail for 10 s', 'The node stops responding, then catches up by state sync.'],
+  cut_off: ['Partition', 'Cuts the links to its peers. Only the majority accepts writes.'],
+  slow: ['Add latency', 'Delays its messages by 100 ms, which causes no election.'],
+  heal: ['Heal', 'Clears the link faults and the load that you added.'],
 };
 
 const byId = (id) => document.getElementById(id);
@@ -47,11 +49,11 @@ async function ask() {
     events = state.events;
     run = state.run;
     document.body.classList.toggle('recorded', run !== null);
-    if (run === null) frames = frames.filter((frame) => frame.at > state.now - MINUTE - GAP);
+    if (run === null) frames = frames.filter((frame) => frame.at > state.now - MINUTE - SMOOTHING_WINDOW_MS);
     offer(state.buttons);
     teach(state);
     tell(state.story);
-    showTotals(state.totals);
+    showTotals(state);
     return state.more;
   } catch (error) {
     refused = error.name === 'Error';
@@ -73,6 +75,8 @@ function current() {
   if (run === null) return frames[frames.length - 1];
   return frames.findLast((frame) => frame.at <= playhead) ?? frames[0];
 }
+
+const framesUpTo = (end, length) => frames.filter(({ at }) => at <= end && at > end - length);
 
 function show() {
   age();
@@ -128,9 +132,12 @@ function significant(value) {
   return (roundsDown ? value - 0.001 : value).toFixed(digits);
 }
 
-function showTotals(totals) {
+function showTotals({ totals, finished }) {
+  byId('results').hidden = !totals;
+  say('results-title', finished ? 'Finished run' : 'Run in progress');
+  say('results-note', finished ? 'Final results, as in the report' : 'Results since its start');
+  byId('after-run').hidden = !finished || run !== null;
   const list = byId('totals');
-  list.hidden = !totals;
   const text = JSON.stringify(totals);
   if (!totals || list.dataset.text === text) return;
   list.dataset.text = text;
@@ -154,28 +161,34 @@ function verdicts({ writes, jobs }) {
 }
 
 // Updates the rows in place, because replacing a button would drop its focus and any click in progress.
-function showNodes({ nodes, load: { added } }) {
+function showNodes({ at, nodes, load: { added } }) {
+  const recent = framesUpTo(at, SMOOTHING_WINDOW_MS);
   const body = byId('nodes');
   const ids = nodes.map(({ node }) => node ?? '?');
-  if (body.dataset.nodes !== ids.join()) body.replaceChildren(...ids.map(emptyRow));
+  if (body.dataset.nodes !== ids.join()) body.replaceChildren(...ids.flatMap(emptyRows));
   body.dataset.nodes = ids.join();
-  nodes.forEach(({ node, kind, word, note, load, jobs_per_s, term, lag }, index) => {
-    const row = body.rows[index];
+  nodes.forEach(({ node, kind, word, note, load, term, lag }, index) => {
+    const jobRates = recent.map((frame) => ({ at: frame.at, rate: frame.nodes.find((other) => other.node === node)?.jobs_per_s }));
+    const row = body.rows[2 * index];
+    const notes = row.nextElementSibling;
     const small = (text, name) => (text ? [element('small', { class: name }, text)] : []);
-    const cells = [[element('span', { class: 'word' }, word), ...small(note)], [figure(load, 2), ...small(added[node], 'added')],
-      [figure(jobs_per_s, 0)], [term ?? '–'], [lag ?? '–']];
-    cells.forEach((children, column) => row.cells[column + 1].replaceChildren(...children));
+    const cells = [element('span', { class: 'word' }, word), figure(load, 2), formatRate(rateAt(jobRates, at).rate), term ?? '–', lag ?? '–'];
+    cells.forEach((content, column) => row.cells[column + 1].replaceChildren(content));
+    notes.cells[1].replaceChildren(...small(note), ...small(added[node], 'added'));
     row.className = kind;
+    notes.className = `notes ${kind}`;
     row.querySelector('button').disabled = kind === 'away';
   });
 }
 
-function emptyRow(node) {
+// A node's notes have a row of their own, because they would wrap in a column.
+function emptyRows(node) {
   const button = element('button', {
     id: `add-load-${node}`, 'aria-label': `Add load to node ${node}`, onclick: () => press('add_load', false, node),
   }, 'Add load');
-  return element('tr', {}, element('th', { scope: 'row' }, String(node)), ...Array.from({ length: 5 }, () => element('td')),
+  const figures = element('tr', {}, element('th', { scope: 'row' }, String(node)), ...Array.from({ length: 5 }, () => element('td')),
     element('td', { class: 'action' }, button));
+  return [figures, element('tr', {}, element('td'), element('td', { colspan: 6 }))];
 }
 
 // Each state has a shape of its own, so that colour is not needed.
@@ -242,23 +255,29 @@ function bands(shown) {
 }
 
 function minute(frame) {
-  const shown = frames.filter(({ at }) => at <= frame.at && at > frame.at - MINUTE);
+  const shown = framesUpTo(frame.at, MINUTE);
+  const rates = framesUpTo(frame.at, MINUTE + SMOOTHING_WINDOW_MS).map(({ at, figures }) => ({ at, rate: figures?.per_s }));
+  const smoothed = shown.map((each) => ({ ...each, figures: { ...each.figures, per_s: rateAt(rates, each.at).rate } }));
   const hasData = ([, value]) => shown.some(({ figures }) => figures && value(figures));
-  const rate = (value) => `${figure(value, 0)} req/s`;
+  const rate = (value) => `${formatRate(value)} req/s`;
   const errors = [['errors', (figures) => figures.failed_per_s, 'errors']].filter(hasData);
-  chart('rate', `Throughput: ${rate(frame.figures?.per_s)}`, frame, shown, [['', (figures) => figures.per_s], ...errors], rate);
+  const latest = rateAt(rates, frame.at);
+  const period = latest.isAverage ? ` (${SMOOTHING_WINDOW_MS / 1000} s average)` : '';
+  chart('rate', `Throughput: ${rate(latest.rate)}${period}`, frame, smoothed, [['', (figures) => figures.per_s], ...errors], rate);
   const tail = [['p95', (figures) => figures.p95_ms, 'p95'], ['p99', (figures) => figures.slow_ms, 'p99']].filter(hasData);
   // Without a load generator, only the mean is known: it is estimated from the nodes' queues.
-  const isMeasured = tail.length > 0 || !byId('totals').hidden;
+  const isMeasured = tail.length > 0 || !byId('results').hidden;
   const center = ['p50', (figures) => figures.typical_ms, isMeasured ? 'p50' : 'mean (estimated)'];
-  chart('latency', 'Latency:', frame, shown, [center, ...tail], duration);
+  // At a low rate, some seconds have no response, and the caption would flicker.
+  const measured = framesUpTo(frame.at, GAP).findLast(({ figures }) => figures?.typical_ms != null);
+  chart('latency', 'Latency:', { at: frame.at, figures: measured?.figures }, shown, [center, ...tail], duration);
 }
 
 function chart(id, title, { at: now, figures: latest }, shown, lines, written) {
   const key = ([name, value, label]) => element('span', { class: 'key' },
     draw('svg', { viewBox: '0 0 18 10' }, draw('path', { class: `line ${name}`, d: 'M0 5h18' })), ` ${label} ${written(latest && value(latest))}`);
   byId(`${id}-title`).replaceChildren(title, ...lines.filter(([, , label]) => label).map(key));
-  const [width, height, top, bottom] = [Math.max(byId(id).clientWidth, 200), 160, 16, 142];
+  const [width, height, top, bottom] = [Math.max(byId(id).clientWidth, 200), 130, 16, 112];
   const values = shown.flatMap(({ figures }) => lines.map(([, value]) => (figures && value(figures)) ?? 0));
   const highest = Math.max(1, ...values);
   const x = (at) => width * (1 - (now - at) / MINUTE);
@@ -333,7 +352,7 @@ function tell(story) {
   byId('run').hidden = !story.length;
   if (byId('story').dataset.text === story.join()) return;
   byId('story').dataset.text = story.join();
-  byId('story').replaceChildren(...story.map((sentence) => element('li', {}, sentence)));
+  byId('story').replaceChildren(...story.map((sentence) => element('li', {}, ...prose(sentence))));
 }
 
 // Shows a lesson, which goes on when its button is pressed.

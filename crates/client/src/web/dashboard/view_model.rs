@@ -11,6 +11,7 @@ use image_cloud_base::units::format::pluralize;
 use serde::Serialize;
 
 use super::added_load::AddedLoadDisplay;
+use super::event_text::describe_candidates;
 use crate::observe::describe_events::{self, describe_coordinator, describe_election};
 
 /// The observed state of one node at a point in time.
@@ -235,15 +236,17 @@ impl DashboardFrame {
         };
         let partition_note = (partitions.len() > 1).then(|| describe_partition(&partitions, majority_partition));
         let election_text = leader.and(election.as_ref()).map(describe_election);
+        let candidates = leader.and(election.as_ref()).and_then(describe_candidates);
         let last = last.filter(|_| !any_reachable && leader.is_none());
         let last = last.map(|last| {
             format!("The last coordinator was node {}, in term {}. Retrying all nodes.", last.node, last.term)
         });
-        let details: Vec<String> = [partition_note, election_text, rejection.filter(|_| !any_reachable), last]
-            .into_iter()
-            .flatten()
-            .chain(problems)
-            .collect();
+        let details: Vec<String> =
+            [partition_note, election_text, candidates, rejection.filter(|_| !any_reachable), last]
+                .into_iter()
+                .flatten()
+                .chain(problems)
+                .collect();
 
         let without_quorum: BTreeSet<NodeId> = nodes
             .iter()

@@ -1,0 +1,89 @@
+//! Pure text for the page's list of events and its latest election.
+
+use image_cloud_base::protocol::election::{CandidateStatus, ElectionResult};
+use image_cloud_base::protocol::election_reasons::explain_rank;
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::units::format::pluralize;
+
+use super::history::TimelineEvent;
+use crate::observe::describe_events::describe_event;
+
+/// Returns the entry for `event` in the list, or `None` if the event is minor.
+pub(super) fn timeline_event(event: &NodeEvent) -> Option<TimelineEvent> {
+    let node = event.node;
+    let text = match &event.what {
+        NodeEventKind::Recovered { from: Some(from), entries, took_ms } if *from != node => {
+            let entries = pluralize(*entries, "log entry", "log entries");
+            format!("Node {node} synced {entries} from node {from} in {took_ms} ms.")
+        }
+        // Another node may have missed the command.
+        NodeEventKind::LinkFaults { faults } if faults.is_empty() => format!("Node {node} cleared its link faults."),
+        _ => describe_event(event)?,
+    };
+    Some(TimelineEvent { at: event.at_unix_ms, text })
+}
+
+/// Lists the candidates' loads, with the reason for each rank that the loads do not explain.
+pub(super) fn describe_candidates(result: &ElectionResult) -> Option<String> {
+    if result.standings.len() < 2 {
+        return None;
+    }
+    let candidates: Vec<String> = result.standings.iter().map(|each| describe_candidate(result, each)).collect();
+    Some(format!("Loads then: {}.", candidates.join(", ")))
+}
+
+fn describe_candidate(result: &ElectionResult, candidate: &CandidateStatus) -> String {
+    let node = candidate.member.node;
+    let text = format!("{} on node {node}", candidate.load);
+    match explain_rank(result, candidate) {
+        Some(reason) if node != result.coordinator.node => format!("{text} (ranks lower: {reason})"),
+        _ => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
+    use image_cloud_base::protocol::election::{ElectionCause, ProbeVerdict};
+    use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+
+    use super::*;
+
+    fn candidate(node: u16, load: u32, length: u64) -> CandidateStatus {
+        CandidateStatus {
+            member: MemberId { node: NodeId(node), ..MemberId::default() },
+            load: NodeLoad::from_hundredths(load),
+            last_log: LogPosition { term: Term(1), length },
+            state: NodeState::Active,
+            finding: ProbeVerdict::Gone,
+        }
+    }
+
+    fn describe(standings: Vec<CandidateStatus>) -> Option<String> {
+        describe_candidates(&ElectionResult {
+            coordinator: ElectedCoordinator { term: Term(2), node: NodeId(1) },
+            vacancy: None,
+            caller: Some(NodeId(1)),
+            cause: ElectionCause::NoCoordinator,
+            standings,
+            campaign: None,
+            votes: Vec::new(),
+            voters: 3,
+            took_micros: 0,
+            handed_over_to: None,
+        })
+    }
+
+    #[test]
+    fn rank_that_the_loads_do_not_explain_has_a_reason() {
+        assert_eq!(
+            describe(vec![candidate(1, 1284, 9), candidate(2, 1828, 9), candidate(3, 1619, 8)]).unwrap(),
+            "Loads then: 12.84 on node 1, 18.28 on node 2, 16.19 on node 3 (ranks lower: shorter log)."
+        );
+        assert_eq!(
+            describe(vec![candidate(1, 0, 9), candidate(2, 0, 9)]).unwrap(),
+            "Loads then: 0.00 on node 1, 0.00 on node 2 (ranks lower: higher ID)."
+        );
+        assert_eq!(describe(vec![candidate(1, 0, 9)]), None);
+    }
+}
