@@ -276,6 +276,23 @@ fn killed_demo_cleans_up() {
     sandbox.assert_cleaned_up();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn hint_to_attach_works_after_options_that_need_own_nodes() {
+    let cluster = testkit::TestCluster::single("").await;
+    let sandbox = DemoSandbox::new();
+    let run = |options: &str| {
+        let mut command = sandbox.demo_command(&["--clients", "1", "--requests", "1", "--failures", "none"]);
+        command.args(options.split(' ')).env("CLOUD_CONFIG", cluster.directory().join("cluster.toml"));
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{}", combined_output(&output));
+        combined_output(&output)
+    };
+    let output = run("--nodes 1 --delay 1");
+    let (_, hint) = output.split_once("running cluster, run `demo ").expect(&output);
+    run(hint.split_once('`').unwrap().0);
+    assert_eq!(sandbox.report()["run"]["attached"][0], cluster.url(1));
+}
+
 #[test]
 fn demo_attaches_to_running_cluster() {
     let (first_sandbox, second_sandbox) = (DemoSandbox::new(), DemoSandbox::new());
@@ -330,6 +347,7 @@ fn demo_attaches_to_running_cluster() {
         combined_output(&output)
     );
     let stdout = String::from_utf8(output.stdout).unwrap();
+    assert!(stdout.contains("The nodes are still running. "), "--failures none should hold: {stdout}");
     let (_, after_interrupt) = stdout.split_once("\nstopping\n").unwrap();
     assert!(after_interrupt.contains("report.html"), "Ctrl-C should repeat the summary: {after_interrupt}");
     first_sandbox.assert_cleaned_up();

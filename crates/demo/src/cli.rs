@@ -155,7 +155,9 @@ fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
     let mut spec = RunSpec { is_key_optional: !is_given("verify"), ..RunSpec::from_arg_matches(matches)? };
     if let Some(id) = spec.shared().keys().find(|id| is_given("assist") && is_given(id)) {
         let flag = id.replace('_', "-");
-        return Err(usage_error(format!("--assist cannot be used with --{flag}; hint: set it on the first machine")));
+        return Err(usage_error(format!(
+            "--assist cannot be used with --{flag}; hint: omit --{flag}, because the first machine defines the run"
+        )));
     }
     if is_given("attach") {
         local_nodes::complete_attach(&mut spec.arguments, spec.cluster.clone())?;
@@ -297,6 +299,28 @@ mod tests {
         assert_eq!(Axis::CLIENTS.values(&matches("-c 1,100").unwrap()), ["1100"]);
         let warns = |line| flags::ambiguity_warning(&matches(line).unwrap()).is_some();
         assert_eq!(["-c 1,100", "-c 1,000", "-c 10,100", "-c 5"].map(warns), [true, false, false, false]);
+    }
+
+    /// Each case has options that stay, options that cause an error, its hint, and the options after following it.
+    #[test]
+    fn following_a_hint_gives_a_valid_command() {
+        for (kept, wrong, hint, corrected) in [
+            ("--attach h:1 --machines 2", "--latency 5 --bandwidth 5", "omit --latency and --bandwidth", ""),
+            ("--attach h:1 --machines 2", "--election raft", "omit --election", ""),
+            ("--attach h:1 --assist", "--keep-running", "omit --keep-running", ""),
+            ("--attach h:1 --op share", "--down 1", "omit --down", ""),
+            ("--attach h:1 --down 1 -d 5s", "--fail-for 1s", "omit --fail-for", ""),
+            ("--attach h:1 --down 1", "--requests 5", "use a --duration instead of --requests", "-d 9m54s"),
+            ("--attach h:1 --fail-for 1s", "--failures random", "set --failures to scenario", "--failures scenario"),
+            ("--repeat 2 --fail-for 1s", "--failures none", "set --failures to scenario", "--failures scenario"),
+            ("--repeat 2 --fail-for 1s", "", "add --failures scenario", "--failures scenario"),
+            ("--op share", "--duration 5s", "replace --duration with --requests", "--requests 5"),
+            ("--op share", "--requests 1000000", "lower --clients or --requests", "--requests 5"),
+        ] {
+            let error = plan(&format!("{kept} {wrong}")).unwrap_err().to_string();
+            assert!(error.split_once("; hint: ").unwrap().1.contains(hint), "{kept} {wrong}: {error}");
+            plan(&format!("{kept} {corrected}")).unwrap();
+        }
     }
 
     #[test]

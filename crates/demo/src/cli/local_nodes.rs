@@ -1,8 +1,10 @@
 //! The running cluster: the target of `--attach`, and a notice when a run does not use it.
 
-use image_cloud_base::config::ConfiguredNode;
-use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE};
-use image_cloud_client::api::is_reachable;
+use image_cloud_base::config::secrets::{
+    ADMIN_TOKEN_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE, cluster_name_from_ca, read_certificates,
+};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_client::api::{credentials_directory, is_reachable};
 use image_cloud_client::node_runner::is_listening;
 use image_cloud_client::selection::ClusterOptions;
 
@@ -19,9 +21,22 @@ pub fn running_notice() -> Option<String> {
         count => format!("{count} nodes are"),
     };
     Some(format!(
-        "note: {running} already running here, but the demo starts its own cluster\nhint: add --attach to send the \
-         load to the running cluster"
+        "note: {running} already running here, but the demo starts its own cluster\nhint: to test the running \
+         cluster, run `{}`",
+        attach_command(&config)
     ))
+}
+
+/// Returns a whole command, because many options of a run need the demo's own nodes. It names the cluster, because
+/// `--attach` alone would prefer one that was joined later.
+fn attach_command(config: &ClusterConfig) -> String {
+    let authorities = read_certificates(&credentials_directory(config).join(CA_CERT_FILE)).unwrap_or_default();
+    if let [ca] = &authorities[..]
+        && let Some(id) = cluster_name_from_ca(ca)
+    {
+        return format!("demo --attach --cluster {id:.8}");
+    }
+    "demo --attach".to_owned()
 }
 
 /// Repeats the probe, because one lost packet outlasts it.

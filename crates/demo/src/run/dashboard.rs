@@ -12,9 +12,21 @@ use crate::cluster::local_cluster::SharedLocalCluster;
 use crate::cluster::observer::DemoClusterObserver;
 use crate::console::progress::ProgressDisplay;
 use crate::console::terminal;
+use crate::load::request_plan::OperationMix;
 
 /// Delay before a killed node is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(8);
+
+/// Returns the page's summary of a finished run.
+pub(super) fn final_summary(story: &[String], operation: OperationMix) -> Vec<String> {
+    let mut summary = vec!["The run has finished.".to_owned()];
+    summary.extend_from_slice(story);
+    if operation == OperationMix::Seal {
+        summary
+            .push("Each job encrypted an image. To embed user names and a view quota, run `demo --op label`.".into());
+    }
+    summary
+}
 
 /// Serves the page and prints its URL. Failure injection buttons are shown only for the demo's own cluster.
 pub fn open(

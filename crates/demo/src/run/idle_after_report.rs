@@ -1,5 +1,5 @@
-//! Keeps the cluster running after the report in interactive use, injecting random failures and showing events until
-//! Ctrl-C. A terminal scrolls only for elections, above a footer with the dashboard's URL and the latest event.
+//! Keeps the cluster running after the report in interactive use, and shows its events until Ctrl-C. In a terminal,
+//! they scroll above a footer with the dashboard's URL and the nodes' states.
 
 use std::time::Duration;
 
@@ -37,12 +37,13 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
 async fn fail_and_show(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     let PreparedLoadTest { options, cluster, observer, own, .. } = prepared;
     let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
-    // Inject failures into an attached cluster only on request. With `--failures random`, the demo's nodes simulate
-    // failures themselves.
-    let may_fail = own.is_some() || options.arguments.failures.is_some_and(|mode| mode != FailureInjectionMode::None);
-    let injects_failures = may_fail && options.failures != FailureInjectionMode::Random;
+    let injects_failures = options.failures == FailureInjectionMode::Scenario;
+    let failure_note = match options.failures {
+        FailureInjectionMode::Scenario => ", and one fails now and then",
+        FailureInjectionMode::Random if own.is_some() => ", and still fail at random",
+        FailureInjectionMode::Random | FailureInjectionMode::None => "",
+    };
     let start = now();
-    let failure_note = if injects_failures { ", and one fails now and then" } else { "" };
     let notice = format!("The nodes are still running{failure_note}. Press Ctrl-C to exit.");
     let url = prepared.page.as_ref().map(|page| format!("Dashboard: {}", page.address));
     let header = [notice].into_iter().chain(url).collect::<Vec<_>>().join("\n");
@@ -75,7 +76,7 @@ async fn fail_and_show(prepared: &PreparedLoadTest, start_unix_ms: u64) {
             screen.update(&events, &header, &status, terminal::columns())
         } else if !events.is_empty() || elapsed >= next_state_line {
             next_state_line = elapsed + STATE_LINE_INTERVAL;
-            let lines: String = events.iter().flat_map(|event| [event.trim_end(), "\n"]).collect();
+            let lines = format_events(&events);
             let at_s = seconds_since(start_unix_ms, observer.now_ms());
             format!("{lines}{at_s:>6.1} s  nodes {}; simulated load: {loads}\n", snapshot.line())
         } else {
@@ -87,6 +88,10 @@ async fn fail_and_show(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     }
 }
 
+fn format_events(events: &[String]) -> String {
+    events.iter().flat_map(|event| [event.trim_end(), "\n"]).collect()
+}
+
 fn format_figures(totals: RunTotals) -> String {
     let p95 = totals.latency_ms.map(|ms| format!("P95 {}  ", format_latency(ms.p95))).unwrap_or_default();
     format!("run: {} req/s  {p95}", format_value(totals.requests_per_sec))
@@ -95,34 +100,24 @@ fn format_figures(totals: RunTotals) -> String {
 /// A terminal with a footer that is rewritten in place.
 #[derive(Default)]
 struct Screen {
-    latest_event: String,
     footer: String,
 }
 
 impl Screen {
-    /// Returns the text to print after one poll. The lines of `status` are cut to the width, unlike those of `header`.
+    /// Returns the text to print after one poll. Only the terminal wraps `header`, so that its URL stays one link.
     fn update(&mut self, events: &[String], header: &str, status: &str, columns: usize) -> String {
-        if let Some(event) = events.last().and_then(|event| event.lines().next()) {
-            // Keep only what happened, without its time and details.
-            let text = event.trim_start().split_once("  ").map_or(event, |(_, text)| text);
-            text.split([';', '('])
-                .next()
-                .and_then(|text| text.split(" after ").next())
-                .unwrap_or(text)
-                .clone_into(&mut self.latest_event);
+        let mut footer = header.to_owned();
+        for line in status.lines() {
+            footer.push('\n');
+            footer.push_str(&wrap_text("", line, columns.saturating_sub(1)));
         }
-        let elections = events.iter().filter(|event| event.contains("coordinator"));
-        let elections: String = elections.flat_map(|event| [event.trim_end(), "\n"]).collect();
-        let footer = format!("{status}   {}", self.latest_event).lines().fold(header.to_owned(), |footer, line| {
-            footer + "\n" + wrap_text("", line, columns.saturating_sub(1)).lines().next().unwrap_or_default().trim_end()
-        });
-        if footer == self.footer && elections.is_empty() {
+        if footer == self.footer && events.is_empty() {
             return String::new();
         }
         let rows: usize = self.footer.lines().map(|line| line.chars().count().div_ceil(columns.max(1))).sum();
         self.footer = footer;
         // Moves to the start of the old footer, and erases it.
-        format!("\r{}\u{1b}[J{elections}{}", "\u{1b}[A".repeat(rows.saturating_sub(1)), self.footer)
+        format!("\r{}\u{1b}[J{}{}", "\u{1b}[A".repeat(rows.saturating_sub(1)), format_events(events), self.footer)
     }
 }
 
@@ -131,12 +126,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_elections_scroll_and_the_url_stays_below_them() {
-        let (mut screen, url) = (Screen::default(), "a URL that needs two rows");
-        let mut update = |event: &str| screen.update(&[event.to_owned()], url, "nodes", 20).replace('\u{1b}', "");
-        assert_eq!(update("1 s  node 1 is active"), format!("\r[J{url}\nnodes   node 1 is"));
-        assert_eq!(update("2 s  node 1 is active"), "");
-        let election = "3 s  node 2 elected coordinator\n  node 2   load 0.20";
-        assert_eq!(update(election), format!("\r[A[A[J{election}\n{url}\nnodes   node 2"));
+    fn every_event_stays_above_the_footer() {
+        let mut screen = Screen::default();
+        let url = "a URL that needs two rows";
+        let mut update = |events: &[String]| screen.update(events, url, "nodes", 20).replace('\u{1b}', "");
+        assert_eq!(update(&[]), format!("\r[J{url}\nnodes"));
+        assert_eq!(update(&[]), "");
+        for event in [
+            "1 s  node 3 failed (simulated)",
+            "2 s  node 2 elected coordinator\n  node 2   load 0.20",
+            "3 s  node 3 is active: synced 4 log entries from node 2 in 9 ms",
+        ] {
+            assert_eq!(update(&[event.to_owned()]), format!("\r[A[A[J{event}\n{url}\nnodes"));
+        }
+    }
+
+    #[test]
+    fn status_is_whole_at_any_width() {
+        let status =
+            "Simulated load: node 1 +0.80, node 2 +0.20\nrun: 244 req/s  nodes 1 unreachable  2*  3 Recovering";
+        for columns in 20..=80 {
+            let mut screen = Screen::default();
+            screen.update(&[], "", status, columns);
+            assert!(screen.footer.split_whitespace().eq(status.split_whitespace()), "{}", screen.footer);
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! A single run and its phases: setup, load, report, and random failures until Ctrl-C.
+//! A single run and its phases: setup, load, report, and an idle cluster until Ctrl-C.
 
 pub mod conditions;
 pub mod dashboard;
@@ -99,7 +99,7 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
     let (interrupted_by, all_recovered) = (finished.interrupted_by, finished.all_recovered);
     let report = report_of(&finished.record);
     prepared.progress.end();
-    let story = [vec!["The run has finished.".to_owned()], report.story.clone()].concat();
+    let story = dashboard::final_summary(&report.story, prepared.options.arguments.op);
     prepared.answers.set_final_totals(headline::run_totals(&report.metrics));
     prepared.answers.finish(with_report_path(story, &prepared.directory));
     let summary = finished.publish(&report, &prepared.options.arguments)?;
@@ -110,7 +110,7 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
     if arguments.keep_running || (terminal::is_terminal() && !arguments.exit) {
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         if signals.run_until_interrupted(keep_alive).await.is_err() {
-            // A terminal still shows the summary, but in a log the events have followed it.
+            // A terminal's footer still shows the results, but in a log the events have followed them.
             terminal::print(&format!(
                 "\nstopping\n{}",
                 if image_cloud_base::terminal::accepts_escape_codes(&std::io::stdout()) { "" } else { &summary }

@@ -34,7 +34,7 @@ impl NodesDown {
         let conditions = &options.arguments.conditions;
         // A node may have failed during the wait for other machines.
         match conditions.down.filter(|_| own.is_none()) {
-            Some(_) => wait_for_all(observer, prepared.run.nodes, progress).await?,
+            Some(_) => wait_for_all(observer, &prepared.run, progress).await?,
             None => drop(observer.poll().await),
         }
         let snapshot = observer.snapshot();

@@ -129,7 +129,7 @@ pub struct DemoArguments {
     #[arg(long, value_name = "DIR")]
     #[serde(skip)]
     pub out: Option<PathBuf>,
-    /// After the report, keep the cluster running with random failures until Ctrl-C (the default in a terminal)
+    /// After the report, keep the cluster running until Ctrl-C (the default in a terminal)
     #[arg(long, conflicts_with = "exit")]
     pub keep_running: bool,
     /// Exit after the report, even in a terminal
@@ -181,7 +181,7 @@ pub enum CliUsageError {
     Rate(String),
     #[error(
         "--clients {clients} × --requests {requests} is {total} requests, but a run is limited to {}; hint: lower \
-         --clients or --requests, or use --duration",
+         --clients or --requests",
         DemoRunOptions::MAX_TOTAL_REQUESTS
     )]
     TooMany { clients: u32, requests: u32, total: u64 },
@@ -328,17 +328,19 @@ fn check_conditions(arguments: &DemoArguments, failures: FailureInjectionMode) -
             down.is_some() && failures != FailureInjectionMode::None,
             ("--down", "--failures scenario or random", "omit one of the two options"),
         ),
-        (down.is_some() && fail_for.is_some(), ("--down", "--fail-for", "omit one of the two options")),
+        (down.is_some() && fail_for.is_some(), ("--down", "--fail-for", "omit --fail-for")),
         (
             !is_attached && nodes_down >= arguments.nodes,
             ("--down", "--nodes that leave no node running", "lower --down or raise --nodes"),
         ),
+        (is_attached && nodes_down > 0 && is_share, ("--down", "both --attach and --op share", "omit --down")),
         (
             is_attached && nodes_down > 0 && outlasts_failure,
             (
                 "--down",
                 "--attach unless the run has a short --duration",
-                "add a --duration that is at most 9m54s with its --warm-up, so that the nodes return by themselves",
+                "use a --duration instead of --requests, of at most 9m54s with its --warm-up, so that the nodes \
+                 return by themselves",
             ),
         ),
         (
@@ -349,7 +351,10 @@ fn check_conditions(arguments: &DemoArguments, failures: FailureInjectionMode) -
         (is_share && shape.warm_up.is_some(), ("--warm-up", "--op share", "use --op seal, label or mix")),
         (is_share && shape.timeout.is_some(), ("--timeout", "--op share", "use --op seal, label or mix")),
         (is_share && shape.ramp.is_some(), ("--ramp", "--op share", "use --op seal, label or mix")),
-        (is_attached && has_links, (link_flag, "--attach", "omit --attach, so that the demo starts its own nodes")),
+        (
+            is_attached && has_links,
+            (link_flag, "--attach", "omit --latency and --bandwidth, which need the demo's own nodes"),
+        ),
         (is_share && has_links, (link_flag, "--op share", "use --op seal, label or mix")),
         (
             is_attached && !delay.is_empty(),
@@ -361,7 +366,11 @@ fn check_conditions(arguments: &DemoArguments, failures: FailureInjectionMode) -
         ),
         (
             is_share && duration.is_some(),
-            ("--duration", "--op share", "use --requests, which determines the number of views to grant"),
+            (
+                "--duration",
+                "--op share",
+                "replace --duration with --requests, which determines the number of views to grant",
+            ),
         ),
         (
             is_share && *placement != Placement::Load,
@@ -369,11 +378,11 @@ fn check_conditions(arguments: &DemoArguments, failures: FailureInjectionMode) -
         ),
         (
             fail_for.is_some() && is_attached && failures != FailureInjectionMode::Scenario,
-            ("--fail-for", "--attach unless the demo injects failures", "add --failures scenario"),
+            ("--fail-for", "--attach unless the demo injects failures", "set --failures to scenario"),
         ),
         (
             fail_for.is_some() && failures == FailureInjectionMode::None,
-            ("--fail-for", "--failures none", "omit one of the two options"),
+            ("--fail-for", "--failures none", "omit --fail-for, or set --failures to scenario"),
         ),
         (
             fail_for.zip(*duration).is_some_and(|(fail_for, duration)| fail_for >= duration),
@@ -520,12 +529,12 @@ mod tests {
             ("--duration 5s --op share", "--duration cannot be used with --op share; hint: "),
             ("--placement single --op share", "--placement cannot be used with --op share; hint: "),
             ("--fail-for 1s --failures none", "--fail-for cannot be used with --failures none; hint: "),
-            ("--fail-for 1s --attach 127.0.0.1:8001", "hint: add --failures scenario"),
+            ("--fail-for 1s --attach 127.0.0.1:8001", "hint: set --failures to scenario"),
             ("--fail-for 5s --duration 5s", "hint: shorten --fail-for"),
             ("--down 1 --failures random", "--down cannot be used with --failures"),
             ("--down 3", "hint: lower --down"),
-            ("--down 1 --attach h:1", "hint: add a --duration"),
-            ("--down 1 --attach h:1 --duration 9m50s --warm-up 5s", "hint: add a --duration"),
+            ("--down 1 --attach h:1", "hint: use a --duration"),
+            ("--down 1 --attach h:1 --duration 9m50s --warm-up 5s", "hint: use a --duration"),
             ("--machines 3 --clients 2 --attach h:1", "one client per machine"),
             ("--warm-up 1s --op share", "--warm-up cannot be used with --op share; hint: "),
         ] {

@@ -326,7 +326,7 @@ fn value_name(value: &impl clap::ValueEnum) -> String {
 async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
     let PreparedLoadTest { options, run, directory, progress, observer, own, .. } = prepared;
     if own.is_none() && options.arguments.conditions.down.is_some() {
-        return wait_for_all(observer, run.nodes, progress).await;
+        return wait_for_all(observer, run, progress).await;
     }
     let start_unix_ms = observer.now_ms();
     let goal = if own.is_some() { "start and elect a coordinator" } else { "respond" };
@@ -349,7 +349,7 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
     let hint = match (&error, &own) {
         (LocalClusterError::NotReady(_), Some(_)) => format!("; hint: check the node logs in {}", directory.display()),
         (LocalClusterError::NotReady(_), None) => {
-            "; hint: start them with `cloud-node up`, or omit --attach".to_owned()
+            "; hint: start them with `cloud-node up`, or run `demo`, which starts its own".to_owned()
         }
         _ => String::new(),
     };
@@ -359,9 +359,10 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
 /// Waits until all nodes of an attached cluster are Active. A run that was interrupted may have left some failed.
 pub(super) async fn wait_for_all(
     observer: &DemoClusterObserver,
-    nodes: usize,
+    run: &LoadTestSettings,
     progress: &ProgressDisplay,
 ) -> Result<()> {
+    let nodes = run.nodes;
     let (deadline, mut notice_at) =
         (now() + SimulateFailureRequest::MAX_DURATION + DISCOVERY_TIMEOUT, Some(now() + Duration::from_secs(2)));
     loop {
@@ -373,7 +374,7 @@ pub(super) async fn wait_for_all(
         let active = snapshot.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
         let status = format!("--down needs all nodes and a coordinator, but {active} of {nodes} nodes are Active");
         if now() >= deadline {
-            return Err(SetupError::Unavailable(format!("{status}; hint: check them with `client status`")).into());
+            return Err(SetupError::unavailable_at(&status, &run.attached).into());
         }
         if notice_at.take_if(|at| now() >= *at).is_some() {
             progress.println(&format!("{status}; waiting up to 10 minutes for them to recover"));

@@ -1,5 +1,6 @@
 //! Why a run cannot start.
 
+use image_cloud_base::cli::ShellSyntax;
 use thiserror::Error;
 
 /// An error that prevents a run from starting. Each variant has its own exit code.
@@ -14,6 +15,13 @@ pub enum SetupError {
 }
 
 impl SetupError {
+    /// Reports a problem of the attached cluster at `urls`, which need not be the one that `client` uses by default.
+    pub(crate) fn unavailable_at(problem: &str, urls: &[String]) -> SetupError {
+        let urls = urls.join(",");
+        let nodes = ShellSyntax::NATIVE.quote(&urls);
+        SetupError::Unavailable(format!("{problem}; hint: check the nodes with `client status --nodes {nodes}`"))
+    }
+
     /// Returns the exit code documented in `demo --help`.
     pub const fn exit_code(&self) -> u8 {
         match self {

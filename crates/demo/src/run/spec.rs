@@ -139,7 +139,7 @@ impl RunSpec {
             (!self.arguments.attach.is_empty(), self.simulated_load.len(), self.arguments.nodes);
         let conflict = |flag, hint| Err(CliUsageError::Conflict { flag, other: "--attach", hint });
         if is_attached && self.election.is_some() {
-            conflict("--election", "omit --attach, or set election.strategy or election.prefer on each node")
+            conflict("--election", "omit --election, and set election.strategy or election.prefer on each node")
         } else if is_attached && values > 0 {
             conflict("--simulated-load", "run `client load NODE --add LOAD --for TIME` instead")
         } else if values > 1 && values != usize::from(nodes) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use image_cloud_base::cli::format_warning;
+use image_cloud_base::cli::{ShellSyntax, format_warning};
 use image_cloud_base::time::{now, unix_millis};
 
 use super::board::{Board, LIVE_AGE, check_release, tick};
@@ -139,12 +139,14 @@ impl Assistant {
         let directory = &prepared.directory;
         let delivery = signals.run_until_interrupted(transfer::deliver(&self.board, self.lead, directory)).await;
         self.board.state.lock().is_transferring = false;
-        let directory = directory.display();
+        let directory = directory.display().to_string();
         let undelivered = |cause: &str| {
             format!(
                 "the records were not delivered: {}; hint: if the first machine writes a report, copy {directory} there, \
-                 and run `demo merge {parts}/* {directory}`",
-                without_hint(cause)
+                 and run `demo merge {}/* {}`",
+                without_hint(cause),
+                ShellSyntax::NATIVE.quote(&parts),
+                ShellSyntax::NATIVE.quote(&directory)
             )
         };
         match delivery {

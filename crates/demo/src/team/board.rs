@@ -132,22 +132,22 @@ impl Board {
     /// Waits until a node has this machine's current post.
     pub async fn flush(&self) -> Result<(), SetupError> {
         let attempts = (0..self.urls.len()).map(|node| self.refresh(node).boxed());
-        futures::future::select_ok(attempts).await.map(drop).map_err(|error| {
-            SetupError::Unavailable(match &error {
-                NodeRequestError::Refused(problem) if problem.code == ProblemCode::Unauthorized => NO_TOKEN.to_owned(),
-                NodeRequestError::Refused(problem) if problem.code == ProblemCode::NotFound => {
-                    format!("the nodes are too old to connect several machines; hint: upgrade one to {RELEASE}")
-                }
-                _ => format!("cannot reach the cluster: {error}; hint: check it with `client status`"),
-            })
+        futures::future::select_ok(attempts).await.map(drop).map_err(|error| match &error {
+            NodeRequestError::Refused(problem) if problem.code == ProblemCode::Unauthorized => {
+                SetupError::Unavailable(NO_TOKEN.to_owned())
+            }
+            NodeRequestError::Refused(problem) if problem.code == ProblemCode::NotFound => SetupError::Unavailable(
+                format!("the nodes are too old to connect several machines; hint: upgrade one to {RELEASE}"),
+            ),
+            _ => SetupError::unavailable_at(&format!("cannot reach the cluster: {error}"), &self.urls),
         })
     }
 
     /// Fails if no node has responded for a long time.
     pub fn check_contact(&self) -> Result<(), SetupError> {
-        let message = "no node has responded for a minute; hint: check the cluster with `client status`";
+        let message = "no node has responded for a minute";
         let has_contact = now().since(self.state.lock().contact.1) < MAX_AGE;
-        if has_contact { Ok(()) } else { Err(SetupError::Unavailable(message.to_owned())) }
+        if has_contact { Ok(()) } else { Err(SetupError::unavailable_at(message, &self.urls)) }
     }
 
     /// Returns the post of a machine, unless that machine is lost.

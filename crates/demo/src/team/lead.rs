@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use futures::future::join_all;
+use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{now, unix_millis};
 
@@ -247,7 +248,7 @@ impl Lead {
             "the report lacks the requests of machine {}; hint: unless its demo was killed, copy its run directory here, \
              and run `demo merge {} DIR`",
             causes.join(" and "),
-            paths.join(" ")
+            Vec::from_iter(paths.iter().map(|path| ShellSyntax::NATIVE.quote(path))).join(" ")
         )
     }
 }
