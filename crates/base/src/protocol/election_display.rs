@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::protocol::election::{CampaignKind, ElectionCause, ElectionDetails, ElectionResult};
+use crate::protocol::election_reasons::{explain_rank, explain_win};
 use crate::protocol::load::CandidateLoadParts;
 use crate::protocol::status::NodeState;
 
@@ -38,7 +39,7 @@ impl fmt::Display for CampaignKind {
 ///
 /// ```text
 /// Election result, term 4
-///   Coordinator: node 3, load 0.12
+///   Coordinator: node 3, load 0.12 (lowest load)
 ///   Started by node 1: no heartbeat (node 2, term 3); failure confirmed by quorum; votes from nodes 1, 3 (2 of 3); took 13.2 ms
 ///     node 3     load   0.12   [COORDINATOR]
 ///     node 1     load   0.50
@@ -62,10 +63,13 @@ impl ElectionResult {
         let winner_status = self.standings.iter().find(|candidate| candidate.member.node == winner);
         writeln!(formatter, "Election result, term {}", self.coordinator.term)?;
         write!(formatter, "  Coordinator: node {winner}")?;
-        match winner_status {
-            Some(candidate) => writeln!(formatter, ", load {}", candidate.load)?,
-            None => writeln!(formatter)?,
+        if let Some(candidate) = winner_status {
+            write!(formatter, ", load {}", candidate.load)?;
         }
+        if let Some((reason, _)) = explain_win(self) {
+            write!(formatter, " ({reason})")?;
+        }
+        writeln!(formatter)?;
         match self.caller {
             Some(caller) => write!(formatter, "  Started by node {caller}: {}", self.cause)?,
             None => write!(formatter, "  Started by Raft election timeout: {}", self.cause)?,
@@ -98,6 +102,8 @@ impl ElectionResult {
             }
             if node == winner {
                 write!(formatter, "   [COORDINATOR]")?;
+            } else if let Some(reason) = explain_rank(self, candidate) {
+                write!(formatter, "   ranks lower: {reason}")?;
             }
             writeln!(formatter)?;
         }
@@ -137,12 +143,17 @@ mod tests {
         let transferred = ElectionResult { handed_over_to: Some(NodeId(1)), ..result.clone() };
         let expected = "\
 Election result, term 4
-  Coordinator: node 3, load 0.12
+  Coordinator: node 3, load 0.12 (only candidate)
   Started by node 1: no heartbeat (node 2, term 3); failure confirmed by quorum; votes from nodes 1, 3 (2 of 3); took 13.2 ms
     node 3     load   0.12   [COORDINATOR]
     node 1     load  12.50   Recovering
 ";
         assert_eq!(result.to_string(), expected);
+        let standings = vec![candidate(3, 12, NodeState::Active), candidate(4, 12, NodeState::Active)];
+        let tie = ElectionResult { standings, ..result.clone() };
+        for text in [tie.to_string(), crate::protocol::narration::election(&tie, "")] {
+            assert!(text.contains("equal load, lowest ID") && text.contains("0.12   ranks lower: higher ID"), "{text}");
+        }
         let parts = LoadParts { cpu_starvation: 2.5.into(), ..LoadParts::default() }.with_total(12.5.into());
         let details = ElectionDetails { result, load_parts: vec![CandidateLoadParts { node: NodeId(1), parts }] };
         assert_eq!(details.to_string(), expected.replace("12.50", "12.50 = jobs 10.00 + CPU starvation 2.50"));

@@ -9,6 +9,7 @@ pub mod codec;
 pub mod election;
 pub mod election_cause;
 mod election_display;
+pub mod election_reasons;
 pub mod event;
 pub mod extended_frame;
 pub mod forward_compat;

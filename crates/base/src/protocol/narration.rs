@@ -1,7 +1,8 @@
 //! The short lines in which the demo and a node show elections and recoveries in a terminal.
 
-use crate::id::{NodeId, NodeLoad};
+use crate::id::NodeId;
 use crate::protocol::election::{CandidateStatus, ElectionCause, ElectionResult};
+use crate::protocol::election_reasons::{explain_rank, explain_win};
 use crate::protocol::status::NodeState;
 use crate::units::format::{pluralize, wrap_text};
 
@@ -29,13 +30,18 @@ pub fn election(result: &ElectionResult, when: &str) -> String {
     let mut text = format!("node {winner} elected coordinator{when}{reason}");
     let mut by_load: Vec<_> = result.standings.iter().collect();
     by_load.sort_by_key(|candidate| (candidate.load, candidate.member.node));
-    for CandidateStatus { member, load, state, .. } in by_load {
+    for candidate in by_load {
+        let CandidateStatus { member, load, state, .. } = candidate;
         text += &format!("\n  node {}   load {:>5}", member.node, load.to_string());
         // A state matters only if it sets a node apart. At startup, all are Recovering.
         if *state != NodeState::Active && result.standings.iter().any(|other| other.state != *state) {
             text += &format!("   {state}");
         }
-        text += if member.node == winner { "   [COORDINATOR]" } else { "" };
+        if member.node == winner {
+            text += "   [COORDINATOR]";
+        } else if let Some(reason) = explain_rank(result, candidate) {
+            text += &format!("   ranks lower: {reason}");
+        }
     }
     text
 }
@@ -47,48 +53,4 @@ pub fn recovery(node: NodeId, from: Option<NodeId>, entries: u64, took_ms: u64) 
         Some(from) => format!("node {node} is active: synced {entries} from node {from} in {took_ms} ms"),
         None => format!("node {node} is active"),
     }
-}
-
-/// Describes why the winner beat the other eligible nodes: in a few words, and as the predicate of a sentence.
-pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
-    // Without a caller, nobody ranked the candidates. The standings were collected after the election.
-    if result.caller.is_none() {
-        return Some(("Raft's timeout", "won Raft's election by timeout".to_owned()));
-    }
-
-    let winner = result.standings.iter().find(|standing| standing.member.node == result.coordinator.node)?;
-    let failed_node = result.vacancy.map(|vacancy| vacancy.node).filter(|_| !result.cause.is_leadership_transfer());
-    let is_eligible = |standing: &&CandidateStatus| {
-        standing.member != winner.member
-            && Some(standing.member.node) != failed_node
-            && [winner.state, NodeState::Active].contains(&standing.state)
-    };
-    let rivals = || result.standings.iter().filter(is_eligible);
-    let Some(min_load) = rivals().map(|standing| standing.load).min() else {
-        return Some(("only candidate", "was the only eligible candidate".to_owned()));
-    };
-    let compare_loads = |min_load: NodeLoad| format!("{} vs. {min_load}", winner.load);
-    Some(match winner.load.cmp(&min_load) {
-        std::cmp::Ordering::Less => ("lowest load", format!("had the lowest load ({})", compare_loads(min_load))),
-        std::cmp::Ordering::Equal => {
-            ("tied for the lowest load", format!("tied for the lowest load ({min_load}) and won the tiebreak"))
-        }
-        std::cmp::Ordering::Greater => {
-            // A log that ends in the new term was read after the win, and says nothing about its reason.
-            let is_behind = |standing: &CandidateStatus| {
-                standing.load < winner.load
-                    && standing.last_log < winner.last_log
-                    && winner.last_log.term < result.coordinator.term
-            };
-            // Standings are sorted by rank, in which a configured preference outranks load.
-            let top_ranked = result.standings.iter().find(|standing| *standing == winner || is_eligible(standing));
-            match (rivals().any(is_behind), top_ranked == Some(winner)) {
-                (true, _) => ("more recent log", "had a more up-to-date log than a less loaded node".to_owned()),
-                (false, true) => {
-                    ("preferred node", format!("was the preferred node (load {})", compare_loads(min_load)))
-                }
-                (false, false) => ("first to win the vote", "won the election against a less loaded node".to_owned()),
-            }
-        }
-    })
 }

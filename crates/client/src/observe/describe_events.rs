@@ -2,8 +2,8 @@
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
+use image_cloud_base::protocol::election_reasons::explain_win;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::narration::explain_win;
 use image_cloud_base::protocol::network_faults::{self, NetworkLinkFault};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::units::format::format_list;
@@ -158,10 +158,16 @@ mod tests {
         for (standings, suffix) in [
             (vec![standing(3, 12, 5), standing(1, 50, 5)], "had the lowest load (0.12 vs. 0.50)."),
             (vec![standing(3, 12, 5)], "was the only eligible candidate."),
-            (vec![standing(3, 0, 5), standing(4, 0, 5)], "tied for the lowest load (0.00) and won the tiebreak."),
-            (vec![standing(3, 12, 5), standing(1, 3, 4)], "had a more up-to-date log than a less loaded node."),
+            (vec![standing(3, 0, 5), standing(4, 0, 5)], "had the lowest ID in a tie for the lowest load (0.00)."),
+            (
+                vec![standing(3, 12, 5), standing(1, 3, 4)],
+                "had a more recent log than node 1, and logs rank before load.",
+            ),
             (vec![standing(3, 12, 5), standing(1, 3, 5)], "was the preferred node (load 0.12 vs. 0.03)."),
-            (vec![standing(1, 3, 5), standing(3, 12, 5)], "won the election against a less loaded node."),
+            (
+                vec![standing(1, 3, 5), standing(3, 12, 5)],
+                "was next in rank after node 1, which did not get a majority.",
+            ),
         ] {
             assert_eq!(describe(standings), format!("{prefix}{suffix}"));
         }

@@ -9,6 +9,7 @@ mod leader_rebalance;
 mod leadership_transfer;
 mod load_oscillation;
 mod node_states;
+mod reasons;
 mod round;
 mod slow_disks;
 

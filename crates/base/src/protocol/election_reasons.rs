@@ -1,0 +1,121 @@
+//! Explains an election from its record: why the winner won, and why a node ranks lower than its load suggests.
+//!
+//! Rule E1 ranks nodes by log, state, `election.prefer`, load and ID, in that order. A record lists them by rank, with
+//! all of these except the preference. An order that nothing else explains is therefore due to the preference.
+
+use crate::id::{NodeId, NodeLoad};
+use crate::protocol::election::{CampaignKind, CandidateStatus, ElectionCause, ElectionResult, ProbeVerdict};
+use crate::protocol::membership::majority;
+use crate::protocol::status::NodeState;
+
+/// Describes why the winner beat the other eligible nodes: in a few words, and as the predicate of a sentence.
+pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
+    let Some(caller) = result.caller else {
+        return Some(("Raft's timeout", "won Raft's election by timeout".to_owned()));
+    };
+    let winner = result.standings.iter().find(|standing| standing.member.node == result.coordinator.node)?;
+    let is_rival = |standing: &&CandidateStatus| *standing != winner && is_eligible(result, standing, winner);
+    let rivals: Vec<_> = result.standings.iter().filter(is_rival).collect();
+
+    if !was_ranked(result) {
+        if result.cause == ElectionCause::Preferred || rivals.iter().any(|rival| merit(rival) < merit(winner)) {
+            return Some(("transfer", format!("was chosen by node {caller}")));
+        }
+        return Some(explain_by_load(result, winner, &rivals));
+    }
+    if let Some(first) = ranked_above(result, winner).find(is_rival) {
+        if result.campaign == Some(CampaignKind::Initialise) {
+            return Some(("started with --bootstrap", "was started with --bootstrap".to_owned()));
+        }
+        let first = first.member.node;
+        return Some(("next in rank", format!("was next in rank after node {first}, which did not get a majority")));
+    }
+
+    let better_rivals: Vec<_> = rivals.iter().filter(|rival| merit(rival) < merit(winner)).collect();
+    if let Some(rival) = better_rivals.iter().find(|rival| !is_lagging(result, rival)) {
+        return Some(("preferred node", format!("was the preferred node (load {} vs. {})", winner.load, rival.load)));
+    }
+    if let Some(rival) = better_rivals.first() {
+        let rival = rival.member.node;
+        return Some((
+            "more recent log",
+            format!("had a more recent log than node {rival}, and logs rank before load"),
+        ));
+    }
+    Some(explain_by_load(result, winner, &rivals))
+}
+
+/// Says in a few words why `candidate` ranks below a node whose load is not lower, e.g. "shorter log". Returns `None`
+/// if the loads explain its rank, or if the ranking did not decide the election.
+pub fn explain_rank(result: &ElectionResult, candidate: &CandidateStatus) -> Option<&'static str> {
+    if !was_ranked(result) {
+        return None;
+    }
+    let other = ranked_above(result, candidate).max_by_key(|other| (other.load, other.member.node))?;
+    if other.load < candidate.load {
+        return None;
+    }
+    if is_lagging(result, candidate) && !is_lagging(result, other) {
+        // Raft compares the terms of the last entries first, so a longer log can be the older one.
+        let is_shorter = candidate.last_log.length < other.last_log.length;
+        return Some(if is_shorter { "shorter log" } else { "older log" });
+    }
+    if candidate.state != NodeState::Active && other.state == NodeState::Active {
+        return Some("not active");
+    }
+    Some(if merit(other) < merit(candidate) { "higher ID" } else { "less preferred" })
+}
+
+/// Explains a win for which the load and the ID suffice.
+fn explain_by_load(
+    result: &ElectionResult,
+    winner: &CandidateStatus,
+    rivals: &[&CandidateStatus],
+) -> (&'static str, String) {
+    let Some(next_load) = rivals.iter().map(|rival| rival.load).min() else {
+        return ("only candidate", "was the only eligible candidate".to_owned());
+    };
+    let load = winner.load;
+    let beats_all = result.standings.iter().all(|other| (load, winner.member.node) <= (other.load, other.member.node));
+    let among = if beats_all { "" } else { " among the eligible nodes" };
+    if load == next_load {
+        return ("equal load, lowest ID", format!("had the lowest ID in a tie for the lowest load{among} ({load})"));
+    }
+    let summary = if beats_all { "lowest load" } else { "lowest eligible load" };
+    (summary, format!("had the lowest load{among} ({load} vs. {next_load})"))
+}
+
+/// Whether the standings led to a nomination. After a transfer or Raft's timeout, the winner collects them afterwards.
+fn was_ranked(result: &ElectionResult) -> bool {
+    result.campaign.is_some() || (result.caller.is_some() && !result.cause.is_leadership_transfer())
+}
+
+fn ranked_above<'a>(
+    result: &'a ElectionResult,
+    candidate: &'a CandidateStatus,
+) -> impl Iterator<Item = &'a CandidateStatus> {
+    result.standings.iter().take_while(|other| other.member != candidate.member)
+}
+
+/// The rank without logs and preferences. Lower is better.
+fn merit(candidate: &CandidateStatus) -> (bool, NodeLoad, NodeId) {
+    (candidate.state != NodeState::Active, candidate.load, candidate.member.node)
+}
+
+/// Whether the candidate's log is too old to get the votes of a majority.
+fn is_lagging(result: &ElectionResult, candidate: &CandidateStatus) -> bool {
+    let possible_votes = result.standings.iter().filter(|voter| voter.last_log <= candidate.last_log).count();
+    possible_votes < majority(result.voters as usize)
+}
+
+/// Whether the candidate's state and role let it compete with the winner.
+fn is_eligible(result: &ElectionResult, candidate: &CandidateStatus, winner: &CandidateStatus) -> bool {
+    let was_coordinator = result.vacancy.is_some_and(|vacancy| vacancy.node == candidate.member.node);
+    let is_still_leader = matches!(candidate.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent);
+    let must_step_down =
+        matches!(result.cause, ElectionCause::PlannedStop | ElectionCause::DiskStall | ElectionCause::MembershipChange);
+    if was_coordinator && (is_still_leader || must_step_down) {
+        return false;
+    }
+    [winner.state, NodeState::Active].contains(&candidate.state)
+}

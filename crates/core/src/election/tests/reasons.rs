@@ -1,0 +1,124 @@
+//! Checks the explanations of an election against the real ranking: without the stated reason, the order would differ.
+
+use image_cloud_base::protocol::election_reasons::{explain_rank, explain_win};
+use proptest::prelude::*;
+
+use super::*;
+use crate::election::candidate_ranking::{candidates, is_electable, preference_rank, sort_by_rank};
+
+const VOTERS: u16 = 5;
+
+fn voters() -> Vec<MemberId> {
+    (1..=VOTERS).map(member).collect()
+}
+
+/// The responses of a majority, with few distinct values, so that ties are common.
+fn responses() -> impl Strategy<Value = Vec<CandidateStatus>> {
+    let states = vec![NodeState::Active, NodeState::Active, NodeState::Recovering, NodeState::Stopping];
+    let response = (0..3u32, 1..3u64, 5..7u64, prop::sample::select(states));
+    prop::collection::vec(response, 3..=usize::from(VOTERS)).prop_map(|responses| {
+        let to_standing = |(id, (load, term, length, state))| CandidateStatus {
+            last_log: LogPosition { term: Term(term), length },
+            state,
+            ..standing(id, load, GONE)
+        };
+        (1..).zip(responses).map(to_standing).collect()
+    })
+}
+
+fn preferences() -> impl Strategy<Value = Vec<NodeId>> {
+    prop::collection::vec((1..=VOTERS).prop_map(node), 0..3)
+}
+
+fn nominees(standings: &[CandidateStatus], prefer: &[NodeId]) -> Vec<NodeId> {
+    candidates(&sort_by_rank(standings.to_vec(), &voters(), prefer), &voters(), None)
+}
+
+fn record(standings: &[CandidateStatus], prefer: &[NodeId], winner: NodeId) -> ElectionResult {
+    ElectionResult {
+        coordinator: leadership(3, winner.0),
+        // Node 1 has restarted, and is a candidate like the others.
+        vacancy: Some(leadership(2, 1)),
+        caller: Some(node(2)),
+        cause: ElectionCause::NoCoordinator,
+        standings: sort_by_rank(standings.to_vec(), &voters(), prefer),
+        campaign: Some(CampaignKind::AgreedDeath),
+        votes: Vec::new(),
+        voters: VOTERS.into(),
+        took_micros: 0,
+        handed_over_to: None,
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2000))]
+
+    #[test]
+    fn e1_stated_reason_decided_the_election(standings in responses(), prefer in preferences()) {
+        let ranked = nominees(&standings, &prefer);
+        let Some(&winner) = ranked.first() else { return Ok(()) };
+        let mut equal_logs = standings.clone();
+        for standing in &mut equal_logs {
+            standing.last_log = LogPosition::default();
+        }
+        let by_load = nominees(&equal_logs, &[]);
+        let status = |node: NodeId| &standings[usize::from(node.0) - 1];
+        let runner_up = by_load.get(1).map(|node| status(*node)).filter(|next| next.state == status(winner).state);
+
+        let expected = if nominees(&standings, &[])[0] != winner {
+            "preferred node"
+        } else if by_load[0] != winner {
+            "more recent log"
+        } else if runner_up.is_none() {
+            "only candidate"
+        } else if runner_up.unwrap().load == status(winner).load {
+            "equal load, lowest ID"
+        } else if standings.iter().min_by_key(|standing| standing.load) == Some(status(winner)) {
+            "lowest load"
+        } else {
+            "lowest eligible load"
+        };
+        prop_assert_eq!(explain_win(&record(&standings, &prefer, winner)).unwrap().0, expected);
+        for fallback in &ranked[1..] {
+            prop_assert_eq!(explain_win(&record(&standings, &prefer, *fallback)).unwrap().0, "next in rank");
+        }
+    }
+
+    #[test]
+    fn e1_rank_that_load_does_not_explain_has_a_true_note(standings in responses(), prefer in preferences()) {
+        let result = record(&standings, &prefer, node(1));
+        let preference = |standing: &CandidateStatus| preference_rank(&prefer, standing.member.node);
+        for (rank, candidate) in result.standings.iter().enumerate() {
+            let mut above = result.standings[..rank].iter().filter(|other| other.load >= candidate.load);
+            let is_lagging = !is_electable(candidate, &standings, &voters());
+            let note = explain_rank(&result, candidate);
+            let is_true = match note {
+                None => above.next().is_none(),
+                Some("shorter log") => is_lagging && above.any(|other| other.last_log.length > candidate.last_log.length),
+                Some("older log") => is_lagging && above.any(|other| other.last_log.term > candidate.last_log.term),
+                Some("not active") => candidate.state != NodeState::Active,
+                Some("less preferred") => above.any(|other| preference(other) < preference(candidate)),
+                Some("higher ID") => above.all(|other| other.load == candidate.load && other.member < candidate.member),
+                Some(_) => false,
+            };
+            prop_assert!(is_true, "{note:?} at rank {rank} of {:?}", result.standings);
+        }
+    }
+}
+
+#[test]
+fn e0_bootstrap_flag_is_the_reason_if_it_overrides_the_rank() {
+    let mut result = record(&[standing(1, 0, GONE), standing(2, 0, GONE), standing(3, 0, GONE)], &[], node(2));
+    result.campaign = Some(CampaignKind::Initialise);
+    assert_eq!(explain_win(&result).unwrap().0, "started with --bootstrap");
+}
+
+#[test]
+fn e4_standings_collected_after_a_transfer_are_not_its_reason() {
+    let mut result = record(&[standing(1, 0, GONE), standing(2, 0, GONE), standing(3, 0, GONE)], &[], node(3));
+    result.campaign = None;
+    result.caller = Some(node(1));
+    result.cause = ElectionCause::DiskStall;
+    assert_eq!(explain_win(&result).unwrap().1, "was chosen by node 1");
+    assert_eq!(explain_rank(&result, &result.standings[1]), None);
+}
