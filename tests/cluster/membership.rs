@@ -190,3 +190,21 @@ async fn concurrent_membership_changes_are_serialized() {
     assert_eq!(voters(&cluster).await.len(), 5);
     cluster.wait_until_stable().await;
 }
+
+/// A node that missed a start with `--bootstrap` is admitted by following the first command of each hint literally.
+#[tokio::test(flavor = "multi_thread")]
+async fn hints_admit_a_node_that_missed_the_bootstrap() {
+    let first_command = |text: &str| Some(text.split_once("hint: run `client ")?.1.split_once('`')?.0.to_owned());
+    let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
+    cluster.spawn_with_args(1, &["--bootstrap"]);
+    cluster.spawn(2);
+    cluster.wait_until_stable().await;
+    cluster.spawn(3);
+
+    let command = wait_for("node 3 gives a hint", async || first_command(cluster.log(3).split_once("ALARM")?.1)).await;
+    let (_, stdout, stderr) = cluster.run_client(&command).await;
+    let command = first_command(&stdout).unwrap_or_else(|| panic!("`client {command}` printed {stdout}{stderr}"));
+    // Unlike the default ports, a test's peer port does not follow from its HTTP port.
+    change_membership(&cluster, &format!("{command} --peer {}", cluster.peer_address(3))).await;
+    cluster.wait_until_stable().await;
+}

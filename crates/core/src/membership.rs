@@ -191,7 +191,8 @@ pub enum MembershipChangePlan {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembershipChangeRejectedError {
     #[error(
-        "there is no node {node} in the cluster (nodes: {known}); hint: run `client members add` to add a new node"
+        "there is no node {node} in the cluster (nodes: {known}); hint: to add it as a new node, run `client members \
+         add {node} ADDRESS`"
     )]
     UnknownNode { node: NodeId, known: String },
     #[error(

@@ -56,6 +56,17 @@ fn positional_form_sends_requests_and_prints_output_directory() {
     assert!(node.received().uploads.iter().skip(before).all(|upload| !ids.contains(&upload.0)));
 }
 
+#[test]
+fn request_line_explains_its_retries_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = FakeNode::start(1);
+    let rejection = ProblemDetails::new(ProblemCode::NoClusterId, "waiting for node 3").retry_after(1);
+    node.configure(|script| script.uploads = vec![FakeUploadBehavior::Reject(Box::new(rejection)); 3].into());
+    let (_, stdout, _) = run(directory.path(), &[&node], &["1", "1"]);
+    assert!(stdout.contains("ms (3 retries because the cluster was not ready yet)\n"), "{stdout}");
+    assert!(!stdout.contains("no_cluster_id"), "{stdout}");
+}
+
 /// At 80 columns, no example wraps and no line exceeds the terminal width.
 #[test]
 fn help_fits_terminal_width() {

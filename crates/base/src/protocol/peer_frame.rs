@@ -232,8 +232,8 @@ pub enum HandshakeRejection {
     },
     /// The dialer is not in the listener's view of the membership, which may not include a newly added member yet.
     #[error(
-        "{caller} is not a member of this cluster; hint: run `client members add {} ADDRESS` for a new node, or \
-         `client members replace {} ADDRESS` for a node with an empty disk", .caller.node, .caller.node
+        "{caller} is not a member of this cluster; hint: run `client members add {} ADDRESS` if the cluster \
+         formed without it, or `client members replace {} ADDRESS` if it lost its data", .caller.node, .caller.node
     )]
     NotAMember {
         /// The dialing node.

@@ -151,8 +151,11 @@ impl ClusterOverview {
         let has_foreign_node = problems.any(|problem| problem.contains("belongs to a different cluster"));
         let hint = missing.first().filter(|_| !has_foreign_node).map_or_else(String::new, |node| {
             let can_bootstrap = self.nodes.len() - missing.len() >= majority(self.nodes.len());
-            let bootstrap =
-                if can_bootstrap { ", or restart a running node with --bootstrap to begin without" } else { "" };
+            let bootstrap = if can_bootstrap {
+                ", or restart a running node with --bootstrap to start with a majority"
+            } else {
+                ""
+            };
             format!(
                 "; hint: start {}, e.g. with `cloud-node {node}`{bootstrap}",
                 describe_events::format_nodes(&missing)

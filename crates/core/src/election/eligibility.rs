@@ -47,10 +47,11 @@ impl Election {
     pub(super) fn exclude_non_member(&mut self, effects: &mut Vec<ElectionEffect>) {
         if self.raft.voters.is_empty() && self.eligibility == ElectionEligibility::Eligible {
             let node = self.local_id();
+            // A peer's rejection does not say whether another incarnation of this node is a member.
             let reason = format!(
-                "node {node} has an empty data directory ({}) and is not a cluster member; hint: run `client members \
-                 replace {node} ADDRESS` with this node's HTTP address, or `client members add` if node {node} is \
-                 new. If a majority of the members lost their data, run `client status` for recovery steps",
+                "node {node} has an empty data directory ({}) and is not a cluster member; hint: run `client status` \
+                 for the exact next step, which is usually `client members add {node} ADDRESS` if the cluster formed \
+                 without node {node}, or `client members replace {node} ADDRESS` if the node lost its data",
                 self.settings.me
             );
             self.exclude(ElectionEligibility::NonMember, reason, effects);

@@ -12,6 +12,7 @@ pub mod output;
 mod output_format;
 pub mod progress;
 pub mod report;
+pub mod retries;
 pub mod seal;
 pub mod sealed_files;
 pub mod signals;

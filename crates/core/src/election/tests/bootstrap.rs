@@ -95,8 +95,8 @@ fn e0_wiped_node_is_excluded() {
     let mut election = bootstrapping_node(settings(1));
     let old_incarnation = MemberId { node: node(1), incarnation: Incarnation(7) };
     let alarm = "node 1 has an empty data directory (1.0000000000000065) and is not a cluster member; hint: run \
-        `client members replace 1 ADDRESS` with this node's HTTP address, or `client members add` if node 1 is new. If \
-        a majority of the members lost their data, run `client status` for recovery steps";
+        `client status` for the exact next step, which is usually `client members add 1 ADDRESS` if the cluster formed \
+        without node 1, or `client members replace 1 ADDRESS` if the node lost its data";
     let peer_response =
         || load_response(1, standing(2, 0, ProbeVerdict::Unknown), vec![old_incarnation, member(2), member(3)]);
     assert_eq!(election.step(ms(2), peer_response()), [ElectionEffect::Alarm(alarm.into())]);

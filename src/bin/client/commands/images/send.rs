@@ -21,6 +21,7 @@ use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
 use crate::support::image_job::{ImageEncodingArgument, image_id};
 use crate::support::report::{Report, Reporter};
+use crate::support::retries::describe_retries;
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -165,9 +166,9 @@ async fn send_one(
     let JobOutput { image, node, attempts, .. } = job_output;
     let placed_by = attempts.last().map_or("client", |attempt| attempt.placed_by.as_str());
     let failures: Vec<&str> = attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();
-    let retries = if failures.is_empty() { String::new() } else { format!(" after {}", failures.join(", ")) };
+    let retries = describe_retries(&failures).map(|retries| format!(" ({retries})")).unwrap_or_default();
     let line = format!(
-        "request {number}/{requests}: {input} -> node {node}, placed by the {placed_by}{retries}, {:.1} ms",
+        "request {number}/{requests}: {input} -> node {node}, placed by the {placed_by}, {:.1} ms{retries}",
         elapsed.as_secs_f64() * 1e3
     );
     let fields = json!({
