@@ -278,3 +278,20 @@ async fn raft_strategy_replaces_killed_coordinator() {
     let second = cluster.wait_until_stable_after(first.term.0).await;
     assert_ne!(first.node, second.node);
 }
+
+/// The README sends readers to the debug log to see the multicast and the state sync.
+#[tokio::test(flavor = "multi_thread")]
+async fn debug_log_shows_the_multicast_and_the_state_sync() {
+    let mut cluster = TestCluster::configure(2, RELAXED_TIMINGS);
+    for id in [1, 2] {
+        cluster.spawn_with_env(id, &[("RUST_LOG", "debug".into())]);
+    }
+    cluster.wait_until_stable().await;
+    cluster.run_client_ok(&format!("1 2 --out {}/results", cluster.directory().display())).await;
+    wait_for("the logs name the messages", async || {
+        let logs = [cluster.log(1), cluster.log(2)];
+        let is_multicast = logs.iter().all(|log| log.contains("EncryptionRequest"));
+        (is_multicast && logs.concat().contains("StateSyncResponse")).then_some(())
+    })
+    .await;
+}

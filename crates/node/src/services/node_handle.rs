@@ -158,7 +158,11 @@ impl Node {
         hints: PlacementHints,
     ) -> Result<Vec<EncryptionResponse>, ProblemDetails> {
         self.check_formed()?;
-        self.actor.send(PlaceJobs(announcement, hints)).await.map_err(stopping_error)
+        let responses = self.actor.send(PlaceJobs(announcement, hints)).await.map_err(stopping_error)?;
+        for EncryptionResponse { node, request_id, state, load, .. } in &responses {
+            verbose!("node {node}: EncryptionRequest {request_id}; sending EncryptionResponse ({state}, load {load})");
+        }
+        Ok(responses)
     }
 
     /// Runs admission control for an image job before its image is read.
