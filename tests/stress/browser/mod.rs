@@ -3,6 +3,7 @@
 mod dashboard;
 mod election_viewer;
 mod gallery;
+mod printed_report;
 mod share_page;
 
 use std::fs;

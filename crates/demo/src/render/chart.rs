@@ -215,11 +215,12 @@ impl Canvas {
         }
     }
 
-    /// Returns the chart as HTML that fills the available width.
+    /// Returns the chart as HTML that fills the available width. `print.css` scales it by its `--height`.
     pub(crate) fn into_figure(self) -> String {
         let Canvas { height, description, elements } = self;
         format!(
-            "<figure><svg width=\"100%\" height=\"{height}\" role=\"img\" aria-label=\"{description}\">\n{elements}</svg></figure>\n"
+            "<figure style=\"--height: {height}\"><svg width=\"100%\" height=\"{height}\" \
+             role=\"img\" aria-label=\"{description}\">\n{elements}</svg></figure>\n"
         )
     }
 

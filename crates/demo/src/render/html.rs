@@ -1,18 +1,19 @@
-//! `report.html`: the report as one self-contained page. The first screen has the headline numbers, the timeline and the
-//! summary; charts and tables with the details follow.
+//! `report.html`: the report as one self-contained page. The first screen and the first printed page have the
+//! headline numbers, the timeline and the summary; charts and tables with the details follow.
 
 use image_cloud_base::units::format::format_size;
 
 use crate::analyze::narrative::HEADLINE_SENTENCES;
 use crate::analyze::report::{LoadTestReport, RunReport};
-use crate::format::format_count;
+use crate::format::{format_count, format_thousands};
 pub use crate::render::chart::escape;
 use crate::render::distribution::distribution_section;
+use crate::render::elections::elections;
 use crate::render::headline::headline_tiles;
 use crate::render::page;
 use crate::render::run_conditions::{
-    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_settings,
-    describe_workers,
+    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_operation,
+    describe_settings, describe_workers,
 };
 use crate::render::sections;
 use crate::render::svg::RunTimeline;
@@ -33,7 +34,7 @@ pub(super) fn html_report(report: &RunReport) -> String {
     let html = [
         page::tiles(&headline_tiles(&report.metrics)),
         overview(report, &timeline),
-        sections::elections(report).to_html(),
+        elections(report).to_html(),
         sections::failures(report).to_html(),
         utilization(report).to_html(),
         sections::merged_runs(report).to_html(),
@@ -48,25 +49,26 @@ pub(super) fn html_report(report: &RunReport) -> String {
             "Details",
             &details.map(|section| page::disclosure(section.title, &section.content_html())).concat(),
         ),
-        page::columns(&[
-            sections::results(report, sections::counts(report)).to_html(),
-            sections::job_time(report).to_html(),
-        ]),
+        page::columns(&[sections::results(report).to_html(), sections::job_time(report).to_html()]),
         sections::errors(report).to_html(),
-        page::section(
-            "Conditions",
-            &(report.added.command.as_deref().map(page::command).unwrap_or_default() + &conditions(report)),
-        ),
+        page::section("Conditions", &conditions(report)),
         page::section("Notes and files", &(notes.content_html() + &related_files(report))),
         embedded_json(report),
     ];
-    page::render_page(&format!("Image Cloud load test {}", report.run.id), &subtitle(report), &html.concat())
+    let header = page::Header {
+        title: "Image Cloud stress test",
+        started_unix_ms: report.run.started_unix_ms,
+        command: report.added.command.as_deref(),
+        subtitle: &subtitle(report),
+    };
+    page::render_page(&header, &html.concat())
 }
 
 /// Lists the conditions that matter most when comparing runs.
 fn subtitle(report: &RunReport) -> String {
     let (run, conditions) = (&report.run, &report.conditions);
     let parts = [
+        Some(format!("Image {}", describe_operation(&run.operation))),
         Some(describe_amount(run, conditions)),
         Some(describe_model(run, conditions)),
         Some(format_count(run.nodes as u64, "node")),
@@ -76,24 +78,45 @@ fn subtitle(report: &RunReport) -> String {
         describe_links(conditions).map(|links| format!("links: {links}")),
         Some(format!("failures: {}", describe_failures(run, conditions))),
         describe_settings(&report.added.node_settings),
-        Some(format!("took {:.1} s", report.totals.duration_s)),
         Some(report.tool.profile.to_owned()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
 }
 
-/// Renders the timeline next to the summary and the thresholds.
+/// Renders the totals, the timeline, and the summary with the thresholds.
 fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
     let caveats: String = timeline.caveats().iter().map(|caveat| page::note(caveat)).collect();
-    let outcome = report.story.first().map_or("Summary", String::as_str);
+    let outcome = report.story.first().map_or("Requests", String::as_str);
     // The tile already shows the throughput. Only a target rate or a ramp adds something to it.
     let has_detail = report.run.rate.or(report.conditions.ramp_s).is_some();
     let sentences = report.story.iter().skip(HEADLINE_SENTENCES - usize::from(has_detail));
     let summary = sections::thresholds(report).content_html()
         + &page::list(sentences.map(|text| text.replace(" ms", "\u{a0}ms")));
-    let sections =
-        [page::section("Timeline", &(timeline.draw().into_figure() + &caveats)), page::section(outcome, &summary)];
-    format!("<div class=\"overview\">\n{}</div>\n", page::columns(&sections))
+    let sections = [
+        page::section(outcome, &totals(report)),
+        page::section("Timeline", &(timeline.draw().into_figure() + &caveats)),
+        page::section("Summary", &summary),
+    ];
+    page::group("overview", &sections)
+}
+
+/// Renders the counts that the text report states in its summary.
+fn totals(LoadTestReport { totals, load_balancing, .. }: &LoadTestReport) -> String {
+    let decisions = &load_balancing.decisions;
+    let facts = page::facts(&[
+        ("Duration", format!("{:.2} s", totals.duration_s)),
+        ("Total requests", format_thousands(totals.requests)),
+        ("Successful requests", format_thousands(totals.successful)),
+        ("Failed requests", format_thousands(totals.failed)),
+        ("Load-balancing decisions", format_thousands(decisions.total)),
+    ]);
+    let note = format!(
+        "Decisions, including retries: {} by the coordinator, {} by clients. {}",
+        format_thousands(decisions.by_coordinator),
+        format_thousands(decisions.by_clients),
+        sections::LATENCY_METHOD
+    );
+    facts + &page::note(&note)
 }
 
 fn conditions(report: &LoadTestReport) -> String {
@@ -106,7 +129,7 @@ fn conditions(report: &LoadTestReport) -> String {
     page::facts(&[
         ("Load", describe_amount(run, conditions)),
         ("Model", describe_model(run, conditions)),
-        ("Operation", run.operation.clone()),
+        ("Operation", describe_operation(&run.operation).to_owned()),
         ("Cluster", cluster),
         ("Placement", conditions.placement.clone()),
         ("Workers per node", describe_workers(run, conditions).unwrap_or_else(|| "unknown".to_owned())),
@@ -114,6 +137,7 @@ fn conditions(report: &LoadTestReport) -> String {
         ("Emulated links", describe_links(conditions).unwrap_or_else(|| "none".to_owned())),
         ("Failures", describe_failures(run, conditions)),
         ("Verification", run.verify.clone()),
+        ("Run", run.id.clone()),
         ("Seed", run.seed.to_string()),
         ("Host", format!("{}, {}", format_count(host.cores as u64, "core"), format_size(host.memory_bytes))),
         ("Version", format!("{}, {}", tool.version, tool.profile)),
@@ -185,12 +209,19 @@ mod tests {
         let page = render_html(&sample_report());
         let mut rest = page.split_once("<body>").unwrap().1;
         for expected in [
-            "50 clients × 2 requests = 100 · closed loop · 3 nodes · placement: load",
+            "2026-11-21 03:00:00 UTC",
+            "Image encryption · 50 clients × 2 requests = 100 · closed loop · 3 nodes · placement: load",
             "<dt>Throughput</dt><dd>10.1<small> req/s",
             "<dt>Success rate</dt><dd class=\"bad\">98.36%",
             "<dt>P95 latency</dt><dd>46.0<small> ms",
-            "<h2>Timeline</h2>",
             "<h2>60 of 61 requests succeeded.</h2>",
+            "<dt>Duration</dt><dd>5.94 s<",
+            "<dt>Total requests</dt><dd>61<",
+            "<dt>Successful requests</dt><dd>60<",
+            "<dt>Failed requests</dt><dd>1<",
+            "<dt>Load-balancing decisions</dt><dd>62<",
+            "HdrHistogram",
+            "<h2>Timeline</h2>",
             ">FAIL<",
             "<h2>Elections</h2>",
             "node\u{a0}2:\u{a0}0.25",
@@ -200,6 +231,16 @@ mod tests {
                 .split_once(expected)
                 .unwrap_or_else(|| panic!("{expected:?} is missing or misplaced in\n{page}"))
                 .1;
+        }
+    }
+
+    #[test]
+    fn retries_without_an_error_are_explained() {
+        let mut report = sample_report();
+        report.attempts.failed_by_reason.insert("cancelled".to_owned(), 105);
+        let page = render_html(&report);
+        for expected in ["Failed attempts</dt><dd>2<", "Cancelled attempts</dt><dd>105<", "is not an error"] {
+            assert!(page.contains(expected), "{expected:?} is missing in\n{page}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod chart;
 pub(crate) mod distribution;
+mod elections;
 pub mod files;
 pub mod hdr_histogram;
 pub(crate) mod headline;

@@ -2,22 +2,42 @@
 //!
 //! Every argument is escaped, except those named `html`.
 
+use image_cloud_base::time::format_utc;
+
 use crate::render::chart::{self, escape};
 use crate::render::headline::Tile;
 
-const STYLE: &str = include_str!("report.css");
+const STYLE: &str = concat!(include_str!("report.css"), include_str!("print.css"));
+
+/// What identifies a report, on screen and on its first printed page.
+pub(crate) struct Header<'a> {
+    pub title: &'a str,
+    pub started_unix_ms: u64,
+    /// `None` for a run of a release that did not record it.
+    pub command: Option<&'a str>,
+    pub subtitle: &'a str,
+}
 
 /// Renders a complete document.
-pub(crate) fn render_page(title: &str, subtitle: &str, html: &str) -> String {
+pub(crate) fn render_page(header: &Header<'_>, html: &str) -> String {
+    let command = header.command.map(command).unwrap_or_default();
     format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
          content=\"width=device-width, initial-scale=1\">\n<meta name=\"color-scheme\" content=\"light dark\">\n\
-         <title>{title}</title>\n<style>\n{chart_style}{STYLE}</style>\n</head>\n<body>\n<header>\n<h1>{title}</h1>\n\
-         <p>{subtitle}</p>\n</header>\n<main>\n{html}</main>\n</body>\n</html>\n",
-        title = escape(title),
-        subtitle = escape(subtitle),
+         <title>{title}, {date}</title>\n<style>\n{chart_style}{STYLE}</style>\n</head>\n<body>\n<header>\n\
+         <h1>{title} <small>{date}</small></h1>\n{command}<p>{subtitle}</p>\n</header>\n<main>\n{html}</main>\n\
+         </body>\n</html>\n",
+        title = escape(header.title),
+        date = format_utc(header.started_unix_ms),
+        subtitle = escape(header.subtitle),
         chart_style = chart::STYLE,
     )
+}
+
+/// Renders a command line that wraps between its words, and not at the hyphens of an option.
+fn command(text: &str) -> String {
+    let words: Vec<String> = text.split(' ').map(|word| format!("<span>{}</span>", escape(word))).collect();
+    format!("<p><code>{}</code></p>\n", words.join(" "))
 }
 
 /// Renders a row of large numbers.
@@ -46,16 +66,18 @@ pub(crate) fn disclosure(title: &str, html: &str) -> String {
 
 /// Places blocks of HTML side by side. On a narrow screen they are stacked.
 pub(crate) fn columns(html: &[String]) -> String {
-    format!("<div class=\"columns\">\n{}</div>\n", html.concat())
+    group("columns", html)
+}
+
+/// Groups blocks of HTML, which the stylesheets arrange by `class`. Renders nothing if they are empty.
+pub(crate) fn group(class: &str, html: &[String]) -> String {
+    let html = html.concat();
+    if html.is_empty() { html } else { format!("<div class=\"{}\">\n{html}</div>\n", escape(class)) }
 }
 
 /// Renders a small explanatory paragraph.
 pub(crate) fn note(text: &str) -> String {
     format!("<p class=\"note\">{}</p>\n", escape(text))
-}
-
-pub(crate) fn command(text: &str) -> String {
-    format!("<p style=\"overflow-wrap: anywhere\"><code>{}</code></p>\n", escape(text))
 }
 
 /// Renders a list, or nothing if there are no items.

@@ -30,6 +30,18 @@ pub(super) fn describe_model(run: &LoadTestSettings, conditions: &RunConditions)
     model + arrivals + &times.concat()
 }
 
+/// Returns the manual's word for a recorded operation or kind of request.
+pub(super) fn describe_operation(name: &str) -> &str {
+    match name {
+        "seal" => "encryption",
+        "label" => "labeling",
+        "mix" => "encryption and labeling",
+        "share" => "sharing",
+        "refusal" => "denied view",
+        other => other,
+    }
+}
+
 pub(super) fn describe_failures(run: &LoadTestSettings, conditions: &RunConditions) -> String {
     if conditions.down > 0 {
         return format!("{} down", format_count(conditions.down.into(), "node"));

@@ -2,18 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::protocol::election::CandidateStatus;
-use image_cloud_base::protocol::node_counters::ELECTION_STEPS;
 use image_cloud_base::units::format::{format_size, pluralize};
 
 use super::headline::headline_tiles;
+use super::run_conditions::describe_operation;
 use super::table::{Block, Cell, Section, Table};
 use crate::analyze::balance::{NodeShare, format_share, node_shares};
 
 use crate::analyze::failure::{NodeFailureReport, NodeRole};
-use crate::analyze::leadership::Election;
 use crate::analyze::narrative::{PERIOD_METRIC_NAMES, format_failover, period_metrics, period_name};
-use crate::analyze::report::{LoadTestReport, RunReport, ThresholdResult};
+use crate::analyze::report::{LoadTestReport, ThresholdResult};
 use crate::analyze::silences::ConnectionLoss;
 use crate::analyze::statistics::LatencySummary;
 use crate::cluster::clock_offset::NodeClock;
@@ -25,6 +23,10 @@ use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::record::manifest::MergedRunSummary;
 use crate::record::settings::InputImageStats;
 
+pub(crate) const LATENCY_METHOD: &str = "Latencies of successful requests are recorded with HdrHistogram.";
+
+/// The recorded result of an attempt that lost to a faster node. It is not an error.
+const CANCELLED: &str = "cancelled";
 const UNKNOWN: &str = "unknown";
 /// Percentiles and the fraction of samples above each. A percentile with few samples above it is unreliable.
 const TAIL_FRACTIONS: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.1), ("p95", 0.05), ("p99", 0.01), ("p99.9", 0.001)];
@@ -34,11 +36,11 @@ fn explained(title: &'static str, table: Option<Block>, note: impl Into<String>)
     Section { title, blocks: table.map_or_else(Vec::new, |table| vec![table, Block::Note(note.into())]) }
 }
 
-fn or_dash(text: Option<String>) -> String {
+pub(super) fn or_dash(text: Option<String>) -> String {
     text.unwrap_or_else(|| "–".to_owned())
 }
 
-fn format_time(at_s: f64) -> String {
+pub(super) fn format_time(at_s: f64) -> String {
     if at_s < 0.0 { "before load".to_owned() } else { format!("{at_s:.2} s") }
 }
 
@@ -51,34 +53,25 @@ fn format_length(from_s: f64, until_s: Option<f64>) -> String {
     }
 }
 
-/// Returns the counts that the text report states in its summary.
-pub(super) fn counts(LoadTestReport { totals, load_balancing, .. }: &LoadTestReport) -> Vec<(&'static str, String)> {
-    let counts = [
-        ("Total requests", totals.requests),
-        ("Successful requests", totals.successful),
-        ("Failed requests", totals.failed),
-        ("Load-balancing decisions", load_balancing.decisions.total),
-        ("Placed by coordinator", load_balancing.decisions.by_coordinator),
-        ("Placed by clients", load_balancing.decisions.by_clients),
-    ];
-    counts.map(|(label, count)| (label, format_thousands(count))).into()
-}
-
-pub(super) fn results(report: &LoadTestReport, mut facts: Vec<(&'static str, String)>) -> Section {
+pub(super) fn results(report: &LoadTestReport) -> Section {
     let LoadTestReport { totals, attempts, verification, .. } = report;
-    facts.extend([
+    let cancelled = attempts.failed_by_reason.get(CANCELLED).copied().unwrap_or(0);
+    let unsuccessful = attempts.failed_by_reason.values().copied().fold(0, u64::saturating_add);
+    let facts = vec![
         (
             "Mean requests in flight",
             or_dash(report.concurrency.as_ref().map(|run| format!("{:.1}", run.mean_in_flight))),
         ),
         ("Attempts", format_thousands(attempts.total)),
         ("Retries", format_thousands(attempts.retries)),
+        ("Failed attempts", format_thousands(unsuccessful - cancelled)),
+        ("Cancelled attempts", format_thousands(cancelled)),
         ("Not sent", format_thousands(totals.not_sent)),
         ("Verified", format_thousands(verification.checked)),
         ("Incorrect", format_thousands(totals.wrong)),
         ("Uploaded", format_size(totals.bytes_in)),
         ("Downloaded", format_size(totals.bytes_out)),
-    ]);
+    ];
     let verified = match verification.checked {
         0 => "No responses were verified.".to_owned(),
         _ => format!(
@@ -88,7 +81,11 @@ pub(super) fn results(report: &LoadTestReport, mut facts: Vec<(&'static str, Str
             verification.clients_waited_s
         ),
     };
-    explained("Results", Some(Block::Facts(facts)), format!("Throughput counts only successful requests. {verified}"))
+    let note = format!(
+        "A client retries when an attempt fails or is overdue. If two attempts are open, the first response wins; a \
+         cancelled attempt lost that race, and is not an error. Throughput counts only successful requests. {verified}"
+    );
+    explained("Results", Some(Block::Facts(facts)), note)
 }
 
 pub(super) fn merged_runs(report: &LoadTestReport) -> Section {
@@ -170,7 +167,11 @@ pub(super) fn permissions(report: &LoadTestReport) -> Section {
 
 pub(super) fn latencies(report: &LoadTestReport) -> Section {
     let mut rows = vec![("successful".to_owned(), report.all_latencies())];
-    rows.extend(report.by_operation.clone().into_iter().filter(|_| report.by_operation.len() > 1));
+    if report.by_operation.len() > 1 {
+        for (name, latencies) in &report.by_operation {
+            rows.push((describe_operation(name).to_owned(), latencies.clone()));
+        }
+    }
     rows.extend(report.by_node.iter().map(|(node, latencies)| (format!("node {node}"), latencies.clone())));
     rows.extend(report.run.rate.map(|_| ("service".to_owned(), report.service_time.clone())));
     rows.extend((report.failed_requests.count > 0).then(|| ("failed".to_owned(), report.failed_requests.clone())));
@@ -195,7 +196,7 @@ pub(super) fn latencies(report: &LoadTestReport) -> Section {
     let caveat =
         undersampled.map(|names| format!(" Unreliable (fewer than 10 samples above): {names}.")).unwrap_or_default();
     let table = Table::new(["Requests", "Count", "Min", "Mean", "P50", "P90", "P95", "P99", "P99.9", "Max"]);
-    explained("Latency (ms)", table.with_rows(rows.into_iter().map(row)), format!("{model}{caveat}"))
+    explained("Latency (ms)", table.with_rows(rows.into_iter().map(row)), format!("{LATENCY_METHOD} {model}{caveat}"))
 }
 
 pub(super) fn job_time(report: &LoadTestReport) -> Section {
@@ -217,9 +218,8 @@ pub(super) fn errors(report: &LoadTestReport) -> Section {
         let [attempts, requests] = by_reason.map(|counts| format_thousands(counts.get(reason).copied().unwrap_or(0)));
         [reason.clone(), attempts, requests]
     };
-    // An attempt that lost to a faster node is no error.
     let reasons: BTreeSet<&String> =
-        by_reason.iter().flat_map(|counts| counts.keys()).filter(|reason| *reason != "cancelled").collect();
+        by_reason.iter().flat_map(|counts| counts.keys()).filter(|reason| *reason != CANCELLED).collect();
     let table = Table::new(["Reason", "Failed attempts", "Failed requests"]).with_rows(reasons.into_iter().map(row));
     Section {
         title: "Errors",
@@ -244,39 +244,6 @@ pub(super) fn images(report: &LoadTestReport) -> Section {
     Section { title: "Images", blocks: Vec::from_iter(table.with_rows(report.pictures.iter().map(row))) }
 }
 
-pub(super) fn elections(report: &RunReport) -> Section {
-    let row = |Election { at_s, result }: &Election| {
-        let load = |standing: &CandidateStatus| format!("node\u{a0}{}:\u{a0}{}", standing.member.node, standing.load);
-        let successor = result.handed_over_to.map(|node| format!(", then node {node}")).unwrap_or_default();
-        let voters = result.votes.iter().map(ToString::to_string).reduce(|list, node| format!("{list}, {node}"));
-        let steps = report.added.election_messages.get(&result.coordinator.term.0).map(|counts| {
-            ELECTION_STEPS.map(|(_, types)| types.iter().filter_map(|name| counts.get(*name)).sum::<u64>())
-        });
-        let cells = [
-            format_time(*at_s),
-            result.coordinator.term.to_string(),
-            format!("node\u{a0}{}{successor}", result.coordinator.node),
-            format!("{:.1} ms", result.took_micros as f64 / 1000.0),
-            or_dash(result.standings.iter().map(load).reduce(|list, load| format!("{list}, {load}"))),
-            result.cause.to_string(),
-            result.caller.map_or_else(|| "Raft".to_owned(), |node| format!("node\u{a0}{node}")),
-            or_dash(voters.map(|nodes| format!("nodes {nodes} ({} of {})", result.votes.len(), result.voters))),
-        ];
-        let counts =
-            [0..4, 0..1, 1..2, 2..3, 3..4].map(|range| steps.map(|steps| format_thousands(steps[range].iter().sum())));
-        cells.into_iter().chain(counts.map(or_dash))
-    };
-    let headers = ["Time", "Term", "Winner", "Duration", "Loads, in rank order", "Cause", "Started by", "Votes"];
-    let counts = ["Messages"].into_iter().chain(ELECTION_STEPS.map(|(name, _)| name));
-    let table = Table::new(headers.into_iter().chain(counts)).text_columns([0, 2, 4, 5, 6, 7]);
-    let note = "Duration: from suspicion to confirmation by Raft. Messages: what all nodes sent during the election, \
-                without heartbeats and probes. A dash means that they were not counted, or with the previous election.";
-    let table = table.with_rows(report.elections.iter().map(row));
-    let mut section = explained("Elections", table, note);
-    section.blocks.extend(report.elections.is_empty().then(|| Block::Note("No elections were recorded.".to_owned())));
-    section
-}
-
 pub(super) fn failures(report: &LoadTestReport) -> Section {
     let row = |failure: &NodeFailureReport| {
         let role = match failure.role {
@@ -284,14 +251,14 @@ pub(super) fn failures(report: &LoadTestReport) -> Section {
             NodeRole::Follower => "follower",
             NodeRole::Unknown => UNKNOWN,
         };
-        let catch_up = failure.recovery.as_ref().map(|recovery| {
+        let state_sync = failure.recovery.as_ref().map(|recovery| {
             let source = recovery.from.filter(|node| *node != failure.node);
-            let source = source.map(|node| format!(" by StateSync from node {node}")).unwrap_or_default();
+            let source = source.map(|node| format!(" from node {node}")).unwrap_or_default();
             format!("{}{source} in {} ms", pluralize(recovery.entries, "log entry", "log entries"), recovery.took_ms)
         });
         [
             format!("{}{}", if failure.has_unknown_start { "by " } else { "" }, format_time(failure.from_s)),
-            format!("node {} {}", failure.node, failure.verb()),
+            format!("node\u{a0}{} {}", failure.node, failure.verb()),
             role.to_owned(),
             if failure.has_unknown_start { UNKNOWN.to_owned() } else { format_length(failure.from_s, failure.until_s) },
             or_dash(failure.failover.map(|failover| {
@@ -302,12 +269,12 @@ pub(super) fn failures(report: &LoadTestReport) -> Section {
             or_dash(failure.longest_wait_ms.map(format_ms)),
             or_dash(failure.cluster_window_ms.map(format_ms)),
             or_dash(failure.active_again_s.map(format_time)),
-            or_dash(catch_up),
+            or_dash(state_sync),
         ]
     };
     let headers = ["Time", "Event", "Role", "Down for", "Failover", "Requests affected", "Requests failed"];
     let table =
-        Table::new(headers.into_iter().chain(["Longest retry", "Longest response gap", "Active again", "Catch-up"]));
+        Table::new(headers.into_iter().chain(["Longest retry", "Longest response gap", "Active again", "State sync"]));
     let failures = table.text_columns([0, 1, 2, 10]).with_rows(report.failures.iter().map(row));
     let row = |loss: &ConnectionLoss| {
         let state = if loss.was_running { "running" } else { UNKNOWN };

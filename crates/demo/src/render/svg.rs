@@ -256,7 +256,7 @@ impl<'a> RunTimeline<'a> {
                 }
                 if failure.until_s.is_some() {
                     let active = failure.active_again_s.unwrap_or(self.end_s);
-                    let title = format!("node {node} caught up in {:.0} ms", (active - until) * 1000.0);
+                    let title = format!("node {node} recovered in {:.0} ms", (active - until) * 1000.0);
                     canvas.rect(
                         [right, upper, self.x(active).max(right + 0.003), lower],
                         "class=\"recovering\"",

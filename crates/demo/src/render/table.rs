@@ -8,6 +8,10 @@ use crate::format::{format_thousands, printable, wrap_text};
 const COLUMNS: usize = 80;
 /// Default limit on the rows of a table or list in HTML, which bounds the page's size.
 const MAX_HTML_ROWS: usize = 100;
+/// Width of a printed page in characters: the 703 pixels of `print.css`, at 6.4 for a digit of DejaVu Sans, a wide font.
+const PRINTED_COLUMNS: usize = 109;
+/// A longer word, such as a path, may break anywhere in HTML. `report.css` gives its cell this minimum width.
+const MAX_UNBROKEN_WIDTH: usize = 20;
 
 pub(crate) struct Section {
     pub title: &'static str,
@@ -148,22 +152,50 @@ impl Table {
         (!self.rows.is_empty()).then_some(Block::Table(self))
     }
 
+    /// Renders the table in as many parts as it takes to fit a printed page. Each part repeats the first column.
     pub fn to_html(&self) -> String {
-        let render_row = |cells: &[Cell], is_head: bool| {
-            let render = |(column, cell): (usize, &Cell)| {
-                let tag = if is_head || column == 0 { "th" } else { "td" };
-                let class = if self.text_columns.contains(&column) { " class=\"text\"" } else { "" };
-                format!("<{tag}{class}>{}</{tag}>", cell.to_html())
+        let shown = self.rows.len().min(self.max_rows.unwrap_or(MAX_HTML_ROWS));
+        let rows = &self.rows[..shown];
+        let widths: Vec<usize> = (0..self.headers.len()).map(|column| self.printed_width(column, rows)).collect();
+        let mut html = String::new();
+        for columns in split_columns(&widths) {
+            let head = self.html_row(&self.headers, &columns, "th");
+            let body: String = rows.iter().map(|cells| self.html_row(cells, &columns, "td")).collect();
+            // The tab index lets keyboard users scroll a table that is wider than the screen.
+            html += &format!(
+                "<div class=\"scroll\" tabindex=\"0\"><table>\n<thead>{head}</thead>\n<tbody>\n{body}</tbody>\n</table></div>\n"
+            );
+        }
+        html + &omission_note(shown, self.rows.len()).map(|text| page::note(&text)).unwrap_or_default()
+    }
+
+    fn html_row(&self, cells: &[Cell], columns: &[usize], tag: &str) -> String {
+        let mut html = String::new();
+        for &column in columns {
+            let Some(cell) = cells.get(column) else { break };
+            let tag = if column == 0 { "th" } else { tag };
+            let is_long = self.unbroken_width(column, cell) > MAX_UNBROKEN_WIDTH;
+            let class = match (self.text_columns.contains(&column), is_long) {
+                (true, true) => " class=\"text long\"",
+                (true, false) => " class=\"text\"",
+                (false, true) => " class=\"long\"",
+                (false, false) => "",
             };
-            format!("<tr>{}</tr>\n", cells.iter().enumerate().map(render).collect::<String>())
-        };
-        let (head, shown) = (render_row(&self.headers, true), self.max_rows.unwrap_or(MAX_HTML_ROWS));
-        let body: String = self.rows.iter().take(shown).map(|cells| render_row(cells, false)).collect();
-        let note = omission_note(shown, self.rows.len()).map(|text| page::note(&text)).unwrap_or_default();
-        // The tab index lets keyboard users scroll a table that is wider than the screen.
-        format!(
-            "<div class=\"scroll\" tabindex=\"0\"><table>\n<thead>{head}</thead>\n<tbody>\n{body}</tbody>\n</table></div>\n{note}"
-        )
+            html += &format!("<{tag}{class}>{}</{tag}>", cell.to_html());
+        }
+        format!("<tr>{html}</tr>\n")
+    }
+
+    /// Returns the characters of a cell that belong on one line. Text wraps, but numbers and row headers do not.
+    fn unbroken_width(&self, column: usize, cell: &Cell) -> usize {
+        if column > 0 && self.text_columns.contains(&column) { longest_word(&cell.text) } else { width(&cell.text) }
+    }
+
+    /// Returns the characters that a column needs on paper, including one for its padding.
+    fn printed_width(&self, column: usize, rows: &[Vec<Cell>]) -> usize {
+        let cells = rows.iter().filter_map(|row| row.get(column));
+        let widths = cells.map(|cell| self.unbroken_width(column, cell).min(MAX_UNBROKEN_WIDTH));
+        widths.fold(longest_word(&self.headers[column].text), usize::max) + 1
     }
 
     /// Renders the table in as many parts as it takes to fit the width. Each part repeats the first column.
@@ -209,6 +241,24 @@ impl Table {
     }
 }
 
+/// Divides columns of these widths evenly into the fewest parts that fit a printed page. Each starts with column 0.
+fn split_columns(widths: &[usize]) -> Vec<Vec<usize>> {
+    let others: Vec<usize> = (1..widths.len()).collect();
+    let fits = |part: &Vec<usize>| part.iter().map(|column| widths[*column]).sum::<usize>() <= PRINTED_COLUMNS;
+    let mut parts = vec![vec![0]];
+    for count in 1..=others.len() {
+        parts = others.chunks(others.len().div_ceil(count)).map(|columns| [&[0], columns].concat()).collect();
+        if parts.iter().all(fits) {
+            break;
+        }
+    }
+    parts
+}
+
+fn longest_word(text: &str) -> usize {
+    text.split(' ').map(width).max().unwrap_or(0)
+}
+
 /// Appends a padded cell to its line. A wide cell that does not fit continues below.
 fn append_cell(line: &mut String, cell: &str) {
     if width(cell) > COLUMNS / 2 && width(line) + width(cell.trim_end()) > COLUMNS {
@@ -225,6 +275,16 @@ fn width(text: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn table_of_any_width_is_split_into_printable_parts_that_keep_every_column() {
+        for columns in 1..=40 {
+            let parts = split_columns(&vec![10; columns]);
+            assert!(parts.iter().all(|part| part[0] == 0 && part.len() * 10 <= PRINTED_COLUMNS), "{parts:?}");
+            assert!(parts.iter().flat_map(|part| &part[1..]).copied().eq(1..columns), "{parts:?}");
+            assert_eq!(parts.len() == 1, columns * 10 <= PRINTED_COLUMNS);
+        }
+    }
 
     #[test]
     fn cell_of_any_length_fits_the_width_and_keeps_its_words() {

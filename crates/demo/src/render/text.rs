@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use image_cloud_base::cli::ShellSyntax;
 use serde_json::Value;
 
+use super::elections::elections;
 use super::run_conditions::{
-    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_settings,
-    describe_workers,
+    describe_amount, describe_delays, describe_failures, describe_links, describe_model, describe_operation,
+    describe_settings, describe_workers,
 };
 use super::sections;
 use super::summary::render_summary;
@@ -43,10 +44,11 @@ pub(crate) fn render_header_with_conditions(
         format!("{nodes} attached: {}   {placement}", run.attached.join(", "))
     };
     let (build, cores) = (&tool.profile, format_count(host.cores as u64, "core"));
+    let operation = describe_operation(&run.operation);
     let lines = [
         format!("seed {}   {} {}   run {}", run.seed, tool.name, tool.version, run.id),
         cluster,
-        format!("{}   {}   op: {}", describe_amount(run, conditions), describe_model(run, conditions), run.operation),
+        format!("{}   {}   {operation}", describe_amount(run, conditions), describe_model(run, conditions)),
         format!("failures: {}   verify: {}   {build}   {cores}", describe_failures(run, conditions), run.verify),
     ];
     let settings = describe_settings(node_settings).map(|list| format!("node settings: {list}"));
@@ -81,7 +83,7 @@ fn details(report: &RunReport) -> String {
     // The summary has the verdict.
     permissions.blocks = permissions.blocks.into_iter().skip(1).collect();
     let details = [
-        sections::results(report, Vec::new()),
+        sections::results(report),
         sections::merged_runs(report),
         permissions,
         sections::latencies(report),
@@ -89,7 +91,7 @@ fn details(report: &RunReport) -> String {
         utilization(report),
         sections::errors(report),
         sections::images(report),
-        sections::elections(report),
+        elections(report),
         sections::failures(report),
         sections::nodes(report),
         sections::notes(report),

@@ -8,7 +8,6 @@ use super::plan::Combination;
 use super::results::{Spread, SweepResults, along};
 use super::text::format_range;
 use crate::render::chart::{self, Canvas, Panel, Scale, Stroke};
-use crate::render::page::columns;
 use crate::render::svg::node_color;
 
 /// Positions in the node palette, ordered so that the first few differ most, and markers for print in grayscale.
@@ -175,13 +174,13 @@ impl Plot<'_> {
     }
 }
 
-/// Renders the charts as cards of the HTML report.
-pub fn render_sections(results: &SweepResults) -> String {
-    columns(&map_plots(results, &results.groups(), |plot| {
+/// Renders each chart of the groups as a card of the HTML report.
+pub fn render_cards(results: &SweepResults, groups: &[FigureGroup]) -> Vec<String> {
+    map_plots(results, groups, |plot| {
         let mut canvas = Canvas::new(PLOT_HEIGHT, plot.group.title);
         plot.draw(&mut canvas, 0.0);
         format!("<section>\n{}{}</section>\n", canvas.into_figure(), chart::legend(plot.legend()))
-    }))
+    })
 }
 
 /// Returns the name and contents of each chart's file. `sweep.svg` has both the throughput and P95.

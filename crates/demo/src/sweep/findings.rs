@@ -1,20 +1,12 @@
 //! The conclusions of a sweep. Results differ, are equal within a margin, or need more evidence.
 
 use super::axis::Axis;
-use super::measurements::{FAILOVER, LINEAR, P95, THROUGHPUT};
-use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults, along};
+use super::contest::CONTESTS;
+use super::measurements::{LINEAR, THROUGHPUT};
+use super::results::{CombinationSummary, RunOutcome, SweepResults, along};
 use crate::analyze::balance::format_share;
-use crate::analyze::comparison::{EQUAL_MARGIN, Verdict};
+use crate::analyze::comparison::EQUAL_MARGIN;
 use crate::format::{format_count, format_value};
-
-/// A figure in which combinations compete: its key, name and unit. Only the throughput should be high.
-type Contest = (&'static str, &'static str, &'static str);
-
-const CONTESTS: [Contest; 3] =
-    [(THROUGHPUT, "throughput", " req/s"), (P95, "P95", " ms"), (FAILOVER, "failover time", " ms")];
-
-/// Latencies omit failed requests, which are often the slowest. Above this rate, that moves P95 by less than one percentile.
-const MIN_SUCCESS_RATE_FOR_P95: f64 = 0.99;
 
 /// Describes the combinations along one axis, which are in ascending order.
 type Trend = fn(&[&CombinationSummary]) -> Option<String>;
@@ -52,7 +44,11 @@ pub fn findings(results: &SweepResults) -> Vec<String> {
         axes.clone().map(|(_, contests, groups)| contests * summaries.len() * (groups[0].1.len() - 1) / 2).sum();
     for (axis, contests, groups) in axes {
         for contest in &CONTESTS[..contests] {
-            groups.iter().for_each(|(name, group)| add(name, judge(group, axis, *contest, comparisons)));
+            for (name, group) in &groups {
+                for sentence in contest.judge(group, axis, comparisons) {
+                    add(name, Some(sentence));
+                }
+            }
         }
     }
     let paced = runs().filter(|run| run.follows_rate() && summaries.len() > 1 && !plan.varies(Axis::RATE)).count();
@@ -79,58 +75,6 @@ pub fn findings(results: &SweepResults) -> Vec<String> {
     let advice = format!("use {delay} or less load to measure the cluster instead");
     add("", (limited > 0).then(|| format!("This computer's processors limited {limited} of the runs; {advice}")));
     sentences
-}
-
-fn judge(group: &[&CombinationSummary], axis: Axis, (key, name, unit): Contest, comparisons: usize) -> Option<String> {
-    let entries = group.iter().map(|summary| Some((summary.get(key).filter(|spread| spread.has_repeats())?, summary)));
-    let (sign, best) = if key == THROUGHPUT { (-1.0, "Highest") } else { (1.0, "Lowest") };
-    let mut ranked: Vec<_> = entries.flatten().collect();
-    let inconclusive = |reason: &str| format!("The {} {name} is inconclusive: {reason}", best.to_lowercase());
-    let omitted = "it omits the failed requests; raise --timeout, or see the runs' errors";
-    let omits_failures = |summary: &CombinationSummary| {
-        key == P95 && summary.success_rate.is_some_and(|rate| rate < MIN_SUCCESS_RATE_FOR_P95)
-    };
-    if (1..group.len()).contains(&ranked.len()) {
-        let unrepeated = "not every combination measured it twice; use a higher --repeat";
-        return Some(inconclusive(if group.iter().copied().any(omits_failures) { omitted } else { unrepeated }));
-    }
-    ranked.sort_by(|left, right| (sign * left.0.median).total_cmp(&(sign * right.0.median)));
-    let verdict = |a: Spread, b: Spread, comparisons| {
-        let (change, noise) = if sign < 0.0 { a.change_from(b, comparisons) } else { b.change_from(a, comparisons) };
-        (Verdict::of(change, noise), change > 0.0)
-    };
-    let (first, last) = (ranked.first()?.0, ranked.last()?.0);
-    let (beaten, leaders): (Vec<_>, Vec<_>) =
-        ranked.into_iter().partition(|(other, _)| verdict(first, *other, comparisons) == (Verdict::Different, true));
-    if leaders.iter().any(|(_, summary)| omits_failures(summary)) {
-        return Some(inconclusive(omitted));
-    }
-    // Equality needs no correction, because every pair must pass.
-    let mut pairs =
-        leaders.iter().enumerate().flat_map(|(index, (a, _))| leaders[index + 1..].iter().map(|(b, _)| (*a, *b)));
-    let are_equal = pairs.all(|(a, b)| verdict(a, b, 1).0 == Verdict::Equal);
-    let names = leaders.iter().filter_map(|(_, summary)| Some(axis.describe(summary.combination.value(axis)?)));
-    let (names, margin) = (names.collect::<Vec<_>>(), format_share(EQUAL_MARGIN));
-    let ([own, worst], remedy) =
-        ([first.median, last.median].map(format_value), "use a higher --repeat or a longer --duration");
-    let subject = if axis.is_numeric() { format!("number of {}", axis.name) } else { format!("{} rule", axis.name) };
-    Some(match (beaten.first().map(|(next, _)| format_value(next.median)), are_equal) {
-        (None, true) if key == THROUGHPUT && first.max == 0.0 => {
-            inconclusive("no request succeeded; see the runs' errors")
-        }
-        (None, true) if key == THROUGHPUT && group.iter().any(|summary| summary.follows_rate) => {
-            inconclusive("it follows --rate; raise or omit that to compare capacities")
-        }
-        (None, true) => format!("The {subject} does not change the {name} by more than {margin}"),
-        (None, false) => {
-            inconclusive(&format!("medians run from {own} to {worst}{unit}, but the repeats vary too much; {remedy}"))
-        }
-        (Some(next), true) => {
-            let tie = if names.len() > 1 { format!(" (equal within {margin})") } else { String::new() };
-            format!("{best} {name}: {}{tie}, {own}{unit} against {next} for the next", names.join(" and "))
-        }
-        (Some(_), false) => format!("{best} {name}: {}; to tell which, {remedy}", names.join(" or ")),
-    })
 }
 
 /// Formats a share that results from dividing two throughputs, with its error if there are repeats.
@@ -222,7 +166,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::sweep::measurements::RunMeasurements;
+    use crate::sweep::measurements::{P95, RunMeasurements};
     use crate::sweep::plan::PlannedRun;
     use crate::sweep::plan::tests::plan;
     use crate::sweep::results::RunOutcome;
@@ -247,7 +191,8 @@ mod tests {
         let lists = [(Axis::CLIENTS, "1,2,3"), (Axis::PLACEMENT, "a,b")];
         for (lists, repeats) in [(&lists[1..], 2), (&lists[1..], 3), (&lists[..], 5), (&lists[..1], 3)] {
             let mut normal = |_| (0..12).map(|_| rng.random::<f64>()).sum();
-            let winners = (0..300).filter(|_| conclude(lists, repeats, &mut normal).contains("Highest")).count();
+            let claims_a_difference = |text: String| text.contains("Highest") || text.contains("is higher");
+            let winners = (0..300).filter(|_| claims_a_difference(conclude(lists, repeats, &mut normal))).count();
             assert!(winners <= 15, "{winners} of 300 sweeps with {repeats} repeats");
         }
         let mut with_gain =
@@ -270,6 +215,30 @@ mod tests {
         assert!(count(1.0, 0.02, 5, EQUAL) >= 180 && count(1.3, 0.02, 5, "Highest throughput: b") >= 180);
         for (gain, noise, repeats) in [(1.3, 0.05, 2), (1.3, 0.15, 2), (1.3, 0.2, 3), (1.3, 0.5, 9), (3.0, 0.3, 2)] {
             assert!(count(gain, noise, repeats, EQUAL) <= 2, "{gain}, {noise}, {repeats}");
+        }
+    }
+
+    /// Concludes from three repeats of the placements a, b and c, each given as its median and the others' distance.
+    fn conclude_from(spreads: [(f64, f64); 3]) -> String {
+        let mut values = spreads.map(|(median, distance)| [median - distance, median, median + distance].repeat(2));
+        conclude(&[(Axis::PLACEMENT, "a,b,c")], 3, |index| values[index].pop().unwrap())
+    }
+
+    #[test]
+    fn lead_over_the_third_is_stated_when_the_best_two_cannot_be_separated() {
+        let text = conclude_from([(62.0, 4.0), (60.0, 4.0), (10.0, 0.1)]);
+        assert!(text.starts_with("Highest throughput: a placement or b placement; to tell which"), "{text}");
+        let lead =
+            "higher with a placement (62.0 req/s) and b placement (60.0 req/s) than with c placement (10.0 req/s).";
+        assert!(text.contains(lead), "{text}");
+    }
+
+    #[test]
+    fn difference_is_stated_whether_the_best_is_clear_noisy_or_missing() {
+        let lead = "The throughput is higher with b placement (60.0 req/s) than with c placement (10.0 req/s).";
+        for best in [(90.0, 0.1), (90.0, 80.0), (f64::NAN, 0.0)] {
+            let text = conclude_from([best, (60.0, 0.1), (10.0, 0.1)]);
+            assert!(text.contains(lead) && text.matches("is higher").count() == 1, "{text}");
         }
     }
 
@@ -299,7 +268,8 @@ mod tests {
             for RunOutcome { planned, measurements, .. } in &mut results.outcomes {
                 measurements.as_mut().unwrap().figures.insert(P95.to_owned(), p95s[planned.combination]);
             }
-            assert!(findings(&results).join(" ").contains(expected), "{p95s:?}");
+            let text = findings(&results).join(" ");
+            assert!(text.contains(expected) && !text.contains("is lower"), "{text}");
         }
     }
 

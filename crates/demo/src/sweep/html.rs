@@ -1,47 +1,134 @@
 //! A sweep's `report.html`: charts and a table of all combinations, with links to the reports of the runs.
 
+use image_cloud_base::units::format::format_list;
+
 use super::axis::Axis;
 use super::findings::findings;
+use super::measurements::{P95, RunMeasurements, THROUGHPUT};
 use super::plan::MAX_RUNS;
-use super::results::SweepResults;
+use super::results::{CombinationSummary, Spread, SweepResults};
 use super::text::{self, MISSING};
 use super::{SUMMARY_FILE, charts, child};
-use crate::format::{format_count, format_thousands, format_value};
+use crate::format::{format_count, format_percent, format_thousands, format_value};
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::ToolVersion;
-use crate::render::page::{command, facts, link, list, note, render_page, section};
+use crate::render::page::{Header, columns, facts, group, link, list, note, render_page, section};
+use crate::render::sections::LATENCY_METHOD;
 use crate::render::table::{Cell, Table};
 
 pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
-    let names: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.name).collect();
-    let title = match names.is_empty() {
-        true => format!("Sweep of {}", format_count(results.plan.repeats.into(), "repeat")),
-        false => format!("Sweep over {}", image_cloud_base::units::format::format_list(names)),
+    // The first chart of the throughput and of P95 share the first printed page with the results.
+    let mut main_charts = Vec::new();
+    let mut other_charts = Vec::new();
+    for (index, figures) in results.groups().chunks(1).enumerate() {
+        let mut cards = charts::render_cards(results, figures).into_iter();
+        if index < 2 {
+            main_charts.extend(cards.next());
+        }
+        other_charts.extend(cards);
+    }
+    let overview = [
+        group("conclusions", &[optional_section("Conclusions", &list(findings(results)))]),
+        columns(&main_charts),
+        section("Results", &(results_table(results) + &list(text::problems(results)))),
+    ];
+    let details = text::details_table(results).map(|table| table.to_html()).unwrap_or_default();
+    let html = [
+        group("sweep", &overview),
+        columns(&other_charts),
+        optional_section("Details", &(details + &ranges_table(results))),
+        section("Conditions", &conditions(results, host)),
+        section("Runs", &runs_table(results)),
+    ];
+    let cores = format_count(host.cores as u64, "core");
+    let header = Header {
+        title: &title(results),
+        started_unix_ms: results.started_unix_ms,
+        command: Some(&results.command),
+        subtitle: &format!("{} · {cores} · {}", text::count_runs(results), ToolVersion::current().profile),
     };
-    let findings = list(findings(results));
-    let mut html = if findings.is_empty() { findings } else { section("Conclusions", &findings) };
-    html += &charts::render_sections(results);
-    html += &section("Results", &(summary_table(results) + &list(text::problems(results))));
-    html += &section("Conditions", &conditions(results, host));
-    html += &section("Runs", &runs_table(results));
-    render_page(&title, &text::describe_runs(results), &html)
+    render_page(&header, &html.concat())
 }
 
-fn summary_table(results: &SweepResults) -> String {
-    let (header, rows) = text::summary_table(results);
-    let axes = results.plan.axes.len();
-    let mut table = Table::new(header).text_columns(0..axes).max_rows(MAX_RUNS as usize);
-    for (mut row, summary) in rows.into_iter().zip(results.summaries()) {
-        let success = row.pop().map(|rate| if summary.failed > 0 { Cell::bad(&rate) } else { rate.into() });
-        table.row(row.into_iter().map(Cell::from).chain(success));
+fn title(results: &SweepResults) -> String {
+    let names: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.name).collect();
+    if names.is_empty() {
+        format!("Image Cloud sweep of {}", format_count(results.plan.repeats.into(), "repeat"))
+    } else {
+        format!("Image Cloud sweep over {}", format_list(names))
+    }
+}
+
+fn optional_section(title: &str, html: &str) -> String {
+    if html.is_empty() { String::new() } else { section(title, html) }
+}
+
+/// Renders, for each combination, the figures that the report of a single run starts with.
+fn results_table(results: &SweepResults) -> String {
+    let headers = [
+        "Combination",
+        "Duration (s)",
+        "Total requests",
+        "Successful",
+        "Failed",
+        "Success rate",
+        "Throughput (req/s)",
+        "Mean (ms)",
+        "P95 (ms)",
+        "Balancing decisions",
+    ];
+    let mut table = Table::new(headers).max_rows(MAX_RUNS as usize);
+    for (index, summary) in results.summaries().iter().enumerate() {
+        table.row(results_row(summary, &results.runs_of(index)));
     }
     let explanation = match results.plan.repeats {
         1 => "Each combination ran once. Add --repeat 3 to see how much the results vary.",
-        _ => "The ranges, and the whiskers in the charts, span the lowest and the highest repeat.",
+        _ => {
+            "Durations and counts are sums of the finished repeats. Throughput and latencies are their medians, and \
+             the whiskers in the charts span the lowest and the highest repeat."
+        }
     };
+    table.to_html() + &note(&format!("{explanation} {LATENCY_METHOD}"))
+}
+
+fn results_row(summary: &CombinationSummary, runs: &[&RunMeasurements]) -> [Cell; 10] {
+    let sum = |count: fn(&RunMeasurements) -> u64| Cell::from(format_thousands(runs.iter().copied().map(count).sum()));
+    let median = |spread: Option<Spread>| or_missing(spread.map(|spread| format_value(spread.median)));
+    let duration_s = runs.iter().map(|run| run.totals.duration_s).reduce(|sum, seconds| sum + seconds);
+    let means = runs.iter().filter_map(|run| run.metrics.latency_ms.as_ref()).map(|ms| ms.mean);
+    let success_rate = match summary.success_rate.map(format_percent) {
+        Some(rate) if summary.failed > 0 => Cell::bad(&rate),
+        rate => or_missing(rate),
+    };
+    [
+        summary.name().into(),
+        or_missing(duration_s.map(format_value)),
+        sum(|run| run.totals.requests),
+        sum(|run| run.totals.successful),
+        sum(|run| run.totals.failed),
+        success_rate,
+        median(summary.get(THROUGHPUT)),
+        median(Spread::of(means)),
+        median(summary.get(P95)),
+        sum(|run| run.decisions),
+    ]
+}
+
+fn ranges_table(results: &SweepResults) -> String {
+    if results.plan.repeats == 1 {
+        return String::new();
+    }
+    let mut table =
+        Table::new(["Combination", "Throughput range (req/s)", "P95 range (ms)"]).max_rows(MAX_RUNS as usize);
+    for summary in results.summaries() {
+        let range = |key| or_missing(summary.get(key).filter(|spread| spread.has_repeats()).map(text::format_range));
+        table.row([summary.name().into(), range(THROUGHPUT), range(P95)]);
+    }
     table.to_html()
-        + &text::details_table(results).map(|table| table.to_html()).unwrap_or_default()
-        + &note(explanation)
+}
+
+fn or_missing(text: Option<String>) -> Cell {
+    text.as_deref().unwrap_or(MISSING).into()
 }
 
 fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
@@ -52,7 +139,6 @@ fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
     let files = files.map(|name| link(&name, &name)).collect::<Vec<_>>().join(", ");
     let build = format!("{}, {}", tool.version, tool.profile);
     [
-        command(&results.command),
         facts(&[("Sweep", results.id.clone()), ("Version", build), ("Machine", machine)]),
         results.notes.iter().map(|text| note(text)).collect(),
         format!("<p class=\"note\">Files: {files}</p>\n"),
@@ -80,7 +166,7 @@ fn runs_table(results: &SweepResults) -> String {
             run.and_then(|run| run.metrics.latency_ms.as_ref()).map(|ms| format_value(ms.p95)),
             run.map(|run| format_thousands(run.totals.failed)),
         ];
-        row.extend(values.map(|value| Cell::from(value.as_deref().unwrap_or(MISSING))));
+        row.extend(values.map(or_missing));
         table.row(row);
     }
     table.to_html()
@@ -91,6 +177,13 @@ mod tests {
     use super::*;
     use crate::sweep::results::tests::sample_results;
     use crate::test_fixtures::sample_report;
+
+    #[test]
+    fn results_sum_the_counts_and_take_medians_of_finished_repeats() {
+        let table = results_table(&sample_results()).replace("</td><td>", " ");
+        assert!(table.contains(">30.0 300 300 0 100.00% 70.0 2.00 110 303<"), "{table}");
+        assert!(table.contains(">20.0 200 150 50 <"), "{table}");
+    }
 
     #[test]
     fn page_links_runs_marks_failures_and_escapes_the_command() {

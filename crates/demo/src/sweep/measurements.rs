@@ -31,6 +31,8 @@ pub struct RunMeasurements {
     pub down: u16,
     pub metrics: LoadTestMetrics,
     pub totals: LoadTestTotals,
+    /// The number of load-balancing decisions.
+    pub decisions: u64,
     pub limited_by: Bottleneck,
     pub sustained: Option<bool>,
     pub is_processor_limited: bool,
@@ -53,7 +55,7 @@ impl From<RunReport> for RunMeasurements {
         let (sustained, is_processor_limited) = (is_rate_sustained(&report), is_limited_by_processors(&report));
         let ((figures, winners), nodes) = (measure(&report), report.nodes.iter().map(|row| row.node).collect());
         let was_paused = report.was_paused();
-        let LoadTestReport { run, conditions, metrics, totals, concurrency, .. } = report.base;
+        let LoadTestReport { run, conditions, metrics, totals, load_balancing, concurrency, .. } = report.base;
         let limited_by = concurrency.map(|run| run.limited_by).unwrap_or_default();
         RunMeasurements {
             run,
@@ -63,6 +65,7 @@ impl From<RunReport> for RunMeasurements {
             down: conditions.down,
             metrics,
             totals,
+            decisions: load_balancing.decisions.total,
             limited_by,
             sustained,
             is_processor_limited,

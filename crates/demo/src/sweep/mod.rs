@@ -7,6 +7,7 @@
 pub mod axis;
 mod charts;
 pub mod child;
+mod contest;
 mod data;
 mod figures;
 mod findings;
@@ -46,7 +47,8 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     let (plan, arguments, host) = (&sweep.plan, &sweep.spec.arguments, host_info());
     let has_team = arguments.conditions.team.machines > Some(1);
     let bar = if arguments.no_progress { ProgressBarVisibility::Hidden } else { ProgressBarVisibility::Shown };
-    let id = run_directory::run_id(unix_millis(), std::process::id());
+    let started_unix_ms = unix_millis();
+    let id = run_directory::run_id(started_unix_ms, std::process::id());
     if let Some(out) = arguments.out.as_ref().filter(|out| out.join("report.json").exists()) {
         let message = format!("{} already contains a single run; hint: choose another --out DIR", out.display());
         return Err(SetupError::Usage(message).into());
@@ -66,7 +68,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
         }
     }
     let (command, notes) = (sweep.command.clone(), sweep.notes.clone());
-    let mut results = SweepResults { id, command, notes, plan: plan.clone(), outcomes: Vec::new() };
+    let mut results = SweepResults { id, started_unix_ms, command, notes, plan: plan.clone(), outcomes: Vec::new() };
     let (total, mut took) = (plan.runs.len(), Vec::new());
     let expected = arguments.conditions.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
     terminal::print(&render_header(sweep, plan.remaining_time(&took, expected), &directory));

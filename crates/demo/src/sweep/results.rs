@@ -111,6 +111,12 @@ pub struct CombinationSummary {
 }
 
 impl CombinationSummary {
+    /// Returns the header of the combination's row in a table.
+    pub fn name(&self) -> String {
+        let name = self.combination.describe();
+        if name.is_empty() { "all runs".to_owned() } else { name }
+    }
+
     pub fn get(&self, key: &str) -> Option<Spread> {
         *self.figures.get(key)?
     }
@@ -139,6 +145,7 @@ pub fn along(summaries: &[CombinationSummary], axis: Option<Axis>) -> Vec<(Strin
 #[derive(Clone, Debug)]
 pub struct SweepResults {
     pub id: String,
+    pub started_unix_ms: u64,
     /// The command line that reproduces the sweep.
     pub command: String,
     /// Notes on the conditions.
@@ -152,6 +159,12 @@ impl SweepResults {
         self.outcomes.iter().filter_map(RunOutcome::finished).count()
     }
 
+    /// Returns the finished runs of the combination with this index in the plan.
+    pub fn runs_of(&self, combination: usize) -> Vec<&RunMeasurements> {
+        let outcomes = self.outcomes.iter().filter(|outcome| outcome.planned.combination == combination);
+        outcomes.filter_map(RunOutcome::finished).collect()
+    }
+
     pub fn groups(&self) -> Vec<FigureGroup> {
         figures::groups(&self.plan, &Vec::from_iter(self.outcomes.iter().filter_map(RunOutcome::finished)))
     }
@@ -160,8 +173,7 @@ impl SweepResults {
     pub fn summaries(&self) -> Vec<CombinationSummary> {
         let keys: Vec<String> = self.groups().into_iter().flat_map(|group| group.figures).map(|(key, _)| key).collect();
         let summarize = |(index, combination): (usize, &Combination)| {
-            let outcomes = self.outcomes.iter().filter(|outcome| outcome.planned.combination == index);
-            let runs: Vec<&RunMeasurements> = outcomes.filter_map(RunOutcome::finished).collect();
+            let runs = self.runs_of(index);
             let requests: u64 = runs.iter().map(|run| run.totals.requests).sum();
             let successful: u64 = runs.iter().map(|run| run.totals.successful).sum();
             let spread = |key| Spread::of(runs.iter().filter_map(|run| run.figures.get(key).copied()));
@@ -215,6 +227,7 @@ pub(super) mod tests {
     use crate::analyze::report::{LoadTestReport, RunReport};
 
     use crate::sweep::plan::tests::plan;
+    use crate::test_fixtures::START_UNIX_MS;
 
     /// Returns a sweep of two placements and three repeats, whose last run was interrupted.
     pub fn sample_results() -> SweepResults {
@@ -228,13 +241,21 @@ pub(super) mod tests {
             let report = json!({
                 "run": {"partial": is_last, "clients": 50, "nodes": 3, "rate": null},
                 "metrics": {"success_rate": 1.0 - failed as f64 / 100.0, "requests_per_sec": rate, "latency_ms": latency},
+                "load_balancing": {"total": 101, "by_coordinator": 101, "by_clients": 0},
                 "totals": {"duration_s": 10, "requests": 100, "successful": 100 - failed, "failed": failed},
             });
             let measurements = Some(RunReport::from(&serde_json::from_value::<LoadTestReport>(report).unwrap()).into());
             RunOutcome { planned: planned.clone(), exit_code: u8::from(failed > 0), measurements, was_stopped: is_last }
         };
         let outcomes = plan.runs.iter().zip(runs).map(outcome).collect();
-        SweepResults { id: "id".to_owned(), command: "demo --images '<b>'".to_owned(), notes: vec![], plan, outcomes }
+        SweepResults {
+            id: "id".to_owned(),
+            started_unix_ms: START_UNIX_MS,
+            command: "demo --images '<b>'".to_owned(),
+            notes: vec![],
+            plan,
+            outcomes,
+        }
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub fn describe_outcome(outcome: &RunOutcome) -> String {
 }
 
 /// Returns the header and one row per combination.
-pub fn summary_table(results: &SweepResults) -> (Vec<&'static str>, Vec<Vec<String>>) {
+fn summary_table(results: &SweepResults) -> (Vec<&'static str>, Vec<Vec<String>>) {
     let has_range = results.plan.repeats > 1;
     let mut header: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.title).collect();
     header.extend(["Throughput (req/s)", "P95 (ms)"]);
@@ -58,9 +58,7 @@ pub fn details_table(results: &SweepResults) -> Option<Table> {
             summaries.iter().map(|summary| cell(summary).unwrap_or(MISSING.to_owned())).collect(),
         ));
     };
-    add("Combination", &|summary| {
-        Some(summary.combination.describe()).filter(|name| !name.is_empty()).or(Some("all runs".to_owned()))
-    });
+    add("Combination", &|summary| Some(summary.name()));
     if results.plan.varies(Axis::ELECTION) {
         add("Winning nodes", &|summary| {
             summary.winners.iter().map(ToString::to_string).reduce(|list, node| list + ", " + &node)
@@ -97,14 +95,19 @@ pub fn format_range(spread: Spread) -> String {
 }
 
 /// Says how many runs the results are based on.
-pub fn describe_runs(results: &SweepResults) -> String {
+pub fn count_runs(results: &SweepResults) -> String {
     let (finished, planned) = (results.finished_runs(), results.plan.runs.len());
     let runs = format_count(planned as u64, "run");
-    let count =
-        if finished == planned { format!("{runs} finished.") } else { format!("{finished} of {runs} finished.") };
+    if finished == planned { format!("{runs} finished") } else { format!("{finished} of {runs} finished") }
+}
+
+fn describe_runs(results: &SweepResults) -> String {
+    let count = count_runs(results) + ".";
     match results.plan.repeats {
         1 => count,
-        _ if finished < planned => format!("{count} Values are medians of the finished repeats."),
+        _ if results.finished_runs() < results.plan.runs.len() => {
+            format!("{count} Values are medians of the finished repeats.")
+        }
         repeats => format!("{count} Values are medians of {repeats} repeats."),
     }
 }
@@ -172,7 +175,8 @@ load             70.0   110  60.0–90.0  100–300  100.00%
 single           15.0   800  10.0–20.0  700–900   75.00%
 
 5 of 6 runs finished. Values are medians of the finished repeats.
-Highest throughput: load placement, 70.0 req/s against 15.0 for the next.
+Highest throughput: load placement, 70.0 req/s against 15.0 for single
+placement.
 The lowest P95 is inconclusive: it omits the failed requests; raise --timeout,
 or see the runs' errors.
 Run 4 (single placement, repeat 2): 20.0 req/s, P95 700 ms, 50 failed requests.

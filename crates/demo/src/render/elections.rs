@@ -1,0 +1,110 @@
+//! The report's section on elections: who won and why, and what each election cost.
+
+use image_cloud_base::protocol::election::{CandidateStatus, ElectionResult};
+use image_cloud_base::protocol::election_reasons::{explain_rank, explain_win};
+use image_cloud_base::protocol::node_counters::{ELECTION_STEPS, MessageCounts};
+
+use super::sections::{format_time, or_dash};
+use super::table::{Block, Section, Table};
+use crate::analyze::leadership::Election;
+use crate::analyze::report::RunReport;
+use crate::format::format_thousands;
+
+const RANKING_NOTE: &str = "By default, the lowest load ranks first, and a tie goes to the lowest ID. A node with a \
+    shorter log ranks lower, whatever its load, if that log cannot win the votes of a majority.";
+
+const COST_NOTE: &str = "Duration: from when the winner suspected the coordinator until Raft confirmed the winner. \
+    Messages: the total that all nodes sent, without heartbeats and probes; the next columns divide it by step.";
+
+const UNCOUNTED_NOTE: &str = " A dash means that the demo has no count for that election. If two elections overlap, \
+    the first one's count includes both.";
+
+pub(super) fn elections(report: &RunReport) -> Section {
+    let title = "Elections";
+    if report.elections.is_empty() {
+        return Section { title, blocks: vec![Block::Note("No elections were recorded.".to_owned())] };
+    }
+    let headers = ["Time", "Term", "Cause", "Winner", "Reason", "Loads, in rank order"];
+    let mut rankings = Table::new(headers).text_columns([0, 2, 3, 4, 5]);
+    let headers = ["Time", "Started by", "Votes", "Duration", "Messages"];
+    let steps = ELECTION_STEPS.map(|(name, _)| name);
+    let mut costs = Table::new(headers.into_iter().chain(steps)).text_columns(0..3);
+    let mut caveat = "";
+    for election in &report.elections {
+        let messages = report.added.election_messages.get(&election.result.coordinator.term.0);
+        if messages.is_none() {
+            caveat = UNCOUNTED_NOTE;
+        }
+        rankings.row(ranking_row(election));
+        costs.row(cost_row(election, messages));
+    }
+    let blocks = vec![
+        Block::Table(rankings),
+        Block::Note(RANKING_NOTE.to_owned()),
+        Block::Table(costs),
+        Block::Note(format!("{COST_NOTE}{caveat}")),
+    ];
+    Section { title, blocks }
+}
+
+fn ranking_row(Election { at_s, result }: &Election) -> [String; 6] {
+    let successor = result.handed_over_to.map(|node| format!(", then node {node}")).unwrap_or_default();
+    let candidates = result.standings.iter().map(|candidate| describe_candidate(result, candidate));
+    [
+        format_time(*at_s),
+        result.coordinator.term.to_string(),
+        result.cause.to_string(),
+        format!("node\u{a0}{}{successor}", result.coordinator.node),
+        or_dash(explain_win(result).map(|(reason, _)| reason.to_owned())),
+        or_dash(candidates.reduce(|list, candidate| format!("{list}, {candidate}"))),
+    ]
+}
+
+fn describe_candidate(result: &ElectionResult, candidate: &CandidateStatus) -> String {
+    let load = format!("node\u{a0}{}:\u{a0}{}", candidate.member.node, candidate.load);
+    match explain_rank(result, candidate) {
+        Some(reason) => format!("{load} ({})", reason.replace(' ', "\u{a0}")),
+        None => load,
+    }
+}
+
+fn cost_row(Election { at_s, result }: &Election, messages: Option<&MessageCounts>) -> Vec<String> {
+    let voters = result.votes.iter().map(ToString::to_string).reduce(|list, node| format!("{list}, {node}"));
+    let mut cells = vec![
+        format_time(*at_s),
+        result.caller.map_or_else(|| "Raft".to_owned(), |node| format!("node\u{a0}{node}")),
+        or_dash(voters.map(|nodes| format!("nodes {nodes} ({} of {})", result.votes.len(), result.voters))),
+        format!("{:.1} ms", result.took_micros as f64 / 1000.0),
+    ];
+    let steps: [Option<u64>; 4] =
+        ELECTION_STEPS.map(|(_, types)| messages.map(|counts| types.iter().filter_map(|name| counts.get(*name)).sum()));
+    let total: Option<u64> = steps.into_iter().sum();
+    cells.extend([total].into_iter().chain(steps).map(|count| or_dash(count.map(format_thousands))));
+    cells
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_fixtures::sample_report;
+
+    #[test]
+    fn ranking_explains_every_order_that_the_loads_do_not() {
+        let mut report = RunReport::from(&sample_report());
+        let standings = &mut report.base.elections[0].result.standings;
+        standings[1].load = standings[0].load;
+        standings[2].load = standings[0].load;
+        let standings = &mut report.base.elections[1].result.standings;
+        standings[2].load = 0.3.into();
+        standings[2].last_log.length -= 1;
+
+        let html = elections(&report).to_html().replace('\u{a0}', " ");
+        for expected in [
+            "equal load, lowest ID",
+            "node 1: 0.25, node 2: 0.25 (higher ID)",
+            "node 2: 0.25, node 1: 0.51, node 3: 0.30 (shorter log)",
+        ] {
+            assert!(html.contains(expected), "{expected:?} is missing in\n{html}");
+        }
+    }
+}
