@@ -8,6 +8,9 @@
 //! ```
 //!
 //! Open jobs count in proportion to their sizes. All times are in seconds.
+//!
+//! A node that seems slower gets no jobs, so its measurements stop improving. A difference therefore decides only once
+//! noise cannot explain it. Until then, nodes take turns.
 
 use std::ops::Range;
 
@@ -22,6 +25,21 @@ const DEFAULT_JOB_TIME: f64 = 0.01;
 
 /// How far measurements of equal nodes differ: a fraction of the job's time, and a fixed scheduling delay.
 const PRECISION: (f64, f64) = (0.1, 0.002);
+
+/// A node warms up until it has worked for this long, so that three nodes in turn are measured within 3 s, including
+/// their transfers. Its first jobs fill caches, and take up to a hundred times as long as later ones.
+const WARM_UP_TIME: f64 = 0.8;
+
+/// The warm-up also ends after this many jobs, which is the most that a node averages.
+const WARM_UP_JOBS: u64 = 64;
+
+/// The fewest jobs among which one outlier is a minority. An idle node gets this many however slow it seems, and a longer
+/// backlog counts even during the warm-up.
+const FEW_JOBS: u64 = 3;
+
+/// A smaller difference in extra load is noise, in hundredths. As CPU starvation, it is 5% of a node's time, which is
+/// half of [`PRECISION`].
+const LOAD_PRECISION: u32 = 25;
 
 /// The size of a job, for the workers and for the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,9 +64,35 @@ pub struct Candidate {
     pub extra_load: NodeLoad,
     pub link: LinkEstimate,
     pub last_used_at: MonotonicTime,
+    /// The jobs since the node started, on which its speed is based.
+    pub jobs_ended: u64,
 }
 
 impl Candidate {
+    /// Whether the node's times and backlog may still be due to slow first jobs.
+    pub fn is_warming_up(&self) -> bool {
+        let Some(time) = self.backlog.service_time else { return false };
+        let open = u64::from(self.backlog.jobs);
+        let started = self.jobs_ended.saturating_add(open);
+        if open == 0 && started < FEW_JOBS && !time.is_lower_bound {
+            return true;
+        }
+        let work_time = started as f64 * time.mean_micros as f64 / 1e6;
+        open <= FEW_JOBS && started < WARM_UP_JOBS && work_time < WARM_UP_TIME
+    }
+
+    /// A node that is warming up counts as the fastest, and its workers count as free when it `has_turn`. The backlog
+    /// keeps its size, which still occupies the link.
+    fn with_warm_up(mut self, has_turn: bool) -> Candidate {
+        if self.is_warming_up() {
+            self.backlog.service_time = None;
+            if has_turn {
+                self.backlog.jobs = 0;
+            }
+        }
+        self
+    }
+
     /// Hundredths of a job per worker.
     fn load(&self) -> u64 {
         u64::from(self.backlog.jobs) * 100 / u64::from(self.workers.max(1)) + u64::from(self.extra_load.hundredths())
@@ -69,6 +113,40 @@ impl Prediction {
     pub fn is_slower_than(&self, time: f64) -> bool {
         self.alone > time + imprecision(time)
     }
+}
+
+/// Why a node gets a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PlacementReason {
+    OnlyCandidate,
+    FinishesSooner,
+    LessLoaded,
+    Turn,
+    /// The node was slow, and gets one job to show whether it still is.
+    Trial,
+}
+
+impl PlacementReason {
+    /// A phrase that follows the node's name.
+    pub fn description(self) -> &'static str {
+        match self {
+            PlacementReason::OnlyCandidate => "no other node is available",
+            PlacementReason::FinishesSooner => "it would finish sooner",
+            PlacementReason::LessLoaded => "it is less loaded",
+            PlacementReason::Turn => "it has its turn",
+            PlacementReason::Trial => "it was slow, and is measured again",
+        }
+    }
+}
+
+/// The node for a job.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Choice<K> {
+    pub node: K,
+    pub prediction: Prediction,
+    pub reason: PlacementReason,
 }
 
 /// The cost of a job as a function of its size, averaged over all nodes so that their speeds are comparable.
@@ -115,21 +193,65 @@ impl CompletionModel {
     }
 
     pub fn predict(&self, node: &Candidate, job: JobSize) -> Prediction {
-        let (job_time, work) = (self.mean_job_time(node.backlog.service_time), job.work.0.max(1) as f64);
-        let (service, transfer) = (job_time * self.cost(1.0, work), node.link.transfer_time(job.bytes));
+        let job_time = self.mean_job_time(node.backlog.service_time);
+        let work = job.work.0.max(1) as f64;
+        let service = job_time * self.cost(1.0, work);
+        let transfer = node.link.transfer_time(job.bytes);
         let alone = node.link.round_trip() + 2.0 * transfer + service;
         let worker_wait = job_time * self.queue_cost(node);
         let through_link = transfer * (node.backlog.work.0 as f64 / work + 1.0);
         Prediction { alone, completion: alone.max(worker_wait + service).max(through_link), worker_wait }
     }
 
-    /// Returns the key of the node that would complete the job first. Among nodes that the measurements cannot tell
-    /// apart, the least loaded wins, and then the least recently used, which is likely to be free first.
-    pub fn choose<K>(&self, nodes: impl Iterator<Item = (K, Candidate)>, job: JobSize) -> Option<(K, Prediction)> {
-        let nodes: Vec<_> = nodes.map(|(key, node)| (key, node, self.predict(&node, job))).collect();
-        let limit = nodes.iter().map(|(_, _, time)| time.completion + imprecision(time.alone)).reduce(f64::min)?;
-        let earliest = nodes.into_iter().filter(|(_, _, time)| time.completion <= limit);
-        earliest.min_by_key(|(_, node, _)| (node.load(), node.last_used_at)).map(|(key, _, time)| (key, time))
+    /// Returns the node for a new job: the earliest one, unless a node that is warming up has its turn.
+    pub fn choose<K: Copy + Eq>(&self, nodes: &[(K, Candidate)], job: JobSize) -> Option<Choice<K>> {
+        let (next, _) = nodes.iter().min_by_key(|(_, node)| node.last_used_at)?;
+        let assumed = nodes.iter().map(|(key, node)| node.with_warm_up(key == next));
+        let (index, mut reason) = self.rank(assumed, job)?;
+        let (key, node) = &nodes[index];
+        // The node may only have been assumed to be better.
+        if node.is_warming_up() && self.earliest(nodes, job)?.node != *key {
+            reason = PlacementReason::Turn;
+        }
+        Some(Choice { node: *key, prediction: self.predict(node, job), reason })
+    }
+
+    /// Returns the node that would complete the job first, according to the measurements so far.
+    pub fn earliest<K: Copy>(&self, nodes: &[(K, Candidate)], job: JobSize) -> Option<Choice<K>> {
+        let (index, reason) = self.rank(nodes.iter().map(|(_, node)| *node), job)?;
+        let (key, node) = &nodes[index];
+        Some(Choice { node: *key, prediction: self.predict(node, job), reason })
+    }
+
+    /// Keeps the earliest nodes, then the least loaded, and then the least recently used, which is likely to be free first.
+    fn rank(&self, nodes: impl Iterator<Item = Candidate>, job: JobSize) -> Option<(usize, PlacementReason)> {
+        let mut nodes: Vec<_> = nodes.enumerate().collect();
+        if let [(index, _)] = nodes[..] {
+            return Some((index, PlacementReason::OnlyCandidate));
+        }
+
+        let least_extra_load = nodes.iter().map(|(_, node)| node.extra_load).min()?;
+        for (_, node) in &mut nodes {
+            if node.extra_load.hundredths() - least_extra_load.hundredths() < LOAD_PRECISION {
+                node.extra_load = least_extra_load;
+            }
+        }
+
+        let times = nodes.iter().map(|(_, node)| self.predict(node, job));
+        let limit = times.map(|time| time.completion + imprecision(time.alone)).reduce(f64::min)?;
+        nodes.retain(|(_, node)| self.predict(node, job).completion <= limit);
+        if let [(index, _)] = nodes[..] {
+            return Some((index, PlacementReason::FinishesSooner));
+        }
+
+        let least_load = nodes.iter().map(|(_, node)| node.load()).min()?;
+        nodes.retain(|(_, node)| node.load() == least_load);
+        if let [(index, _)] = nodes[..] {
+            return Some((index, PlacementReason::LessLoaded));
+        }
+
+        let (index, _) = nodes.into_iter().min_by_key(|(_, node)| node.last_used_at)?;
+        Some((index, PlacementReason::Turn))
     }
 
     /// The cost of a number of `jobs` with a total size of `work`. The mean job costs 1.
@@ -179,12 +301,18 @@ mod tests {
             workers: 2,
             backlog: WorkReport { jobs, work: JobWork(u64::from(jobs) * JOB.work.0), service_time: Some(service_time) },
             link: LinkEstimate { round_trip_micros: 10_000, micros_per_mb: transfer_ms * 1000 },
+            jobs_ended: 1000,
             ..Candidate::default()
         }
     }
 
     fn model(nodes: &[Candidate]) -> CompletionModel {
         CompletionModel::new(nodes.iter().filter_map(|node| node.backlog.service_time))
+    }
+
+    fn choice(nodes: &[Candidate]) -> Choice<usize> {
+        let numbered: Vec<_> = nodes.iter().copied().enumerate().collect();
+        model(nodes).choose(&numbered, JOB).unwrap()
     }
 
     #[test]
@@ -197,11 +325,39 @@ mod tests {
 
     #[test]
     fn small_real_differences_decide_but_noise_does_not() {
-        let choose = |nodes: [Candidate; 2]| model(&nodes).choose(nodes.into_iter().enumerate(), JOB).unwrap().0;
+        let choose = |nodes: [Candidate; 2]| choice(&nodes).node;
         let just_used = |node| Candidate { last_used_at: MonotonicTime(1), ..node };
         assert_eq!(choose([node(65, 0, 0), just_used(node(50, 0, 0))]), 1);
         assert_eq!(choose([node(52, 0, 0), just_used(node(50, 0, 0))]), 0);
         assert_eq!(choose([node(50, 0, 100), node(50, 3, 1)]), 1);
+    }
+
+    #[test]
+    fn reason_is_the_rule_that_decided() {
+        let idle = Candidate { last_used_at: MonotonicTime(1), ..node(50, 0, 0) };
+        let loaded = |load: f64| Candidate { extra_load: load.into(), ..node(50, 0, 0) };
+        let cold = Candidate { jobs_ended: 2, ..node(500, 0, 0) };
+        let cold_and_busy = Candidate { jobs_ended: 2, ..node(50, 3, 0) };
+        let cases = [
+            (vec![idle], 0, PlacementReason::OnlyCandidate),
+            (vec![idle, node(500, 0, 0)], 0, PlacementReason::FinishesSooner),
+            (vec![idle, node(50, 4, 0)], 0, PlacementReason::FinishesSooner),
+            (vec![idle, node(50, 1, 0)], 0, PlacementReason::LessLoaded),
+            (vec![idle, loaded(0.25)], 0, PlacementReason::LessLoaded),
+            (vec![idle, loaded(0.24)], 1, PlacementReason::Turn),
+            (vec![cold_and_busy], 0, PlacementReason::OnlyCandidate),
+            (vec![cold_and_busy, node(50, 1, 0)], 0, PlacementReason::Turn),
+            (vec![node(50, 1, 0), cold_and_busy], 0, PlacementReason::FinishesSooner),
+            (vec![cold_and_busy, loaded(9.0)], 0, PlacementReason::FinishesSooner),
+            (vec![idle, Candidate { jobs_ended: 2, ..node(50, 4, 0) }], 0, PlacementReason::FinishesSooner),
+            (vec![idle, Candidate { jobs_ended: 1, ..node(5000, 1, 0) }], 0, PlacementReason::FinishesSooner),
+            (vec![idle, cold], 1, PlacementReason::Turn),
+            (vec![idle, node(500, 0, 0), node(52, 0, 0)], 2, PlacementReason::Turn),
+        ];
+        for (nodes, winner, reason) in cases {
+            let choice = choice(&nodes);
+            assert_eq!((choice.node, choice.reason), (winner, reason), "{nodes:?}");
+        }
     }
 
     #[test]
@@ -210,8 +366,8 @@ mod tests {
         (extreme.workers, extreme.extra_load) = (0, NodeLoad::from_hundredths(u32::MAX));
         for bytes in [0, u64::MAX] {
             let job = JobSize::new(ImageJobKind::Label, bytes);
-            let (_, prediction) = model(&[extreme]).choose([((), extreme)].into_iter(), job).unwrap();
-            assert!(prediction.completion.is_finite());
+            let choice = model(&[extreme]).choose(&[((), extreme)], job).unwrap();
+            assert!(choice.prediction.completion.is_finite());
         }
     }
 }

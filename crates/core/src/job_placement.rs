@@ -15,7 +15,7 @@ mod pending;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::completion_time::{Candidate, CompletionModel, JobSize};
+use image_cloud_base::completion_time::{Candidate, Choice, CompletionModel, JobSize, PlacementReason};
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
 use image_cloud_base::protocol::placement::{NodeHint, PlacementHints};
@@ -125,6 +125,10 @@ impl NodeLoadEntry {
             extra_load: NodeLoad::from_hundredths(self.load.hundredths().saturating_sub(job_load.hundredths())),
             link: hint.link,
             last_used_at: self.last_placed_at,
+            jobs_ended: self
+                .jobs_accepted
+                .saturating_sub(report.jobs.into())
+                .saturating_add(self.ended_since_report.into()),
         }
     }
 
@@ -210,12 +214,24 @@ impl NodeLoadTable {
     /// Places one job of an announcement, and adds it to the open jobs in the announcement's `hints`. Returns `None` if
     /// no node is Active.
     pub fn place(&mut self, now: MonotonicTime, job: JobSize, hints: &mut PlacementHints) -> Option<NodeId> {
+        self.place_with_reason(now, job, hints).map(|choice| choice.node)
+    }
+
+    /// Like [`NodeLoadTable::place`], and also returns why the node was chosen.
+    #[doc(hidden)]
+    pub fn place_with_reason(
+        &mut self,
+        now: MonotonicTime,
+        job: JobSize,
+        hints: &mut PlacementHints,
+    ) -> Option<Choice<NodeId>> {
         let model = self.model();
         for (node, node_entry) in &mut self.nodes {
             node_entry.pending.remove_older_than(now - self.settings.arrival_limit);
             node_entry.record_ended(hint_for(hints, *node).jobs_ended);
         }
-        let node = self.choose(now, &model, job, hints)?;
+        let choice = self.choose(now, &model, job, hints)?;
+        let node = choice.node;
         let node_entry = self.nodes.entry(node).or_default();
         if node_entry.pending.len() == self.settings.uncovered_limit {
             node_entry.pending.remove_oldest(1);
@@ -226,7 +242,7 @@ impl NodeLoadTable {
             hint.open_jobs = hint.open_jobs.saturating_add(1);
             hint.open_work.0 = hint.open_work.0.saturating_add(job.work.0);
         }
-        Some(node)
+        Some(choice)
     }
 
     /// Exports the table for a recovering node.
@@ -254,7 +270,7 @@ impl NodeLoadTable {
         model: &CompletionModel,
         job: JobSize,
         hints: &PlacementHints,
-    ) -> Option<NodeId> {
+    ) -> Option<Choice<NodeId>> {
         let is_slow = |node_entry: &NodeLoadEntry| model.is_slow(node_entry.service_time());
         let is_congested = self.active_nodes().all(|(_, node_entry)| {
             is_slow(node_entry) || node_entry.candidate(&NodeHint::default()).backlog.jobs >= 2 * node_entry.workers
@@ -262,14 +278,25 @@ impl NodeLoadTable {
         let is_avoided = |node: NodeId| hint_for(hints, node).avoided_from.is_some_and(|work| job.work.0 >= work.0);
         let is_avoidable = !self.active_nodes().all(|(node, _)| is_avoided(*node));
         let usable = self.active_nodes().filter(|(node, _)| !(is_avoidable && is_avoided(**node)));
-        let candidates = usable.map(|(node, node_entry)| {
-            let is_trial =
-                !hints.runs_trials && is_slow(node_entry) && node_entry.is_trial_due(now, model, is_congested);
+        let is_trial = |node_entry: &NodeLoadEntry| {
+            !hints.runs_trials
+                && is_slow(node_entry)
+                && node_entry.is_trial_due(now, model, is_congested)
+                && !node_entry.candidate(&NodeHint::default()).is_warming_up()
+        };
+        let mut candidates = Vec::new();
+        for (node, node_entry) in usable {
             let mut candidate = node_entry.candidate(&hint_for(hints, *node));
-            candidate.backlog.service_time.take_if(|_| is_trial);
-            (*node, candidate)
-        });
-        model.choose(candidates, job).map(|(choice, _)| choice)
+            if is_trial(node_entry) {
+                candidate.backlog.service_time = None;
+            }
+            candidates.push((*node, candidate));
+        }
+        let mut choice = model.choose(&candidates, job)?;
+        if is_trial(&self.nodes[&choice.node]) {
+            choice.reason = PlacementReason::Trial;
+        }
+        Some(choice)
     }
 }
 

@@ -30,6 +30,9 @@ struct JobTimeRegression {
     mean_time: f64,
     work_variance: f64,
     covariance: f64,
+    /// How much of the mean may be chance: its standard error, from the jobs that took longer than predicted. That is
+    /// all of one outlier's effect, but little of a lasting slowdown's.
+    uncertainty: f64,
 }
 
 impl JobTimeRegression {
@@ -37,7 +40,12 @@ impl JobTimeRegression {
         let window = (self.mean_time.recip() as u32).clamp(WINDOW_JOBS.0, WINDOW_JOBS.1);
         self.samples = (self.samples + 1).min(window);
         let weight = 1.0 / f64::from(self.samples);
-        let (work_error, time_error) = (work.0 as f64 - self.mean_work, time.as_secs_f64() - self.mean_time);
+        if self.samples > 1 {
+            let delay = (time.as_secs_f64() - self.predict(work)).max(0.0);
+            self.uncertainty = f64::hypot((1.0 - weight) * self.uncertainty, weight * delay);
+        }
+        let work_error = work.0 as f64 - self.mean_work;
+        let time_error = time.as_secs_f64() - self.mean_time;
         self.mean_work += weight * work_error;
         self.mean_time += weight * time_error;
         self.work_variance = (1.0 - weight) * (self.work_variance + weight * work_error * work_error);
@@ -92,6 +100,7 @@ impl ServiceTimeEstimator {
         if (is_expired && factor < 1.0) || is_far_off {
             self.completed.mean_time *= factor;
             self.completed.covariance *= factor;
+            self.completed.uncertainty = 0.0;
             self.completed.samples = self.completed.samples.min(WINDOW_JOBS.0);
         }
         self.completed.add(job.work, time);
@@ -104,10 +113,11 @@ impl ServiceTimeEstimator {
         Duration::from_secs_f64(self.completed.predict(work))
     }
 
-    /// Returns the service time, or `None` until a job has started. Overdue jobs count with the time that they have
-    /// taken so far, so that a node whose workers hang becomes slow without completing a job.
+    /// Returns the service time less its uncertainty, or `None` until a job has started. Overdue jobs count with the time
+    /// that they have taken so far, so that a node whose workers hang becomes slow without completing a job.
     pub fn report(&self, now: MonotonicTime) -> Option<ServiceTime> {
         let mut estimate = self.completed;
+        estimate.mean_time -= estimate.uncertainty;
         for job in self.running.values() {
             let time = now.since(job.started_at);
             if time.as_secs_f64() > self.completed.predict(job.work) {
@@ -165,6 +175,21 @@ mod tests {
         assert!(variable_percent(|_| 50) <= 2);
         assert!(variable_percent(|work| work) >= 98);
         assert!((24..=27).contains(&variable_percent(|work| 1500 + work)));
+    }
+
+    #[test]
+    fn one_slow_job_changes_nothing_but_several_do() {
+        for slow_ms in [100, 500, 5000] {
+            let mut worker = Worker::default();
+            for job in 0..100 {
+                worker.run(100, if job == 30 { slow_ms } else { 50 });
+                assert_eq!(worker.service_time().mean_micros, 50_000);
+            }
+            for _ in 0..1 + 1000_u64.div_ceil(slow_ms) {
+                worker.run(100, slow_ms);
+            }
+            assert!(worker.service_time().mean_micros > 60_000, "{slow_ms} ms");
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod faults;
 mod links;
+mod noise;
 mod placement;
 
 use image_cloud_base::time::MonotonicTime;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix::{Handler, Message, MessageResult};
+use image_cloud_base::completion_time::PlacementReason;
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse, JobAnnouncementBatch};
@@ -46,13 +47,15 @@ impl Handler<GetSyncState> for NodeActor {
     type Result = MessageResult<GetSyncState>;
 
     fn handle(&mut self, GetSyncState(request): GetSyncState, _context: &mut Self::Context) -> Self::Result {
+        let response = self.core.sync_state();
         verbose!(
-            "node {}: StateSync request from node {} (applied: {})",
+            "node {}: StateSync request from node {} (applied: {}); sending StateSyncResponse (commit: {})",
             self.node_id(),
             request.node,
-            request.applied
+            request.applied,
+            response.commit
         );
-        MessageResult(self.core.sync_state())
+        MessageResult(response)
     }
 }
 
@@ -60,19 +63,20 @@ impl Handler<PlaceJobs> for NodeActor {
     type Result = Vec<EncryptionResponse>;
 
     fn handle(&mut self, PlaceJobs(batch, hints): PlaceJobs, _context: &mut Self::Context) -> Self::Result {
-        let (requests, chosen, load) = (&batch.requests, hints.chosen.clone(), self.jobs.sample_load().pressure);
+        let requests = &batch.requests;
+        let load = self.jobs.sample_load().pressure;
         // The client chooses the sizes and the hints, and a placement is only advice.
-        let responses = isolate(|| {
+        let outcomes = isolate(|| {
             panic_if_requested("placement");
             self.core.on_announcement(time::now(), requests, hints, load)
         });
-        let responses = responses.unwrap_or_else(|| self.core.unplaced_responses(requests, load));
-        for (index, (request, response)) in requests.iter().zip(&responses).enumerate() {
-            if let Some(node) = response.placement {
-                self.report_placement(request, node, matches!(chosen.get(index), Some(Some(_))));
+        let outcomes = outcomes.unwrap_or_else(|| self.core.unplaced_outcomes(requests, load));
+        for (request, outcome) in requests.iter().zip(&outcomes) {
+            if let Some(node) = outcome.response.placement {
+                self.report_placement(request, node, outcome.reason);
             }
         }
-        responses
+        outcomes.into_iter().map(|outcome| outcome.response).collect()
     }
 }
 
@@ -87,22 +91,19 @@ impl NodeActor {
         self.peers.last_dial_error(node).or_else(entry_loss)
     }
 
-    fn report_placement(&mut self, request: &EncryptionRequest, node: NodeId, is_by_client: bool) {
+    /// Counts and logs a placement. One without a `reason` was the client's choice.
+    fn report_placement(&mut self, request: &EncryptionRequest, node: NodeId, reason: Option<PlacementReason>) {
         let EncryptionRequest { request_id, operation, size_bytes } = request;
-        self.placements += u64::from(!is_by_client);
+        if reason.is_some() {
+            self.placements += 1;
+        }
+        let decider = if reason.is_some() { "" } else { "the client " };
+        let explanation = reason.map_or("its own choice", PlacementReason::description);
         console::show_job(Some(node), || {
-            let (size, nodes) = (format_size(*size_bytes), self.core.placement.entries());
-            let load =
-                nodes.iter().find(|entry| entry.node == node).map(|entry| format!(", whose load is {}", entry.load));
-            format!(
-                "{}placed a job of {size} on node {node}{}",
-                if is_by_client { "a client " } else { "" },
-                load.unwrap_or_default()
-            )
+            format!("{decider}placed a job of {} on node {node}: {explanation}", format_size(*size_bytes))
         });
-        let decider = if is_by_client { "the client " } else { "" };
         verbose!(
-            "node {}: {decider}assigned {operation} {request_id} ({size_bytes} bytes) to node {node}",
+            "node {}: {decider}assigned {operation} {request_id} ({size_bytes} bytes) to node {node}: {explanation}",
             self.node_id()
         );
     }

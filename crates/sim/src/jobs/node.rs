@@ -24,6 +24,8 @@ type JobResult = Result<(Duration, Duration), ProblemDetails>;
 pub struct JobNode {
     /// The seconds for a job of cost 1.
     pub job_time: f64,
+    /// The seconds by which each of the next jobs takes longer.
+    pub delays: VecDeque<f64>,
     /// While this is set, no job finishes.
     pub is_stalled: bool,
     /// The time from a job's turn until a worker can start it, as on a busy computer.
@@ -47,8 +49,17 @@ impl JobNode {
             simulated_load: 0.0,
             smoothing: Duration::from_millis(500),
         };
-        let (queue, (jobs, mailbox, running)) = (JobQueueState::new(settings, MonotonicTime(0)), Default::default());
-        JobNode { job_time, is_stalled: false, handoff: Duration::ZERO, queue, workers, jobs, mailbox, running }
+        JobNode {
+            job_time,
+            delays: VecDeque::new(),
+            is_stalled: false,
+            handoff: Duration::ZERO,
+            queue: JobQueueState::new(settings, MonotonicTime(0)),
+            workers,
+            jobs: BTreeMap::new(),
+            mailbox: VecDeque::new(),
+            running: BTreeMap::new(),
+        }
     }
 
     pub(super) fn next_event(&self) -> Option<MonotonicTime> {
@@ -85,7 +96,9 @@ impl JobNode {
         {
             if let Some(job) = self.jobs.get(&ticket) {
                 self.queue.start(now, ticket);
-                self.running.insert(ticket, (now, now + Duration::from_secs_f64(self.job_time * job.cost)));
+                let delay = self.delays.pop_front().unwrap_or(0.0);
+                let time = Duration::from_secs_f64(self.job_time * job.cost + delay);
+                self.running.insert(ticket, (now, now + time));
             }
         }
         ended

@@ -152,7 +152,7 @@ impl ClientCore {
             nodes: Vec::new(),
         };
         if self.nodes.coordinator().is_none_or(|coordinator| coordinator == node) {
-            hints.nodes = self.nodes.listed().filter_map(|(_, node)| node.hint(now)).collect();
+            hints.nodes = self.nodes.listed().filter_map(|(_, node)| self.nodes.hint(now, node)).collect();
             hints.runs_trials = self.nodes.is_current(now) && self.budget.allows_trial();
         }
         let requests = announcer.batch.iter().map(|item| item.job.request.clone()).collect();

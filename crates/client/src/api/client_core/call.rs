@@ -14,10 +14,11 @@ use rand::RngExt;
 
 use super::ClientCore;
 use super::contact::Health;
-use super::link::{MEMORY, RECENT};
+use super::link::MEMORY;
 use super::messages::{AnnouncedJob, CallId, CallKind, CallSpec, ClientEffect, ExchangeId, JobPlacementSource};
 use super::nodes::{NodeIndex, NodeTable};
 use super::rules::{Recovery, RetryRules};
+use super::samples::RECENT;
 use crate::api::error::NodeRequestError;
 use crate::api::placement_policy::PlacementPolicy;
 

@@ -15,37 +15,38 @@ use image_cloud_base::time::MonotonicTime;
 
 use super::budget::CALLS_PER_ATTEMPT;
 use super::contact::Health;
-use super::link::{MEMORY, RECENT};
+use super::link::MEMORY;
 use super::nodes::{Node, NodeIndex, NodeTable};
+use super::samples::RECENT;
 
-impl Node {
-    fn candidate(&self, now: MonotonicTime) -> Candidate {
-        let others = self.report.others;
-        let jobs = others.jobs.saturating_add(self.open_jobs.len() as u32);
+impl NodeTable {
+    fn candidate(&self, now: MonotonicTime, node: &Node) -> Candidate {
+        let others = node.report.others;
+        let jobs = others.jobs.saturating_add(node.open_jobs.len() as u32);
+        let links = self.active().map(|(_, other)| &other.link);
         Candidate {
-            workers: self.report.workers,
-            backlog: WorkReport { jobs, work: JobWork(others.work.0.saturating_add(self.open_work)), ..others },
-            extra_load: self.report.extra_load,
-            link: self.link.estimate(now, self.contact.announcement_age(now)),
-            last_used_at: self.last_job_at,
+            workers: node.report.workers,
+            backlog: WorkReport { jobs, work: JobWork(others.work.0.saturating_add(node.open_work)), ..others },
+            extra_load: node.report.extra_load,
+            link: node.link.estimate(now, node.contact.announcement_age(now), links),
+            last_used_at: node.last_job_at,
+            jobs_ended: node.report.jobs_ended,
         }
     }
 
     /// What the coordinator needs to know to place this client's jobs.
-    pub fn hint(&self, now: MonotonicTime) -> Option<NodeHint> {
-        let is_down = self.contact.is_silent() || (self.reported_at.is_some() && !self.report.is_active);
+    pub fn hint(&self, now: MonotonicTime, node: &Node) -> Option<NodeHint> {
+        let is_down = node.contact.is_silent() || (node.reported_at.is_some() && !node.report.is_active);
         Some(NodeHint {
-            node: self.id?,
-            link: self.candidate(now).link,
-            open_jobs: self.open_jobs.len() as u32,
-            open_work: JobWork(self.open_work),
-            jobs_ended: self.report.jobs_ended,
-            avoided_from: if is_down { Some(JobWork(0)) } else { self.failing_from(now) },
+            node: node.id?,
+            link: self.candidate(now, node).link,
+            open_jobs: node.open_jobs.len() as u32,
+            open_work: JobWork(node.open_work),
+            jobs_ended: node.report.jobs_ended,
+            avoided_from: if is_down { Some(JobWork(0)) } else { node.failing_from(now) },
         })
     }
-}
 
-impl NodeTable {
     pub fn active(&self) -> impl Iterator<Item = (NodeIndex, &Node)> + Clone {
         self.listed_from(self.first).filter(|(_, node)| node.report.is_active && !node.contact.is_silent())
     }
@@ -56,30 +57,45 @@ impl NodeTable {
         times.clone().all(|time| time.is_some()) && times.any(|time| time >= Some(now - RECENT))
     }
 
-    /// Returns the Active node among `allowed` that would complete the job first. A failing one is the last resort.
+    /// Returns the node among `allowed` that gets a new job.
     pub fn best(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Option<(NodeIndex, Prediction)> {
-        let model = self.model();
+        let choice = self.model().choose(&self.candidates(now, job, allowed), job)?;
+        Some((choice.node, choice.prediction))
+    }
+
+    /// The same for a job that is already late, and so gives no node its turn.
+    pub fn earliest(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Option<(NodeIndex, Prediction)> {
+        let choice = self.model().earliest(&self.candidates(now, job, allowed), job)?;
+        Some((choice.node, choice.prediction))
+    }
+
+    /// Returns the Active nodes among `allowed`. Failing ones are the last resort.
+    fn candidates(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Vec<(NodeIndex, Candidate)> {
         // Other nodes may only look idle between the jobs of other clients. A worker that this client has just freed
         // is certain, so it wins a tie.
         let certain = self.freed.filter(|_| self.shared_at.is_some_and(|time| now.since(time) < 2 * MEMORY));
         let candidate = |(index, node): (NodeIndex, &Node)| {
-            let mut candidate = node.candidate(now);
+            let mut candidate = self.candidate(now, node);
             if certain == Some(index) && candidate.backlog.jobs < candidate.workers {
                 candidate.last_used_at = MonotonicTime::default();
             }
             (index, candidate)
         };
-        [Health::Late, Health::Failing].into_iter().find_map(|worst| {
+        for worst in [Health::Late, Health::Failing] {
             let is_usable = |index| allowed.contains(&index) && self.health_for(now, index, job.work) <= worst;
-            model.choose(self.active().filter(|(index, _)| is_usable(*index)).map(candidate), job)
-        })
+            let usable: Vec<_> = self.active().filter(|(index, _)| is_usable(*index)).map(candidate).collect();
+            if !usable.is_empty() {
+                return usable;
+            }
+        }
+        Vec::new()
     }
 
     /// Returns the place in the node's queue of the job with this attempt ID, and the seconds until it is complete. Both
     /// are zero if it has a worker.
     pub fn queue_place(&self, now: MonotonicTime, index: NodeIndex, id: u64, job: JobSize) -> (u32, f64) {
         let node = &self[index];
-        let (others, mut ahead) = (node.report.others, node.candidate(now));
+        let (others, mut ahead) = (node.report.others, self.candidate(now, node));
         let mut jobs = node.report.jobs_ahead;
         let mut work = (others.work.0 / u64::from(others.jobs.max(1))).saturating_mul(jobs.into());
         for (_, earlier) in node.open_jobs.range(..id) {
@@ -110,7 +126,7 @@ impl NodeTable {
                 return false;
             }
             let model = self.model();
-            let predict = |node: &Node| model.predict(&node.candidate(now), job);
+            let predict = |node: &Node| model.predict(&self.candidate(now, node), job);
             let (own, best) =
                 (predict(node), self.active().map(|(_, node)| predict(node).alone).fold(f64::MAX, f64::min));
             // Routine trials take half of the budget, and half of the node's time.

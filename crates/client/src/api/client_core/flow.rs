@@ -9,13 +9,13 @@ use image_cloud_base::time::MonotonicTime;
 use super::ClientCore;
 use super::call::{Call, Failure, LogEntry, OpenAttempt};
 use super::hedge::NextAttempt;
-use super::link::MAX_SAMPLES;
 use super::messages::{
     Attempt, CallFailure, CallId, CallKind, CallOutcome, ClientEffect, ExchangeId, JobAttempt, JobPlacementSource,
 };
 use super::nodes::NodeIndex;
 use super::placement::Placement;
 use super::rules::Hedging;
+use super::samples::MAX_SAMPLES;
 use super::transfers::Phase;
 use super::window::Demand;
 use crate::api::error::NodeRequestError;

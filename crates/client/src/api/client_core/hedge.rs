@@ -15,10 +15,11 @@ use super::call::{Call, Failure, OpenAttempt};
 use super::contact::Health;
 use super::estimates::seconds;
 use super::health::{JITTER, TICK_INTERVAL};
-use super::link::{RECENT, STALL_TIMEOUT};
+use super::link::STALL_TIMEOUT;
 use super::messages::CallKind;
 use super::nodes::NodeIndex;
 use super::rules::Hedging;
+use super::samples::RECENT;
 
 /// A second attempt doubles the cost of a call, so it must be this many times as fast.
 const MIN_SPEEDUP: f64 = 2.0;
@@ -133,11 +134,11 @@ impl ClientCore {
         candidates.retain(|node| {
             self.has_fresh_report(now, *node) && self.nodes.health_for(now, *node, size.work) == Health::Live
         });
-        let (node, prediction) = self.nodes.best(now, size, &candidates)?;
+        let (node, prediction) = self.nodes.earliest(now, size, &candidates)?;
         let (target, usual) = (&self.nodes[node], self.usual_time(size));
         let time = if last.is_overdue && !self.is_halted(now, last) {
             // The slow link may be the client's own. The latest job and the other link's measurement would both show that.
-            let on_link = 2.0 * target.link.estimate(now, Duration::ZERO).transfer_time(size.bytes);
+            let on_link = 2.0 * target.link.measured(now).transfer_time(size.bytes);
             usual?.max(on_link.min(self.precedents.front()?.1.as_secs_f64())) + prediction.worker_wait
         } else if last.is_overdue && now.since(last.sent_at) >= STALL_TIMEOUT && prediction.worker_wait == 0.0 {
             // An idle node's measurements may be missing, or date from a fault. After a long wait, it is worth a try.

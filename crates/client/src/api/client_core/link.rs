@@ -1,10 +1,11 @@
 //! Measures the network link to one node from the client's own requests.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use image_cloud_base::protocol::placement::LinkEstimate;
 use image_cloud_base::time::MonotonicTime;
+
+use super::samples::{RECENT, Sample, Samples, seconds_per_unit};
 
 /// A request on a new connection needs three round trips: TCP, TLS and HTTP.
 pub(super) const HANDSHAKE_ROUND_TRIPS: u32 = 3;
@@ -15,43 +16,19 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long evidence against a node or the link counts: half of the 10 s within which a node gets its share again.
 pub(super) const MEMORY: Duration = Duration::from_secs(5);
 
-/// Measurements of at most this age describe the present. Nodes average their speed over the same time.
-pub(super) const RECENT: Duration = Duration::from_secs(1);
-
 /// A shorter delay is common on an idle Wi-Fi network. A retransmission takes at least four times as long.
 const MIN_QUEUE_DELAY: Duration = Duration::from_millis(25);
 
 /// Progress is visible in whole TLS records. The time of a smaller transfer says little about the bandwidth.
 pub const RECORD_BYTES: u64 = 16 << 10;
 
-/// Averaging this many samples leaves an eighth of their noise, which is about the precision of placement.
-pub(super) const MAX_SAMPLES: usize = 64;
-
-/// A link that has not been measured for this long is unknown again. The nodes' default limit for one upload is as long.
-const MAX_AGE: Duration = Duration::from_secs(60);
-
 /// A lost packet halves TCP's rate. A sample that differs from the estimate by twice that shows a change of the link,
 /// and replaces the earlier samples, which would outweigh it.
 const CHANGE_FACTOR: f64 = 4.0;
 
-/// The [`RECENT`] samples as of the latest one, so one trial proves that a link has recovered.
-#[derive(Debug, Default)]
-struct Samples<T>(VecDeque<(MonotonicTime, T)>);
-
-impl<T: Copy> Samples<T> {
-    /// Adds a sample, and returns all.
-    fn push(&mut self, now: MonotonicTime, sample: T) -> impl Iterator<Item = T> {
-        while self.0.len() >= MAX_SAMPLES || self.0.front().is_some_and(|(time, _)| now.since(*time) > RECENT) {
-            self.0.pop_front();
-        }
-        self.0.push_back((now, sample));
-        self.0.iter().map(|(_, sample)| *sample)
-    }
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Link {
-    round_trips: Samples<Duration>,
+    round_trips: Samples,
     /// The distance to the node: the shortest round trip since the link was last unknown.
     base_round_trip: Duration,
     pub shortest_round_trip: Duration,
@@ -60,15 +37,14 @@ pub(super) struct Link {
     /// The shorter of the last two, because a request that waited out a pause says nothing about the link.
     pub current_round_trip: Duration,
     lost_at: Option<MonotonicTime>,
-    /// Seconds in one direction, and bytes.
-    transfers: Samples<(f64, f64)>,
+    /// In one direction.
+    transfers: Samples,
     micros_per_mb: u32,
-    measured_at: Option<MonotonicTime>,
     /// When an unfinished transfer was last measured, which is more precise than a job's total time.
     progress_at: MonotonicTime,
     /// When the link last became much slower.
     pub slowed_at: MonotonicTime,
-    /// Replaces `micros_per_mb` while the bandwidth is unknown.
+    /// That of the fastest link. It replaces `micros_per_mb` until this link is known to be slower.
     pub assumed_micros_per_mb: u32,
     /// The bytes with which another job would share the link, if it is congested.
     pub queue: u64,
@@ -78,7 +54,7 @@ pub(super) struct Link {
 
 impl Link {
     pub fn record_round_trip(&mut self, now: MonotonicTime, time: Duration) {
-        let is_known = self.round_trips.0.back().is_some_and(|(last, _)| now.since(*last) <= MAX_AGE);
+        let is_known = self.round_trips.is_known(now);
         self.base_round_trip = if is_known { self.base_round_trip.min(time) } else { time };
         // One slow response between two prompt ones has waited for a retransmission, and not in a queue.
         let is_prompt = |time: Duration| time < self.base_round_trip + MIN_QUEUE_DELAY;
@@ -86,8 +62,10 @@ impl Link {
             self.lost_at = Some(now);
         }
         self.current_round_trip = std::mem::replace(&mut self.last_round_trip, time).min(time);
-        (self.shortest_round_trip, self.longest_round_trip) =
-            self.round_trips.push(now, time).fold((time, time), |(min, max), time| (min.min(time), max.max(time)));
+        self.round_trips.push(Sample { at: now, time, units: 1 });
+        let recent_times = || self.round_trips.recent().map(|sample| sample.time);
+        self.shortest_round_trip = recent_times().fold(time, Duration::min);
+        self.longest_round_trip = recent_times().fold(time, Duration::max);
     }
 
     pub fn has_loss(&self, now: MonotonicTime) -> bool {
@@ -120,7 +98,7 @@ impl Link {
     /// Records that the link has carried `bytes` in `time`, and was busy throughout.
     pub fn record_progress(&mut self, now: MonotonicTime, bytes: u64, time: Duration) {
         let bytes = bytes.max(RECORD_BYTES);
-        if self.measured_at.is_some() && self.slowdown(now, time, bytes) > CHANGE_FACTOR {
+        if self.transfers.is_known(now) && self.slowdown(now, time, bytes) > CHANGE_FACTOR {
             (self.transfers, self.slowed_at) = (Samples::default(), now);
         }
         self.record(now, time, bytes);
@@ -128,27 +106,61 @@ impl Link {
     }
 
     fn slowdown(&self, now: MonotonicTime, time: Duration, bytes: u64) -> f64 {
-        time.as_secs_f64() / self.estimate(now, Duration::ZERO).transfer_time(bytes)
+        time.as_secs_f64() / self.measured(now).transfer_time(bytes)
     }
 
     fn record(&mut self, now: MonotonicTime, time: Duration, bytes: u64) {
         if now < self.progress_at + RECENT && self.slowdown(now, time, bytes) < 1.0 / CHANGE_FACTOR {
             self.transfers = Samples::default();
         }
-        let samples = self.transfers.push(now, (time.as_secs_f64(), bytes as f64));
-        let (seconds, bytes) = samples.fold((0.0, 0.0), |sum, sample| (sum.0 + sample.0, sum.1 + sample.1));
-        (self.micros_per_mb, self.measured_at) = ((seconds / bytes * 1e12) as u32, Some(now));
+        self.transfers.push(Sample { at: now, time, units: bytes });
+        self.micros_per_mb = (seconds_per_unit(self.transfers.recent()) * 1e12) as u32;
     }
 
     pub fn measured_micros_per_mb(&self, now: MonotonicTime) -> Option<u32> {
-        (now.since(self.measured_at?) <= MAX_AGE).then_some(self.micros_per_mb)
+        self.transfers.is_known(now).then_some(self.micros_per_mb)
     }
 
-    /// The link's queue and the `wait` for an unanswered request count as distance.
-    pub fn estimate(&self, now: MonotonicTime, wait: Duration) -> LinkEstimate {
-        let micros_per_mb = self.measured_micros_per_mb(now).unwrap_or(self.assumed_micros_per_mb);
-        let queue = f64::from(micros_per_mb) * self.queue as f64 / 1e6;
-        let round_trip = self.shortest_round_trip.max(wait).as_micros() as f64;
-        LinkEstimate { round_trip_micros: round_trip.max(queue) as u32, micros_per_mb }
+    /// The latest measurements, however noisy.
+    pub fn measured(&self, now: MonotonicTime) -> LinkEstimate {
+        LinkEstimate {
+            round_trip_micros: micros(self.shortest_round_trip),
+            micros_per_mb: self.measured_micros_per_mb(now).unwrap_or(self.assumed_micros_per_mb),
+        }
     }
+
+    /// The estimate for placement: this link is as good as the best of `all`, unless it is proven to be worse than one.
+    /// Its queue and an unusually long `wait` for a response count as distance.
+    pub fn estimate<'a>(
+        &self,
+        now: MonotonicTime,
+        wait: Duration,
+        all: impl Iterator<Item = &'a Link>,
+    ) -> LinkEstimate {
+        let mut is_farther = false;
+        let mut is_slower = now < self.slowed_at + RECENT;
+        let mut nearest = self.shortest_round_trip;
+        for other in all {
+            is_farther |= self.round_trips.is_slower_than(now, &other.round_trips);
+            is_slower |= self.transfers.is_slower_than(now, &other.transfers);
+            if other.round_trips.is_known(now) {
+                nearest = nearest.min(other.shortest_round_trip);
+            }
+        }
+        let measured = self.measured(now);
+        let mut estimate = LinkEstimate {
+            round_trip_micros: if is_farther { measured.round_trip_micros } else { micros(nearest) },
+            micros_per_mb: if is_slower { measured.micros_per_mb } else { self.assumed_micros_per_mb },
+        };
+        let queue_micros = (measured.transfer_time(self.queue) * 1e6) as u32;
+        estimate.round_trip_micros = estimate.round_trip_micros.max(queue_micros);
+        if wait > self.longest_round_trip {
+            estimate.round_trip_micros = estimate.round_trip_micros.max(micros(wait));
+        }
+        estimate
+    }
+}
+
+fn micros(time: Duration) -> u32 {
+    u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }

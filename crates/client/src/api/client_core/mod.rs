@@ -27,6 +27,7 @@ mod nodes;
 mod placement;
 mod retry_window;
 mod rules;
+mod samples;
 mod transfers;
 mod window;
 

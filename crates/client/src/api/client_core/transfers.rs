@@ -17,9 +17,10 @@ use image_cloud_base::time::MonotonicTime;
 use super::contact::Contact;
 use super::estimates::seconds;
 use super::health::{JITTER, TICK_INTERVAL};
-use super::link::{HANDSHAKE_ROUND_TRIPS, RECENT, RECORD_BYTES, STALL_TIMEOUT};
+use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
 use super::messages::{CallId, ExchangeId, Progress, ResponseHead};
 use super::nodes::{NodeIndex, NodeTable};
+use super::samples::RECENT;
 use super::window::{Demand, Mark, Running, Window};
 use crate::api::settings::ClientSettings;
 

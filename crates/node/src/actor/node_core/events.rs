@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::completion_time::JobSize;
+use image_cloud_base::completion_time::{JobSize, PlacementReason};
 use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
@@ -35,6 +35,15 @@ pub struct HeartbeatDetails {
     pub acks: Option<HeartbeatAcks>,
     /// The time until the next heartbeat, if the peer sends them sparsely.
     pub sparse_interval: Option<Duration>,
+}
+
+/// A node's response to one announced job.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct AnnouncementOutcome {
+    pub response: EncryptionResponse,
+    /// Why the coordinator chose the node. `None` if the client did, or if the job was not placed.
+    pub reason: Option<PlacementReason>,
 }
 
 impl NodeCore {
@@ -97,27 +106,35 @@ impl NodeCore {
         requests: &[EncryptionRequest],
         mut hints: PlacementHints,
         load: NodeLoad,
-    ) -> Vec<EncryptionResponse> {
-        let mut responses = self.unplaced_responses(requests, load);
+    ) -> Vec<AnnouncementOutcome> {
+        let mut outcomes = self.unplaced_outcomes(requests, load);
         if self.election.coordinator().is_some_and(|coordinator| coordinator.node == self.member.node) {
             // The table learns this node's own state only at the next tick.
             if self.recovery.state() != NodeState::Active {
                 self.placement.step(now, JobPlacementInput::Lost(self.member.node));
             }
             let mut chosen = std::mem::take(&mut hints.chosen).into_iter();
-            for (request, response) in requests.iter().zip(&mut responses) {
+            for (request, outcome) in requests.iter().zip(&mut outcomes) {
                 let size = JobSize::new(request.operation, request.size_bytes);
-                // A job that the client has already sent is not pending: the node's heartbeats count it.
-                response.placement = chosen.next().flatten().or_else(|| self.placement.place(now, size, &mut hints));
+                if let Some(node) = chosen.next().flatten() {
+                    // A job that the client has already sent is not pending: the node's heartbeats count it.
+                    outcome.response.placement = Some(node);
+                } else if let Some(choice) = self.placement.place_with_reason(now, size, &mut hints) {
+                    outcome.response.placement = Some(choice.node);
+                    outcome.reason = Some(choice.reason);
+                }
             }
         }
-        responses
+        outcomes
     }
 
-    pub(crate) fn unplaced_responses(&self, requests: &[EncryptionRequest], load: NodeLoad) -> Vec<EncryptionResponse> {
+    pub(crate) fn unplaced_outcomes(&self, requests: &[EncryptionRequest], load: NodeLoad) -> Vec<AnnouncementOutcome> {
         let (node, state, coordinator) = (self.member.node, self.recovery.state(), self.election.coordinator());
         let response = |request_id| EncryptionResponse { request_id, node, state, load, coordinator, placement: None };
-        requests.iter().map(|request| response(request.request_id)).collect()
+        requests
+            .iter()
+            .map(|request| AnnouncementOutcome { response: response(request.request_id), reason: None })
+            .collect()
     }
 
     /// Begins a graceful shutdown. The election learns of it immediately, so that a coordinator transfers leadership.

@@ -51,7 +51,7 @@ fn hear(core: &mut NodeCore, node: u16, state: NodeState, job_ms: u64) {
         load,
         pressure,
         workers: 1,
-        jobs_accepted: 0,
+        jobs_accepted: 100,
         disk_waits_ms: 0,
         last_log: LogPosition::default(),
         coordinator: None,

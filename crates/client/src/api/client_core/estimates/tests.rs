@@ -12,7 +12,7 @@ fn report(job_ms: u64) -> NodeReport {
     let time =
         ServiceTime { mean_micros: job_ms * 1000, mean_work: JOB.work, variable_percent: 0, is_lower_bound: false };
     let others = WorkReport { service_time: Some(time), ..WorkReport::default() };
-    NodeReport { is_active: true, workers: 1, others, ..NodeReport::default() }
+    NodeReport { is_active: true, workers: 1, others, jobs_ended: 1000, ..NodeReport::default() }
 }
 
 fn table(reports: [NodeReport; 2]) -> NodeTable {

@@ -85,7 +85,7 @@ impl Transfers {
         // So do rates. TCP's pauses double, so a stall counts fully.
         let left =
             transfer.total - transfer.arrived + if transfer.phase == Phase::Uploading { transfer.total } else { 0 };
-        let time = nodes[transfer.node].link.estimate(now, Duration::ZERO).transfer_time(left);
+        let time = nodes[transfer.node].link.measured(now).transfer_time(left);
         let is_measured =
             transfer.arrived > 0 && now.since(transfer.started_at) >= STALL_TIMEOUT && !self.window.has_queue;
         stall.max(if is_measured { seconds(time / 2.0) } else { Duration::ZERO })

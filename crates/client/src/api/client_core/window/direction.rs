@@ -5,7 +5,8 @@
 //! grows while another connection raises the rate, and stays when that only slows down the others.
 
 use crate::api::client_core::health::TICK_INTERVAL;
-use crate::api::client_core::link::{MEMORY, RECENT};
+use crate::api::client_core::link::MEMORY;
+use crate::api::client_core::samples::RECENT;
 
 /// Twice the connections must raise the rate by this factor, so a window that stays still reaches 0.8 of the best.
 pub const MIN_GAIN: f64 = 1.25;

@@ -1,0 +1,100 @@
+//! The latest timings of a link, and what they prove.
+//!
+//! The recent samples say how fast the link is now. They are too few to tell two links apart, so a longer series
+//! decides whether a difference is real.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use image_cloud_base::time::MonotonicTime;
+
+/// Measurements of at most this age describe the present. Nodes average their speed over the same time.
+pub(super) const RECENT: Duration = Duration::from_secs(1);
+
+/// Averaging this many samples leaves an eighth of their noise, which is about the precision of placement.
+pub(super) const MAX_SAMPLES: usize = 64;
+
+/// A link that has not been measured for this long is unknown again. The nodes' default limit for one upload is as long.
+const MAX_AGE: Duration = Duration::from_secs(60);
+
+/// The numbers of latest samples that are examined. Few show a large change quickly, or follow an outlier. Each step
+/// halves the standard error.
+const SPANS: [usize; 3] = [4, 16, MAX_SAMPLES];
+
+/// The usual 95% margin for the difference of two means: 2 × √2 standard errors of one.
+const STANDARD_ERRORS: f64 = 2.8;
+
+/// The first few samples can agree by chance, so this much of their total time may be noise in any case. It is one
+/// beacon interval, for which a Wi-Fi adapter sleeps.
+const UNSEEN_NOISE: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sample {
+    pub at: MonotonicTime,
+    pub time: Duration,
+    /// What took that time: a number of bytes, or one round trip.
+    pub units: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Samples {
+    all: VecDeque<Sample>,
+    /// Seconds per unit.
+    mean: f64,
+    /// The lowest mean that noise could have raised to the measured one.
+    lower_bound: f64,
+}
+
+impl Samples {
+    pub fn push(&mut self, sample: Sample) {
+        let is_expired = |old: &Sample| sample.at.since(old.at) > MAX_AGE;
+        while self.all.len() >= MAX_SAMPLES || self.all.front().is_some_and(is_expired) {
+            self.all.pop_front();
+        }
+        self.all.push_back(sample);
+        self.mean = seconds_per_unit(self.all.iter());
+        self.lower_bound = SPANS.iter().map(|count| self.lower_bound_of(*count)).fold(0.0, f64::max);
+    }
+
+    /// The [`RECENT`] samples as of the latest one, so one trial proves that a link has recovered.
+    pub fn recent(&self) -> impl Iterator<Item = &Sample> {
+        let latest = self.all.back().map(|sample| sample.at).unwrap_or_default();
+        self.all.iter().rev().take_while(move |sample| latest.since(sample.at) <= RECENT)
+    }
+
+    pub fn is_known(&self, now: MonotonicTime) -> bool {
+        self.all.back().is_some_and(|sample| now.since(sample.at) <= MAX_AGE)
+    }
+
+    /// Whether these samples are slower than the `other` ones by more than noise explains.
+    pub fn is_slower_than(&self, now: MonotonicTime, other: &Samples) -> bool {
+        self.lower_bound > other.mean && self.is_known(now) && other.is_known(now)
+    }
+
+    /// What the latest `count` samples prove, in seconds per unit. One sample proves nothing.
+    fn lower_bound_of(&self, count: usize) -> f64 {
+        let samples = self.all.iter().rev().take(count);
+        if samples.len() < 2 {
+            return 0.0;
+        }
+        let mean = seconds_per_unit(samples.clone());
+        let mut units = 0.0;
+        let mut squared_errors = 0.0;
+        for sample in samples {
+            let error = sample.time.as_secs_f64() - mean * sample.units as f64;
+            squared_errors += error * error;
+            units += sample.units as f64;
+        }
+        mean - (STANDARD_ERRORS * squared_errors.sqrt() + UNSEEN_NOISE.as_secs_f64()) / units
+    }
+}
+
+pub(super) fn seconds_per_unit<'a>(samples: impl Iterator<Item = &'a Sample>) -> f64 {
+    let mut seconds = 0.0;
+    let mut units = 0.0;
+    for sample in samples {
+        seconds += sample.time.as_secs_f64();
+        units += sample.units as f64;
+    }
+    seconds / units
+}
