@@ -202,8 +202,8 @@ async fn hints_admit_a_node_that_missed_the_bootstrap() {
     cluster.spawn(3);
 
     let command = wait_for("node 3 gives a hint", async || first_command(cluster.log(3).split_once("ALARM")?.1)).await;
-    let (_, stdout, stderr) = cluster.run_client(&command).await;
-    let command = first_command(&stdout).unwrap_or_else(|| panic!("`client {command}` printed {stdout}{stderr}"));
+    let command =
+        wait_for("that command gives a hint", async || first_command(&cluster.run_client(&command).await.1)).await;
     // Unlike the default ports, a test's peer port does not follow from its HTTP port.
     change_membership(&cluster, &format!("{command} --peer {}", cluster.peer_address(3))).await;
     cluster.wait_until_stable().await;

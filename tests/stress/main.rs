@@ -1,8 +1,8 @@
 //! Slow tests: browsers, network namespaces and long fault scenarios. Run with `cargo test --test stress`; plain
 //! `cargo test` skips this suite.
 //!
-//! Requires Linux, Chromium, chromedriver, Caddy, iproute2, util-linux, and either root or user namespaces. Tests fail
-//! if a tool is missing. Each test must hold the [`testkit::HOST_LOCK`] lock.
+//! Requires Linux, Chromium, chromedriver, pdftotext, Caddy, iproute2, util-linux, and either root or user namespaces.
+//! Tests fail if a tool is missing. Each test must hold the [`testkit::HOST_LOCK`] lock.
 
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 

@@ -18,7 +18,9 @@ pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
     let rivals: Vec<_> = result.standings.iter().filter(is_rival).collect();
 
     if !was_ranked(result) {
-        if result.cause == ElectionCause::Preferred || rivals.iter().any(|rival| merit(rival) < merit(winner)) {
+        // A tie never causes a transfer.
+        let is_best = rivals.iter().all(|rival| merit(winner) < merit(rival) && winner.load != rival.load);
+        if result.cause == ElectionCause::Preferred || !is_best {
             return Some(("transfer", format!("was chosen by node {caller}")));
         }
         return Some(explain_by_load(result, winner, &rivals));
@@ -28,7 +30,10 @@ pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
             return Some(("started with --bootstrap", "was started with --bootstrap".to_owned()));
         }
         let first = first.member.node;
-        return Some(("next in rank", format!("was next in rank after node {first}, which did not get a majority")));
+        return Some((
+            "next in rank",
+            format!("was next in rank after node {first}, which could not reach or win a majority"),
+        ));
     }
 
     let better_rivals: Vec<_> = rivals.iter().filter(|rival| merit(rival) < merit(winner)).collect();
@@ -39,7 +44,7 @@ pub fn explain_win(result: &ElectionResult) -> Option<(&'static str, String)> {
         let rival = rival.member.node;
         return Some((
             "more recent log",
-            format!("had a more recent log than node {rival}, and logs rank before load"),
+            format!("had a more recent log than node {rival}, and logs rank before load and ID"),
         ));
     }
     Some(explain_by_load(result, winner, &rivals))

@@ -206,9 +206,9 @@ pub enum PeerHandshakeResponse {
 pub enum HandshakeRejection {
     /// The dialer has the listener's ID: the node dialed itself, or two processes share an ID.
     #[error(
-        "node {node} received a connection from a node with the same ID; hint: stop the duplicate and give each node \
-         a unique ID and address, in config/cluster.toml before the first start or with `client members replace \
-         {node} ADDRESS` afterward"
+        "node {node} received a connection from a node with the same ID; hint: this is harmless while the node replaces \
+         an earlier one at the same address; otherwise stop the duplicate and give each node a unique ID and address, \
+         in config/cluster.toml before the first start or with `client members replace {node} ADDRESS` afterward"
     )]
     SameNode {
         /// The duplicate ID.

@@ -161,12 +161,12 @@ mod tests {
             (vec![standing(3, 0, 5), standing(4, 0, 5)], "had the lowest ID in a tie for the lowest load (0.00)."),
             (
                 vec![standing(3, 12, 5), standing(1, 3, 4)],
-                "had a more recent log than node 1, and logs rank before load.",
+                "had a more recent log than node 1, and logs rank before load and ID.",
             ),
             (vec![standing(3, 12, 5), standing(1, 3, 5)], "was the preferred node (load 0.12 vs. 0.03)."),
             (
                 vec![standing(1, 3, 5), standing(3, 12, 5)],
-                "was next in rank after node 1, which did not get a majority.",
+                "was next in rank after node 1, which could not reach or win a majority.",
             ),
         ] {
             assert_eq!(describe(standings), format!("{prefix}{suffix}"));

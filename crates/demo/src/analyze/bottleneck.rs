@@ -154,7 +154,7 @@ impl Evidence<'_> {
             (self.usage.processors.is_none(), "utilization was not measured, so repeat the run for a few seconds"),
             (
                 self.nodes().any(|node| node.workers_busy.is_none()),
-                "a node was unreachable, or too old to report its workers, so check `client status`",
+                "a node was unreachable, or too old to report its workers, so see the failures and the nodes' versions",
             ),
             (
                 self.usage.cpu_quota.is_some_and(|quota| quota.throttled > 1.0 - SATURATED),

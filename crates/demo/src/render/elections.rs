@@ -13,7 +13,7 @@ use crate::format::format_thousands;
 const RANKING_NOTE: &str = "By default, the lowest load ranks first, and a tie goes to the lowest ID. A node with a \
     shorter log ranks lower, whatever its load, if that log cannot win the votes of a majority.";
 
-const COST_NOTE: &str = "Duration: from when the winner suspected the coordinator until Raft confirmed the winner. \
+const COST_NOTE: &str = "Duration: from the start of the election or transfer until Raft confirmed the winner. \
     Messages: the total that all nodes sent, without heartbeats and probes; the next columns divide it by step.";
 
 const UNCOUNTED_NOTE: &str = " A dash means that the demo has no count for that election. If two elections overlap, \

@@ -23,7 +23,7 @@ pub(super) fn final_summary(story: &[String], operation: OperationMix) -> Vec<St
     summary.extend_from_slice(story);
     if operation == OperationMix::Seal {
         summary
-            .push("Each job encrypted an image. To embed user names and a view quota, run `demo --op label`.".into());
+            .push("Each job encrypted an image. To embed user names and a view quota, run `demo --op label --clients 3 --requests 20`.".into());
     }
     summary
 }

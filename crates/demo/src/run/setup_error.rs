@@ -17,9 +17,11 @@ pub enum SetupError {
 impl SetupError {
     /// Reports a problem of the attached cluster at `urls`, which need not be the one that `client` uses by default.
     pub(crate) fn unavailable_at(problem: &str, urls: &[String]) -> SetupError {
+        let uses_tls = urls.iter().any(|url| url.starts_with("https:"));
+        let ca = if uses_tls { ", and the same --ca if you gave one" } else { "" };
         let urls = urls.join(",");
         let nodes = ShellSyntax::NATIVE.quote(&urls);
-        SetupError::Unavailable(format!("{problem}; hint: check the nodes with `client status --nodes {nodes}`"))
+        SetupError::Unavailable(format!("{problem}; hint: check the nodes with `client status --nodes {nodes}`{ca}"))
     }
 
     /// Returns the exit code documented in `demo --help`.

@@ -67,11 +67,15 @@ impl Contest {
             self.inconclusive(OMITS_FAILURES)
         } else if !self.are_equal(&leaders) {
             self.describe_undecided(&leaders, &beaten)
-        } else if let Some(next) = beaten.first() {
-            unstated.clone_from(&beaten);
-            self.describe_winners(&leaders, next)
-        } else {
+        } else if beaten.is_empty() {
             self.describe_tie(group, axis, &ranking[0])
+        } else if beaten.len() == 1 && leaders.iter().all(|leader| !leader.beats.is_empty()) {
+            // One sentence can state all differences.
+            unstated.clear();
+            let other = format_value(beaten[0].spread.median);
+            format!("{} against {other} for {}", self.describe_winners(&leaders), beaten[0].name)
+        } else {
+            self.describe_winners(&leaders)
         };
 
         unstated.retain(|entry| !entry.beats.is_empty() && !entry.omits_failures);
@@ -160,15 +164,14 @@ impl Contest {
         ))
     }
 
-    fn describe_winners(&self, winners: &[&Entry], next: &Entry) -> String {
+    fn describe_winners(&self, winners: &[&Entry]) -> String {
         let Contest { name, unit, .. } = self;
         let mut names = join_names(winners, " and ");
         if winners.len() > 1 {
             names += &format!(" (equal within {})", format_share(EQUAL_MARGIN));
         }
         let own = format_value(winners[0].spread.median);
-        let other = format_value(next.spread.median);
-        format!("{} {name}: {names}, {own} {unit} against {other} for {}", self.best(), next.name)
+        format!("{} {name}: {names}, {own} {unit}", self.best())
     }
 
     fn describe_tie(&self, group: &[&CombinationSummary], axis: Axis, first: &Entry) -> String {

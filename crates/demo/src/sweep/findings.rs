@@ -236,9 +236,9 @@ mod tests {
     #[test]
     fn difference_is_stated_whether_the_best_is_clear_noisy_or_missing() {
         let lead = "The throughput is higher with b placement (60.0 req/s) than with c placement (10.0 req/s).";
-        for best in [(90.0, 0.1), (90.0, 80.0), (f64::NAN, 0.0)] {
+        for (best, leads) in [((90.0, 0.1), 2), ((90.0, 80.0), 1), ((f64::NAN, 0.0), 1)] {
             let text = conclude_from([best, (60.0, 0.1), (10.0, 0.1)]);
-            assert!(text.contains(lead) && text.matches("is higher").count() == 1, "{text}");
+            assert!(text.contains(lead) && text.matches("is higher").count() == leads, "{text}");
         }
     }
 

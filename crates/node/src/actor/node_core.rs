@@ -28,7 +28,7 @@ use image_cloud_core::membership::Membership;
 use image_cloud_core::node_lifecycle::{self, NodeRecovery};
 
 use election_history::UnrecordedElections;
-pub use events::{AnnouncementOutcome, HeartbeatDetails, RaftTimings};
+pub use events::{HeartbeatDetails, RaftTimings};
 pub use peers::KnownPeers;
 
 /// The state machines of one node.

@@ -68,7 +68,7 @@ impl Handler<PlaceJobs> for NodeActor {
         // The client chooses the sizes and the hints, and a placement is only advice.
         let outcomes = isolate(|| {
             panic_if_requested("placement");
-            self.core.on_announcement(time::now(), requests, hints, load)
+            self.core.place_jobs(time::now(), requests, hints, load)
         });
         let outcomes = outcomes.unwrap_or_else(|| self.core.unplaced_outcomes(requests, load));
         for (request, outcome) in requests.iter().zip(&outcomes) {

@@ -35,8 +35,7 @@ impl Hosts for ClusterHosts<'_> {
         let SimNode { core: Some(core), heard, .. } = &mut self.cluster.nodes.lock().unwrap()[node] else {
             return Vec::new();
         };
-        let outcomes = core.on_announcement(now(), requests, hints.clone(), NodeLoad::default());
-        let responses: Vec<_> = outcomes.into_iter().map(|outcome| outcome.response).collect();
+        let responses = core.on_announcement(now(), requests, hints.clone(), NodeLoad::default());
         let assigned = responses.iter().enumerate().filter(|(job, _)| !matches!(hints.chosen.get(*job), Some(Some(_))));
         for target in assigned.filter_map(|(_, response)| response.placement) {
             let is_active = match index_of(target) == node {

@@ -121,4 +121,7 @@ fn e4_standings_collected_after_a_transfer_are_not_its_reason() {
     result.cause = ElectionCause::DiskStall;
     assert_eq!(explain_win(&result).unwrap().1, "was chosen by node 1");
     assert_eq!(explain_rank(&result, &result.standings[1]), None);
+    result.caller = Some(node(3));
+    result.coordinator.node = node(1);
+    assert_eq!(explain_win(&result).unwrap().1, "was chosen by node 3");
 }

@@ -39,8 +39,7 @@ pub struct HeartbeatDetails {
 
 /// A node's response to one announced job.
 #[derive(Debug)]
-#[non_exhaustive]
-pub struct AnnouncementOutcome {
+pub(crate) struct AnnouncementOutcome {
     pub response: EncryptionResponse,
     /// Why the coordinator chose the node. `None` if the client did, or if the job was not placed.
     pub reason: Option<PlacementReason>,
@@ -101,6 +100,17 @@ impl NodeCore {
 
     /// Responds to a client's announcement with this node's instantaneous `load`. The coordinator also places the jobs.
     pub fn on_announcement(
+        &mut self,
+        now: MonotonicTime,
+        requests: &[EncryptionRequest],
+        hints: PlacementHints,
+        load: NodeLoad,
+    ) -> Vec<EncryptionResponse> {
+        self.place_jobs(now, requests, hints, load).into_iter().map(|outcome| outcome.response).collect()
+    }
+
+    /// The same, with the reason for each placement.
+    pub(crate) fn place_jobs(
         &mut self,
         now: MonotonicTime,
         requests: &[EncryptionRequest],
