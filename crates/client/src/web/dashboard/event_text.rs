@@ -4,9 +4,17 @@ use image_cloud_base::protocol::election::{CandidateStatus, ElectionResult};
 use image_cloud_base::protocol::election_reasons::explain_rank;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::units::format::pluralize;
+use serde::Serialize;
 
-use super::history::TimelineEvent;
 use crate::observe::describe_events::describe_event;
+
+/// A timestamped event description.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct TimelineEvent {
+    /// Unix time in milliseconds.
+    pub at: u64,
+    pub text: String,
+}
 
 /// Returns the entry for `event` in the list, or `None` if the event is minor.
 pub(super) fn timeline_event(event: &NodeEvent) -> Option<TimelineEvent> {

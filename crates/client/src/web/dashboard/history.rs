@@ -4,20 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::Serialize;
 
+pub use super::event_text::TimelineEvent;
 use super::view_model::DashboardFrame;
 
 const MAX_FRAMES_PER_RESPONSE: usize = 400;
 
 /// Identical messages within this window are treated as one event.
 const DEDUP_WINDOW_MS: u64 = 1000;
-
-/// A timestamped event description.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct TimelineEvent {
-    /// Unix time in milliseconds.
-    pub at: u64,
-    pub text: String,
-}
 
 /// Frames and events in chronological order.
 #[derive(Clone, Debug, Default)]
