@@ -72,13 +72,13 @@ impl Candidate {
     /// Whether the node's times and backlog may still be due to slow first jobs.
     pub fn is_warming_up(&self) -> bool {
         let Some(time) = self.backlog.service_time else { return false };
-        let open = u64::from(self.backlog.jobs);
-        let started = self.jobs_ended.saturating_add(open);
-        if open == 0 && started < FEW_JOBS && !time.is_lower_bound {
-            return true;
-        }
-        let work_time = started as f64 * time.mean_micros as f64 / 1e6;
-        open <= FEW_JOBS && started < WARM_UP_JOBS && work_time < WARM_UP_TIME
+        // A lower bound means that a job is running, even if its client has given up.
+        let open = u64::from(self.backlog.jobs).max(time.is_lower_bound.into());
+        let is_brief = |jobs: u64| jobs as f64 * time.mean_micros as f64 / 1e6 < WARM_UP_TIME;
+        let has_few_samples =
+            self.jobs_ended < FEW_JOBS || (self.jobs_ended < WARM_UP_JOBS && is_brief(self.jobs_ended));
+        let has_short_backlog = open <= FEW_JOBS && is_brief(open);
+        has_few_samples && has_short_backlog
     }
 
     /// A node that is warming up counts as the fastest, and its workers count as free when it `has_turn`. The backlog
