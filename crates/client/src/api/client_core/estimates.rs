@@ -10,7 +10,7 @@ use std::time::Duration;
 use image_cloud_base::completion_time::{Candidate, CompletionModel, JobSize, Prediction};
 use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::load::{JobWork, WorkReport};
-use image_cloud_base::protocol::placement::NodeHint;
+use image_cloud_base::protocol::placement::{LinkEstimate, NodeHint};
 use image_cloud_base::time::MonotonicTime;
 
 use super::budget::CALLS_PER_ATTEMPT;
@@ -23,15 +23,30 @@ impl NodeTable {
     fn candidate(&self, now: MonotonicTime, node: &Node) -> Candidate {
         let others = node.report.others;
         let jobs = others.jobs.saturating_add(node.open_jobs.len() as u32);
-        let links = self.active().map(|(_, other)| &other.link);
         Candidate {
             workers: node.report.workers,
             backlog: WorkReport { jobs, work: JobWork(others.work.0.saturating_add(node.open_work)), ..others },
             extra_load: node.report.extra_load,
-            link: node.link.estimate(now, node.contact.announcement_age(now), links),
+            link: self.link_estimate(now, node),
             last_used_at: node.last_job_at,
             jobs_ended: node.report.jobs_ended,
         }
+    }
+
+    /// Beside other clients, a link's variation is not noise: it shows their traffic sooner than the nodes report it.
+    fn link_estimate(&self, now: MonotonicTime, node: &Node) -> LinkEstimate {
+        let link = &node.link;
+        let wait = node.contact.announcement_age(now);
+        if self.has_other_clients(now) {
+            return link.with_delays(now, link.measured(now), wait);
+        }
+        let all_links = self.active().map(|(_, other)| &other.link);
+        let unusual_wait = if wait > link.longest_round_trip { wait } else { Duration::ZERO };
+        link.with_delays(now, link.proven(now, all_links), unusual_wait)
+    }
+
+    fn has_other_clients(&self, now: MonotonicTime) -> bool {
+        self.shared_at.is_some_and(|time| now.since(time) < 2 * MEMORY)
     }
 
     /// What the coordinator needs to know to place this client's jobs.
@@ -73,7 +88,7 @@ impl NodeTable {
     fn candidates(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Vec<(NodeIndex, Candidate)> {
         // Other nodes may only look idle between the jobs of other clients. A worker that this client has just freed
         // is certain, so it wins a tie.
-        let certain = self.freed.filter(|_| self.shared_at.is_some_and(|time| now.since(time) < 2 * MEMORY));
+        let certain = if self.has_other_clients(now) { self.freed } else { None };
         let candidate = |(index, node): (NodeIndex, &Node)| {
             let mut candidate = self.candidate(now, node);
             if certain == Some(index) && candidate.backlog.jobs < candidate.workers {

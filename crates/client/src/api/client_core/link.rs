@@ -129,14 +129,8 @@ impl Link {
         }
     }
 
-    /// The estimate for placement: this link is as good as the best of `all`, unless it is proven to be worse than one.
-    /// Its queue and an unusually long `wait` for a response count as distance.
-    pub fn estimate<'a>(
-        &self,
-        now: MonotonicTime,
-        wait: Duration,
-        all: impl Iterator<Item = &'a Link>,
-    ) -> LinkEstimate {
+    /// The measurements without noise: this link is as good as the best of `all`, unless it is proven worse than one.
+    pub fn proven<'a>(&self, now: MonotonicTime, all: impl Iterator<Item = &'a Link>) -> LinkEstimate {
         let mut is_farther = false;
         let mut is_slower = now < self.slowed_at + RECENT;
         let mut nearest = self.shortest_round_trip;
@@ -148,16 +142,17 @@ impl Link {
             }
         }
         let measured = self.measured(now);
-        let mut estimate = LinkEstimate {
+        LinkEstimate {
             round_trip_micros: if is_farther { measured.round_trip_micros } else { micros(nearest) },
             micros_per_mb: if is_slower { measured.micros_per_mb } else { self.assumed_micros_per_mb },
-        };
-        let queue_micros = (measured.transfer_time(self.queue) * 1e6) as u32;
-        estimate.round_trip_micros = estimate.round_trip_micros.max(queue_micros);
-        if wait > self.longest_round_trip {
-            estimate.round_trip_micros = estimate.round_trip_micros.max(micros(wait));
         }
-        estimate
+    }
+
+    /// Counts the link's queue and the `wait` for an unanswered request as distance.
+    pub fn with_delays(&self, now: MonotonicTime, estimate: LinkEstimate, wait: Duration) -> LinkEstimate {
+        let queue_micros = (self.measured(now).transfer_time(self.queue) * 1e6) as u32;
+        let round_trip_micros = estimate.round_trip_micros.max(queue_micros).max(micros(wait));
+        LinkEstimate { round_trip_micros, ..estimate }
     }
 }
 

@@ -86,3 +86,16 @@ fn unmeasured_link_does_not_seem_faster_than_a_measured_one() {
     nodes.measure_link(NOW, 0, |link| link.record_progress(NOW, PHOTO.bytes, Duration::from_millis(100)));
     assert_eq!(choice(&nodes, PHOTO), 0);
 }
+
+#[test]
+fn one_slow_transfer_decides_only_beside_other_clients() {
+    for (shared_at, expected) in [(None, 0), (Some(NOW), 1)] {
+        let mut nodes = table([report(1); 2]);
+        nodes.shared_at = shared_at;
+        for (index, milliseconds) in [(0, 80), (1, 40)] {
+            let sent_at = NOW - Duration::from_millis(milliseconds);
+            nodes.measure_link(NOW, index, |link| link.record_job(NOW, sent_at, Duration::ZERO, PHOTO.bytes, 1.0));
+        }
+        assert_eq!(choice(&nodes, PHOTO), expected);
+    }
+}
