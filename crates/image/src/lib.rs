@@ -58,6 +58,8 @@
 //! (`cover/detect_banner.rs`). If so, it reports that the copy was recompressed, scaled or color-reduced. Any other
 //! image is reported as not encrypted.
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 pub mod buffer_pool;
 mod carrier;
 mod carrier_layout;
@@ -104,6 +106,6 @@ pub use resize::{DownscaledImage, EncodedPhoto, PreviewKind, downscale, preview}
 pub use seal::{SealKeys, SealOptions, estimate_seal_memory, seal, seal_with_header};
 pub use seal_header::{DataKey, ImageAccessTerms, ImageKeyWrap, PublicSealHeader, SealedImageHeader};
 pub use unseal::{
-    SealedImageInfo, UnsealedImage, check_integrity, has_sealed_prefix, inspect, read_header, unseal,
+    SealedImageInfo, UnsealedImage, check_integrity, has_sealed_prefix, inspect, may_be_reencoded, read_header, unseal,
     unseal_with_data_key, unseal_with_key_ring,
 };

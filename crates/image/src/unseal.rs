@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::buffer_pool::BufferPool;
 use crate::carrier::LAYOUT_CHUNK;
 use crate::carrier::read::{SealedImageReader, has_valid_checksums};
+use crate::carrier_layout::WIDTHS;
 use crate::cluster_keys::{ClusterKey, KeyRing};
 use crate::cover::detect_banner::contains_banner;
 use crate::error::ImageError;
@@ -101,6 +102,21 @@ pub fn read_header(png: &[u8], limits: &ImageSizeLimits) -> Result<SealedImageHe
 /// private layout chunk, which other software drops when re-encoding.
 pub fn has_sealed_prefix(prefix: &[u8]) -> bool {
     prefix.starts_with(&SIGNATURE) && PngChunkIter::new(prefix).nth(1).is_some_and(|chunk| chunk.kind == LAYOUT_CHUNK)
+}
+
+/// Returns whether a file with this prefix could be a sealed image that other software has saved again. Only
+/// [`read_header`] can tell, but it decodes every pixel, which this check avoids for most photos.
+pub fn may_be_reencoded(prefix: &[u8]) -> bool {
+    const PNG_WIDTH: std::ops::Range<usize> = 16..20;
+    const WEBP_FIRST_CHUNK: std::ops::Range<usize> = 12..16;
+    const LOSSY_CHUNK: &[u8] = b"VP8 ";
+    match ImageFileFormat::detect(prefix) {
+        Some(ImageFileFormat::Png) => {
+            WIDTHS.iter().any(|width| prefix.get(PNG_WIDTH) == Some(&width.to_be_bytes()[..]))
+        }
+        Some(ImageFileFormat::WebP) => prefix.get(WEBP_FIRST_CHUNK) != Some(LOSSY_CHUNK),
+        _ => false,
+    }
 }
 
 /// Checks a sealed file's integrity as far as possible without a key. Call this first, to avoid spending a view on a
