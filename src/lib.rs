@@ -42,6 +42,8 @@
 //!
 //! Module paths from earlier releases, such as `image_cloud::client::people`, still compile but are not documented.
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 mod compat;
 
 #[doc(hidden)]

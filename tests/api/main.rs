@@ -17,6 +17,7 @@ mod join_codes;
 mod join_errors;
 mod observability;
 mod openapi;
+mod output;
 mod privacy;
 mod share_link_editor;
 mod share_links;

@@ -32,6 +32,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "platform",
             "buffers id time fs logging task thread_scheduling terminal units",
+            "output",
             "cli signals timer protocol",
             "completion_time dns identity config",
         ],

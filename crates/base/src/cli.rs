@@ -4,7 +4,7 @@ mod shell_syntax;
 
 use std::ffi::OsString;
 use std::fmt::Display;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -13,11 +13,45 @@ use clap_complete::aot::Shell;
 
 pub use shell_syntax::ShellSyntax;
 
+use crate::logging::invalid_filters_in_env;
+use crate::output::{deferred_error, print_parser_message, print_result, write_diagnostic};
+use crate::platform::console;
 use crate::terminal::{escape_for, terminal_width};
 use crate::units::format::wrap_text;
 
 /// Separates a message from its next step. Messages stay on one line in logs and JSON.
 const HINT_SEPARATOR: &str = "; hint: ";
+
+/// Runs a binary's `main`. A command that succeeds but could not write its result exits with code 1.
+pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
+    for filter in invalid_filters_in_env() {
+        print_warning(format_args!("ignoring {filter:?} in RUST_LOG; hint: use LEVEL or MODULE=LEVEL, e.g. debug"));
+    }
+    let exit_code = console::run_main(main);
+    let Some(error) = deferred_error() else { return exit_code };
+    print_error(error);
+    if exit_code == ExitCode::SUCCESS { ExitCode::FAILURE } else { exit_code }
+}
+
+/// Prints help, a version or a usage error, and exits. Unlike `clap::Error::exit`, it fails if the help is lost.
+pub fn exit_with_parser_message(message: &clap::Error) -> ! {
+    print_parser_message(message);
+    if let Some(error) = deferred_error() {
+        print_error(error);
+        std::process::exit(1);
+    }
+    std::process::exit(message.exit_code())
+}
+
+/// Writes an error to stderr, as [`format_error`] formats it.
+pub fn print_error(message: impl Display) {
+    write_diagnostic(format_error(message) + "\n");
+}
+
+/// Writes a warning to stderr, as [`format_warning`] formats it.
+pub fn print_warning(message: impl Display) {
+    write_diagnostic(format_warning(message) + "\n");
+}
 
 /// Formats an error for the terminal: an `error:` line, then a `hint:` line for each next step in the message.
 pub fn format_error(message: impl Display) -> String {
@@ -94,8 +128,8 @@ pub fn run_generator(build_command: impl FnOnce() -> Command) -> Option<ExitCode
         return None;
     }
     let mut command = build_command();
-    let matches = command.clone().get_matches();
-    let result = match GeneratorSubcommand::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()) {
+    let parsed = command.clone().try_get_matches().and_then(|matches| GeneratorSubcommand::from_arg_matches(&matches));
+    let result = match parsed.unwrap_or_else(|error| exit_with_parser_message(&error)) {
         GeneratorSubcommand::Completions { shell } => {
             // Buffered, because the generator panics on write errors.
             let (name, mut script) = (command.get_name().to_owned(), Vec::new());
@@ -103,7 +137,8 @@ pub fn run_generator(build_command: impl FnOnce() -> Command) -> Option<ExitCode
             // For a name with a hyphen, clap_complete spells the case labels of its Bash script in two different ways.
             let script =
                 String::from_utf8_lossy(&script).replace(&name.replace('-', "__subcmd__"), &name.replace('-', "__"));
-            io::stdout().write_all(script.as_bytes()).map_err(|error| format!("cannot write to stdout: {error}"))
+            print_result(&script);
+            Ok(())
         }
         GeneratorSubcommand::Manpages { directory } => std::fs::create_dir_all(&directory)
             .and_then(|()| clap_mangen::generate_to(command, &directory))
@@ -111,7 +146,7 @@ pub fn run_generator(build_command: impl FnOnce() -> Command) -> Option<ExitCode
     };
     Some(result.map_or_else(
         |message| {
-            eprintln!("{}", format_error(message));
+            print_error(message);
             ExitCode::FAILURE
         },
         |()| ExitCode::SUCCESS,

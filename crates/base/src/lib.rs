@@ -1,6 +1,8 @@
 //! The lowest layer, shared by nodes and clients: IDs, time, protocol types, user keys, configuration and the
 //! estimate for job placement.
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 /// Logs a message at debug level (`RUST_LOG=debug`). Unlike `log::debug!`, it is not compiled out of release builds;
 /// see `log` in the workspace's Cargo.toml.
 #[macro_export]
@@ -43,6 +45,7 @@ pub mod fs;
 pub mod id;
 pub mod identity;
 pub mod logging;
+pub mod output;
 pub mod platform;
 pub mod protocol;
 pub mod signals;

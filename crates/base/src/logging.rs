@@ -15,8 +15,30 @@ const SILENCED_TARGETS: [&str; 3] = ["openraft", "actix_http", "tracing::span"];
 
 /// Returns the `env_logger` filters for `RUST_LOG`, or for `default` if the variable is unset or empty.
 pub fn filters_from_env(default: &str) -> String {
-    let filters = std::env::var("RUST_LOG").ok().filter(|filters| !filters.is_empty());
-    quiet_libraries(filters.as_deref().unwrap_or(default))
+    let variable = std::env::var("RUST_LOG").unwrap_or_default();
+    let (filters, _) = split_off_invalid(&variable);
+    quiet_libraries(if filters.is_empty() { default } else { &filters })
+}
+
+/// Returns the parts of `RUST_LOG` that [`filters_from_env`] omits.
+pub(crate) fn invalid_filters_in_env() -> Vec<String> {
+    let variable = std::env::var("RUST_LOG").unwrap_or_default();
+    let (_, invalid) = split_off_invalid(&variable);
+    invalid.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns the valid filters and the invalid parts. `env_logger` must not see the latter, because its warning about
+/// them panics if stderr cannot be written.
+fn split_off_invalid(filters: &str) -> (String, Vec<&str>) {
+    if filters.matches('/').count() > 1 {
+        return (String::new(), vec![filters]);
+    }
+    let (directives, pattern) = filters.split_at(filters.find('/').unwrap_or(filters.len()));
+    let (valid, invalid): (Vec<&str>, Vec<&str>) = directives.split(',').partition(|directive| {
+        let level = directive.split_once('=').map_or("", |(_, level)| level.trim());
+        level.is_empty() || level.parse::<LevelFilter>().is_ok()
+    });
+    (valid.join(",") + pattern, invalid)
 }
 
 /// Rewrites `env_logger` filters so that a bare level does not make libraries verbose.
@@ -46,6 +68,16 @@ mod tests {
         assert!(quiet_libraries("debug").starts_with("WARN,image_cloud=DEBUG,client=DEBUG,"));
         assert!(quiet_libraries("error").starts_with("ERROR,image_cloud=ERROR,"));
         assert!(quiet_libraries("trace").contains(",openraft=OFF,"));
+    }
+
+    #[test]
+    fn invalid_filters_are_split_off() {
+        assert_eq!(
+            split_off_invalid("info,a=loud,b=,c=warn=1/x=y"),
+            ("info,b=/x=y".to_owned(), vec!["a=loud", "c=warn=1"])
+        );
+        assert_eq!(split_off_invalid("info/a/b"), (String::new(), vec!["info/a/b"]));
+        assert_eq!(split_off_invalid(""), (String::new(), vec![]));
     }
 
     #[test]

@@ -15,6 +15,8 @@
 //! | [`joining`] | create a cluster on several computers, and join it with a code |
 //! | [`web`] | the dashboard and the gallery, served on loopback |
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 #[macro_use(verbose)]
 extern crate image_cloud_base;
 

@@ -7,6 +7,8 @@
 //! (`network_faults`), membership changes (`membership`), write batching (`group_commit`), leader redirects
 //! (`leader_redirect`), disk reserves (`disk_headroom`) and load measurement (`service_time`, `external_load`).
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 pub mod blob_lifecycle;
 mod deprecated;
 pub mod disk_headroom;

@@ -11,18 +11,20 @@ use anyhow::{Context, Result};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use image_cloud_base::cli::{
-    format_error, format_warning, run_generator, with_generators, with_headings, with_short_help,
+    exit_with_parser_message, print_error, print_warning, run_generator, with_generators, with_headings,
+    with_short_help,
 };
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
+use image_cloud_base::diagnostic;
 use image_cloud_base::logging::filters_from_env;
+use image_cloud_base::output::QueuedStderr;
 use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::thread_scheduling;
 use image_cloud_base::time::unix_millis;
-use image_cloud_node::output::QueuedStderr;
 use tokio::runtime::Runtime;
 
 use self::flags::REPEAT;
-use crate::cluster::local_cluster::{NODE_ARGUMENT, run_as_node};
+use crate::cluster::local_cluster::{NODE_ARGUMENT, run_node_process};
 use crate::cluster::node_settings::NodeSettings;
 use crate::console::interrupt;
 use crate::load::host_info::host_info;
@@ -40,21 +42,19 @@ const EXIT_RUN_NOT_FOUND: u8 = 3;
 
 /// Entry point of the `demo` binary.
 pub fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let args = Vec::from_iter(std::env::args_os());
     if args.get(1).is_some_and(|arg| arg == NODE_ARGUMENT) {
-        return run_as_node(&args[2..]);
+        return run_node_process(&args[2..]);
     }
     if let Some(exit_code) = run_generator(command) {
         return exit_code;
     }
-    let matches = with_build_id(with_tilde_expansion(with_short_help(
-        command(),
-        &Vec::from_iter(std::env::args_os()),
-        help::SHORT_HELP,
-    )))
-    .get_matches();
+    let matches = with_build_id(with_tilde_expansion(with_short_help(command(), &args, help::SHORT_HELP)))
+        .try_get_matches()
+        .unwrap_or_else(|error| exit_with_parser_message(&error));
     // Log only the demo's warnings and errors. Nodes log to the run directory.
-    env_logger::Builder::from_default_env()
+    env_logger::Builder::new()
+        .parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or_default())
         .parse_filters(&filters_from_env("warn"))
         .format_timestamp_millis()
         .target(env_logger::Target::Pipe(Box::new(QueuedStderr)))
@@ -67,9 +67,9 @@ pub fn main() -> ExitCode {
     };
     result.unwrap_or_else(|error| {
         if let Some(error) = error.downcast_ref::<clap::Error>() {
-            error.exit();
+            exit_with_parser_message(error);
         }
-        eprintln!("{}", format_error(format_args!("{error:#}")));
+        print_error(format_args!("{error:#}"));
         ExitCode::from(error.downcast_ref().map_or(1, SetupError::exit_code))
     })
 }
@@ -88,7 +88,7 @@ fn runtime() -> Runtime {
 
 fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> Result<ExitCode> {
     let reject_sweeps = |paths: &[PathBuf]| {
-        eprintln!("{}", format_error(paths.iter().find_map(|path| sweep::reject_as_run(path))?));
+        print_error(paths.iter().find_map(|path| sweep::reject_as_run(path))?);
         Some(ExitCode::from(EXIT_RUN_NOT_FOUND))
     };
     if name == "merge" {
@@ -108,7 +108,9 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     if let Some(spec) = sweep::child::inherited_spec()? {
         return execute(LoadTest::Single(Box::new(spec)), true);
     }
-    flags::ambiguity_warning(matches).inspect(|warning| eprintln!("{warning}"));
+    if let Some(warning) = flags::ambiguity_warning(matches) {
+        diagnostic!("{warning}");
+    }
     // Keep the seed short so that it is easy to retype.
     let load_test = plan_load_test(matches, (unix_millis() ^ (u64::from(std::process::id()) << 8)) % 1_000_000)?;
     if let Some(out) = matches.get_one::<PathBuf>("out") {
@@ -116,11 +118,13 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
         // An assistant creates a subdirectory for each run.
         let writes_run = matches!(&load_test, LoadTest::Single(spec) if !spec.arguments.conditions.team.assist);
         if writes_run && earlier_run::check(out).map_err(usage_error)? {
-            eprintln!("note: this run replaces the one in {}", out.display());
+            diagnostic!("note: this run replaces the one in {}", out.display());
         }
     }
-    if !matches.contains_id("attach") {
-        local_nodes::running_notice().inspect(|notice| eprintln!("{notice}"));
+    if !matches.contains_id("attach")
+        && let Some(notice) = local_nodes::running_notice()
+    {
+        diagnostic!("{notice}");
     }
     execute(load_test, false)
 }
@@ -163,7 +167,7 @@ fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
         local_nodes::complete_attach(&mut spec.arguments, spec.cluster.clone())?;
         return Ok(spec);
     }
-    let (configured, mut warnings) = NodeSettings::load(|name| std::env::var(name).ok())
+    let (configured, mut warnings) = NodeSettings::load(|name| std::env::var_os(name))
         .map_err(|error| usage_error(error.to_string().replace("--config", "CLOUD_CONFIG")))?;
     if !is_given("failures") && !is_given("down") {
         spec.arguments.failures = configured.failures.random.then_some(FailureInjectionMode::Random);
@@ -171,7 +175,9 @@ fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
             warnings.push("the [failures] settings have no effect; hint: add --failures random".to_owned());
         }
     }
-    warnings.iter().for_each(|warning| eprintln!("{}", format_warning(warning)));
+    for warning in &warnings {
+        print_warning(warning);
+    }
     Ok(RunSpec { configured, ..spec })
 }
 

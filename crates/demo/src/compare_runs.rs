@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use image_cloud_base::cli::{format_error, format_warning};
+use image_cloud_base::cli::{print_error, print_warning};
+use image_cloud_base::output::print_result;
 use serde::{Deserialize, Deserializer, de};
 
 use crate::analyze::comparison::{
     EQUAL_MARGIN, SecondMetric, Verdict, differing_settings, relative_noise, success_rate_noise,
 };
 use crate::analyze::report::RunReport;
-use crate::console::terminal;
 use crate::format::{format_latency, format_ms, format_percent, format_value, printable, wrap_text};
 use crate::reader;
 use crate::record::metrics::LatencyPercentilesMs;
@@ -46,11 +46,11 @@ pub fn run(arguments: &CompareArguments) -> ExitCode {
     let runs = read_report(&arguments.before).and_then(|before| Ok((before, read_report(&arguments.after)?)));
     match runs {
         Ok((before, after)) => {
-            terminal::print(&format_comparison(&before, &after));
+            print_result(&format_comparison(&before, &after));
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("{}", format_error(&error));
+            print_error(&error);
             ExitCode::from(error.exit_code())
         }
     }
@@ -62,7 +62,9 @@ pub fn run(arguments: &CompareArguments) -> ExitCode {
 /// Fails if the report is missing, corrupt or has a different schema version.
 pub fn read_report(run: &Path) -> Result<ComparedRunReport, RecordedRunError> {
     let (report, warnings) = reader::read_report(run)?;
-    warnings.iter().for_each(|warning| eprintln!("{}", format_warning(warning)));
+    for warning in &warnings {
+        print_warning(warning);
+    }
     Ok(ComparedRunReport(report))
 }
 

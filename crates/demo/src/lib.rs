@@ -13,6 +13,8 @@
 //!
 //! The commands are [`run`], `team`, `sweep`, `merge`, [`compare_runs`], [`tour`] and [`lesson`]. [`cli`] chooses one.
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 pub mod analyze;
 mod bounded_series;
 pub mod cli;

@@ -10,6 +10,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
 use image_cloud_base::cli::{split_hints, with_generators, with_short_help};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
+use image_cloud_base::output::{print_parser_message, write_diagnostic};
 use image_cloud_base::terminal::escape_for;
 
 use crate::commands::cluster::{backup, dashboard, events, members, raft_log, standby, state_hash, status, upgrade};
@@ -364,7 +365,7 @@ fn find_image(matches: &clap::ArgMatches) -> Option<String> {
     let (_, command) = matches.subcommand()?;
     let values: Vec<_> = IMAGE_ARGUMENTS.iter().filter_map(|id| command.try_get_raw(id).ok()?).flatten().collect();
     if let [image] = values[..] {
-        image.to_str().filter(|image| *image != "-").map(str::to_owned)
+        (image != "-").then(|| image.to_string_lossy().into_owned())
     } else {
         find_image(command)
     }
@@ -377,9 +378,8 @@ pub fn print_parse_error(error: &clap::Error, prefix: &str) {
     // Clap quotes arguments verbatim, and a wildcard can put any file name there.
     let needs_escaping = error.context().map(|(_, value)| value.to_string()).any(|value| escape(&value) != value);
     match text.strip_prefix("error: ").map(|message| format!("error: {prefix}{}", split_hints(message))) {
-        Some(reformatted) if reformatted != text || needs_escaping => eprint!("{}", escape(&reformatted)),
-        // Keep clap's colors, and ignore a broken pipe.
-        _ => drop(error.print()),
+        Some(reformatted) if reformatted != text || needs_escaping => write_diagnostic(escape(&reformatted)),
+        _ => print_parser_message(error),
     }
 }
 
@@ -427,11 +427,11 @@ fn find_positional<'a>(
         })
     };
     loop {
-        let argument = arguments.get(position)?.to_str()?;
-        if !argument.starts_with('-') {
-            return Some((position, argument));
+        let argument = arguments.get(position)?;
+        if !argument.as_encoded_bytes().starts_with(b"-") {
+            return Some((position, argument.to_str()?));
         }
-        position += if takes_value(argument) { 2 } else { 1 };
+        position += if argument.to_str().is_some_and(takes_value) { 2 } else { 1 };
     }
 }
 

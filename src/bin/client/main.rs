@@ -3,6 +3,8 @@
 //!
 //! To add a command, create a module here and register it in `args.rs`.
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 mod args;
 mod commands;
 mod shell;
@@ -10,8 +12,9 @@ mod support;
 
 use std::process::ExitCode;
 
+use image_cloud_base::cli::run_main;
+use image_cloud_base::diagnostic;
 use image_cloud_base::logging::filters_from_env;
-use image_cloud_base::platform::console::run_main;
 use image_cloud_base::platform::process::SignalKind;
 use image_cloud_base::task::spawn;
 
@@ -26,7 +29,10 @@ fn main() -> ExitCode {
 }
 
 fn run() -> ExitCode {
-    env_logger::Builder::from_default_env().parse_filters(&filters_from_env("error")).init();
+    env_logger::Builder::new()
+        .parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or_default())
+        .parse_filters(&filters_from_env("error"))
+        .init();
     image_cloud_base::config::secrets::disable_core_dumps();
     // The generators do not print JSON, so let the parser reject `--json`.
     if !std::env::args_os().any(|argument| argument == "--json")
@@ -51,7 +57,7 @@ fn run() -> ExitCode {
         Ok(()) => CliExitCode::Success.into(),
         Err(error) => {
             if let Some(line) = error.render(format) {
-                eprintln!("{line}");
+                diagnostic!("{line}");
             }
             error.exit.into()
         }

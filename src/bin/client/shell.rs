@@ -8,6 +8,8 @@ use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::PathBuf;
 
 use image_cloud_base::cli::ShellSyntax;
+use image_cloud_base::diagnostic;
+use image_cloud_base::output::write_diagnostic;
 use image_cloud_base::platform::fs::os_string_from_bytes;
 
 use crate::commands::shell::ShellArguments;
@@ -106,7 +108,7 @@ impl InteractiveShell {
         let fail = |mut error: CommandError, format| {
             error.message = error.message.map(|text| format!("{prefix}{text}"));
             if let Some(line) = error.render(format) {
-                eprintln!("{line}");
+                diagnostic!("{line}");
             }
             ShellLineOutcome::Failed(error.exit)
         };
@@ -129,7 +131,7 @@ impl InteractiveShell {
                 let is_help = !error.use_stderr();
                 if is_help && self.format == OutputFormat::Json {
                     // Only JSON goes to stdout.
-                    eprint!("{error}");
+                    write_diagnostic(&error);
                 } else {
                     args::print_parse_error(&error, prefix);
                 }

@@ -1,12 +1,14 @@
 //! `cloud-node down` and `restart`: stop or restart the nodes that `cloud-node up` started.
 
+use image_cloud_base::cli::print_error;
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use tokio::runtime;
 
 use crate::local_cluster::{
-    ClusterPathArguments, EXIT_FAILED, NodeSelector, cluster_with_runtime, node_ids, print_error, send_to_runner,
+    ClusterPathArguments, EXIT_FAILED, NodeSelector, cluster_with_runtime, node_ids, send_to_runner,
 };
 
 #[derive(Clone, Debug, clap::Args)]
@@ -91,7 +93,7 @@ fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequ
                 Ok(if succeeded { 0 } else { EXIT_FAILED })
             }
             None if matches!(request, RunnerControlRequest::Stop(_)) => {
-                eprintln!(
+                diagnostic!(
                     "No nodes started by `cloud-node up` are running.\nhint: to stop a node that runs in its own \
                      terminal, press Ctrl-C there"
                 );

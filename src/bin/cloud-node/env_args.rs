@@ -4,6 +4,7 @@
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
+use image_cloud_base::cli::exit_with_parser_message;
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::env::{EnvOverrides, LOG_LEVEL, NODE_ID, PEERS_JSON, PORT};
 use image_cloud_base::id::NodeId;
@@ -29,7 +30,7 @@ pub fn command(mut command: Command) -> Command {
     {
         let text =
             format!("{PEERS_JSON} is set but {NODE_ID} is not\nhint: set it to this node's ID, e.g. {NODE_ID}=1");
-        command.error(ErrorKind::MissingRequiredArgument, text).exit();
+        exit_with_parser_message(&command.error(ErrorKind::MissingRequiredArgument, text));
     }
     command.mut_arg("node", |node| node.required(EnvOverrides::new(env_var).is_none()))
 }

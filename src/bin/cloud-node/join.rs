@@ -1,13 +1,15 @@
 //! `cloud-node create`, `join` and `code`: a cluster on several computers.
 
-use std::io::{IsTerminal, Write, stdout};
+use std::io::{IsTerminal, stdout};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::cli::{fit_terminal, format_error};
+use image_cloud_base::cli::{fit_terminal, print_error};
 use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::output::{flush_queues, write_diagnostic, write_result};
 use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
 use image_cloud_base::platform::net::is_local;
 use image_cloud_base::protocol::join::PastedCode;
@@ -18,7 +20,6 @@ use image_cloud_client::joining::{self, ExistingData, JoinError, NodeLocation};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::start_over::StoppedCluster;
-use image_cloud_node::daemon::print_error_line;
 use image_cloud_node::transport::lan_addresses::plausible_addresses;
 
 use crate::local_cluster::ClusterPathArguments;
@@ -92,7 +93,7 @@ impl NewNodeArguments {
         let can_move = !previous.is_empty() && (self.start_over || !previous.may_be_needed());
         Ok(ExistingData::locked(previous.members(), can_move, move || {
             let path = previous.move_aside().map_err(usage_error)?.display().to_string();
-            eprintln!(
+            diagnostic!(
                 "note: moved the previous cluster to {path}\nhint: to use it again later, set CLOUD_DATA to that directory"
             );
             Ok(())
@@ -110,7 +111,7 @@ pub fn create(arguments: &NewNodeArguments) -> Result<NodeId, JoinError> {
     let node = joining::prepare_first_node(&config, arguments.location()?, arguments.lock_data(&config)?)?;
     if node.stage == JoinStage::Done {
         let scope = if arguments.address.is_some() { "only that address" } else { "any of this computer's addresses" };
-        eprintln!("note: continuing the existing cluster, on {scope}\nhint: for a new cluster, add --start-over");
+        diagnostic!("note: continuing the existing cluster, on {scope}\nhint: for a new cluster, add --start-over");
     }
     Ok(node.id())
 }
@@ -119,7 +120,8 @@ pub fn create(arguments: &NewNodeArguments) -> Result<NodeId, JoinError> {
 pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinError> {
     let config = arguments.node.paths.select_cluster()?.config;
     block_on(async {
-        let PastedCode::Join(code) = read_code(arguments.file.as_deref(), |prompt| eprint!("{prompt}")).await? else {
+        let PastedCode::Join(code) = read_code(arguments.file.as_deref(), |prompt| write_diagnostic(prompt)).await?
+        else {
             let text = "this is a user's invitation code; hint: run `cloud-node code` on a server for a join code";
             return Err(JoinError::Usage(text.to_owned()));
         };
@@ -139,7 +141,7 @@ pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinErro
         )
         .await?;
         if arguments.node.start_over && node.stage == JoinStage::Done {
-            eprintln!(
+            diagnostic!(
                 "note: continuing as node {}, because the cluster has not confirmed its removal\nhint: if it was removed, \
                  repeat this command with a new join code",
                 node.id()
@@ -153,7 +155,7 @@ pub fn code(arguments: &CodeArguments) -> Result<(), JoinError> {
     let selected = arguments.paths.select_cluster()?;
     if arguments.revoke {
         block_on(joining::revoke_code(&selected))?;
-        eprintln!("the join code is revoked; computers that have already joined keep their access");
+        diagnostic!("the join code is revoked; computers that have already joined keep their access");
         return Ok(());
     }
     block_on(print_new_code(&selected, arguments.ttl.unwrap_or(DEFAULT_CODE_TTL)))
@@ -167,8 +169,11 @@ async fn print_new_code(selected: &SelectedCluster, ttl: Duration) -> Result<(),
          cluster; invite photo recipients with `client invite NAME`.\n\n",
         format_duration(ttl)
     );
-    let _ = std::io::stderr().write_all(fit_terminal(&instructions).as_bytes());
-    writeln!(stdout(), "{code}").map_err(|error| NodeRunnerError::from(error).into())
+    write_diagnostic(fit_terminal(&instructions));
+    // The code must not overtake its instructions.
+    flush_queues();
+    write_result(format!("{code}\n").as_bytes())
+        .map_err(|error| NodeRunnerError::from(std::io::Error::other(error)).into())
 }
 
 /// Completes the setup of a node while it runs, and then prints the next steps, with a join code if `prints_code`.
@@ -182,21 +187,21 @@ pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prin
             3.. => "\nRun `client status` here, or `client join` on another computer.",
             _ => "",
         };
-        print_error_line(&format!(
+        diagnostic!(
             "\nNode {id} is a voter, and the cluster has {}.\nAllow incoming TCP ports {} and {} in this computer's \
              firewall.\nTo start this node again, run `cloud-node {id}` in this directory.{next}",
             pluralize(members as u64, "node", "nodes"),
             node.http.port(),
             node.peer_address().port()
-        ));
+        );
         if members == 1 {
             // Output that is collected together with the log must not contain the code.
             let can_print = prints_code && (stdout().is_terminal() || !is_stdout(Path::new(STDERR_PATH)));
             let hint = "run `cloud-node code` in this directory for a join code";
             match can_print {
-                false => print_error_line(&format!("To add computers, {hint}.")),
+                false => diagnostic!("To add computers, {hint}."),
                 true => print_new_code(&selected, DEFAULT_CODE_TTL).await.unwrap_or_else(|error| {
-                    print_error_line(&format_error(format!("{error}; hint: {hint}")));
+                    print_error(format!("{error}; hint: {hint}"));
                 }),
             }
         }
@@ -204,7 +209,8 @@ pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prin
     };
     std::thread::spawn(move || {
         if let Err(error) = block_on(finish) {
-            eprintln!("{}", format_error(&error));
+            print_error(&error);
+            flush_queues();
             // The node is not a member, so it has nothing to finish.
             std::process::exit(if error.is_usage_error() { 2 } else { 1 });
         }

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use image_cloud_base::cli::{ShellSyntax, format_warning, split_hints};
+use image_cloud_base::cli::{ShellSyntax, print_warning, split_hints};
 use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::diagnostic;
 use image_cloud_base::platform::console::HAS_POSIX_SHELL;
 use image_cloud_client::node_runner::{
     CaddyfileUpdate, LinkAddress, NodeRunnerError, caddyfile_path, update_caddyfile,
@@ -26,11 +27,11 @@ impl LinkAddressArgument {
         let Some(address) = LinkAddress::for_proxy(config)? else { return Ok(false) };
         let path = caddyfile_path(config);
         match update_caddyfile(config, &address)? {
-            CaddyfileUpdate::Written => eprintln!("wrote {}", path.display()),
+            CaddyfileUpdate::Written => diagnostic!("wrote {}", path.display()),
             CaddyfileUpdate::WrittenBeside(new) => {
                 let (path, new) = (path.display(), new.display());
                 let warning = format!("{path} was edited, so it was not updated; hint: merge {new} into it");
-                eprintln!("{}", format_warning(warning));
+                print_warning(warning);
             }
             _ => {}
         }

@@ -1,10 +1,9 @@
 //! Selects the cluster and the nodes on this machine, and connects to them and to their runner.
 
-use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use image_cloud_base::cli::format_error;
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
@@ -72,7 +71,7 @@ pub fn node_ids(nodes: &[NodeSelector]) -> Option<Vec<NodeId>> {
 /// Sends a request to the runner for `directory` and prints its output. Returns whether the request succeeded, or
 /// `None` if there is no runner.
 pub async fn send_to_runner(directory: &Path, request: &RunnerControlRequest) -> Result<Option<bool>, NodeRunnerError> {
-    let result = control_socket::send_request(directory, request, |line| eprintln!("{line}")).await;
+    let result = control_socket::send_request(directory, request, |line| diagnostic!("{line}")).await;
     result.map_err(|source| NodeRunnerError::File { path: directory.to_owned(), source })
 }
 
@@ -90,8 +89,4 @@ pub fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, NodeRunnerErro
     let credentials = ClientCredentials::load(&selected.config, None, None)?;
     let settings = ClientSettings::new(NodeAddress::from_config(&selected.config), rand::random());
     Ok(Cluster::new(ClientSettings { credentials, ..settings })?)
-}
-
-pub fn print_error(message: impl Display) {
-    eprintln!("{}", format_error(message));
 }

@@ -1,5 +1,7 @@
 //! The `cloud-node` binary: runs one or all nodes on this machine and administers their data.
 
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 mod down;
 mod env_args;
 mod help;
@@ -17,17 +19,19 @@ mod show_config;
 mod up;
 
 use std::ffi::OsString;
-use std::io::Write;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use image_cloud_base::cli::{format_error, run_generator, with_generators, with_headings, with_short_help};
+use image_cloud_base::cli::{
+    exit_with_parser_message, print_error, run_generator, with_generators, with_headings, with_short_help,
+};
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command};
 use image_cloud_base::id::{KeyId, NodeId};
+use image_cloud_base::output::print_result;
 use image_cloud_client::joining::JoinError;
 use image_cloud_client::node_runner::SelectedCluster;
 use image_cloud_node::admin::key_command::{self, ClusterKeyLocation};
@@ -208,25 +212,25 @@ fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
                 Some(node) => init::add(node, out)?,
                 None => init::init(&ClusterConfig::load(config.as_deref())?, out, action)?,
             };
-            print_output(&text);
+            print_result(&text);
             Ok(())
         }
         (Some(NodeSubcommand::Reset { node, yes, paths: place }), _) => {
             let SelectedCluster { config, .. } = place.select_cluster_for_admin()?;
-            print_output(&match node {
+            print_result(&match node {
                 NodeSelector::Node(node) => reset(&config, *node, *yes)?,
                 NodeSelector::All => reset_all(&config, *yes)?,
             });
             Ok(())
         }
-        (Some(NodeSubcommand::Restore(arguments)), _) => restore::restore(arguments).map(|text| print_output(&text)),
-        (Some(NodeSubcommand::Rescue(arguments)), _) => restore::rescue(arguments).map(|text| print_output(&text)),
+        (Some(NodeSubcommand::Restore(arguments)), _) => restore::restore(arguments).map(|text| print_result(&text)),
+        (Some(NodeSubcommand::Rescue(arguments)), _) => restore::rescue(arguments).map(|text| print_result(&text)),
         (Some(NodeSubcommand::MigrateImages(arguments)), _) => {
-            migrate_images::migrate(arguments).map(|text| print_output(&text))
+            migrate_images::migrate(arguments).map(|text| print_result(&text))
         }
         (Some(NodeSubcommand::Key { action, paths: place }), _) => {
             let (location, _lock) = place.location()?;
-            print_output(&match action {
+            print_result(&match action {
                 ClusterKeySubcommand::Rotate => key_command::rotate(&location)?,
                 ClusterKeySubcommand::Retire { id } => key_command::retire(&location, *id)?,
                 ClusterKeySubcommand::Import { source } => key_command::import(&location, source)?,
@@ -235,13 +239,13 @@ fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
             });
             Ok(())
         }
-        (Some(NodeSubcommand::Log(arguments)), _) => log_dump::render_log(arguments).map(|text| print_output(&text)),
+        (Some(NodeSubcommand::Log(arguments)), _) => log_dump::render_log(arguments).map(|text| print_result(&text)),
         (Some(NodeSubcommand::Openapi), _) => {
-            print_output(&(image_cloud_node::http::openapi_json() + "\n"));
+            print_result(&(image_cloud_node::http::openapi_json() + "\n"));
             Ok(())
         }
         (Some(NodeSubcommand::Config(arguments)), _) => {
-            print_output(&show_config::render_config(arguments, matches)?);
+            print_result(&show_config::render_config(arguments, matches)?);
             Ok(())
         }
         (None, _) => run_node::run(&arguments.node, matches, false),
@@ -264,22 +268,17 @@ fn run_prepared(
     words.extend(paths.data.iter().flat_map(|data| ["--data".into(), data.into()]));
     words.extend(via.iter().map(|host| format!("--via={host}").into()));
     let matches = NodeCli::command().get_matches_from(words);
-    let arguments = NodeCli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let arguments = NodeCli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_parser_message(&error));
     node_exit_code(run_node::run(&arguments.node, &matches, is_create))
 }
 
 fn join_error(error: &JoinError) -> ExitCode {
-    eprintln!("{}", format_error(error));
+    print_error(error);
     ExitCode::from(if error.is_usage_error() { 2 } else { 1 })
 }
 
-/// Prints to stdout, ignoring errors: a broken pipe does not undo the command's effects.
-fn print_output(text: &str) {
-    let _ = std::io::stdout().write_all(text.as_bytes());
-}
-
 fn main() -> ExitCode {
-    image_cloud_base::platform::console::run_main(parse_and_run)
+    image_cloud_base::cli::run_main(parse_and_run)
 }
 
 fn parse_and_run() -> ExitCode {
@@ -313,7 +312,7 @@ fn parse_and_run() -> ExitCode {
         _ => return node_exit_code(run(arguments, &matches)),
     };
     ExitCode::from(result.unwrap_or_else(|error| {
-        eprintln!("{}", format_error(&error));
+        print_error(&error);
         if error.is_usage_error() { 2 } else { 1 }
     }))
 }
@@ -322,7 +321,7 @@ fn node_exit_code(result: Result<(), NodeError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            image_cloud_node::daemon::print_error_line(&format_error(&error));
+            print_error(&error);
             ExitCode::from(match () {
                 () if error.is_usage() => 2,
                 () if error.is_removal() => 5,

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_base::config::BucketUrl;
+use image_cloud_base::diagnostic;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::format_size;
 use image_cloud_node::admin::NodeError;
@@ -48,7 +49,7 @@ pub fn migrate(arguments: &MigrateImagesArguments) -> Result<String, NodeError> 
         bar.set_length(total);
         bar.set_position(done);
         if bar.is_hidden() && now() >= next_line {
-            eprintln!("migrating images: {} of {}", format_size(done), format_size(total));
+            diagnostic!("migrating images: {} of {}", format_size(done), format_size(total));
             next_line = now() + PROGRESS_INTERVAL;
         }
     };

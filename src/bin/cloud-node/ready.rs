@@ -1,13 +1,14 @@
 //! `cloud-node ready`: checks that nodes accept requests and store every shared image.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::cli::{format_warning, split_hints};
+use image_cloud_base::cli::{print_warning, split_hints};
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::output::print_result;
 use image_cloud_base::protocol::blobs::BlobStatus;
 use image_cloud_base::time::now;
 use image_cloud_base::units::format::pluralize;
@@ -119,11 +120,12 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
         // Only a coordinator can admit nodes, so there is nothing to suggest without one.
         let overview = ClusterOverview::from_reports(&cluster.status().await);
         let not_ready = states.iter().filter(|(_, state)| state.is_blocking() && overview.coordinator.is_some());
-        let advice = not_ready.filter_map(|(node, _)| overview.advice_for(*node));
-        advice.for_each(|advice| eprintln!("{}", format_warning(advice)));
+        for advice in not_ready.filter_map(|(node, _)| overview.advice_for(*node)) {
+            print_warning(advice);
+        }
         // `cloud-node up` does not start nodes that use a secrets bundle.
         if states.values().any(NodeReadiness::is_unreachable) && config.secrets.is_none() {
-            eprintln!("hint: run `cloud-node up` to start the nodes");
+            diagnostic!("hint: run `cloud-node up` to start the nodes");
         }
         Ok(EXIT_NOT_READY)
     })
@@ -171,7 +173,7 @@ async fn wait_until_ready(
             reported_at = now();
             for (node, state) in &states {
                 if let NodeReadiness::Copying(status) = state {
-                    eprintln!("{}", split_hints(format!("node {node} is {}", describe_blob_progress(status))));
+                    diagnostic!("{}", split_hints(format!("node {node} is {}", describe_blob_progress(status))));
                 }
             }
         }
@@ -231,9 +233,10 @@ fn print_states(states: &ReadinessByNode, processes: &BTreeMap<NodeId, String>) 
         // Hints go to stderr, so that stdout has one line per node.
         let state = split_hints(readiness.describe(processes.get(node)));
         let (state, hints) = state.split_once('\n').unwrap_or((&state, ""));
-        // Ignore a broken pipe.
-        let _ = writeln!(std::io::stdout(), "node {node}  {state}");
-        hints.lines().for_each(|hint| eprintln!("{hint}"));
+        print_result(&format!("node {node}  {state}\n"));
+        for hint in hints.lines() {
+            diagnostic!("{hint}");
+        }
     }
     let lost = states.values().filter_map(NodeReadiness::blob_status).map(|status| status.lost).min().unwrap_or(0);
     if lost > 0 {
@@ -242,7 +245,7 @@ fn print_states(states: &ReadinessByNode, processes: &BTreeMap<NodeId, String>) 
              the images again",
             pluralize(lost, "image file is", "image files are")
         );
-        eprintln!("{}", format_warning(warning));
+        print_warning(warning);
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::cli::format_warning;
+use image_cloud_base::cli::print_warning;
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, SecretDirectory, is_bundle};
 use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
@@ -206,7 +206,9 @@ fn assign_addresses(candidates: Vec<(NodeId, MemberAddresses)>) -> BTreeMap<Node
 
 /// Prints the report's warnings, and returns its line for stdout.
 fn report_images(images: &BackupImageReport) -> String {
-    images.warnings().into_iter().for_each(|warning| eprintln!("{}", format_warning(warning)));
+    for warning in images.warnings() {
+        print_warning(warning);
+    }
     format!("{images}.\n")
 }
 

@@ -2,6 +2,7 @@
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory};
+use image_cloud_base::cli::exit_with_parser_message;
 use image_cloud_base::config;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::init_command_logging;
@@ -48,7 +49,7 @@ pub fn render_config(arguments: &ShowConfigArguments, matches: &ArgMatches) -> R
                 let text = format!(
                     "{flag} applies to a single node\nhint: specify the node, e.g. cloud-node config 2 {flag} HOST:PORT"
                 );
-                NodeCli::command().error(ErrorKind::MissingRequiredArgument, text).exit()
+                exit_with_parser_message(&NodeCli::command().error(ErrorKind::MissingRequiredArgument, text))
             }
             run_node::cluster_config(&args)?
         }

@@ -21,12 +21,22 @@ pub struct SettingWithOrigin {
 pub type SettingsByKey = BTreeMap<String, SettingWithOrigin>;
 
 impl ClusterConfig {
-    /// Lists all settings, including those left at their defaults.
+    /// Lists all settings, including those left at their defaults. In paths, bytes that are not UTF-8 become U+FFFD.
     ///
     /// # Errors
-    /// Fails if a path is not valid UTF-8.
+    /// Fails if TOML cannot represent a value.
     pub fn settings(&self) -> Result<SettingsByKey, ConfigError> {
-        let table = Table::try_from(self).map_err(|error| ConfigError::Contradiction(error.to_string()))?;
+        let mut printable = self.clone();
+        let paths = [
+            Some(&mut printable.data),
+            printable.secrets.as_mut(),
+            printable.kept.as_mut(),
+            printable.jobs.cover.as_mut(),
+        ];
+        for path in paths.into_iter().flatten() {
+            *path = path.display().to_string().into();
+        }
+        let table = Table::try_from(&printable).map_err(|error| ConfigError::Contradiction(error.to_string()))?;
         let mut values = BTreeMap::from(
             ["secrets", "kept", "jobs.cover", "links.address", "links.listen"].map(|key| (key.to_owned(), None)),
         );

@@ -9,6 +9,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Command, Parser};
 
 use super::build_id::with_build_id;
+use crate::cli::exit_with_parser_message;
 
 /// Replaces a leading `~` with the home directory.
 pub fn expand_tilde(path: PathBuf) -> PathBuf {
@@ -28,9 +29,10 @@ pub fn parse_arguments<A: Parser>() -> A {
 /// Like [`parse_arguments`], for a customized version of `A`'s command. Also returns the matches, which record the
 /// source of each argument.
 pub fn parse_with_command<A: Parser>(command: Command) -> (A, ArgMatches) {
-    let matches = with_build_id(with_tilde_expansion(command)).get_matches();
+    let command = with_build_id(with_tilde_expansion(command));
+    let matches = command.try_get_matches().unwrap_or_else(|error| exit_with_parser_message(&error));
     let arguments = A::from_arg_matches(&matches);
-    (arguments.unwrap_or_else(|error| error.format(&mut A::command()).exit()), matches)
+    (arguments.unwrap_or_else(|error| exit_with_parser_message(&error.format(&mut A::command()))), matches)
 }
 
 /// Applies [`expand_tilde`] to every path argument, and treats empty environment variables as unset.

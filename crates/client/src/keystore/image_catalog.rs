@@ -1,6 +1,7 @@
 //! The local catalog of images that a user has sealed. Each entry holds the image's header, which is enough to read and
 //! change its rights if the file is moved or lost. Headers are not secret: every copy of the file contains one.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError, read_secret};
@@ -34,6 +35,36 @@ pub struct CatalogEntry {
     pub link: Option<(UserId, String)>,
 }
 
+/// A catalog entry on disk. JSON holds only UTF-8, so other bytes in `entry.file` become U+FFFD.
+#[derive(Serialize, Deserialize)]
+struct StoredEntry {
+    #[serde(flatten)]
+    entry: CatalogEntry,
+    /// The path as a serialized `OsString`, if it is not UTF-8. Earlier releases ignore this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    exact_file: Option<serde_json::Value>,
+}
+
+fn encode_entry(mut entry: CatalogEntry) -> String {
+    let mut exact_file = None;
+    if let Some(path) = &mut entry.file
+        && path.to_str().is_none()
+    {
+        exact_file = Some(serde_json::json!(path.as_os_str()));
+        *path = path.display().to_string().into();
+    }
+    serde_json::to_string(&StoredEntry { entry, exact_file }).expect("an entry with a UTF-8 path serializes to JSON")
+}
+
+fn decode_entry(json: &str) -> serde_json::Result<CatalogEntry> {
+    let StoredEntry { mut entry, exact_file } = serde_json::from_str(json)?;
+    // Unix and Windows cannot read each other's paths. An entry that was copied between them is still valid.
+    if let Some(Ok(path)) = exact_file.map(serde_json::from_value::<OsString>) {
+        entry.file = Some(path.into());
+    }
+    Ok(entry)
+}
+
 /// The hash of an original image. It never leaves the owner's machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OriginalImageHash(String);
@@ -51,7 +82,7 @@ impl UserIdentity {
         if entry.original.is_none() {
             entry.original = self.catalog_entry(entry.image)?.and_then(|existing| existing.original);
         }
-        let json = serde_json::to_string(&entry).expect("catalog entry should serialize to JSON");
+        let json = encode_entry(entry.clone());
         self.directory.child(CATALOG_DIRECTORY)?.write(&entry.image.to_string(), &json)
     }
 
@@ -70,7 +101,7 @@ impl UserIdentity {
     }
 
     pub(crate) fn save_retired_record(&self, record: &CatalogEntry) -> Result<(), SecretsError> {
-        let json = serde_json::to_string(record).expect("catalog entry should serialize to JSON");
+        let json = encode_entry(record.clone());
         self.directory.child(RETIRED_DIRECTORY)?.write(&record.image.to_string(), &json)
     }
 
@@ -127,5 +158,47 @@ fn read_entry(path: &Path) -> Result<Option<CatalogEntry>, SecretsError> {
     if !path.exists() {
         return Ok(None);
     }
-    serde_json::from_str(&read_secret(path)?).map(Some).map_err(|_| damaged(path, "image record"))
+    decode_entry(&read_secret(path)?).map(Some).map_err(|_| damaged(path, "image record"))
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::platform::fs::os_string_from_bytes;
+
+    use super::*;
+
+    fn entry_at(path: &[u8]) -> CatalogEntry {
+        CatalogEntry {
+            image: "ab".repeat(32).parse().unwrap(),
+            name: "a.png".to_owned(),
+            file: Some(os_string_from_bytes(path.to_vec()).into()),
+            header: "AAAA".to_owned(),
+            original: Some(OriginalImageHash::from_bytes(path)),
+            link: None,
+        }
+    }
+
+    #[test]
+    fn every_path_is_kept_exactly_in_a_format_that_earlier_releases_read() {
+        for byte in 1..=u8::MAX {
+            let path = [b'/', byte, b'/', b'a'];
+            let entry = entry_at(&path);
+            let json = encode_entry(entry.clone());
+            assert_eq!(decode_entry(&json).unwrap(), entry);
+
+            // Earlier releases read and write a bare `CatalogEntry`.
+            let earlier: CatalogEntry = serde_json::from_str(&json).unwrap();
+            assert_eq!(earlier.file, Some(String::from_utf8_lossy(&path).into_owned().into()));
+            if byte.is_ascii() {
+                assert_eq!(json, serde_json::to_string(&entry).unwrap());
+            }
+        }
+    }
+
+    #[test]
+    fn path_from_another_system_does_not_damage_the_entry() {
+        let entry = entry_at(b"a.png");
+        let stored = StoredEntry { entry: entry.clone(), exact_file: Some(serde_json::json!({ "Other": [252] })) };
+        assert_eq!(decode_entry(&serde_json::to_string(&stored).unwrap()).unwrap(), entry);
+    }
 }

@@ -4,6 +4,7 @@ use image_cloud_base::config::secrets::{
     ADMIN_TOKEN_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE, cluster_name_from_ca, read_certificates,
 };
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_base::diagnostic;
 use image_cloud_client::api::{credentials_directory, is_reachable};
 use image_cloud_client::node_runner::is_listening;
 use image_cloud_client::selection::ClusterOptions;
@@ -59,7 +60,9 @@ pub fn complete_attach(arguments: &mut DemoArguments, cluster: Option<String>) -
     }
     let selection =
         options.select().map_err(|error| SetupError::Usage(error.to_string().replace("--nodes", "--attach")))?;
-    selection.note.iter().for_each(|note| eprintln!("note: {note}"));
+    if let Some(note) = &selection.note {
+        diagnostic!("note: {note}");
+    }
     let hints = selection.hints();
     *attach = selection.nodes.into_iter().map(|node| node.url).collect();
     let is_plaintext = attach.iter().all(|url| url.starts_with("http:"));

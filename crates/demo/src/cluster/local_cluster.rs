@@ -5,13 +5,14 @@
 //! panic. If the demo is killed, each node's stdin closes; the node then stops, detects that it is orphaned and removes
 //! the directory itself.
 
+use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::cli::format_error;
+use image_cloud_base::cli::print_error;
 use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
 use image_cloud_base::fs::mark_temporary;
@@ -30,6 +31,8 @@ use super::node_settings::NodeSettings;
 
 /// Hidden first argument that runs this binary as a node.
 pub const NODE_ARGUMENT: &str = "__node";
+/// The nodes' data directory, inside the cluster's directory.
+const DATA_DIRECTORY: &str = "data";
 const DIRECTORY_PREFIX: &str = "image-cloud-demo-";
 const CONFIG_FILE: &str = "cluster.toml";
 /// Locked by the demo, so that its nodes can tell whether it is still running.
@@ -178,9 +181,9 @@ impl LocalCluster {
         // Raft still syncs its log, because that time is part of the results.
         mark_temporary(&directory);
         let config = ClusterConfig {
-            data: directory.join("data"),
+            data: directory.join(DATA_DIRECTORY),
             nodes,
-            jobs: JobsConfig { workers: plan.workers, ..JobsConfig::default() },
+            jobs: JobsConfig { workers: plan.workers, cover: settings.jobs.cover.clone(), ..JobsConfig::default() },
             failures: plan.failures.clone(),
             ..settings.into_config()
         };
@@ -221,6 +224,7 @@ impl LocalCluster {
         command
             .args([NODE_ARGUMENT, &node.to_string(), &seed.to_string()])
             .arg(&self.directory)
+            .args(&self.config.jobs.cover)
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         let result = self.processes.start(node, &mut command);
@@ -304,8 +308,12 @@ fn node_config_path(directory: &Path, id: NodeId) -> PathBuf {
     directory.join(format!("cluster-{id}.toml"))
 }
 
+/// TOML holds only UTF-8, so a node takes its exact paths from its arguments.
 fn write_config(path: &Path, config: &ClusterConfig) -> Result<(), LocalClusterError> {
-    let text = toml::to_string(config).map_err(std::io::Error::other);
+    let mut config = config.clone();
+    config.data = config.data.display().to_string().into();
+    config.jobs.cover = config.jobs.cover.map(|cover| cover.display().to_string().into());
+    let text = toml::to_string(&config).map_err(std::io::Error::other);
     text.and_then(|text| fs::write(path, text)).map_err(system_error(path.display().to_string()))
 }
 
@@ -332,20 +340,20 @@ fn remove_directory(directory: &Path) {
 }
 
 /// Runs this process as a node. Called when the first argument is [`NODE_ARGUMENT`]. `arguments` are the remaining
-/// ones: node ID, seed and the directory.
+/// ones: node ID, seed, the directory and an optional cover image.
 pub fn run_as_node(arguments: &[String]) -> ExitCode {
+    run_node_process(&Vec::from_iter(arguments.iter().map(OsString::from)))
+}
+
+/// Like [`run_as_node`], for paths that need not be UTF-8.
+pub(crate) fn run_node_process(arguments: &[OsString]) -> ExitCode {
     daemon::init_logging(None);
-    let parsed = match arguments {
-        [id, seed, directory] => id.parse().ok().zip(seed.parse().ok()).zip(Some(directory)),
-        _ => None,
-    };
-    let Some(((id, seed), directory)) = parsed else {
-        eprintln!("{}", format_error(format!("{NODE_ARGUMENT} is for internal use; hint: run `cloud-node` instead")));
+    let Some(NodeArguments { id, seed, directory, cover }) = NodeArguments::parse(arguments) else {
+        print_error(format!("{NODE_ARGUMENT} is for internal use; hint: run `cloud-node` instead"));
         return ExitCode::from(2);
     };
-    let directory = Path::new(directory);
     mark_temporary(directory);
-    let code = run_node(directory, id, seed);
+    let code = run_node(directory, id, seed, cover);
     // A killed demo cannot clean up, so its orphaned nodes do.
     let is_demo_directory =
         directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
@@ -355,17 +363,40 @@ pub fn run_as_node(arguments: &[String]) -> ExitCode {
     code
 }
 
-fn run_node(directory: &Path, id: NodeId, seed: u64) -> ExitCode {
+struct NodeArguments<'a> {
+    id: NodeId,
+    seed: u64,
+    directory: &'a Path,
+    cover: Option<PathBuf>,
+}
+
+impl NodeArguments<'_> {
+    fn parse(arguments: &[OsString]) -> Option<NodeArguments<'_>> {
+        let [id, seed, directory, cover @ ..] = arguments else { return None };
+        Some(NodeArguments {
+            id: id.to_str()?.parse().ok()?,
+            seed: seed.to_str()?.parse().ok()?,
+            directory: Path::new(directory),
+            cover: cover.first().map(PathBuf::from),
+        })
+    }
+}
+
+fn run_node(directory: &Path, id: NodeId, seed: u64, cover: Option<PathBuf>) -> ExitCode {
     let individual = Some(node_config_path(directory, id)).filter(|path| path.exists());
     let config = ClusterConfig::load(Some(&individual.unwrap_or_else(|| directory.join(CONFIG_FILE))));
     let config = config.and_then(|config| Ok((config.node(id)?.addresses(), config)));
-    let (addresses, config) = match config {
+    let (addresses, mut config) = match config {
         Ok(loaded) => loaded,
         Err(error) => {
-            eprintln!("{}", format_error(&error));
+            print_error(&error);
             return ExitCode::from(2);
         }
     };
+    config.data = directory.join(DATA_DIRECTORY);
+    if cover.is_some() {
+        config.jobs.cover = cover;
+    }
     let first_start = BootstrapMode::Everybody;
     let options = NodeOptions {
         id,

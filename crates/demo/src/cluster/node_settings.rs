@@ -1,18 +1,20 @@
 //! The part of the user's configuration that applies to the demo's own nodes. It has no addresses, data or secrets.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
 use image_cloud_base::config::{
     ClusterConfig, ConfigError, ElectionConfig, FailureConfig, JobsConfig, LimitsConfig, RecoveryConfig, expand_tilde,
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, json};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NodeSettings {
     pub election: ElectionConfig,
+    #[serde(serialize_with = "serialize_jobs")]
     pub jobs: JobsConfig,
     pub failures: FailureConfig,
     pub recovery: RecoveryConfig,
@@ -21,7 +23,7 @@ pub(crate) struct NodeSettings {
 
 impl NodeSettings {
     /// Reads the file and the variables that `cloud-node` would read. Also returns warnings about unused settings.
-    pub fn load(variable: impl Fn(&str) -> Option<String>) -> Result<(NodeSettings, Vec<String>), ConfigError> {
+    pub fn load(variable: impl Fn(&str) -> Option<OsString>) -> Result<(NodeSettings, Vec<String>), ConfigError> {
         type Setter = fn(&mut ClusterConfig, &str) -> Option<()>;
         let setters: [(&str, &str, Setter); 4] = [
             ("CLOUD_STRATEGY", "bully or raft", |config, text| {
@@ -40,7 +42,7 @@ impl NodeSettings {
         let mut config = ClusterConfig::load(path("CLOUD_CONFIG").as_deref())?;
         config.jobs.cover = path("CLOUD_COVER").or(config.jobs.cover);
         for (name, expected, set) in setters {
-            if let Some(text) = variable(name).filter(|text| set(&mut config, text).is_none()) {
+            if let Some(text) = variable(name).filter(|text| set(&mut config, &text.to_string_lossy()).is_none()) {
                 return Err(ConfigError::Variable(format!("{name}: {text:?} is not valid; hint: use {expected}")));
             }
         }
@@ -72,6 +74,12 @@ impl NodeSettings {
     }
 }
 
+/// JSON holds only UTF-8. A process that opens the cover gets its exact path separately.
+fn serialize_jobs<S: Serializer>(jobs: &JobsConfig, serializer: S) -> Result<S::Ok, S::Error> {
+    let cover = jobs.cover.as_ref().map(|cover| cover.display().to_string().into());
+    JobsConfig { cover, ..jobs.clone() }.serialize(serializer)
+}
+
 fn differences(sections: &Value, defaults: &Value) -> BTreeMap<String, Value> {
     let mut changed = BTreeMap::new();
     for (section, values) in sections.as_object().into_iter().flatten() {
@@ -89,7 +97,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, text).unwrap();
         let variables = BTreeMap::from([("CLOUD_CONFIG", file.path().to_str().unwrap()), ("CLOUD_STRATEGY", strategy)]);
-        let loaded = NodeSettings::load(|name| variables.get(name).map(ToString::to_string));
+        let loaded = NodeSettings::load(|name| variables.get(name).map(OsString::from));
         loaded.map(|(settings, warnings)| (json!(settings.changed()), warnings)).map_err(|error| error.to_string())
     }
 

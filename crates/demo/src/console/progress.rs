@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use image_cloud_base::cli::fit_terminal;
-use image_cloud_node::output::print_error_line;
+use image_cloud_base::diagnostic;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::queued_terminal::QueuedTerminal;
@@ -61,7 +61,7 @@ impl ProgressDisplay {
 
     /// Prints a line, above the bar if there is one.
     pub fn println(&self, text: &str) {
-        self.bar.suspend(|| print_error_line(&fit_terminal(text.trim_end())));
+        self.bar.suspend(|| diagnostic!("{}", fit_terminal(text.trim_end())));
     }
 
     /// Updates the bar for `done` completed requests and shows `message` next to it.

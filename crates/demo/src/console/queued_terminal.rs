@@ -2,8 +2,8 @@
 
 use std::io::{self, Write};
 
+use image_cloud_base::output::QueuedStderr;
 use image_cloud_base::terminal::terminal_width;
-use image_cloud_node::output::QueuedStderr;
 use indicatif::TermLike;
 use parking_lot::Mutex;
 

@@ -1,9 +1,10 @@
-//! Writes results to stdout, with color if stdout is a terminal.
+//! Styles text for stdout, with color if that is a terminal.
 
 use std::fmt::Display;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 
 use image_cloud_base::cli::split_hints;
+use image_cloud_base::output::write_result;
 use image_cloud_base::terminal::{accepts_color, terminal_width};
 
 /// Whether to emit ANSI color escape sequences.
@@ -54,10 +55,9 @@ pub fn detect_color_mode() -> ColorMode {
     if accepts_color(&std::io::stdout()) { ColorMode::On } else { ColorMode::Off }
 }
 
-/// Writes `text` to stdout and flushes. Returns `false` if stdout is closed, which does not fail the run.
+/// Writes a live status to stdout. Returns `false` if that fails, which does not fail the run.
 pub fn print(text: &str) -> bool {
-    let mut out = std::io::stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_ok()
+    write_result(text.as_bytes()).is_ok()
 }
 
 /// Returns only the reason from an expected error, for quoting in a tour or lesson. The reader has no use for the

@@ -2,11 +2,11 @@
 
 use anyhow::Result;
 use image_cloud_base::cli::format_error;
+use image_cloud_base::output::print_result;
 use tokio::sync::mpsc::{Receiver, channel};
 
 use super::catalog::{self, LessonSelection};
 use super::{LessonArguments, print, run_sequence, save_walkthrough};
-use crate::console::terminal::print;
 
 /// Runs the lessons that the user selects until they quit. Returns whether all lessons passed.
 ///
@@ -15,12 +15,12 @@ use crate::console::terminal::print;
 pub(super) async fn run(arguments: &LessonArguments) -> Result<bool> {
     let mut lines = read_lines();
     let mut all_passed = true;
-    print("\n");
+    print_result("\n");
     print::print_lesson_list();
     loop {
-        print("\nEnter a lesson number or name, or q to quit: ");
+        print_result("\nEnter a lesson number or name, or q to quit: ");
         let Some(line) = lines.recv().await else {
-            print("\n");
+            print_result("\n");
             return Ok(all_passed);
         };
         if matches!(line.trim().to_lowercase().as_str(), "q" | "quit" | "exit") {
@@ -31,7 +31,7 @@ pub(super) async fn run(arguments: &LessonArguments) -> Result<bool> {
             Ok(selection) if catalog::wants_inside(&selection) => save_walkthrough(arguments)?,
             Ok(selection) => all_passed &= run_sequence(&catalog::selected_lessons(&selection), arguments).await?,
             Err(error) => {
-                print(&format!("{}\n", format_error(error)));
+                print_result(&format!("{}\n", format_error(error)));
             }
         }
     }

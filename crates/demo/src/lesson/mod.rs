@@ -26,7 +26,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use image_cloud_base::cli::format_error;
+use image_cloud_base::cli::print_error;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::web::dashboard::fault_buttons::DashboardButtonSet;
 use image_cloud_client::web::dashboard::lesson_panel::END_LABEL;
@@ -83,7 +83,7 @@ pub async fn run(arguments: LessonArguments) -> ExitCode {
     match run_lessons(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            eprintln!("{}", format_error(format_args!("{error:#}")));
+            print_error(format_args!("{error:#}"));
             ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { 1 })
         }
     }
@@ -97,7 +97,7 @@ async fn run_lessons(arguments: &LessonArguments) -> Result<u8> {
     if lessons.is_empty() && !(terminal::is_terminal() && std::io::stdin().is_terminal()) {
         print::print_lesson_list();
         let message = "no lesson specified, and the menu requires a terminal; hint: run `demo lesson election`";
-        eprintln!("{}", format_error(message));
+        print_error(message);
         return Ok(EXIT_USAGE);
     }
     let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;

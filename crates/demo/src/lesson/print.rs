@@ -2,9 +2,11 @@
 
 use std::path::Path;
 
+use image_cloud_base::output::print_result;
+
 use super::catalog::DemoLesson;
 use super::transcript::{LessonStep, LessonStepUpdate, LessonStepVerdict, LessonTranscript};
-use crate::console::terminal::{TerminalTextStyle, columns, detect_color_mode, paint, print};
+use crate::console::terminal::{TerminalTextStyle, columns, detect_color_mode, paint};
 use crate::format::wrap_text;
 
 /// Maximum line width, for readability on wide terminals.
@@ -12,23 +14,23 @@ const MAX_COLUMNS: usize = 80;
 
 /// Prints a wrapped paragraph with a hanging indent after `prefix`.
 fn print_paragraph(prefix: &str, text: &str) {
-    print(&(wrap_text(prefix, text, columns().min(MAX_COLUMNS)) + "\n"));
+    print_result(&(wrap_text(prefix, text, columns().min(MAX_COLUMNS)) + "\n"));
 }
 
 /// Prints the lessons with their commands.
 pub fn print_lesson_list() {
-    print("Five guided lessons on a five-node cluster:\n\n");
+    print_result("Five guided lessons on a five-node cluster:\n\n");
     for (index, lesson) in DemoLesson::ALL.iter().enumerate() {
         let command = format!("demo lesson {}", lesson.name());
         print_paragraph(&format!("  {}  {command:<23}  ", index + 1), lesson.guarantee());
     }
-    print(&format!("     {:<23}  run all five, in under a minute\n", "demo lesson all"));
-    print(&format!("     {:<23}  step through an election in a browser\n", "demo lesson inside"));
+    print_result(&format!("     {:<23}  run all five, in under a minute\n", "demo lesson all"));
+    print_result(&format!("     {:<23}  step through an election in a browser\n", "demo lesson inside"));
 }
 
 /// Prints the background needed for the first lesson.
 pub fn print_introduction() {
-    print("\n");
+    print_result("\n");
     print_paragraph(
         "",
         "Each lesson starts five nodes on this machine, which use the Raft consensus algorithm. One node is the \
@@ -37,7 +39,7 @@ pub fn print_introduction() {
          entry.) A new entry is committed once the coordinator has replicated it to a majority: three of the five \
          nodes, including itself, have it on disk.",
     );
-    print("\n");
+    print_result("\n");
     print_paragraph(
         "",
         "To follow along manually, first stop any other nodes by running `cloud-node down` in the directory where \
@@ -48,11 +50,11 @@ pub fn print_introduction() {
 }
 
 pub fn print_page_url(address: &str) {
-    print(&format!("\nOpen this URL in a browser on this machine to start the lesson:\n{address}\n"));
+    print_result(&format!("\nOpen this URL in a browser on this machine to start the lesson:\n{address}\n"));
 }
 
 pub fn print_walkthrough_path(file: &Path) {
-    print(&format!("\nOpen this file in a browser (no cluster is needed):\n{}\n", file.display()));
+    print_result(&format!("\nOpen this file in a browser (no cluster is needed):\n{}\n", file.display()));
 }
 
 /// Prints an update to the current step.
@@ -62,7 +64,7 @@ pub fn print_update(notes: &LessonTranscript, update: LessonStepUpdate) {
         LessonStepUpdate::Started => {
             if notes.steps.len() == 1 {
                 let heading = format!("LESSON {}: {}", notes.lesson.name(), notes.lesson.guarantee());
-                print(&format!("\n{}\n", paint(&heading, TerminalTextStyle::Bold, detect_color_mode())));
+                print_result(&format!("\n{}\n", paint(&heading, TerminalTextStyle::Bold, detect_color_mode())));
             }
             print_step_intro(notes.steps.len(), step);
         }
@@ -75,12 +77,12 @@ pub fn print_update(notes: &LessonTranscript, update: LessonStepUpdate) {
 }
 
 fn print_step_intro(number: usize, step: &LessonStep) {
-    print(&format!("\n{number}. {}\n", step.title));
+    print_result(&format!("\n{number}. {}\n", step.title));
     print_paragraph("   ", &step.done);
     print_labeled("expected", step.watch_for);
     for (index, command) in step.by_hand.iter().enumerate() {
         // Leave commands unwrapped so that they can be copied.
-        print(&format!("   {:<11}{command}\n", if index == 0 { "try it" } else { "" }));
+        print_result(&format!("   {:<11}{command}\n", if index == 0 { "try it" } else { "" }));
     }
 }
 
@@ -96,16 +98,16 @@ fn print_verdict(step: &LessonStep) {
     };
     // Wrap before adding color, because escape sequences have no display width.
     let lines = wrap_text(&format!("   {label:<11}"), text, columns().min(MAX_COLUMNS));
-    print(&(lines.replacen(label, &paint(label, style, detect_color_mode()), 1) + "\n"));
+    print_result(&(lines.replacen(label, &paint(label, style, detect_color_mode()), 1) + "\n"));
 }
 
 /// Prints each lesson's verdict and the totals.
 pub fn print_summary(completed: &[LessonTranscript]) {
-    print("\n");
+    print_result("\n");
     for notes in completed {
         let (label, style) =
             if notes.has_passed() { ("PASS", TerminalTextStyle::Good) } else { ("FAIL", TerminalTextStyle::Bad) };
-        print(&format!(
+        print_result(&format!(
             "{}  {:<13}{}\n",
             paint(label, style, detect_color_mode()),
             notes.lesson.name(),
@@ -113,7 +115,7 @@ pub fn print_summary(completed: &[LessonTranscript]) {
         ));
     }
     let passed = completed.iter().filter(|notes| notes.has_passed()).count();
-    print(&format!("{passed} of {} lessons passed\n", completed.len()));
+    print_result(&format!("{passed} of {} lessons passed\n", completed.len()));
     if passed < completed.len() {
         print_paragraph("", "A lesson can time out on a very busy machine. If that happened, run it again.");
     }

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use image_cloud_base::cli::{format_error, format_warning};
+use image_cloud_base::cli::{print_error, print_warning};
+use image_cloud_base::output::print_result;
 use image_cloud_base::time::unix_millis;
 
 use self::combine::{MergeError, MergedRun};
@@ -43,7 +44,7 @@ pub struct MergeArguments {
 /// Merges the runs, writes the new run directory and prints a summary.
 pub fn run(arguments: &MergeArguments) -> ExitCode {
     let Err(error) = merge(arguments) else { return ExitCode::SUCCESS };
-    eprintln!("{}", format_error(printable(&error.to_string())));
+    print_error(printable(&error.to_string()));
     let code =
         error.downcast_ref().map(RecordedRunError::exit_code).or(error.downcast_ref().map(SetupError::exit_code));
     ExitCode::from(code.unwrap_or(if error.is::<MergeError>() { 2 } else { 1 }))
@@ -60,7 +61,9 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
     let (first, others) = runs.split_first().context("no runs to merge")?;
     let id = run_directory::run_id(unix_millis(), std::process::id());
     let merged = MergedRun::new(first, others, &id)?;
-    merged.warnings.iter().for_each(|warning| eprintln!("{}", format_warning(printable(warning))));
+    for warning in &merged.warnings {
+        print_warning(printable(warning));
+    }
     let directory = run_directory::create(arguments.out.as_deref(), &id)?;
     let (record, written) = merged.write(&directory)?;
     written?;
@@ -70,6 +73,6 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
         run_directory::update_latest_link(&id);
     }
     let has_recovered = report.run.partial || report.failures.iter().all(|failure| failure.active_again_s.is_some());
-    terminal::print(&render_summary(&report, has_recovered, terminal::detect_color_mode()));
+    print_result(&render_summary(&report, has_recovered, terminal::detect_color_mode()));
     Ok(())
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use actix::Actor;
 use anyhow::{Context, Result};
 use futures::future::{OptionFuture, maybe_done};
+use image_cloud_base::output::NonBlockingOutput;
 use image_cloud_base::task::{spawn, spawn_blocking};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::Cluster;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
-use image_cloud_node::output::NonBlockingOutput;
 use tokio::sync::watch;
 
 use crate::cluster::failure_scenario::{FailureEndTrigger, FailureScenario, FailureScenarioSettings};

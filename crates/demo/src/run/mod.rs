@@ -17,6 +17,7 @@ pub(crate) mod spec;
 pub mod team_arguments;
 
 use anyhow::Result;
+use image_cloud_base::output::print_result;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_client::web::dashboard::with_report_path;
 
@@ -75,7 +76,7 @@ impl FinishedRun {
         // Show a short summary on a terminal and the full report when output is redirected.
         let summary = summary::render_summary(report, is_settled, terminal::detect_color_mode());
         let body = (!terminal::is_terminal()).then(|| text::text_body(report));
-        terminal::print(body.as_ref().unwrap_or(&summary));
+        print_result(body.as_ref().unwrap_or(&summary));
         // Print before reporting errors, so that the user still gets the results if the disk is full.
         let rendered = write_report_files(&self.record.directory, report, self.record.requests.records());
         if rendered.is_ok() && arguments.out.is_none() {
@@ -111,7 +112,7 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         if signals.run_until_interrupted(keep_alive).await.is_err() {
             // A terminal's footer still shows the results, but in a log the events have followed them.
-            terminal::print(&format!(
+            print_result(&format!(
                 "\nstopping\n{}",
                 if image_cloud_base::terminal::accepts_escape_codes(&std::io::stdout()) { "" } else { &summary }
             ));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use image_cloud_base::output::print_result;
 use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
@@ -27,7 +28,6 @@ use crate::cluster::local_cluster::{
 };
 use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
 use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
-use crate::console::terminal;
 use crate::format::format_count;
 use crate::load::generator_limits::{self, CONNECTIONS_PER_REQUEST};
 use crate::load::host_info::HostMachineSpecs;
@@ -160,7 +160,7 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     let conditions = RunConditions::new(&arguments.conditions, &node_jobs);
     let run = run_settings(&options, run_id, &settings, conditions.uniform_workers());
     let changed = spec.changed_settings();
-    terminal::print(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions, &changed));
+    print_result(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions, &changed));
 
     let max_in_flight = match arguments.rate {
         Some(_) => generator_limits::open_loop_in_flight(

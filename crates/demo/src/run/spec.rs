@@ -56,7 +56,7 @@ fn parse_load(text: &str) -> Result<f64, &'static str> {
 /// The options that concern only this machine. Paths need not be UTF-8.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LocalOptions {
-    paths: [Option<OsString>; 5],
+    paths: [Option<OsString>; 6],
     attach: Vec<String>,
     team: Option<String>,
     no_progress: bool,
@@ -86,7 +86,8 @@ impl RunSpec {
     pub fn local(&self) -> LocalOptions {
         let DemoArguments { images, cluster_key, ca, admin_token_file, out, attach, no_progress, conditions, .. } =
             self.arguments.clone();
-        let paths = [images, cluster_key, ca, admin_token_file, out].map(|path| path.map(OsString::from));
+        let cover = self.configured.jobs.cover.clone();
+        let paths = [images, cluster_key, ca, admin_token_file, out, cover].map(|path| path.map(OsString::from));
         LocalOptions { paths, attach, team: conditions.team.team, no_progress, command: self.command.clone() }
     }
 
@@ -98,7 +99,7 @@ impl RunSpec {
             ))
         })?;
         let run = &mut spec.arguments;
-        [run.images, run.cluster_key, run.ca, run.admin_token_file, run.out] =
+        [run.images, run.cluster_key, run.ca, run.admin_token_file, run.out, spec.configured.jobs.cover] =
             local.paths.map(|path| path.map(PathBuf::from));
         (run.attach, run.conditions.team.team, run.no_progress) = (local.attach, local.team, local.no_progress);
         (run.exit, run.no_page) = (true, true);

@@ -24,12 +24,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use image_cloud_base::cli::{format_error, format_warning};
+use image_cloud_base::diagnostic;
+use image_cloud_base::output::print_result;
 use image_cloud_base::time::{now, unix_millis};
 
 use self::results::{RunOutcome, SweepResults};
 pub use self::setup::Sweep;
+use crate::console::interrupt;
 use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
-use crate::console::{interrupt, terminal};
 use crate::format::{format_count, format_estimate, wrap_text};
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::host_info::host_info;
@@ -61,7 +63,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     let directory = run_directory::create(arguments.out.as_deref(), &id)?;
     for run in plan.runs.iter().map(|planned| directory.join(&planned.directory)) {
         if earlier_run::check(&run).map_err(SetupError::Usage)? {
-            eprintln!("note: this sweep replaces the run in {}", run.display());
+            diagnostic!("note: this sweep replaces the run in {}", run.display());
         } else if !directory.join(SUMMARY_FILE).exists() {
             // A run that could not start has left only its log.
             earlier_run::check_unused(&run, [child::LOG_FILE].into_iter()).map_err(SetupError::Usage)?;
@@ -71,7 +73,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     let mut results = SweepResults { id, started_unix_ms, command, notes, plan: plan.clone(), outcomes: Vec::new() };
     let (total, mut took) = (plan.runs.len(), Vec::new());
     let expected = arguments.conditions.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
-    terminal::print(&render_header(sweep, plan.remaining_time(&took, expected), &directory));
+    print_result(&render_header(sweep, plan.remaining_time(&took, expected), &directory));
 
     let progress = ProgressDisplay::new(total as u64, bar);
     let mut interrupted_by = None;
@@ -120,7 +122,7 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
     if results.finished_runs() > 0 {
         let (report, csv) = (directory.join("report.html"), directory.join("runs.csv"));
         let summary = text::render_summary(&results);
-        terminal::print(&format!("{summary}\nHTML report: {}\nCSV: {}\n", report.display(), csv.display()));
+        print_result(&format!("{summary}\nHTML report: {}\nCSV: {}\n", report.display(), csv.display()));
         if arguments.out.is_none() {
             run_directory::update_latest_link(&results.id);
         }

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use image_cloud_base::cli::format_error;
+use image_cloud_base::cli::print_error;
+use image_cloud_base::output::print_result;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::keystore::KeyStore;
 
@@ -54,7 +55,7 @@ pub async fn run(arguments: TourArguments) -> ExitCode {
     match run_tour(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            eprintln!("{}", format_error(format_args!("{error:#}")));
+            print_error(format_args!("{error:#}"));
             ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { 1 })
         }
     }
@@ -75,7 +76,7 @@ async fn run_tour(arguments: &TourArguments) -> Result<u8> {
     };
     let page = tour.narrator.finish(result.as_ref().err().map(|error| format!("{error:#}")).as_deref())?;
     let alice = result?;
-    terminal::print(&format!("\nAll checks passed. Illustrated report: {}\n", page.display()));
+    print_result(&format!("\nAll checks passed. Illustrated report: {}\n", page.display()));
     if terminal::is_terminal()
         && let Ok(gallery_result) = signals.run_until_interrupted(tour.serve_gallery(alice)).await
     {

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use image_cloud_base::id::{NodeId, UserId};
 use image_cloud_base::identity::ViewKey;
+use image_cloud_base::output::print_result;
 use image_cloud_base::protocol::kv::StateHashResponse;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
@@ -29,7 +30,7 @@ use super::NODES;
 use super::transcript::TourNarrator;
 use crate::cluster::replica_check::wait_for_convergence;
 use crate::cluster::scripted_cluster::ScriptedCluster;
-use crate::console::terminal::{error_reason, print};
+use crate::console::terminal::error_reason;
 use crate::format::format_count;
 use crate::load::input_images::{self, InputImage};
 
@@ -109,7 +110,7 @@ impl DemoTourContext<'_> {
         let gallery =
             GalleryAppState::new(alice, &self.nodes.local.directory().join("alice"), &ImageSizeLimits::default());
         let page = gallery.open(GALLERY_PORT).context("cannot serve the gallery")?;
-        print(&format!(
+        print_result(&format!(
             "\nThe cluster is running again. Open Alice's gallery in a browser on this machine: {}\nPress Ctrl-C to \
              stop both.\n",
             page.address

@@ -2,10 +2,11 @@
 
 use std::fmt::Write as _;
 use std::fs;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+
+use image_cloud_base::output::print_result;
 
 use crate::console::terminal;
 use crate::format::wrap_text;
@@ -43,13 +44,13 @@ impl TourNarrator {
 
     pub fn start_step(&mut self, title: &str) {
         self.steps.push(TourStep { title: title.to_owned(), paragraphs: Vec::new(), images: Vec::new() });
-        print(&format!("\n{}. {title}\n", self.steps.len()));
+        print_result(&format!("\n{}. {title}\n", self.steps.len()));
     }
 
     /// Prints a paragraph and appends it to the current step.
     pub fn add_paragraph(&mut self, text: impl Into<String>) {
         let text = text.into();
-        print(&(wrap_text("   ", &text, terminal::columns()) + "\n"));
+        print_result(&(wrap_text("   ", &text, terminal::columns()) + "\n"));
         if let Some(step) = self.steps.last_mut() {
             step.paragraphs.push(text);
         }
@@ -61,7 +62,7 @@ impl TourNarrator {
         let file = format!("{}-{name}", self.image_count);
         let path = self.directory.join(&file);
         fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
-        print(&format!("   image {}: {caption}\n", path.display()));
+        print_result(&format!("   image {}: {caption}\n", path.display()));
         if let Some(step) = self.steps.last_mut() {
             step.images.push(CaptionedImage { file, caption: caption.to_owned() });
         }
@@ -111,12 +112,6 @@ impl TourNarrator {
              three recipients and a node failure</h1>\n<ol>\n{steps}</ol>\n{failure}</main>\n</body>\n</html>\n"
         )
     }
-}
-
-/// Writes `text` to stdout and flushes, ignoring a closed stdout.
-fn print(text: &str) {
-    let mut out = std::io::stdout().lock();
-    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::io::Read;
 use std::time::Duration;
 
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::kv::{
     KvAtomicBatch, KvBatchOperation, KvItem, KvWriteResponse, MAX_VALUE_BYTES, text_or_base64,
@@ -402,9 +403,11 @@ async fn connect(node: Option<NodeId>, target: &ClusterConnectionArguments) -> R
 async fn report_coordinator(node: Option<NodeId>, cluster: &Cluster) {
     let Some(node) = node else { return };
     match cluster.reported_coordinator().await {
-        Some(leader) if leader.node == node => eprintln!("node {node} responded (coordinator in term {})", leader.term),
-        Some(leader) => eprintln!("node {node} responded (coordinator: node {}, term {})", leader.node, leader.term),
-        None => eprintln!("node {node} responded (no known coordinator)"),
+        Some(leader) if leader.node == node => {
+            diagnostic!("node {node} responded (coordinator in term {})", leader.term);
+        }
+        Some(leader) => diagnostic!("node {node} responded (coordinator: node {}, term {})", leader.node, leader.term),
+        None => diagnostic!("node {node} responded (no known coordinator)"),
     }
 }
 
@@ -412,7 +415,7 @@ fn print_write_result(response: &KvWriteResponse, write: &CommonKvWriteFlags, ve
     if write.output == OutputFormat::Json {
         return print_line(&json_line(response)?);
     }
-    eprintln!("{verb} in revision {}, commit {}", response.revision, response.commit);
+    diagnostic!("{verb} in revision {}, commit {}", response.revision, response.commit);
     Ok(())
 }
 

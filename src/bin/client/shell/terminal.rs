@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use image_cloud_base::cli::ShellSyntax;
+use image_cloud_base::diagnostic;
 use image_cloud_base::platform::process::{Signal, SignalKind};
 use image_cloud_base::task::spawn;
 use image_cloud_base::time::now;
@@ -46,7 +47,7 @@ pub async fn run_interactive(
     spawn(watch_leader(target.clone(), sender, poll_now.clone()));
     let mut editor = new_editor().map_err(terminal_error)?;
     let history = load_history(&mut editor, &arguments.user.keys.store);
-    eprintln!("Type `help` to list commands, Tab to complete, Ctrl-D to exit.");
+    diagnostic!("Type `help` to list commands, Tab to complete, Ctrl-D to exit.");
     // If the lookup times out, show the prompt without the leader.
     let _ = timeout(LEADER_LOOKUP_TIMEOUT, prompt.changed()).await;
     loop {
@@ -117,7 +118,7 @@ async fn run_until_interrupted(shell: &InteractiveShell, line: &str) -> Result<S
         outcome = &mut running => outcome,
         () = interrupt.recv() => {
             // Move past the `^C` echoed by the terminal.
-            eprintln!();
+            diagnostic!("");
             if crate::support::signals::IS_SERVING.load(Ordering::Relaxed) {
                 // `client serve` also received the signal. Give it time to deregister from the cluster.
                 let _ = timeout(crate::support::signals::SERVE_EXIT_TIMEOUT, running).await;

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use image_cloud_base::config::ClusterConfig;
+use image_cloud_base::diagnostic;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError};
 use image_cloud_client::{ClientSettings, Cluster};
@@ -86,7 +87,7 @@ impl ClusterConnectionArguments {
             && self.alternatives.set(selection.hints()).is_ok()
             && !self.is_json
         {
-            eprintln!("note: {note}");
+            diagnostic!("note: {note}");
         }
         let Selection { nodes, credentials, .. } = selection;
         let answer_limit = self.limits().max_file_bytes();

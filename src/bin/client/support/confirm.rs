@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, stdin};
 
 use image_cloud_base::cli::fit_terminal;
+use image_cloud_base::output::write_diagnostic;
 use image_cloud_base::platform::console::TerminalLineReader;
 use image_cloud_client::joining::read_code::read_line;
 
@@ -14,7 +15,7 @@ pub async fn confirm(consequence: &str, prompt: &str) -> Result<(), CommandError
     if !stdin().is_terminal() {
         return Err(CommandError::new(CliExitCode::Failure, format!("{consequence}; hint: pass --yes to confirm")));
     }
-    eprint!("{} ", fit_terminal(&format!("{consequence}. {prompt} [y/N]")));
+    write_diagnostic(fit_terminal(&format!("{consequence}. {prompt} [y/N]")) + " ");
     // A failed read counts as "no".
     let input = read_line(&mut TerminalLineReader::default()).await.unwrap_or_default();
     match String::from_utf8_lossy(&input).trim().to_lowercase().as_str() {

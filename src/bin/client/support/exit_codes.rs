@@ -145,7 +145,7 @@ impl CommandError {
         let name = path.display().to_string();
         let message =
             self.message.map(|message| if message.contains(&name) { message } else { format!("{name}: {message}") });
-        CommandError { message, ..self }.with_image(path.to_str())
+        CommandError { message, ..self }.with_image(Some(name.as_str()))
     }
 
     /// Puts the user's own file into the commands of the hints, which a node writes without knowing it.

@@ -1,6 +1,6 @@
 //! Prints results to stdout, as a table or as JSON.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
 use serde::Serialize;
@@ -8,6 +8,7 @@ use serde_json::Value;
 
 pub use super::output_format::OutputFormat;
 
+use image_cloud_base::output::{StdoutError, write_result};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::terminal::{escape_for, terminal_width};
 use image_cloud_base::time;
@@ -30,10 +31,9 @@ pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
 
 /// Writes output that has its own escape sequences, such as colors. The caller escapes any text from elsewhere.
 pub fn print_unescaped(bytes: &[u8]) -> Result<(), CommandError> {
-    let mut stdout = io::stdout().lock();
-    stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => CommandError::silent(CliExitCode::Failure),
-        _ => CommandError::new(CliExitCode::Failure, format!("cannot write to stdout: {error}")),
+    write_result(bytes).map_err(|error| match error {
+        StdoutError::Closed => CommandError::silent(CliExitCode::Failure),
+        StdoutError::Failed(_) => CommandError::new(CliExitCode::Failure, error.to_string()),
     })
 }
 

@@ -4,7 +4,8 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use image_cloud_base::cli::{fit_terminal, format_warning, split_hints};
+use image_cloud_base::cli::{fit_terminal, format_warning, print_warning, split_hints};
+use image_cloud_base::diagnostic;
 use image_cloud_base::platform::console;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -14,12 +15,12 @@ use crate::support::output::{json_line, print_line};
 
 /// Prints a warning to stderr, with each hint on its own line.
 pub fn warn(message: impl Display) {
-    eprintln!("{}", format_warning(message));
+    print_warning(message);
 }
 
 /// Prints a status message to stderr, with each hint on its own line.
 pub fn notify(message: impl Display) {
-    eprintln!("{}", fit_terminal(&split_hints(message)));
+    diagnostic!("{}", fit_terminal(&split_hints(message)));
 }
 
 /// Warns that a request is being retried until the cluster is available.
@@ -118,7 +119,7 @@ impl Reporter {
         for line in &report.lines {
             match line {
                 ConsoleOutputLine::Stdout(text) => print_line(text)?,
-                ConsoleOutputLine::Stderr(text) => eprintln!("{}", fit_terminal(text)),
+                ConsoleOutputLine::Stderr(text) => diagnostic!("{}", fit_terminal(text)),
             }
         }
         Ok(())

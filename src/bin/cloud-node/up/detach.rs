@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use image_cloud_base::cli::format_warning;
+use image_cloud_base::cli::{print_error, print_warning};
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::process::Daemon;
 use image_cloud_base::time::now;
@@ -17,7 +18,7 @@ use image_cloud_client::node_runner::{CombinedNodeLog, NodeRunnerError, Selected
 use super::runner::{build_runner_when_clock_is_set, log_error, log_path, open_log};
 use super::{StartNodesArguments, finish_background_start};
 use crate::lan;
-use crate::local_cluster::{EXIT_FAILED, cluster_for, print_error, send_to_runner};
+use crate::local_cluster::{EXIT_FAILED, cluster_for, send_to_runner};
 
 /// Time allowed for a new background runner to respond on its control socket.
 const RUNNER_START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,7 +35,7 @@ pub(super) async fn detach(
     let log_start = log.metadata().map_err(|source| log_error(selected, source))?.len();
     // In the foreground, the nodes' own log lines show this warning.
     if let Some(warning) = selected.config.origins.warning() {
-        eprintln!("{}", format_warning(warning));
+        print_warning(warning);
     }
     let mut words: Vec<OsString> = vec!["up".into(), "--in-background".into()];
     words.extend(arguments.no_auto_restart.then(|| "--no-auto-restart".into()));
@@ -58,8 +59,10 @@ pub(super) async fn detach(
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     print_address_changes(selected, &nodes).await?;
-    eprintln!("log: {}", log_path(selected).display());
-    lan::startup_notice(selected, home).iter().for_each(|notice| eprintln!("{notice}"));
+    diagnostic!("log: {}", log_path(selected).display());
+    if let Some(notice) = lan::startup_notice(selected, home) {
+        diagnostic!("{notice}");
+    }
     Ok(finish_background_start(selected, &arguments.paths, succeeded))
 }
 
@@ -87,7 +90,7 @@ async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -
         }
     }
     for (node, (address, configured)) in moved {
-        eprintln!("node {node} moved from {address} to {configured}; the cluster will update its address");
+        diagnostic!("node {node} moved from {address} to {configured}; the cluster will update its address");
     }
     Ok(())
 }

@@ -4,8 +4,9 @@ mod detach;
 mod runner;
 
 use clap::value_parser;
-use image_cloud_base::cli::format_warning;
+use image_cloud_base::cli::{print_error, print_warning};
 use image_cloud_base::config::data_lock::DataLock;
+use image_cloud_base::diagnostic;
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_client::selection::record_start;
@@ -17,7 +18,7 @@ use self::runner::{run_in_background, run_in_foreground};
 use crate::lan::{self, ServeLanArgument, format_addresses};
 use crate::link_address::{self, LinkAddressArgument};
 use crate::local_cluster::{
-    ClusterPathArguments, EXIT_FAILED, EXIT_NOT_READY, EXIT_USAGE, NodeSelector, node_ids, print_error, send_to_runner,
+    ClusterPathArguments, EXIT_FAILED, EXIT_NOT_READY, EXIT_USAGE, NodeSelector, node_ids, send_to_runner,
 };
 
 #[derive(Clone, Debug, clap::Args)]
@@ -110,12 +111,14 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
                     ));
                     return Ok(EXIT_FAILED);
                 }
-                lan::startup_notice(&selected, Some(home)).iter().for_each(|notice| eprintln!("{notice}"));
+                if let Some(notice) = lan::startup_notice(&selected, Some(home)) {
+                    diagnostic!("{notice}");
+                }
             }
             if arguments.failures {
                 let warning = "ignoring --failures: the nodes keep the options of the `cloud-node up` that is already \
                                running; hint: stop them with `cloud-node down`, then start them with --failures";
-                eprintln!("{}", format_warning(warning));
+                print_warning(warning);
             }
             return Ok(finish_background_start(&selected, place, succeeded));
         }
@@ -129,11 +132,13 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
 
 /// Prints the follow-up commands for nodes running in the background, and returns the exit code.
 fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArguments, succeeded: bool) -> u8 {
-    link_address::startup_notice(&selected.config).iter().for_each(|notice| eprintln!("{notice}"));
-    eprintln!("next: client status      stop: cloud-node down");
+    if let Some(notice) = link_address::startup_notice(&selected.config) {
+        diagnostic!("{notice}");
+    }
+    diagnostic!("next: client status      stop: cloud-node down");
     for (variable, path) in [("CLOUD_CONFIG", &paths.config), ("CLOUD_DATA", &paths.data)] {
         if let Some(path) = path.as_ref().filter(|path| std::env::var_os(variable).is_none_or(|set| set != **path)) {
-            eprintln!("hint: for these commands, set {variable} to {}", path.display());
+            diagnostic!("hint: for these commands, set {variable} to {}", path.display());
         }
     }
     if !succeeded {

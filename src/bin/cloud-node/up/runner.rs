@@ -12,6 +12,7 @@ use image_cloud_base::cli::{format_error, split_hints};
 use image_cloud_base::config::env::NODE_ID;
 use image_cloud_base::config::secrets::{NodeCertificateError, SecretsError};
 use image_cloud_base::id::NodeId;
+use image_cloud_base::output::QueuedStderr;
 use image_cloud_base::platform::process::leave_terminal;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::time::now;
@@ -58,7 +59,7 @@ pub(super) async fn run_in_foreground(
         std::future::pending().await
     };
     tokio::select! {
-        code = supervise(&runner, &selected, io::stderr()) => code,
+        code = supervise(&runner, &selected, QueuedStderr) => code,
         never = startup => never,
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::{
@@ -174,7 +175,7 @@ async fn print_progress(cluster: &Cluster, node: NodeId) -> std::convert::Infall
         let Ok(members) = cluster.members().await else { continue };
         let learner = members.members.iter().find(|member| member.node == node && member.role == MemberRole::Learner);
         if let Some(entries) = learner.and_then(|learner| learner.entries) {
-            eprintln!("learner node {node} is catching up: {entries} of {} entries", members.entries);
+            diagnostic!("learner node {node} is catching up: {entries} of {} entries", members.entries);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! `client shutdown` and `client restart`: put a node on standby and bring it back.
 
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::api::{NodeRestartOutcome, RemainingVoters};
@@ -94,7 +95,7 @@ pub async fn restart(arguments: &RestartArguments, target: &ClusterConnectionArg
         (true, true) => "has caught up and is Active",
         (true, false) => "has rejoined and will catch up once there is a quorum",
     };
-    eprintln!("node {node} {status}");
+    diagnostic!("node {node} {status}");
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! `client upgrade`: shows the progress of a rolling upgrade and finalizes it, which is irreversible.
 
 use image_cloud_base::cli::split_hints;
+use image_cloud_base::diagnostic;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_client::observe::{ClusterOverview, ClusterUpgradeStatus};
 use serde_json::json;
@@ -67,7 +68,7 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "level": version, "is_finished": true }))?);
     }
-    eprintln!("cluster version set to {version}");
+    diagnostic!("cluster version set to {version}");
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use image_cloud_base::diagnostic;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::units::format;
 use image_cloud_base::units::parse::parse_duration;
@@ -49,6 +50,6 @@ pub async fn run(arguments: &FailNodeArguments, target: &ClusterConnectionArgume
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "node": node, "duration_ms": duration_ms }))?);
     }
-    eprintln!("node {node} is simulating a failure for {}", format::format_duration(arguments.duration));
+    diagnostic!("node {node} is simulating a failure for {}", format::format_duration(arguments.duration));
     Ok(())
 }

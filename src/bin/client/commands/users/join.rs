@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_base::id::ClusterId;
+use image_cloud_base::output::write_diagnostic;
 use image_cloud_base::protocol::invitation::{InvitationCode, encode_secret};
 use image_cloud_base::protocol::join::{JoinCode, PastedCode};
 use image_cloud_client::joining::join_as_administrator;
@@ -49,7 +50,7 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    match read_code(arguments.file.as_deref(), |prompt| eprint!("{prompt}")).await? {
+    match read_code(arguments.file.as_deref(), |prompt| write_diagnostic(prompt)).await? {
         PastedCode::Invitation(invitation) => register(&invitation, arguments, target, reporter).await,
         PastedCode::Join(code) => administer(&code, arguments, target, reporter).await,
     }

@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, stdin, stdout};
 use std::time::Duration;
 
+use image_cloud_base::diagnostic;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_base::time::unix_millis;
@@ -129,7 +130,7 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
     }
     if let (Some(name), Some(code)) = (name, &invitation.line) {
         print_line(code)?;
-        eprintln!(
+        diagnostic!(
             "Send this invitation code to {name}, who should run `client join` and paste it. It is single-use, valid \
              only for {name}, and expires {}.",
             date(invitation.until)
@@ -141,7 +142,7 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
         };
     }
     print_line(&invitation.invitation)?;
-    eprintln!(
+    diagnostic!(
         "Anyone who has this secret can register once, until {}. Give it to one person, in a file that only they can read.",
         date(invitation.until)
     );
@@ -159,7 +160,7 @@ fn print_read_only_token(arguments: &InviteArguments, target: &ClusterConnection
         return print_line(&json_line(&serde_json::json!({ "token": token.secret() }))?);
     }
     print_line(token.secret())?;
-    eprintln!(
+    diagnostic!(
         "This token grants read-only access to /metrics, status, members and events. It is valid until the admin \
          token is replaced."
     );
@@ -173,14 +174,14 @@ async fn wait_for_join(
     cluster: &Cluster,
     expires_at: UnixMillis,
 ) -> Result<(), CommandError> {
-    eprintln!("waiting for {name} to join; press Ctrl-C to stop waiting (the invitation stays valid)");
+    diagnostic!("waiting for {name} to join; press Ctrl-C to stop waiting (the invitation stays valid)");
     while unix_millis() < expires_at.0 {
         sleep(JOIN_POLL_INTERVAL).await;
         // Ignore errors: the nodes may be restarting.
         if let Ok(Some(user)) = cluster.user(None, new_request_id(), name).await
             && has_joined(before, &user)
         {
-            eprintln!("{name} has joined");
+            diagnostic!("{name} has joined");
             return Ok(());
         }
     }
@@ -211,7 +212,7 @@ pub async fn expel(arguments: &ExpelUserArguments, target: &ClusterConnectionArg
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&expelled)?);
     }
-    eprintln!("banned {} (user {})", user.name, user.id);
+    diagnostic!("banned {} (user {})", user.name, user.id);
     Ok(())
 }
 

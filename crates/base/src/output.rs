@@ -1,0 +1,166 @@
+//! Stdout and stderr of all binaries. `println!` and `eprintln!` panic if a write fails, so Clippy forbids them.
+//!
+//! | Output | Written by | If the write fails |
+//! |---|---|---|
+//! | A diagnostic | [`diagnostic!`](crate::diagnostic), [`write_diagnostic`] | It is dropped. |
+//! | A result | [`write_result`] | The caller gets the error. |
+//! | A result of work that must continue | [`print_result`] | The process fails when it exits, unless the pipe was closed. |
+//!
+//! Writes wait for the reader, so a pager loses nothing. But a full pipe or a paused terminal must not stall a node or
+//! the demo's load. These processes put a bounded queue in front of stderr ([`QueuedStderr`], [`NonBlockingOutput`]), and
+//! all later diagnostics pass through it, in order.
+
+use std::fmt::Display;
+use std::io::{self, ErrorKind, Write};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use thiserror::Error;
+
+use crate::logging::LogQueue;
+
+/// How long a flush waits for each queue. With both streams blocked, an exit is delayed by one second.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+
+static STDOUT_QUEUE: OnceLock<LogQueue> = OnceLock::new();
+static STDERR_QUEUE: OnceLock<LogQueue> = OnceLock::new();
+/// The number of [`NonBlockingOutput`] guards.
+static GUARDS: AtomicUsize = AtomicUsize::new(0);
+static DEFERRED_ERROR: OnceLock<StdoutError> = OnceLock::new();
+
+/// Writes a line to stderr like `eprintln!`, but drops it if the write fails.
+#[macro_export]
+macro_rules! diagnostic {
+    ($($text:tt)+) => {
+        $crate::output::write_diagnostic(format_args!("{}\n", format_args!($($text)+)))
+    };
+}
+
+/// Why a result was not written.
+#[derive(Debug, Error)]
+pub enum StdoutError {
+    /// The reader has exited, as `head` does. Commands do not report this.
+    #[error("stdout is closed")]
+    Closed,
+    #[error("cannot write to stdout: {0}; hint: free disk space, or redirect the output elsewhere")]
+    Failed(io::Error),
+}
+
+impl From<io::Error> for StdoutError {
+    fn from(error: io::Error) -> StdoutError {
+        if error.kind() == ErrorKind::BrokenPipe { StdoutError::Closed } else { StdoutError::Failed(error) }
+    }
+}
+
+/// Writes a result to stdout, and flushes it.
+pub fn write_result(bytes: &[u8]) -> Result<(), StdoutError> {
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(bytes)?;
+    Ok(stdout.flush()?)
+}
+
+/// Like [`write_result`], but leaves a failure to [`run_main`](crate::cli::run_main), so that the command finishes its
+/// work first.
+pub fn print_result(text: &str) {
+    if let Err(error) = write_result(text.as_bytes()) {
+        defer(error);
+    }
+}
+
+/// Prints help or a version like [`print_result`], or a usage error as a diagnostic, in clap's colors.
+pub fn print_parser_message(message: &clap::Error) {
+    let written = message.print();
+    if message.use_stderr() {
+        return;
+    }
+    if let Err(error) = written.and_then(|()| io::stdout().flush()) {
+        defer(error.into());
+    }
+}
+
+fn defer(error: StdoutError) {
+    if matches!(error, StdoutError::Failed(_)) {
+        DEFERRED_ERROR.get_or_init(|| error);
+    }
+}
+
+/// Returns the first failure of [`print_result`] or [`print_parser_message`].
+pub(crate) fn deferred_error() -> Option<&'static StdoutError> {
+    DEFERRED_ERROR.get()
+}
+
+/// Writes text to stderr without adding a line ending. Drops it if the write fails.
+pub fn write_diagnostic(text: impl Display) {
+    write_stderr(text.to_string().into_bytes());
+}
+
+fn write_stderr(record: Vec<u8>) {
+    match STDERR_QUEUE.get() {
+        Some(queue) => enqueue(queue, record),
+        // There is nowhere to report a failure.
+        None => _ = io::stderr().write_all(&record),
+    }
+}
+
+/// Queues a line that a running node logs to stdout. Like a diagnostic, it is dropped if the write fails.
+pub fn log_to_stdout(line: &str) {
+    let queue = STDOUT_QUEUE.get_or_init(|| start_queue(io::stdout()));
+    enqueue(queue, format!("{line}\n").into_bytes());
+}
+
+/// Waits briefly for queued output. Call it before `std::process::exit`, which drops no [`NonBlockingOutput`].
+pub fn flush_queues() {
+    for queue in [STDOUT_QUEUE.get(), STDERR_QUEUE.get()].into_iter().flatten() {
+        queue.flush(FLUSH_TIMEOUT);
+    }
+}
+
+fn stderr_queue() -> &'static LogQueue {
+    STDERR_QUEUE.get_or_init(|| start_queue(io::stderr()))
+}
+
+fn start_queue(stream: impl Write + Send + 'static) -> LogQueue {
+    LogQueue::start(stream).expect("failed to start the output thread")
+}
+
+fn enqueue(queue: &LogQueue, record: Vec<u8>) {
+    queue.push(record);
+    // Without a guard, the process may exit at any moment.
+    if GUARDS.load(Ordering::Relaxed) == 0 {
+        queue.flush(FLUSH_TIMEOUT);
+    }
+}
+
+/// Stderr behind its queue, for loggers and progress bars. Each write is one record, and never fails.
+pub struct QueuedStderr;
+
+impl Write for QueuedStderr {
+    fn write(&mut self, record: &[u8]) -> io::Result<usize> {
+        enqueue(stderr_queue(), record.to_vec());
+        Ok(record.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// While this guard exists, diagnostics and logs never wait. Dropping it flushes the queues.
+pub struct NonBlockingOutput(());
+
+impl NonBlockingOutput {
+    pub fn begin() -> NonBlockingOutput {
+        // Diagnostics use the queue once it has started.
+        stderr_queue();
+        GUARDS.fetch_add(1, Ordering::Relaxed);
+        NonBlockingOutput(())
+    }
+}
+
+impl Drop for NonBlockingOutput {
+    fn drop(&mut self) {
+        GUARDS.fetch_sub(1, Ordering::Relaxed);
+        flush_queues();
+    }
+}
