@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use image_cloud_base::platform::fs::os_string_from_bytes;
-use testkit::binary_paths;
-use testkit::cli_fixture::SharingFixture;
 use testkit::empty_home::{is_single_error, set_home};
+use testkit::{SharingFixture, binary_paths};
 
 const BINARIES: [&str; 3] = ["client", "cloud-node", "demo"];
 
