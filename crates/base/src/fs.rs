@@ -8,8 +8,8 @@ use std::path::{self, Path, PathBuf};
 use parking_lot::Mutex;
 
 use crate::platform::fs::{
-    create_private_directories, create_private_file, file_id, path_mode, remove_file, rename, restrict_directory,
-    sync_directory, sync_file,
+    create_private_directories, create_private_file, file_id, is_private_mode, path_mode, remove_file, rename,
+    restrict_directory, sync_directory, sync_file,
 };
 
 /// The directories whose entries in their parents this process has synced, by canonical path.
@@ -70,20 +70,26 @@ fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<
 /// # Errors
 /// Fails if the directory cannot be created or inspected.
 pub fn create_private_directory(path: &Path) -> io::Result<bool> {
-    const GROUP_OTHER_BITS: u32 = 0o077;
     create_directory(path)?;
-    if path_mode(path)? & GROUP_OTHER_BITS == 0 {
+    if is_private_mode(path_mode(path)?) {
         return Ok(true);
     }
     // Some file systems silently ignore the change, so read the permissions back.
     let _ = restrict_directory(path);
-    Ok(path_mode(path)? & GROUP_OTHER_BITS == 0)
+    Ok(is_private_mode(path_mode(path)?))
 }
 
 /// Syncs the parent directory of a file that was created, renamed or removed.
 pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    if is_temporary(path) { Ok(()) } else { sync_directory(directory.unwrap_or(Path::new("."))) }
+    if is_temporary(path) {
+        return Ok(());
+    }
+    match sync_directory(directory.unwrap_or(Path::new("."))) {
+        // A drop folder accepts files, but cannot be opened.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        result => result,
+    }
 }
 
 /// The kind of temporary file that [`replace_file`] writes first.

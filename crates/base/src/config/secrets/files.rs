@@ -12,8 +12,8 @@ use crate::config::decode_text_file;
 use crate::fs::{Staging, create_directory, replace_file};
 use crate::platform::console::open_input;
 use crate::platform::fs::{
-    PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, file_id, file_mode, open_file_id, open_private_file, path_mode,
-    remove_file, rename, sync_directory,
+    PRIVATE_DIRECTORY_MODE, PRIVATE_FILE_MODE, file_id, file_mode, is_private_mode, open_file_id, open_private_file,
+    path_mode, remove_file, rename, sync_directory,
 };
 
 /// Maximum number of bytes read from a secret file.
@@ -165,8 +165,8 @@ pub(super) fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> SecretsErr
     |source| SecretsError::Unusable { path, source }
 }
 
-/// Rejects permission bits beyond `wanted`.
+/// Rejects any access by other users. `wanted` is the mode to recommend.
 fn check_permissions(path: &Path, mode: std::io::Result<u32>, wanted: u32) -> Result<(), SecretsError> {
     let mode = mode.map_err(io_error(path))?;
-    if mode & !wanted == 0 { Ok(()) } else { Err(SecretsError::TooOpen { path: path.to_owned(), mode, wanted }) }
+    if is_private_mode(mode) { Ok(()) } else { Err(SecretsError::TooOpen { path: path.to_owned(), mode, wanted }) }
 }

@@ -22,6 +22,7 @@ mod files;
 mod identity_file;
 pub mod key_ring;
 mod node_certificate;
+mod permission_hint;
 pub mod shared_files;
 
 use std::net::{IpAddr, SocketAddr};
@@ -40,9 +41,10 @@ pub use node_certificate::{
     read_certificates,
 };
 
+use self::permission_hint::permission_hint;
 use crate::config::decode_text_file::TextEncodingError;
 use crate::id::{KeyId, NodeId};
-use crate::platform::fs::{describe_mode, restrict_hint};
+use crate::platform::fs::describe_mode;
 use crate::platform::process;
 use crate::protocol::address::HostAndPort;
 use crate::time::unix_millis;
@@ -63,7 +65,7 @@ const CA_KEY_FILE: &str = "ca.key";
 pub enum SecretsError {
     #[error("cannot access secrets at {path}: {source}")]
     Unusable { path: PathBuf, source: std::io::Error },
-    #[error("{} on {path} are too open; hint: {}", describe_mode(*.mode), restrict_hint(.path, *.wanted))]
+    #[error("{} on {path} are too open; hint: {}", describe_mode(*.mode), permission_hint(.path, *.wanted))]
     TooOpen { path: PathBuf, mode: u32, wanted: u32 },
     #[error("cannot read {path}: {source}, or restore it from a backup")]
     NotText { path: PathBuf, source: TextEncodingError },

@@ -243,3 +243,47 @@ fn node_names_round_trip_and_invalid_names_are_rejected() {
         assert_eq!(parse_node_name(name), None, "{name}");
     }
 }
+
+/// Whichever secret a command reads first, its hint makes all of them usable.
+#[test]
+#[cfg(unix)]
+fn one_hint_repairs_a_copy_without_permissions() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let root = temp_dir.path().join("Bob's secrets");
+    let directories = [bundles::operator_dir(&root), root.join("node-1")];
+    for directory in &directories {
+        load_or_create(directory, NODE).unwrap();
+    }
+    for (directory_mode, file_mode) in [(0o755, 0o644), (0o700, 0o640), (0o755, 0o755), (0o777, 0o777)] {
+        for starts_with_token in [false, true] {
+            for directory in &directories {
+                set_mode(directory, directory_mode);
+                for name in list_files(directory) {
+                    set_mode(&directory.join(name), file_mode);
+                }
+            }
+            let error = if starts_with_token {
+                read_secret(&directories[0].join(ADMIN_TOKEN_FILE)).unwrap_err().to_string()
+            } else {
+                load_bundle(&directories[1], NODE).unwrap_err().to_string()
+            };
+            let command = error.split('`').nth(1).unwrap();
+            assert!(std::process::Command::new("sh").args(["-c", command]).status().unwrap().success(), "{error}");
+            for directory in &directories {
+                assert!(load_bundle(directory, NODE).is_ok(), "{error}");
+            }
+        }
+    }
+}
+
+#[test]
+fn hint_for_a_secret_among_other_files_changes_only_that_secret() {
+    let home = tempfile::tempdir().unwrap();
+    fs::create_dir(home.path().join("photos")).unwrap();
+    for name in [CLUSTER_KEY_FILE, CA_CERT_FILE, ADMIN_TOKEN_FILE] {
+        fs::write(home.path().join(name), "").unwrap();
+        set_mode(&home.path().join(name), 0o644);
+    }
+    let error = read_secret(&home.path().join(ADMIN_TOKEN_FILE)).unwrap_err().to_string();
+    assert!(error.contains(HINTS[0]), "{error}");
+}

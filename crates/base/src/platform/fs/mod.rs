@@ -13,15 +13,16 @@ mod sddl;
 #[cfg_attr(windows, path = "windows.rs")]
 mod system;
 
-use std::io;
+use std::fs::File;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 pub use system::{
     copy_permissions, create_new_private_directory, create_private_directories, create_private_file, describe_mode,
     evict_from_cache, exchange, file_id, file_mode, file_version, is_stream, link_directory, open_directory_lock,
     open_file_id, open_private_file, os_string_from_bytes, ownership_hint, path_mode, preallocate, read_exact_at,
-    remove_dir_all, remove_file, rename, restrict_directory, restrict_hint, set_mode, sync_data, sync_directory,
-    sync_file, touch, user_data_directory, write_all_at,
+    remove_dir_all, remove_file, rename, restrict_directory, restrict_hint, restrict_tree_hint, set_mode, sync_data,
+    sync_file, touch, try_sync_directory, user_data_directory, write_all_at,
 };
 
 /// The mode of a directory that only its owner can access.
@@ -33,7 +34,7 @@ pub const PRIVATE_FILE_MODE: u32 = 0o600;
 pub const OPEN_FILES_PREVENT_DIRECTORY_RENAME: bool = cfg!(windows);
 
 /// Identifies a file or directory, whatever its name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId {
     /// Identifies the file system.
     pub device: u64,
@@ -60,6 +61,29 @@ pub struct DiskSpace {
 pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     let disk = fs4::statvfs(path)?;
     Ok(DiskSpace { free_bytes: disk.available_space(), total_bytes: disk.total_space() })
+}
+
+/// Whether `mode` admits nobody but the owner.
+pub const fn is_private_mode(mode: u32) -> bool {
+    mode & 0o077 == 0
+}
+
+/// Makes the creation, renaming and removal of a directory's entries as durable as its file system allows.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    try_sync_directory(path)?;
+    Ok(())
+}
+
+/// Whether `file`, which was opened at `path`, has since been deleted, moved or replaced. An error that may pass, such
+/// as that of a network share after a suspend, does not count.
+pub fn is_displaced(file: &File, path: &Path) -> bool {
+    // Both IDs are read now, because some file systems renumber their files.
+    match (file_id(path), open_file_id(file)) {
+        (Ok(named), Ok(open)) => named != open,
+        (Err(error), _) | (_, Err(error)) => {
+            matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle)
+        }
+    }
 }
 
 /// Whether Finder or Explorer may have created this file, which they hide, in a directory that the user opened.

@@ -31,19 +31,32 @@ pub(super) fn is_private(descriptor: &str, user: &str) -> bool {
     has_access_list(descriptor) && has_trusted_owner(descriptor, user) && descriptor.split('(').skip(1).all(is_harmless)
 }
 
+/// What a hint makes private.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    File,
+    Directory,
+    /// A directory and everything in it.
+    Tree,
+}
+
 /// Tells `user`, whose SID is `sid`, how to make `path` private.
-pub(super) fn restrict_hint(descriptor: &str, user: &str, sid: &str, path: &Path, is_directory: bool) -> String {
+pub(super) fn restrict_hint(descriptor: &str, user: &str, sid: &str, path: &Path, scope: Scope) -> String {
     // A trailing backslash would escape the closing quote.
     let path = path.components().as_path().display();
     // FAT reports Everyone as the owner.
     if !has_access_list(descriptor) || descriptor.starts_with("O:WD") {
         return format!("move {path} to an NTFS drive");
     }
-    let take_ownership =
-        if has_trusted_owner(descriptor, user) { String::new() } else { format!("`takeown /f \"{path}\"`, then ") };
-    let inheritance = if is_directory { "(OI)(CI)" } else { "" };
+    let (takeown_flags, reset_flags) = if scope == Scope::Tree { (" /r", " /t") } else { ("", "") };
+    let take_ownership = if has_trusted_owner(descriptor, user) {
+        String::new()
+    } else {
+        format!("`takeown /f \"{path}\"{takeown_flags}`, then ")
+    };
+    let inheritance = if scope == Scope::File { "" } else { "(OI)(CI)" };
     format!(
-        "run {take_ownership}`icacls \"{path}\" /reset`, then `icacls \"{path}\" /inheritance:r /grant:r \
+        "run {take_ownership}`icacls \"{path}\" /reset{reset_flags}`, then `icacls \"{path}\" /inheritance:r /grant:r \
          \"*{sid}:{inheritance}F\"`"
     )
 }
@@ -94,17 +107,18 @@ mod tests {
 
     #[test]
     fn hint_fits_the_cause() {
-        let hint = |descriptor, is_directory| restrict_hint(descriptor, "LA", USER, Path::new("my keys"), is_directory);
+        let hint = |descriptor, scope| restrict_hint(descriptor, "LA", USER, Path::new("my keys"), scope);
+        assert!(hint("O:LAD:(A;;FR;;;BU)", Scope::Tree).contains("/reset /t`"));
         assert_eq!(
-            hint("O:LAD:(A;;FR;;;BU)", true),
+            hint("O:LAD:(A;;FR;;;BU)", Scope::Directory),
             format!(
                 "run `icacls \"my keys\" /reset`, then `icacls \"my keys\" /inheritance:r /grant:r \
                  \"*{USER}:(OI)(CI)F\"`"
             )
         );
-        assert!(hint("O:BUD:(A;;FA;;;LA)", false).starts_with("run `takeown /f \"my keys\"`, then `icacls"));
+        assert!(hint("O:BUD:(A;;FA;;;LA)", Scope::File).starts_with("run `takeown /f \"my keys\"`, then `icacls"));
         for descriptor in ["", "O:WDD:NO_ACCESS_CONTROL", "O:WDD:(A;;FA;;;WD)"] {
-            assert_eq!(hint(descriptor, false), "move my keys to an NTFS drive");
+            assert_eq!(hint(descriptor, Scope::File), "move my keys to an NTFS drive");
         }
     }
 }

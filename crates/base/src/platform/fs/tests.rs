@@ -74,3 +74,24 @@ fn touch_updates_the_modification_time() {
     touch(&path).unwrap();
     assert!(fs::metadata(&path).unwrap().modified().unwrap() > long_ago);
 }
+
+#[test]
+fn file_is_displaced_while_its_path_names_no_file_or_another() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("lock");
+    let file = File::create(&path).unwrap();
+    fs::write(&path, "changed").unwrap();
+    assert!(!is_displaced(&file, &path));
+    rename(&path, &root.path().join("moved")).unwrap();
+    assert!(is_displaced(&file, &path));
+    fs::write(&path, "changed").unwrap();
+    assert!(is_displaced(&file, &path));
+}
+
+/// Like the shared folder of a virtual machine, procfs rejects the sync with `EINVAL`.
+#[test]
+#[cfg(target_os = "linux")]
+fn file_system_without_directory_sync_is_not_an_error() {
+    assert!(!try_sync_directory(Path::new("/proc")).unwrap());
+    sync_directory(Path::new("/proc")).unwrap();
+}

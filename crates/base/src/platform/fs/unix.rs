@@ -72,7 +72,17 @@ pub fn describe_mode(mode: u32) -> String {
 
 /// Tells the user how to give `path` a private `mode`.
 pub fn restrict_hint(path: &Path, mode: u32) -> String {
-    let chmod = format!("run `chmod {mode:o} {}`", path.display());
+    chmod_hint(&format!("{mode:o}"), path)
+}
+
+/// Tells the user how to make a directory and everything in it private.
+pub fn restrict_tree_hint(directory: &Path) -> String {
+    // Without the final slash, macOS would not follow a link to the directory.
+    chmod_hint("-R go-rwx", &directory.join(""))
+}
+
+fn chmod_hint(arguments: &str, path: &Path) -> String {
+    let chmod = format!("run `chmod {arguments} {}`", quote_path(path));
     if path_mode(path).is_ok_and(|mode| mode == 0o777) {
         return format!(
             "move to a directory on another file system, such as your home directory, if this one has no permissions, \
@@ -82,9 +92,16 @@ pub fn restrict_hint(path: &Path, mode: u32) -> String {
     chmod
 }
 
+fn quote_path(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    // Only a NUL byte cannot be quoted, and no file has one in its name.
+    shlex::try_quote(&text).unwrap_or_default().into_owned()
+}
+
 /// Tells the user how to gain access to `path`, or returns `None` if it cannot be inspected.
 pub fn ownership_hint(path: &Path) -> Option<String> {
-    let (uid, path) = (fs::metadata(path).ok()?.uid(), path.display());
+    let uid = fs::metadata(path).ok()?.uid();
+    let path = quote_path(path);
     Some(format!("{path} is owned by user {uid}, so run this command as that user or run `sudo chown -R $USER {path}`"))
 }
 
@@ -150,9 +167,16 @@ pub fn sync_data(file: &File) -> io::Result<()> {
     file.sync_data().or_else(|error| fall_back_to_fsync(file, error))
 }
 
-/// Makes the creation, renaming and removal of a directory's entries durable.
-pub fn sync_directory(path: &Path) -> io::Result<()> {
-    sync_file(&File::open(path)?)
+/// Makes the creation, renaming and removal of a directory's entries durable. Returns `false` if the file system cannot
+/// sync directories, like some network shares and the shared folders of virtual machines.
+pub fn try_sync_directory(path: &Path) -> io::Result<bool> {
+    /// None of these reports a lost write. The last two differ only on macOS.
+    const UNSUPPORTED: [Errno; 5] = [Errno::INVAL, Errno::BADF, Errno::NOSYS, Errno::NOTSUP, Errno::OPNOTSUPP];
+    match sync_file(&File::open(path)?) {
+        Ok(()) => Ok(true),
+        Err(error) if Errno::from_io_error(&error).is_some_and(|code| UNSUPPORTED.contains(&code)) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// On macOS, the standard library syncs with `F_FULLFSYNC`, which some volumes, such as network shares, do not support.

@@ -126,14 +126,22 @@ pub fn describe_mode(_mode: u32) -> String {
     "permissions".to_owned()
 }
 
-/// The commands work in both PowerShell and cmd.exe, in any language.
 pub fn restrict_hint(path: &Path, mode: u32) -> String {
+    icacls_hint(path, if mode == PRIVATE_DIRECTORY_MODE { sddl::Scope::Directory } else { sddl::Scope::File })
+}
+
+pub fn restrict_tree_hint(directory: &Path) -> String {
+    icacls_hint(directory, sddl::Scope::Tree)
+}
+
+/// The commands work in both PowerShell and cmd.exe, in any language.
+fn icacls_hint(path: &Path, scope: sddl::Scope) -> String {
     let information = SecurityInformation::Owner | SecurityInformation::Dacl;
     let descriptor = open_with_access(path, READ_CONTROL).and_then(|file| read_descriptor(&file, information));
     let (Ok(descriptor), Ok(user), Ok(sid)) = (descriptor, current_user(), current_process_sid()) else {
         return format!("remove other users under Properties > Security of {}", path.display());
     };
-    sddl::restrict_hint(&descriptor, &user, &sid.to_string(), path, mode == PRIVATE_DIRECTORY_MODE)
+    sddl::restrict_hint(&descriptor, &user, &sid.to_string(), path, scope)
 }
 
 pub fn ownership_hint(path: &Path) -> Option<String> {
@@ -238,10 +246,11 @@ pub fn sync_data(file: &File) -> io::Result<()> {
 }
 
 /// NTFS can flush a directory that is open for writing. Other file systems, and network shares, may refuse.
-pub fn sync_directory(path: &Path) -> io::Result<()> {
+pub fn try_sync_directory(path: &Path) -> io::Result<bool> {
     match open_with_access(path, GENERIC_WRITE).and_then(|directory| directory.sync_all()) {
-        Err(error) if is_unsupported(&error) || is_in_use(&error) => Ok(()),
-        result => result,
+        Err(error) if is_unsupported(&error) => Ok(false),
+        Err(error) if is_in_use(&error) => Ok(true),
+        result => result.map(|()| true),
     }
 }
 

@@ -8,11 +8,14 @@ use std::path::{Path, PathBuf};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
 
+use crate::platform::fs::{FileId, file_id};
+
 /// Accepts connections from this user's processes on this machine. Dropping it removes its file.
 #[derive(Debug)]
 pub struct LocalListener {
     listener: UnixListener,
     path: PathBuf,
+    id: FileId,
 }
 
 impl LocalListener {
@@ -23,7 +26,8 @@ impl LocalListener {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        Ok(LocalListener { listener: UnixListener::bind(&ShortPath::new(path)?.path)?, path: path.to_owned() })
+        let listener = UnixListener::bind(&ShortPath::new(path)?.path)?;
+        Ok(LocalListener { listener, path: path.to_owned(), id: file_id(path)? })
     }
 
     /// Waits for the next connection.
@@ -34,7 +38,10 @@ impl LocalListener {
 
 impl Drop for LocalListener {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        // If the directory was deleted, the path may belong to another listener by now.
+        if file_id(&self.path).is_ok_and(|id| id == self.id) {
+            let _ = fs::remove_file(&self.path);
+        }
     }
 }
 
@@ -100,5 +107,15 @@ mod tests {
         assert!(!link.is_symlink());
         UnixStream::connect(&short().path).await.unwrap();
         connect_local(&directory.join("test.sock")).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn dropped_listener_keeps_the_socket_of_its_successor() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("test.sock");
+        let first = LocalListener::bind(&path).unwrap();
+        let _second = LocalListener::bind(&path).unwrap();
+        drop(first);
+        connect_local(&path).await.unwrap();
     }
 }

@@ -49,12 +49,16 @@ pub fn terminate(child: &Child) -> io::Result<()> {
     Ok(kill_process(Pid::from_child(child), rustix::process::Signal::TERM)?)
 }
 
-/// A background process that shares no standard stream with this one. Dropping it leaves the process running.
+/// A background process that shares no open file with this one. Dropping it leaves the process running.
 pub struct Daemon(Child);
 
 impl Daemon {
     /// Starts the process, which must call [`leave_terminal`]. Its stderr goes to `log`, but is discarded on Windows.
     pub fn spawn(program: &Path, arguments: &[OsString], log: File) -> io::Result<Daemon> {
+        /// The descriptor after standard input, output and error.
+        const FIRST_OTHER_DESCRIPTOR: i32 = 3;
+        // Rust opens its own files close-on-exec. Those from our caller, such as the lock of `flock`, are not.
+        close_fds::set_fds_cloexec_threadsafe(FIRST_OTHER_DESCRIPTOR, &[]);
         Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().map(Daemon)
     }
 
@@ -105,4 +109,23 @@ fn kernel_open_file_limit() -> u64 {
 /// Whether `error` means that this process has reached its open file limit.
 pub fn is_out_of_files(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::MFILE)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    #[test]
+    fn daemon_inherits_no_descriptor() {
+        let log = tempfile::tempfile().unwrap();
+        // Unlike `try_clone`, this creates a descriptor that children inherit.
+        let inherited = rustix::io::dup(&log).unwrap();
+        let script = format!("test -e /dev/fd/{}", inherited.as_raw_fd());
+        let arguments = [OsString::from("-c"), OsString::from(script)];
+        assert!(Command::new("sh").args(&arguments).status().unwrap().success());
+        let mut daemon = Daemon::spawn(Path::new("sh"), &arguments, log).unwrap();
+        assert_eq!(daemon.0.wait().unwrap().code(), Some(1));
+    }
 }
