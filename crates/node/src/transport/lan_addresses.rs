@@ -10,6 +10,8 @@ struct NetworkInterface {
     name: String,
     /// Whether it is a shared network, like Ethernet or Wi-Fi, instead of a tunnel.
     is_shared: bool,
+    /// A port without a cable keeps its static address and its routes.
+    is_unplugged: bool,
     addresses: Vec<IpAddr>,
 }
 
@@ -21,13 +23,21 @@ pub fn addresses() -> Vec<IpAddr> {
 fn interfaces() -> Vec<NetworkInterface> {
     let mut interfaces: Vec<NetworkInterface> = Vec::new();
     for entry in if_addrs::get_if_addrs().unwrap_or_default() {
-        // Windows also lists disconnected adapters, and does not flag Wintun adapters as tunnels.
-        let is_connected = matches!(entry.oper_status, IfOperStatus::Up | IfOperStatus::Unknown);
+        let is_unplugged = match entry.oper_status {
+            IfOperStatus::Up => false,
+            // On Linux and macOS, this stands for every interface that is not running.
+            IfOperStatus::Unknown => true,
+            // Windows also lists disconnected adapters, whose addresses cannot be used.
+            _ => continue,
+        };
+        // Windows does not flag Wintun adapters as tunnels.
         let is_shared = !entry.is_p2p && entry.mac_addr.is_some_and(|address| !address.is_zero());
         match interfaces.iter_mut().find(|known| known.name == entry.name) {
-            _ if !is_connected => {}
             Some(known) => known.addresses.push(entry.ip()),
-            None => interfaces.push(NetworkInterface { addresses: vec![entry.ip()], name: entry.name, is_shared }),
+            None => {
+                let addresses = vec![entry.ip()];
+                interfaces.push(NetworkInterface { name: entry.name, is_shared, is_unplugged, addresses });
+            }
         }
     }
     interfaces
@@ -48,11 +58,19 @@ enum LinkKind {
     Tunnel,
     /// Probably leads only to containers or virtual machines, or nowhere. It remains while the machine is offline.
     Internal,
+    /// Leads nowhere until a cable is plugged in.
+    Unplugged,
+}
+
+impl LinkKind {
+    fn reaches_other_computers(self) -> bool {
+        matches!(self, LinkKind::Physical | LinkKind::Tunnel)
+    }
 }
 
 fn rank(interfaces: Vec<NetworkInterface>, default: Option<IpAddr>) -> Vec<Candidate> {
     let mut ranked = Vec::new();
-    for NetworkInterface { name, is_shared, addresses } in interfaces {
+    for NetworkInterface { name, is_shared, is_unplugged, addresses } in interfaces {
         for address in addresses.into_iter().filter(|address| !address.is_loopback()) {
             let IpAddr::V4(ip) = address else { continue };
             let lacks_default_route = Some(address) != default;
@@ -60,10 +78,14 @@ fn rank(interfaces: Vec<NetworkInterface>, default: Option<IpAddr>) -> Vec<Candi
             let is_bridge = ip.octets()[3] == 1
                 && lacks_default_route
                 && !["wl", "en", "eth"].iter().any(|prefix| name.starts_with(prefix));
-            let link = match is_shared {
-                false => LinkKind::Tunnel,
-                true if is_bridge || ip.is_link_local() => LinkKind::Internal,
-                true => LinkKind::Physical,
+            let link = if is_unplugged {
+                LinkKind::Unplugged
+            } else if !is_shared {
+                LinkKind::Tunnel
+            } else if is_bridge || ip.is_link_local() {
+                LinkKind::Internal
+            } else {
+                LinkKind::Physical
             };
             // Mesh VPNs use the shared address space of RFC 6598.
             let is_public = !ip.is_private() && !ip.is_link_local() && !matches!(ip.octets(), [100, 64..128, ..]);
@@ -81,7 +103,7 @@ pub fn plausible_addresses() -> Vec<IpAddr> {
 }
 
 fn select_plausible(ranked: &[Candidate]) -> Vec<IpAddr> {
-    let has_private = ranked.iter().any(|candidate| !candidate.is_public && candidate.link != LinkKind::Internal);
+    let has_private = ranked.iter().any(|candidate| !candidate.is_public && candidate.link.reaches_other_computers());
     let allowed = ranked.iter().filter(|candidate| !(has_private && candidate.is_public));
     allowed.map(|candidate| candidate.address).take(MAX_NODES).collect()
 }
@@ -92,12 +114,18 @@ pub fn address_toward(peers: &[IpAddr]) -> Option<IpAddr> {
     let default = route_source(INTERNET_ADDRESS);
     let mut sources = peers.iter().filter_map(|peer| route_source(*peer));
     let direct = sources.find(|source| Some(*source) != default && !source.is_loopback());
-    // A public address is used only if the computer's own traffic leaves there.
-    let is_usable = |candidate: &Candidate| {
-        candidate.link != LinkKind::Internal && !(candidate.is_public && candidate.lacks_default_route)
-    };
-    let likeliest = || rank(interfaces(), default).into_iter().find(is_usable);
-    direct.or_else(|| Some(likeliest()?.address)).or(default)
+    direct.or_else(|| select_likeliest(&rank(interfaces(), default))).or(default)
+}
+
+/// A public address is used only if the computer's own traffic leaves there, or is routed to an unplugged port.
+fn select_likeliest(ranked: &[Candidate]) -> Option<IpAddr> {
+    let is_default_unplugged =
+        ranked.iter().any(|candidate| candidate.link == LinkKind::Unplugged && !candidate.lacks_default_route);
+    ranked
+        .iter()
+        .filter(|candidate| candidate.link.reaches_other_computers())
+        .find(|candidate| !candidate.is_public || !candidate.lacks_default_route || is_default_unplugged)
+        .map(|candidate| candidate.address)
 }
 
 /// Selects the private addresses of interfaces with a default route, because a home router is on the LAN. This excludes
@@ -109,13 +137,15 @@ fn select_lan_addresses(mut interfaces: Vec<NetworkInterface>, route: &DefaultRo
         }
         DefaultRoute::Source(source) => {
             interfaces.retain(|interface| interface.is_shared);
-            let has_route = |interface: &NetworkInterface| source.is_some_and(|ip| interface.addresses.contains(&ip));
+            let has_route = |interface: &NetworkInterface| {
+                !interface.is_unplugged && source.is_some_and(|ip| interface.addresses.contains(&ip))
+            };
             if interfaces.iter().any(has_route) {
                 interfaces.retain(has_route);
             }
         }
     }
-    interfaces.sort_by(|a, b| a.name.cmp(&b.name));
+    interfaces.sort_by(|a, b| (a.is_unplugged, &a.name).cmp(&(b.is_unplugged, &b.name)));
     let is_private = |address: &IpAddr| matches!(address, IpAddr::V4(address) if address.is_private());
     interfaces.into_iter().flat_map(|interface| interface.addresses).filter(is_private).collect()
 }
@@ -135,6 +165,7 @@ mod tests {
         let interfaces = interfaces.iter().map(|&(name, is_shared, addresses)| NetworkInterface {
             name: name.to_owned(),
             is_shared,
+            is_unplugged: name.ends_with("-unplugged"),
             addresses: addresses.split(' ').map(|address| address.parse().unwrap()).collect(),
         });
         interfaces.collect()
@@ -201,6 +232,22 @@ mod tests {
         ] {
             let expected: Vec<IpAddr> = expected.split(' ').map(|address| address.parse().unwrap()).collect();
             assert_eq!(select_plausible(&rank(parse(interfaces), Some(expected[0]))), expected);
+        }
+    }
+
+    #[test]
+    fn unplugged_port_is_last_whichever_interface_has_the_default_route() {
+        let port = ("eth0-unplugged", true, "10.0.0.7");
+        for working in [("wlan0", true, "192.168.1.10"), ("wlan0", true, "203.0.113.9"), ("tun0", false, "10.8.0.2")] {
+            let expected: [IpAddr; 2] = [working.2, port.2].map(|address| address.parse().unwrap());
+            for default in expected {
+                let ranked = rank(parse(&[port, working]), Some(default));
+                assert_eq!(select_plausible(&ranked), expected);
+                assert_eq!(select_likeliest(&ranked), Some(expected[0]));
+            }
+        }
+        for route in [DefaultRoute::Interfaces(Vec::new()), DefaultRoute::Source(port.2.parse().ok())] {
+            assert_eq!(select(&[port, HOME_HOST[0]], &route), "192.168.1.10 10.0.0.7");
         }
     }
 }
