@@ -30,6 +30,7 @@ use crate::console::interrupt;
 use crate::load::host_info::host_info;
 use crate::merge::{self, MergeArguments};
 use crate::record::earlier_run;
+use crate::record::output_lock::OutputLock;
 use crate::run::options::{DemoArguments, DemoSubcommand, FailureInjectionMode};
 use crate::run::setup::SetupError;
 use crate::run::spec::RunSpec;
@@ -96,8 +97,14 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
         return Ok(reject_sweeps(&arguments.runs).unwrap_or_else(|| merge::run(&arguments)));
     }
     Ok(match DemoSubcommand::from_arg_matches(matches)? {
-        DemoSubcommand::Tour(tour) => runtime().block_on(tour::run(tour)),
-        DemoSubcommand::Lesson(lesson) => runtime().block_on(lesson::run(lesson)),
+        DemoSubcommand::Tour(tour) => {
+            let _lock = lock_output(tour.out.as_ref())?;
+            runtime().block_on(tour::run(tour))
+        }
+        DemoSubcommand::Lesson(lesson) => {
+            let _lock = lock_output(lesson.out.as_ref())?;
+            runtime().block_on(lesson::run(lesson))
+        }
         DemoSubcommand::Compare(runs) => {
             reject_sweeps(&[runs.before.clone(), runs.after.clone()]).unwrap_or_else(|| compare_runs::run(&runs))
         }
@@ -106,6 +113,7 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
 
 fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     if let Some(spec) = sweep::child::inherited_spec()? {
+        let _lock = lock_output(spec.arguments.out.as_ref())?;
         return execute(LoadTest::Single(Box::new(spec)), true);
     }
     if let Some(warning) = flags::ambiguity_warning(matches) {
@@ -113,10 +121,13 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     }
     // Keep the seed short so that it is easy to retype.
     let load_test = plan_load_test(matches, (unix_millis() ^ (u64::from(std::process::id()) << 8)) % 1_000_000)?;
-    if let Some(out) = matches.get_one::<PathBuf>("out") {
+    let out = matches.get_one::<PathBuf>("out");
+    // An assistant creates a subdirectory for each run.
+    let is_assistant = matches!(&load_test, LoadTest::Single(spec) if spec.arguments.conditions.team.assist);
+    let _lock = if is_assistant { None } else { lock_output(out)? };
+    if let Some(out) = out {
         sweep::check_not_overwritten(out)?;
-        // An assistant creates a subdirectory for each run.
-        let writes_run = matches!(&load_test, LoadTest::Single(spec) if !spec.arguments.conditions.team.assist);
+        let writes_run = matches!(&load_test, LoadTest::Single(_)) && !is_assistant;
         if writes_run && earlier_run::check(out).map_err(usage_error)? {
             diagnostic!("note: this run replaces the one in {}", out.display());
         }
@@ -127,6 +138,10 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
         diagnostic!("{notice}");
     }
     execute(load_test, false)
+}
+
+fn lock_output(out: Option<&PathBuf>) -> Result<Option<OutputLock>> {
+    out.map(|out| OutputLock::acquire(out).map_err(usage_error)).transpose()
 }
 
 fn execute(load_test: LoadTest, is_child: bool) -> Result<u8> {

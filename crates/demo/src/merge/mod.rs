@@ -16,6 +16,7 @@ use crate::analyze::run_analysis::report_of;
 use crate::console::terminal;
 use crate::format::printable;
 use crate::reader::read_run;
+use crate::record::output_lock::OutputLock;
 use crate::record::run_directory;
 use crate::record::run_record::RecordedRunError;
 use crate::render::files::write_report_files;
@@ -64,6 +65,7 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
     for warning in &merged.warnings {
         print_warning(printable(warning));
     }
+    let _lock = arguments.out.as_deref().map(OutputLock::acquire).transpose().map_err(SetupError::Usage)?;
     let directory = run_directory::create(arguments.out.as_deref(), &id)?;
     let (record, written) = merged.write(&directory)?;
     written?;

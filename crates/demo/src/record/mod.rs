@@ -5,6 +5,7 @@ pub(crate) mod command;
 pub(crate) mod earlier_run;
 pub mod manifest;
 pub mod metrics;
+pub(crate) mod output_lock;
 pub(crate) mod request_csv;
 mod request_row;
 pub mod run_directory;
