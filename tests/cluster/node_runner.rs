@@ -138,3 +138,24 @@ async fn client_rejects_foreign_cluster_on_same_port() {
     assert!(code == 5 && output.contains("belongs to a different cluster"), "{code} {output}");
     assert_eq!(other.run_client("get color").await.0, 3, "the other cluster must not be written to");
 }
+
+#[tokio::test]
+#[cfg_attr(windows, ignore = "a directory with open files cannot be moved")]
+async fn runner_exits_when_any_part_of_its_data_is_gone() {
+    for part in ["data", "data/run", "data/node-1"] {
+        let cluster = TestCluster::configure(1, "");
+        let _guard = ClusterShutdownGuard(&cluster);
+        let log_path = cluster.directory().join("up.log");
+        let read_log = || fs::read_to_string(&log_path).unwrap();
+        let mut command = tokio::process::Command::from(testkit::node_runner::command(&cluster, "up"));
+        let mut runner = command.stderr(fs::File::create(&log_path).unwrap()).kill_on_drop(true).spawn().unwrap();
+        wait_for("the node is ready", async || read_log().contains("press Ctrl-C").then_some(())).await;
+
+        fs::rename(cluster.directory().join(part), cluster.directory().join("trash")).unwrap();
+        let status = wait_for("the runner has exited", async || runner.try_wait().unwrap()).await;
+        assert_eq!(status.code(), Some(1), "{part}: {}", read_log());
+        assert!(read_log().contains("was deleted or moved"), "{part}: {}", read_log());
+        assert!(!is_listening(&cluster, 1), "{part}");
+        assert_eq!(cluster.directory().join("data/node-1").exists(), part == "data/run", "{part}");
+    }
+}

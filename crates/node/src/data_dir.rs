@@ -20,8 +20,8 @@ use image_cloud_base::config::max_supported_version;
 use image_cloud_base::fs::{Staging, create_private_directory, replace_file, sync_parent_directory};
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
 use image_cloud_base::platform::fs::{
-    OPEN_FILES_PREVENT_DIRECTORY_RENAME, PRIVATE_DIRECTORY_MODE, exchange, is_file_manager_metadata, remove_dir_all,
-    rename, restrict_hint,
+    OPEN_FILES_PREVENT_DIRECTORY_RENAME, PRIVATE_DIRECTORY_MODE, exchange, is_displaced, is_file_manager_metadata,
+    remove_dir_all, rename, restrict_hint,
 };
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::log_tail::LogTail;
@@ -284,6 +284,19 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(DataDirError::Io { what: "read", path, error }),
         }
+    }
+
+    /// Fails if the directory is no longer the one that this process locked.
+    pub(crate) fn check_in_place(&self) -> Result<(), DataDirError> {
+        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        if lock.as_ref().is_some_and(|file| is_displaced(file, &self.path.join(LOCK_FILE))) {
+            let error = io::Error::other(
+                "the directory or its lock file was deleted or moved while the node was running; hint: move it back \
+                 if you still have it, then start the node again",
+            );
+            return Err(DataDirError::Io { what: "use", path: self.path.clone(), error });
+        }
+        Ok(())
     }
 
     /// Returns the node ID and incarnation.

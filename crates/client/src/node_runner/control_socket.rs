@@ -3,17 +3,19 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use image_cloud_base::cli::format_error;
-use image_cloud_base::fs::create_directory;
+use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::platform::fs::is_displaced;
 use image_cloud_base::platform::process::{LocalListener, connect_local};
 use image_cloud_base::task::spawn;
 use image_cloud_base::time::now;
+use image_cloud_base::timer::Ticker;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc::channel;
@@ -22,6 +24,10 @@ use super::{NodeRunner, ProgressSender};
 
 const SOCKET_FILE: &str = "runner.sock";
 const LOCK_FILE: &str = "runner.lock";
+
+/// The interval between checks that the runner's directory still exists. It is a multiple of the supervisor's polling
+/// interval, so it adds no wakeups.
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum length of a request or response line.
 const MAX_LINE_BYTES: usize = 64 << 10;
@@ -54,24 +60,50 @@ enum RunnerControlResponse {
 pub struct ControlServer {
     /// Dropped before the lock, so that it cannot remove the socket of the next runner.
     listener: LocalListener,
-    _lock: File,
+    lock: File,
+    directory: PathBuf,
 }
 
 impl ControlServer {
     /// Locks the directory and binds the socket. Returns `None` if another runner holds the lock.
     pub fn open(directory: &Path) -> io::Result<Option<ControlServer>> {
-        create_directory(directory)?;
+        // Only the directory protects the socket, and a copy may have lost its permissions.
+        create_private_directory(directory)?;
         let lock = File::options().create(true).truncate(false).write(true).open(directory.join(LOCK_FILE))?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(fs::TryLockError::WouldBlock) => return Ok(None),
             Err(fs::TryLockError::Error(error)) => return Err(error),
         }
-        Ok(Some(ControlServer { listener: LocalListener::bind(&directory.join(SOCKET_FILE))?, _lock: lock }))
+        let listener = LocalListener::bind(&directory.join(SOCKET_FILE)).map_err(|error| {
+            let message = format!(
+                "cannot create a socket in {} ({error}); hint: pass a directory on a local disk with --data",
+                directory.display()
+            );
+            io::Error::new(error.kind(), message)
+        })?;
+        Ok(Some(ControlServer { listener, lock, directory: directory.to_owned() }))
     }
 
-    /// Serves requests forever.
+    /// Serves requests forever. Stops the nodes if the directory disappears, because no command could reach them.
     pub async fn serve(&self, runner: Arc<NodeRunner>) {
+        tokio::join!(self.accept_connections(&runner), self.stop_nodes_when_unreachable(&runner));
+    }
+
+    async fn stop_nodes_when_unreachable(&self, runner: &NodeRunner) {
+        let path = self.directory.join(LOCK_FILE);
+        let mut interval = Ticker::new(DIRECTORY_CHECK_INTERVAL);
+        while !is_displaced(&self.lock, &path) {
+            interval.tick().await;
+        }
+        let error = format!(
+            "{} was deleted or moved, so all nodes are stopping; hint: run `cloud-node up` to start them again",
+            self.directory.display()
+        );
+        runner.stop_with_error(&error).await;
+    }
+
+    async fn accept_connections(&self, runner: &Arc<NodeRunner>) {
         loop {
             match self.listener.accept().await {
                 Ok(stream) => drop(spawn(handle_connection(stream, runner.clone()).map(drop))),

@@ -11,8 +11,9 @@ use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::timer::Ticker;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::mpsc::Sender;
+use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::{sleep, timeout};
 
 use super::restart_policy::{REMOVED_EXIT_CODE, RestartDecision, RestartPolicy};
@@ -33,6 +34,9 @@ const JOIN_GRACE_WINDOW: Duration = Duration::from_secs(3);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed for shutdown, in addition to the time for draining jobs.
 const SHUTDOWN_GRACE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a new node waits for its address. After `rm -rf data`, the previous runner needs 200 ms to notice. The rest
+/// is a margin for a busy machine.
+const ADDRESS_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Streams progress lines to the client of a request.
 pub type ProgressSender = Sender<String>;
@@ -61,6 +65,8 @@ struct NodeRunnerState {
     exits_with_last_node: bool,
     /// Whether a stop of all nodes was requested. No node is started after that.
     is_shutting_down: bool,
+    /// Whether the runner itself cannot continue.
+    has_failed: bool,
     processes: NodeProcesses,
     nodes: BTreeMap<NodeId, SupervisedNode>,
 }
@@ -83,6 +89,8 @@ struct SupervisedNode {
     has_failed: bool,
     /// Whether the node exited because it is no longer a member, which is not a failure while other nodes run.
     is_removed: bool,
+    /// Whether the node has been ready with a data directory.
+    had_data: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -118,10 +126,15 @@ impl NodeRunner {
         self.state().nodes.get(&node).map_or(NodeProcessPhase::Down, |supervised| supervised.phase)
     }
 
+    fn has_data(&self, node: NodeId) -> bool {
+        self.options.config.node_directory(node).exists()
+    }
+
     /// Supervises the nodes until none are left. Returns `false` if any node is down because of a failure.
     pub async fn supervise(&self) -> bool {
         let start = now();
         let mut last_probe = start;
+        let mut interval = Ticker::new(PROCESS_POLL_INTERVAL);
         loop {
             self.check_processes();
             let starting: Vec<NodeId> = {
@@ -131,7 +144,9 @@ impl NodeRunner {
                     && state.nodes.values().all(|supervised| supervised.phase == NodeProcessPhase::Down)
                 {
                     self.options.log.flush();
-                    return !state.nodes.values().any(|supervised| supervised.has_failed) && !state.are_all_removed();
+                    return !state.has_failed
+                        && !state.nodes.values().any(|supervised| supervised.has_failed)
+                        && !state.are_all_removed();
                 }
                 let is_starting =
                     |(_, supervised): &(&NodeId, &SupervisedNode)| supervised.phase == NodeProcessPhase::Starting;
@@ -146,13 +161,14 @@ impl NodeRunner {
                     {
                         supervised.phase = NodeProcessPhase::Ready;
                         supervised.restarts.on_ready();
+                        supervised.had_data = self.has_data(node);
                         if std::mem::take(&mut supervised.has_failed) {
                             self.options.log.write_runner_line(&format!("node {node} is ready again"));
                         }
                     }
                 }
             }
-            sleep(PROCESS_POLL_INTERVAL).await;
+            interval.tick().await;
         }
     }
 
@@ -171,6 +187,18 @@ impl NodeRunner {
         let due: Vec<NodeId> =
             state.nodes.iter().filter(|(_, supervised)| is_due(supervised)).map(|(node, _)| *node).collect();
         for node in due {
+            // Only the user may decide that a node starts empty.
+            if let Some(supervised) = state.nodes.get_mut(&node)
+                && supervised.had_data
+                && !self.has_data(node)
+            {
+                supervised.phase = NodeProcessPhase::Down;
+                self.options.log.write_runner_line(&format_error(format!(
+                    "cannot restart node {node}: its data directory is gone; hint: run `cloud-node up` to start it \
+                     with an empty one"
+                )));
+                continue;
+            }
             if let Err(error) = self.spawn(&mut state, node) {
                 self.options.log.write_runner_line(&format_error(format!("cannot start node {node}: {error}")));
             }
@@ -214,6 +242,7 @@ impl NodeRunner {
     /// Starts the nodes that are not already running and waits for readiness. Reports each node's outcome to `progress`
     /// and returns whether all succeeded. Removed nodes are skipped, unless no other node was requested.
     pub async fn start(&self, nodes: &[NodeId], progress: &ProgressSender) -> bool {
+        self.wait_for_addresses(nodes).await;
         let mut pending = Vec::new();
         let mut success = true;
         for &node in nodes {
@@ -234,6 +263,16 @@ impl NodeRunner {
         success &= self.wait_until_ready(pending, progress).await;
         let state = self.state();
         success && (nodes.is_empty() || !nodes.iter().all(|node| state.is_removed(*node)))
+    }
+
+    /// Gives the nodes of a data directory that was just deleted time to exit.
+    async fn wait_for_addresses(&self, nodes: &[NodeId]) {
+        let deadline = now() + ADDRESS_RELEASE_TIMEOUT;
+        for node in &self.options.config.nodes {
+            while nodes.contains(&node.id) && !self.has_data(node.id) && now() < deadline && is_listening(&node.http) {
+                sleep(READY_POLL_INTERVAL).await;
+            }
+        }
     }
 
     /// Starts one node. Returns `None` if it was spawned, or a message if it was already running.
@@ -428,6 +467,21 @@ impl NodeRunner {
             let _ = progress.send(line).await;
         }
         success
+    }
+
+    /// Logs `error`, stops all nodes, and makes [`supervise`](Self::supervise) report a failure.
+    pub(super) async fn stop_with_error(&self, error: &str) {
+        self.options.log.write_runner_line(&format_error(error));
+        self.state().has_failed = true;
+        let running = self.state().processes.running();
+        for node in running {
+            // Without data, a graceful shutdown would only keep the next cluster from using the address.
+            if !self.has_data(node) {
+                let _ = self.state().processes.start_kill(node);
+            }
+        }
+        let (progress, _) = channel(1);
+        self.stop(None, &progress).await;
     }
 
     async fn wait_until_stopped(&self, node: NodeId) {

@@ -25,7 +25,7 @@ use log::LevelFilter;
 use super::options::NodeOptions;
 use super::own_address::network_host;
 use super::set_log_level;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, DataDirError};
 use crate::http::ServerCertificate;
 use crate::services::{Node, SLOW_DISK_WARNING, health_warnings, slow_disk_warning};
 use crate::transport::NodeTlsConfig;
@@ -106,13 +106,35 @@ pub async fn run_housekeeping(
     }
 }
 
+/// Resolves once the data directory is deleted, moved or replaced. It shares the wakeups of the health check. The log
+/// checks its own file at each sync, so no write is acknowledged in the meantime.
+pub async fn wait_until_data_is_gone(directory: Arc<DataDir>) -> DataDirError {
+    let mut interval = Ticker::new(HEALTH_CHECK_INTERVAL);
+    loop {
+        interval.tick().await;
+        let directory = directory.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || directory.check_in_place()).await {
+            return error;
+        }
+    }
+}
+
+/// Like [`load_secrets`], but does not replace deleted secrets with those of a new cluster.
+fn reload_secrets(options: &NodeOptions, lan_addresses: &[IpAddr]) -> Result<NodeSecrets, SecretsError> {
+    let path = options.config.secrets_directory().join(secrets::CA_CERT_FILE);
+    if let Err(source) = path.metadata() {
+        return Err(SecretsError::Unusable { path, source });
+    }
+    load_secrets(options, lan_addresses)
+}
+
 /// Installs the certificate on disk if it has changed. A node that holds the CA key first reissues the certificate if
 /// renewal is due.
 async fn reload_certificate(options: &NodeOptions, reloader: &mut CertificateReloader) -> Result<(), String> {
     let (options, lan_addresses) = (options.clone(), reloader.lan_addresses.clone());
     let node = options.id;
     let result =
-        spawn_blocking(move || load_secrets(&options, &lan_addresses).map_err(|error| error.to_string())).await;
+        spawn_blocking(move || reload_secrets(&options, &lan_addresses).map_err(|error| error.to_string())).await;
     let credentials = result.map_err(|error| error.to_string())??.credentials;
     if credentials.certificate == reloader.credentials.certificate {
         return Ok(());

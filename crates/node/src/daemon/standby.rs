@@ -14,9 +14,11 @@ use image_cloud_base::protocol::status::{NodeStatus, RaftRole};
 use image_cloud_base::signals::ShutdownSignalListener;
 use tokio::sync::Notify;
 
+use super::housekeeping::wait_until_data_is_gone;
 use super::own_address::AddressChooser;
 use super::shutdown::{ParentProcess, wait_for_exit_request};
 use crate::admin::NodeError;
+use crate::data_dir::DataDir;
 use crate::http::{self, HttpServerSettings, StandbyState};
 use crate::services::Node;
 
@@ -76,9 +78,10 @@ pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError>
 /// Stays in standby until a restart is requested, the computer moves, or the process must exit.
 ///
 /// # Errors
-/// Fails if the HTTP server or the signal handlers cannot be set up.
+/// Fails if the HTTP server or the signal handlers cannot be set up, or once the data directory is gone.
 pub(super) async fn wait_for_restart(
     standby: Arc<StandbyState>,
+    directory: Arc<DataDir>,
     settings: HttpServerSettings,
     sockets: Vec<TcpListener>,
     parent: Option<ParentProcess>,
@@ -91,17 +94,18 @@ pub(super) async fn wait_for_restart(
     let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
     log::info!("node {node}: in standby; run `client restart {node}` to rejoin the cluster");
     let outcome = tokio::select! {
-        Some(host) = address_change => NodeRunOutcome::Moved(host, Some(standby.clone())),
+        error = wait_until_data_is_gone(directory) => Err(error.into()),
+        Some(host) = address_change => Ok(NodeRunOutcome::Moved(host, Some(standby.clone()))),
         reason = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => {
             log::info!("node {node}: {reason}, stopping");
-            NodeRunOutcome::Stopped
+            Ok(NodeRunOutcome::Stopped)
         }
         () = standby.restart.notified() => {
             log::info!("node {node}: restart requested");
-            NodeRunOutcome::Restart(sockets)
+            Ok(NodeRunOutcome::Restart(sockets))
         }
     };
     futures::future::join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
     // A pending signal takes precedence over a restart request.
-    Ok(if signals.next().now_or_never().is_some() { NodeRunOutcome::Stopped } else { outcome })
+    if signals.next().now_or_never().is_some() { Ok(NodeRunOutcome::Stopped) } else { outcome }
 }

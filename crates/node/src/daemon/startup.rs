@@ -89,6 +89,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     let mut on_start = roaming.on_start;
     // One iteration per active period. After standby or a move, the node starts like a new process.
     loop {
+        directory.check_in_place()?;
         let configured = options.config.node(options.id)?.clone();
         let lan_addresses = lan::startup_addresses(&options)?;
         let secrets = load_secrets(&options, &lan_addresses)?;
@@ -126,7 +127,8 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
                 NodeRunOutcome::Restart(socket) => break socket,
                 NodeRunOutcome::Standby(standby, socket) => {
                     let (http, parent, chooser) = (http.clone(), parent.clone(), chooser.clone());
-                    outcome = run_in_system(standby::wait_for_restart(standby, http, socket, parent, chooser))?;
+                    let wait = standby::wait_for_restart(standby, directory.clone(), http, socket, parent, chooser);
+                    outcome = run_in_system(wait)?;
                 }
                 NodeRunOutcome::Reached(host) => {
                     chooser.iter_mut().for_each(|chooser| chooser.configured = host);

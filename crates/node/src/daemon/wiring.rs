@@ -129,6 +129,7 @@ pub async fn run_member(
         // A panic may also stop Raft, but only the supervisor knows its message.
         biased;
         reason = supervisor.wait_for_failure() => Err(internal_error(&reason)),
+        error = housekeeping::wait_until_data_is_gone(process.directory.clone()) => Err(error.into()),
         fault = wait_for_raft_fault(&network.raft) => Err(fault.into()),
         outcome = run_until_stopped(&process, &node, &mut signals, standby_sockets, discovery.as_mut()) => outcome,
     };
@@ -137,6 +138,10 @@ pub async fn run_member(
     OptionFuture::from(discovery.map(Discovery::close)).await;
     join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
     network.raft.shutdown().await;
+    if matches!(outcome, Err(NodeError::Raft(_))) {
+        // To Raft, a deleted directory looks like a disk fault.
+        process.directory.check_in_place()?;
+    }
     if signals.next().now_or_never().is_some() {
         return outcome.map(|_| NodeRunOutcome::Stopped);
     }

@@ -9,7 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use image_cloud_base::platform::fs::{remove_file, sync_directory, sync_file, write_all_at};
+use image_cloud_base::platform::fs::{
+    is_displaced, remove_file, sync_directory, sync_file, try_sync_directory, write_all_at,
+};
 
 use super::frame::{self, FRAME_HEADER_BYTES, LogFrameAuthKey, LogSegmentMetadata, SEGMENT_HEADER_BYTES, invalid_data};
 use super::index::InMemoryLogIndex;
@@ -81,8 +83,23 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
         write_all_at(&last.file, &bytes[..last.end], 0)?;
         sync_file(&last.file)?;
     }
-    sync_directory(directory)?;
+    if !try_sync_directory(directory)? {
+        log::warn!(
+            "the file system of {} cannot sync directories, so a power failure may lose acknowledged writes; hint: \
+             keep the data on a local disk, and pass its path with --data",
+            directory.display()
+        );
+    }
     Ok(recovered)
+}
+
+/// Fails if a restart would not find `segment`. Writing and syncing a deleted file both succeed.
+pub fn check_in_place(directory: &Path, segment: &LogSegmentFile) -> io::Result<()> {
+    let path = segment_path(directory, segment.number);
+    if is_displaced(&segment.file, &path) {
+        return Err(io::Error::other(format!("{} was deleted or moved", path.display())));
+    }
+    Ok(())
 }
 
 impl RecoveredLog {

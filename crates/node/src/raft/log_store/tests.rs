@@ -375,3 +375,19 @@ async fn corrupt_sole_segment_is_rejected_after_vote() {
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
     assert_eq!(fs::read(&file).unwrap(), corrupt);
 }
+
+#[tokio::test]
+async fn write_to_a_deleted_or_replaced_segment_is_not_acknowledged() {
+    for is_replaced in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let mut log = open(directory.path()).unwrap();
+        log.save_vote(&vote(1)).await.unwrap();
+        let segment = &segment_paths(directory.path())[0];
+        fs::remove_file(segment).unwrap();
+        if is_replaced {
+            fs::write(segment, "").unwrap();
+        }
+        let error = log.save_vote(&vote(2)).await.unwrap_err();
+        assert!(error.to_string().contains("was deleted or moved"), "{error}");
+    }
+}

@@ -220,7 +220,8 @@ impl LogWriter {
             segment.key.finish_frame(&mut frame.bytes, segment.end);
             segment.write(&frame.bytes, self.segment_bytes)?;
         }
-        sync_data(&segment.file)
+        sync_data(&segment.file)?;
+        segments::check_in_place(&self.directory, segment)
     }
 
     /// Updates the state after a write, or records the disk error.
