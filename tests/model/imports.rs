@@ -40,7 +40,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "node",
         &[
-            "console supervisor output panic_injection pause",
+            "console supervisor panic_injection pause",
             "raft transport",
             "state cluster_upgrade data_dir",
             "jobs",

@@ -4,7 +4,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `supervisor`, `pause`, `output`, `panic_injection` | Detecting a broken or paused node; queued stdout and stderr; panics for tests |
+//! | `supervisor`, `pause`, `panic_injection` | Detecting a broken or paused node; panics for tests |
 //! | [`raft`], [`transport`] | Consensus and the log store; TLS connections between nodes |
 //! | [`state`], [`data_dir`], [`cluster_upgrade`] | State shared across threads; the data directory; raising the cluster version |
 //! | [`jobs`] | The image job queue and its worker threads |
@@ -12,6 +12,8 @@
 //! | [`services`] | The ledger, rights, users, membership and blobs, as the HTTP handlers call them |
 //! | [`http`], [`admin`] | The HTTP API; offline commands such as `init` and `restore` |
 //! | [`daemon`] | Process startup, wiring and shutdown |
+
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 #[macro_use(verbose)]
 extern crate image_cloud_base;
@@ -25,7 +27,6 @@ pub mod data_dir;
 mod deprecated;
 pub mod http;
 pub mod jobs;
-pub mod output;
 mod panic_injection;
 mod pause;
 pub mod raft;

@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal;
 
+use image_cloud_base::output::log_to_stdout;
 use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::ElectedCoordinator;
@@ -15,7 +16,6 @@ use super::NodeActor;
 use super::narrator::describe_wait;
 use super::node_core::NodeCoreEffect;
 use crate::console::{detail, is_concise};
-use crate::output::print_line;
 
 impl NodeActor {
     /// Reports one effect. `coordinator` is the one that was known before the input that caused it.
@@ -81,7 +81,7 @@ impl NodeActor {
             | ElectionEffect::CoordinatorLost => {}
             ElectionEffect::Decided(result) => {
                 if !is_concise() || !std::io::stdout().is_terminal() {
-                    print_line(&result.to_string());
+                    log_to_stdout(&result.to_string());
                 }
                 shared.record(Level::Info, NodeEventKind::Elected(result.clone()));
                 shared.record_load_parts(result.coordinator, self.core.candidate_load_parts(&result));

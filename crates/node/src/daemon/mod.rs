@@ -32,12 +32,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use env_logger::{Target, WriteStyle};
 use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::logging::{filters_from_env, quiet_libraries};
+use image_cloud_base::output::QueuedStderr;
 use image_cloud_base::terminal::accepts_color;
 use log::{Level, LevelFilter};
 
 use crate::console;
-use crate::output::QueuedStderr;
-pub use crate::output::print_error_line;
 
 pub use lan::lan_addresses;
 pub use options::NodeOptions;
@@ -47,7 +46,7 @@ pub use startup::{run, run_roaming};
 /// Initializes logging to stderr according to `RUST_LOG`. If it is unset, nodes log at `level` (default: info) and
 /// dependencies are mostly silenced. While a node runs, logging never waits for stderr.
 pub fn init_logging(level: Option<LevelFilter>) {
-    let mut logger = env_logger::Builder::from_default_env();
+    let mut logger = new_logger();
     logger.target(Target::Pipe(Box::new(QueuedStderr)));
     // `env_logger` cannot detect the terminal behind the queue.
     if accepts_color(&std::io::stderr()) && std::env::var_os("RUST_LOG_STYLE").is_none_or(|style| style != "never") {
@@ -67,7 +66,7 @@ pub fn init_logging(level: Option<LevelFilter>) {
 
 /// Like [`init_logging`], for commands that do not run a node: prints `error:`, `warning:` and `hint:` lines.
 pub fn init_command_logging(level: Option<LevelFilter>) {
-    let mut logger = env_logger::Builder::from_default_env();
+    let mut logger = new_logger();
     logger.format(|out, record| match record.level() {
         Level::Error => writeln!(out, "{}", format_error(record.args())),
         Level::Warn => writeln!(out, "{}", format_warning(record.args())),
@@ -89,11 +88,18 @@ fn has_module_filters() -> bool {
     is_rust_log_set() && env_level().is_none()
 }
 
+/// Leaves `RUST_LOG` to [`configure_filters`], because `env_logger` can panic while it warns of an invalid filter.
+fn new_logger() -> env_logger::Builder {
+    let mut logger = env_logger::Builder::new();
+    logger.parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or_default());
+    logger
+}
+
 fn configure_filters(logger: &mut env_logger::Builder) {
     // Show module names only if `RUST_LOG` filters by module.
     let has_module_filters = has_module_filters();
     // Otherwise the level can change at run time (`set_log_level`), so the filter passes all of our own records.
-    logger.parse_filters(&if has_module_filters { filters_from_env("trace") } else { quiet_libraries("trace") });
+    logger.parse_filters(&if has_module_filters { filters_from_env("info") } else { quiet_libraries("trace") });
     logger.format_timestamp_millis().format_target(has_module_filters);
 }
 
