@@ -102,7 +102,7 @@ async fn link_edits_are_applied_or_rejected_as_a_whole() {
     // A damaged image fails alone, and does not fail later edits.
     write_image(&fixture, "damaged.png", &test_png(3)[..40]);
     let output = fixture.run_expecting(1, "album Trip @damaged.png @photo.png --user alice").await;
-    assert!(output.contains("1 image could not be shared"), "{output}");
+    assert!(output.contains("; 1 failed ("), "{output}");
     let output = fixture.run_ok("album Trip @trip/one/IMG_1.png --user alice").await;
     assert!(output.contains("still incomplete: damaged.png"), "{output}");
     assert_eq!(link_views(&link).await, [5, 5, 5]);

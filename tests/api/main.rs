@@ -6,6 +6,7 @@
 mod albums;
 mod authentication;
 mod backup;
+mod batches;
 mod client;
 mod cluster_key_rotation;
 mod completions;

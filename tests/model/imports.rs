@@ -127,6 +127,8 @@ const PURE_MODULES: &[&str] = &[
     "client/sharing/albums/permission",
     "client/sharing/albums/plan",
     "client/sharing/albums/record",
+    "client/sharing/batch/names",
+    "client/sharing/batch/plan",
     "demo/cluster/clock_offset",
     "demo/cluster/history",
     "demo/cluster/usage",

@@ -73,6 +73,12 @@ pub struct StoredViewLeases {
     pub leases: Vec<OfflineViewLease>,
 }
 
+impl StoredViewLeases {
+    fn views_left(&self, now: UnixMillis) -> u64 {
+        self.leases.iter().filter(|lease| lease.until > now).map(|lease| lease.left).sum()
+    }
+}
+
 impl<'a> ViewLeaseStore<'a> {
     /// Opens the user's lease store.
     ///
@@ -114,8 +120,21 @@ impl<'a> ViewLeaseStore<'a> {
         let output = use_key(&stored.released)?;
         stored.leases[index].left -= 1;
         self.write(image, &stored)?;
-        let is_valid = |lease: &&OfflineViewLease| lease.until > now;
-        Ok((output, stored.leases.iter().filter(is_valid).map(|lease| lease.left).sum()))
+        Ok((output, stored.views_left(now)))
+    }
+
+    /// Returns the key for a view that was already spent, unless all leases have expired.
+    pub(crate) fn key(&self, image: ImageId, now: UnixMillis) -> Result<ViewKey, ViewLeaseError> {
+        let stored = self.get(image)?.ok_or(ViewLeaseError::None)?;
+        let until = stored.leases.iter().map(|lease| lease.until).max().ok_or(ViewLeaseError::None)?;
+        if until <= now {
+            return Err(ViewLeaseError::Expired { until });
+        }
+        Ok(stored.released)
+    }
+
+    pub(crate) fn views_left(&self, image: ImageId, now: UnixMillis) -> Result<u64, ViewLeaseError> {
+        Ok(self.get(image)?.map_or(0, |stored| stored.views_left(now)))
     }
 
     /// Durably removes views from a lease before they are returned to the cluster. Returns the lease, the request ID

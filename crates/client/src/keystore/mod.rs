@@ -1,5 +1,5 @@
 //! The local key store. Each user has a directory `CLUSTER/NAME/` that holds the keys (`identity.toml`), the journal of
-//! pending requests, leases, the catalog of sealed images, permission notes, albums and previews. For a remote cluster, `CLUSTER.json`
+//! pending requests, interrupted batches, leases, the catalog of sealed images, permission notes, albums and previews. For a remote cluster, `CLUSTER.json`
 //! holds the connection details.
 //!
 //! New keys are written under a temporary name (`registering.toml`, `rotating.toml`) before they are sent to the
@@ -82,6 +82,10 @@ impl KeyStore {
     /// Fails if the directory cannot be created or is accessible to other accounts.
     pub fn open(directory: &Path) -> Result<KeyStore, SecretsError> {
         Ok(KeyStore(SecretDirectory::create(directory)?))
+    }
+
+    pub(crate) fn directory(&self) -> &SecretDirectory {
+        &self.0
     }
 
     fn cluster_dir_name(cluster: ClusterId) -> String {

@@ -51,10 +51,7 @@ impl RequestJournalEntry {
         new_id: RequestId,
     ) -> Result<RequestJournalEntry, SecretsError> {
         let directory = identity.directory.child("journal")?;
-        let name = match action {
-            ImageRightsAction::Lease { .. } => format!("{image}.lease"),
-            _ => image.to_string(),
-        };
+        let name = entry_name(image, action);
         let mut file = directory.open_locked(&name)?;
         let marker = denial_marker(&name);
         if directory.has(&marker) {
@@ -96,11 +93,35 @@ impl RequestJournalEntry {
         self.directory.write(&denial_marker(&self.name), "")
     }
 
+    /// Removes the entry of the completed request `id`, if a crash has left it behind.
+    pub(crate) fn close_if_pending(
+        identity: &UserIdentity,
+        image: ImageId,
+        action: ImageRightsAction,
+        id: RequestId,
+    ) -> Result<(), SecretsError> {
+        let path = identity.directory.child("journal")?.path(&entry_name(image, action));
+        let record = File::open(path).and_then(|mut file| read_record(&mut file));
+        if !matches!(record, Ok(Some(record)) if record.id == id) {
+            return Ok(());
+        }
+        // Another process may have replaced the entry before it was locked.
+        let entry = RequestJournalEntry::acquire(identity, image, action, id)?;
+        if entry.id == id { entry.close() } else { Ok(()) }
+    }
+
     /// Removes the entry. Call this once the request has completed, or no copy of it can succeed.
     pub fn close(self) -> Result<(), SecretsError> {
         // On some file systems, a removed file remains visible to the processes that are waiting for its lock.
         let _ = self.file.set_len(0);
         self.directory.remove(&self.name)
+    }
+}
+
+fn entry_name(image: ImageId, action: ImageRightsAction) -> String {
+    match action {
+        ImageRightsAction::Lease { .. } => format!("{image}.lease"),
+        _ => image.to_string(),
     }
 }
 

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
+use serde::{Deserialize, Serialize};
 
+use super::batch::{BatchError, BatchInputs, BatchRecord, PlannedImage};
 use super::{SealedImageFile, SharingError, UserSession};
 use crate::api::{ClientError, new_request_id};
 use crate::keystore::{OfflineViewLease, RequestJournalEntry, ViewLeaseStore};
@@ -32,6 +35,18 @@ impl UserSession {
         views: u64,
         duration: Duration,
     ) -> Result<ViewLeaseReceipt, SharingError> {
+        let (receipt, entry) = self.store_lease(file, views, duration).await?;
+        entry.close()?;
+        Ok(receipt)
+    }
+
+    /// Requests and stores a lease. Until the caller closes the journal entry, a retry gets the same lease.
+    async fn store_lease(
+        &self,
+        file: &SealedImageFile,
+        views: u64,
+        duration: Duration,
+    ) -> Result<(ViewLeaseReceipt, RequestJournalEntry), SharingError> {
         // Open the store first, to avoid paying for a lease that cannot be saved.
         let store = ViewLeaseStore::open(&self.identity)?;
         let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -59,8 +74,7 @@ impl UserSession {
             view_key,
             OfflineViewLease { id: entry.id, views, left: views, until, returning: None },
         )?;
-        entry.close()?;
-        Ok(ViewLeaseReceipt { until, answer: response })
+        Ok((ViewLeaseReceipt { until, answer: response }, entry))
     }
 
     /// Returns leased views to the cluster and reports how many were returned. A pending return is resumed instead,
@@ -88,6 +102,62 @@ impl UserSession {
                 Err(error.into())
             }
         }
+    }
+}
+
+/// Leases views of several images, and resumes after an interruption.
+pub struct LeaseBatch<'a> {
+    session: &'a UserSession,
+    inputs: &'a BatchInputs,
+    views: u64,
+    duration: Duration,
+    record: BatchRecord<RecordedLease>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct RecordedLease {
+    id: RequestId,
+    action: ImageRightsAction,
+    until: UnixMillis,
+    response: ImageRightsActionResponse,
+}
+
+impl<'a> LeaseBatch<'a> {
+    pub fn open(
+        session: &'a UserSession,
+        inputs: &'a BatchInputs,
+        views: u64,
+        duration: Duration,
+    ) -> Result<LeaseBatch<'a>, SharingError> {
+        let command = format!("lease {views} {duration:?}");
+        let record = BatchRecord::open(&session.identity.directory, &command, inputs, None)?;
+        Ok(LeaseBatch { session, inputs, views, duration, record })
+    }
+
+    pub fn is_resumed(&self) -> bool {
+        self.record.is_resumed()
+    }
+
+    pub async fn lease(&self, image: &PlannedImage) -> Result<ViewLeaseReceipt, BatchError> {
+        let result = self.lease_or_reuse(image).await;
+        self.record.settle(result)
+    }
+
+    async fn lease_or_reuse(&self, image: &PlannedImage) -> Result<ViewLeaseReceipt, BatchError> {
+        let file = self.inputs.header(image)?;
+        let key = file.image.to_string();
+        if let Some(earlier) = self.record.earlier_result(&key) {
+            RequestJournalEntry::close_if_pending(&self.session.identity, file.image, earlier.action, earlier.id)?;
+            if earlier.until.0 > unix_millis() {
+                return Ok(ViewLeaseReceipt { until: earlier.until, answer: earlier.response.clone() });
+            }
+        }
+        let (receipt, entry) = self.session.store_lease(&file, self.views, self.duration).await?;
+        let response = ImageRightsActionResponse { key: None, ..receipt.answer };
+        let recorded = RecordedLease { id: entry.id, action: entry.action, until: receipt.until, response };
+        self.record.note_durably(&key, &recorded)?;
+        entry.close()?;
+        Ok(receipt)
     }
 }
 

@@ -43,6 +43,7 @@
 
 pub mod albums;
 pub mod audit;
+pub mod batch;
 mod error;
 mod heif_converter;
 mod inbox;
@@ -58,16 +59,19 @@ mod photo_decoder;
 mod preview;
 mod registration;
 mod seal;
+pub mod seal_batch;
 mod sealed_file;
 mod share;
 mod share_links;
 mod view;
+pub mod view_batch;
+mod view_output;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use error::SharingError;
 pub use inbox::{DecryptedInboxItem, UploadedBlob};
-pub use lease::ViewLeaseReceipt;
+pub use lease::{LeaseBatch, ViewLeaseReceipt};
 pub use link_editor::{CommittedShareLink, ShareLinkEditor, ShareLinkLimits};
 pub use link_image::{LinkImageWarning, ShareLinkImageCopy};
 pub use preview::{PreviewMetadata, metadata_offset};
@@ -79,10 +83,8 @@ pub use share::{
     ShareEventFn, ShareFailure, ShareOutcome, ShareRequest, ShareWarning, SharedImage, SharedLink, parse_display_name,
 };
 pub use share_links::{CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, ShareLinkOptions};
-pub use view::{
-    ImageViewOutcome, OpenedImage, PreparedImageView, SavedImageView, SavedOfflineView, ViewOutputTarget, request_view,
-    save_cover, view_offline,
-};
+pub use view::{ImageViewOutcome, OpenedImage, SavedImageView, SavedOfflineView, request_view, view_offline};
+pub use view_output::{PreparedImageView, ViewOutputTarget, save_cover};
 
 use image_cloud_base::id::{ClusterId, UserId};
 use image_cloud_base::protocol::problem_details::ProblemCode;

@@ -1,253 +1,243 @@
-//! Batch execution: runs a command on multiple images with bounded concurrency and a progress bar, then reports all
-//! failures.
+//! Displays a batch: its progress, each failure as it happens, and a summary, also after Ctrl-C.
 
-use std::cell::OnceCell;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
+use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
+use image_cloud_base::diagnostic;
+use image_cloud_base::units::format::pluralize;
 use image_cloud_client::Cluster;
+use image_cloud_client::sharing::batch::{Turn, run_in_order};
 use indicatif::ProgressBar;
-use serde::Serialize;
-use serde_json::Value;
-use tokio::time::timeout;
+use parking_lot::Mutex;
 
+use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::output::{OutputFormat, json_line, print_line, print_values};
+use crate::support::output::OutputFormat;
 use crate::support::progress::{explain_timeout, progress_line, show_count, with_slow_notice, with_transfers};
-use crate::support::report::{Report, Reporter, notify};
+use crate::support::report::notify;
 
-/// For work without transfers: enough to keep the processors busy while bounding memory use.
-const MAX_CONCURRENT_IMAGES: usize = 4;
+/// The number of names in a warning or a summary: about two lines of a terminal.
+const MAX_LISTED_NAMES: usize = 5;
 
-/// How often a batch checks whether the link has room for another image.
-const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// The batch that is running, for the signal handler.
+static RUNNING: Mutex<Option<Batch>> = Mutex::new(None);
 
-/// Calls `work` for each item and prints its report as it completes. `verb` is the verb for the summary, e.g.
-/// "encrypted".
-///
-/// # Errors
-/// See [`BatchOutcome::summarize`].
-pub async fn run_each<'a, T, F>(
-    items: &'a [T],
-    verb: &str,
-    reporter: Reporter,
-    work: impl Fn(&'a T) -> F,
-) -> Result<(), CommandError>
-where
-    F: Future<Output = Result<Report, CommandError>>,
-{
-    print_each(items, verb, reporter, (&progress_line(), None), work).await
+#[derive(Clone)]
+pub struct Batch {
+    /// The words of the summary, as in "encrypted all 3 images".
+    verb: &'static str,
+    noun: &'static str,
+    total: usize,
+    /// Whether each item has exactly one result, so that "3 of 5" is true.
+    states_total: bool,
+    is_json: bool,
+    user: Option<String>,
+    pub bar: ProgressBar,
+    tally: Arc<Mutex<Tally>>,
 }
 
-/// Like [`run_each`], for work that transfers images. It shows the transferred bytes, and starts an item only when the
-/// link has room, so that its wait does not count against `--timeout`.
-pub async fn transfer_each<'a, T>(
-    items: &'a [T],
-    verb: &str,
-    reporter: Reporter,
-    cluster: &Cluster,
-    work: impl AsyncFn(&'a T) -> Result<Report, CommandError>,
-) -> Result<(), CommandError> {
-    let bar = progress_line();
-    let work = async |item| work(item).await.map_err(|error| explain_timeout(cluster, error));
-    let batch = with_transfers(&bar, cluster, Box::pin(print_each(items, verb, reporter, (&bar, Some(cluster)), work)));
-    if items.len() == 1 { with_slow_notice(&bar, cluster, batch).await } else { batch.await }
+#[derive(Default)]
+struct Tally {
+    succeeded: usize,
+    failures: Vec<(String, CommandError)>,
+    in_progress: VecDeque<String>,
+    /// An error that stops no item, but fails the command, such as a closed output.
+    deferred: Option<CommandError>,
 }
 
-/// A batch's progress line, and the client whose link sets its pace.
-type BatchContext<'a> = (&'a ProgressBar, Option<&'a Cluster>);
-
-async fn print_each<'a, T, F>(
-    items: &'a [T],
-    verb: &str,
-    reporter: Reporter,
-    context: BatchContext<'_>,
-    work: impl Fn(&'a T) -> F,
-) -> Result<(), CommandError>
-where
-    F: Future<Output = Result<Report, CommandError>>,
-{
-    let print_error = OnceCell::new();
-    let print = |report: &Report| {
-        if let Err(error) = reporter.print(report) {
-            print_error.get_or_init(|| error);
+impl Batch {
+    pub fn new(verb: &'static str, noun: &'static str, total: usize, target: &ClusterConnectionArguments) -> Batch {
+        Batch {
+            verb,
+            noun,
+            total,
+            states_total: true,
+            is_json: target.is_json,
+            user: target.user.clone(),
+            bar: progress_line(),
+            tally: Arc::default(),
         }
-    };
-    let mut outcome = run_paced(items, context, work, print).await;
-    outcome.results.retain(|report| !report.is_skipped());
-    print_error.into_inner().map_or_else(|| outcome.summarize(verb, "images"), Err)
-}
-
-/// The results and failures of a batch.
-pub struct BatchOutcome<R> {
-    /// Successful results, in input order.
-    pub results: Vec<R>,
-    failures: Vec<CommandError>,
-}
-
-/// Calls `work` for each item, and `on_result` for each result as it completes.
-pub async fn run_batch<'a, T, R, F>(
-    items: &'a [T],
-    work: impl Fn(&'a T) -> F,
-    on_result: impl Fn(&R),
-) -> BatchOutcome<R>
-where
-    F: Future<Output = Result<R, CommandError>>,
-{
-    run_paced(items, (&progress_line(), None), work, on_result).await
-}
-
-async fn run_paced<'a, T, R, F>(
-    items: &'a [T],
-    (bar, cluster): BatchContext<'_>,
-    work: impl Fn(&'a T) -> F,
-    on_result: impl Fn(&R),
-) -> BatchOutcome<R>
-where
-    F: Future<Output = Result<R, CommandError>>,
-{
-    let work = &work;
-    let mut tasks = items.iter().enumerate().map(async |(index, item)| (index, work(item).await));
-    let (mut running, mut results, mut failures) = (FuturesUnordered::new(), Vec::new(), Vec::new());
-    show_count(bar, 0, items.len());
-    while results.len() + failures.len() < items.len() {
-        let limit = cluster.map_or(MAX_CONCURRENT_IMAGES, Cluster::batch_size);
-        let has_room = running.is_empty() || cluster.is_none_or(|cluster| cluster.link_status().has_room);
-        let finished = if has_room
-            && running.len() < limit
-            && let Some(task) = tasks.next()
-        {
-            // The first poll lets the item claim its room.
-            running.push(task);
-            running.next().now_or_never()
-        } else {
-            timeout(ROOM_CHECK_INTERVAL, running.next()).await.ok()
-        };
-        let Some((index, result)) = finished.flatten() else { continue };
-        match result {
-            Ok(result) => {
-                bar.suspend(|| on_result(&result));
-                results.push((index, result));
-            }
-            Err(error) => failures.push((index, error)),
-        }
-        show_count(bar, results.len() + failures.len(), items.len());
     }
-    bar.finish_and_clear();
-    BatchOutcome { results: sort_by_index(results), failures: sort_by_index(failures) }
-}
 
-fn sort_by_index<T>(mut indexed: Vec<(usize, T)>) -> Vec<T> {
-    indexed.sort_by_key(|(index, _)| *index);
-    indexed.into_iter().map(|(_, item)| item).collect()
-}
+    /// For `share` and `album`. There, an image can fail for a link but reach a user, and an edit also sends the images
+    /// that were added earlier.
+    pub fn without_total(&self) -> Batch {
+        Batch { states_total: false, ..self.clone() }
+    }
 
-impl<R> BatchOutcome<R> {
-    /// Prints a summary, e.g. "encrypted all 3 images". Prints nothing for a single item.
+    /// Calls `work` for each item, and `show` for each result in order. With a `link`, also shows the transferred bytes.
+    pub async fn run<'a, T, R>(
+        &self,
+        items: &'a [T],
+        label: impl Fn(&T) -> String,
+        link: Option<&Cluster>,
+        work: impl AsyncFn(&'a T, Turn) -> Result<R, CommandError>,
+        mut show: impl FnMut(&'a T, R) -> Result<(), CommandError>,
+    ) {
+        let start = |index: usize, turn| {
+            self.tally.lock().in_progress.push_back(label(&items[index]));
+            Box::pin(work(&items[index], turn))
+        };
+        let report = |index: usize, result| {
+            let label = self.tally.lock().in_progress.pop_front().unwrap_or_default();
+            match (result, link) {
+                (Ok(value), _) => {
+                    self.tally.lock().succeeded += 1;
+                    self.print(|| show(&items[index], value));
+                }
+                (Err(error), Some(cluster)) => self.fail(label, explain_timeout(cluster, error)),
+                (Err(error), None) => self.fail(label, error),
+            }
+            show_count(&self.bar, index + 1, items.len());
+            ControlFlow::<Infallible>::Continue(())
+        };
+        show_count(&self.bar, 0, items.len());
+        let running = Box::pin(self.watch(run_in_order(items.len(), link, start, report)));
+        let ControlFlow::Continue(()) = match link {
+            None => running.await,
+            Some(cluster) if items.len() > 1 => with_transfers(&self.bar, cluster, running).await,
+            Some(cluster) => with_slow_notice(&self.bar, cluster, with_transfers(&self.bar, cluster, running)).await,
+        };
+    }
+
+    /// Runs `work`, and prints the summary if a signal cancels it.
+    pub async fn watch<T>(&self, work: impl Future<Output = T>) -> T {
+        *RUNNING.lock() = Some(self.clone());
+        let _on_cancel = SummarizeOnDrop;
+        let output = work.await;
+        *RUNNING.lock() = None;
+        self.bar.finish_and_clear();
+        output
+    }
+
+    /// Notes that at least `count` items have succeeded.
+    pub fn raise_successes(&self, count: usize) {
+        let mut tally = self.tally.lock();
+        tally.succeeded = tally.succeeded.max(count);
+    }
+
+    /// Prints above the progress bar. If that fails, the batch continues.
+    pub fn print(&self, print: impl FnOnce() -> Result<(), CommandError>) {
+        if let Err(error) = self.bar.suspend(print) {
+            self.defer(error);
+        }
+    }
+
+    /// Makes the command fail once the batch has finished. A different error that was deferred before is printed.
+    pub fn defer(&self, error: CommandError) {
+        let message = error.message.clone();
+        let earlier = self.tally.lock().deferred.replace(error);
+        if let Some(earlier) = earlier
+            && earlier.message != message
+        {
+            self.print_error(&earlier);
+        }
+    }
+
+    /// Reports a failed item. The error of the only item becomes the command's error instead.
+    pub fn fail(&self, label: String, error: CommandError) {
+        if self.total > 1 {
+            self.print_error(&error);
+        }
+        self.tally.lock().failures.push((label, error));
+    }
+
+    /// Replaces the errors of the latest failures, which were reported before their exit codes were known.
+    pub fn refine_failures(&self, errors: Vec<CommandError>) {
+        let mut tally = self.tally.lock();
+        for ((_, reported), error) in tally.failures.iter_mut().rev().zip(errors.into_iter().rev()) {
+            *reported = error;
+        }
+    }
+
+    fn print_error(&self, error: &CommandError) {
+        if let Some(text) = error.clone().with_user_flag(self.user.as_deref()).render(OutputFormat::Table) {
+            self.bar.suspend(|| diagnostic!("{text}"));
+        }
+    }
+
+    /// Prints the summary, unless there is only one item.
     ///
     /// # Errors
-    /// Lists the failed items with their errors. If all items failed with the same exit code, that code is used.
-    pub fn summarize(mut self, verb: &str, noun: &str) -> Result<(), CommandError> {
-        let (succeeded, total) = (self.results.len(), self.results.len() + self.failures.len());
-        if total == 1 {
-            return self.failures.pop().map_or(Ok(()), Err);
+    /// Fails if an item failed. If all failed with the same exit code, that code is used.
+    pub fn finish(&self) -> Result<(), CommandError> {
+        let mut tally = std::mem::take(&mut *self.tally.lock());
+        let deferred = tally.deferred.take();
+        let summary = self.summarize(tally);
+        let Some(deferred) = deferred else { return summary };
+        if let Err(error) = &summary {
+            self.print_error(error);
         }
-        let Some(first) = self.failures.first() else {
-            eprintln!("{verb} all {succeeded} {noun}");
+        Err(deferred)
+    }
+
+    fn summarize(&self, mut tally: Tally) -> Result<(), CommandError> {
+        if self.total <= 1 && tally.failures.len() == 1 {
+            return Err(tally.failures.remove(0).1);
+        }
+        let Some((_, first)) = tally.failures.first() else {
+            if tally.succeeded > 1 {
+                notify(self.describe(&tally));
+            }
             return Ok(());
         };
-        let has_common_exit_code = succeeded == 0 && self.failures.iter().all(|error| error.exit == first.exit);
-        let exit = if has_common_exit_code { first.exit } else { CliExitCode::Failure };
-        let text = format!("{verb} {succeeded} of {total} {noun}; {} failed", self.failures.len());
-        let causes = self.failures.into_iter().filter_map(|error| error.message).collect();
-        Err(CommandError { causes, ..CommandError::new(exit, text) })
-    }
-}
-
-/// Calls `work` for each image. With multiple images, errors are prefixed with the path.
-pub async fn run_per_image<'a, A>(
-    paths: &'a [PathBuf],
-    work: impl AsyncFn(&'a Path) -> Result<A, CommandError>,
-    on_result: impl Fn(&(&'a Path, A)),
-) -> BatchOutcome<(&'a Path, A)> {
-    let run_one = async |path: &'a PathBuf| match work(path).await {
-        Ok(value) => Ok((path.as_path(), value)),
-        Err(error) if paths.len() == 1 => Err(error),
-        Err(error) => Err(error.with_path(path)),
-    };
-    run_batch(paths, run_one, on_result).await
-}
-
-impl<'a, A> BatchOutcome<(&'a Path, A)> {
-    /// Applies `transform` to each successful result.
-    pub fn map<B>(self, transform: impl Fn(A) -> B) -> BatchOutcome<(&'a Path, B)> {
-        let results = self.results.into_iter().map(|(path, value)| (path, transform(value))).collect();
-        BatchOutcome { results, failures: self.failures }
-    }
-}
-
-impl<A: Serialize> BatchOutcome<(&Path, A)> {
-    /// Prints each result as a line of JSON. With multiple images, each line includes the file name.
-    ///
-    /// # Errors
-    /// See [`summarize`](Self::summarize).
-    pub fn print_json(self, verb: &str) -> Result<(), CommandError> {
-        let is_single = self.results.len() + self.failures.len() == 1;
-        for (path, value) in &self.results {
-            let line = match serde_json::to_value(value) {
-                Ok(Value::Object(mut fields)) if !is_single => {
-                    fields.insert("file".to_owned(), path.to_string_lossy().into());
-                    json_line(&fields)?
-                }
-                _ => json_line(value)?,
-            };
-            print_line(&line)?;
+        let is_uniform = tally.succeeded == 0 && tally.failures.iter().all(|(_, error)| error.exit == first.exit);
+        let exit = if is_uniform { first.exit } else { CliExitCode::Failure };
+        let mut summary = CommandError::new(exit, self.describe(&tally));
+        // A program reads only the last line, and the errors of an only item have not been printed yet.
+        if self.is_json || self.total <= 1 {
+            summary.causes = tally.failures.into_iter().filter_map(|(_, error)| error.message).collect();
         }
-        self.summarize(verb, "images")
+        Err(summary)
     }
-}
 
-/// Calls `work` for each image and prints either the JSON value or the human-readable line it returns. `verb` is the
-/// verb for the summary.
-///
-/// # Errors
-/// See [`BatchOutcome::summarize`].
-pub async fn run_and_print<'a, A: Serialize>(
-    paths: &'a [PathBuf],
-    verb: &str,
-    format: OutputFormat,
-    work: impl AsyncFn(&'a Path) -> Result<(A, String), CommandError>,
-) -> Result<(), CommandError> {
-    let on_result = |(path, (_, line)): &(&Path, (A, String))| match paths {
-        _ if format == OutputFormat::Json => {}
-        [_] => notify(line),
-        _ => notify(format!("{}: {line}", path.display())),
-    };
-    let outcome = run_per_image(paths, work, on_result).await.map(|(value, _)| value);
-    if format == OutputFormat::Json { outcome.print_json(verb) } else { outcome.summarize(verb, "images") }
-}
-
-/// Calls `work` for each image and prints each result as a table or a line of JSON.
-///
-/// # Errors
-/// See [`BatchOutcome::summarize`].
-pub async fn run_and_print_values<'a, A: Serialize>(
-    paths: &'a [PathBuf],
-    verb: &str,
-    format: OutputFormat,
-    work: impl AsyncFn(&'a Path) -> Result<A, CommandError>,
-) -> Result<(), CommandError> {
-    let outcome = run_per_image(paths, work, |_| ()).await;
-    if format == OutputFormat::Json {
-        return outcome.print_json(verb);
-    }
-    for (path, values) in &outcome.results {
-        if paths.len() > 1 {
-            print_line(&path.to_string_lossy())?;
+    fn describe(&self, tally: &Tally) -> String {
+        let Batch { verb, noun, total, .. } = *self;
+        let succeeded = tally.succeeded;
+        let mut text = if !self.states_total {
+            format!("{verb} {}", pluralize(succeeded as u64, "image", noun))
+        } else if succeeded == total {
+            format!("{verb} all {total} {noun}")
+        } else {
+            format!("{verb} {succeeded} of {total} {noun}")
+        };
+        if !tally.failures.is_empty() {
+            let labels: BTreeSet<String> = tally.failures.iter().map(|(label, _)| label.clone()).collect();
+            let labels = Vec::from_iter(labels);
+            text += &format!("; {} failed ({})", labels.len(), list_names(&labels));
         }
-        print_values(values, format)?;
+        if !tally.in_progress.is_empty() {
+            let labels = Vec::from(tally.in_progress.clone());
+            text += &format!("; the outcome is unknown for {}", list_names(&labels));
+        }
+        text
     }
-    outcome.summarize(verb, "images")
+}
+
+struct SummarizeOnDrop;
+
+impl Drop for SummarizeOnDrop {
+    fn drop(&mut self) {
+        summarize_interrupted_batch();
+    }
+}
+
+/// Prints how far the running batch has come, if there is one.
+pub fn summarize_interrupted_batch() {
+    let Some(batch) = RUNNING.lock().take() else { return };
+    batch.bar.finish_and_clear();
+    if batch.total != 1 {
+        let summary = batch.describe(&batch.tally.lock());
+        let caveat = if batch.states_total { "" } else { "; up to four more were in progress" };
+        notify(format!("interrupted: {summary}{caveat}"));
+    }
+}
+
+/// Joins the first few names, and counts the others.
+pub fn list_names(names: &[String]) -> String {
+    let (listed, others) = names.split_at(names.len().min(MAX_LISTED_NAMES));
+    let listed = listed.join(", ").replace(char::is_control, "?");
+    if others.is_empty() { listed } else { format!("{listed} and {} more", others.len()) }
 }

@@ -15,6 +15,7 @@ use image_cloud_client::joining::JoinError;
 use image_cloud_client::keystore::ViewLeaseError;
 use image_cloud_client::node_runner::NodeRunnerError;
 use image_cloud_client::p2p::P2pTransferError;
+use image_cloud_client::sharing::batch::BatchError;
 use image_cloud_client::sharing::output_file::OutputWriteError;
 use image_cloud_client::sharing::{ShareError, SharingError};
 use image_cloud_client::{ClientError, JobError, NodeRequestError};
@@ -453,6 +454,27 @@ impl From<ShareError> for CommandError {
             | ShareError::RecipientGone { .. }
             | ShareError::EncryptedFileMissing { .. } => CliExitCode::NotFound,
             _ => CliExitCode::Failure,
+        };
+        CommandError::new(exit, message)
+    }
+}
+
+impl From<BatchError> for CommandError {
+    fn from(error: BatchError) -> Self {
+        let message = error.to_string();
+        let exit = match error {
+            BatchError::Sharing(error) => return error.into(),
+            BatchError::Unreadable { source, .. } | BatchError::UnreadableFolder { source, .. } => exit_for_io(&source),
+            BatchError::TooLarge { .. } | BatchError::AlreadySealed { .. } => CliExitCode::Failure,
+            BatchError::Moved { .. } | BatchError::UnknownId { .. } | BatchError::NotInLink { .. } => {
+                CliExitCode::NotFound
+            }
+            BatchError::ModifiedRecord { .. } => CliExitCode::Corrupt,
+            BatchError::NoImages { .. }
+            | BatchError::AmbiguousId { .. }
+            | BatchError::AmbiguousOriginal { .. }
+            | BatchError::AmbiguousLink { .. }
+            | BatchError::ImageAsUser { .. } => CliExitCode::Usage,
         };
         CommandError::new(exit, message)
     }

@@ -1,21 +1,17 @@
-//! Shared code for `encrypt` and `label`: submits an image job and writes the result.
+//! The flags and reports of commands that write images.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bytes::Bytes;
 use image_cloud_base::id::{ImageId, NodeId};
 use image_cloud_base::protocol::job::SealedImageEncoding;
-use image_cloud_base::time::now;
 use image_cloud_base::units::format::pluralize;
-use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::batch::{BatchInputs, BatchOutputs, read_prefix};
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy, ensure_output_directory};
-use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
-use image_cloud_image::ImageSizeLimits;
+use image_cloud_image::{ImageFileFormat, ImageSizeLimits};
 use serde_json::json;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::input_files::extension_warning;
 use crate::support::output::format_size;
 use crate::support::report::Report;
 
@@ -73,19 +69,18 @@ pub struct ImageOutputArguments {
 }
 
 impl ImageOutputArguments {
-    /// Returns the output sink, validated before any work starts.
-    pub fn sink(&self, default: &Path) -> Result<OutputDestination, CommandError> {
-        let existing = OverwritePolicy::from(self.force);
-        match &self.output {
-            None => Ok(OutputDestination::for_default_name(default.to_owned(), existing)),
-            Some(directory) if ensure_output_directory(directory)? => {
-                Ok(OutputDestination::for_default_name(directory.join(default), existing))
-            }
-            Some(file) => {
-                reject_format_as_file_name(file)?;
-                Ok(OutputDestination::check_binary(file, existing)?)
-            }
+    /// Returns where the results of `inputs` go, validated before any work starts. `example` is a directory for the hint.
+    pub fn resolve(&self, inputs: &BatchInputs, example: &str) -> Result<BatchOutputs, CommandError> {
+        let in_directory = |directory: &Path| BatchOutputs::new(directory, self.force.into(), inputs.files());
+        let Some(path) = &self.output else { return Ok(in_directory(Path::new(""))) };
+        if ensure_output_directory(path)? {
+            return Ok(in_directory(path));
         }
+        reject_format_as_file_name(path)?;
+        if inputs.total() > 1 {
+            return Err(single_output_error(path, inputs.total(), example));
+        }
+        Ok(in_directory(Path::new("")).into_file(path)?)
     }
 }
 
@@ -108,56 +103,46 @@ impl From<ImageEncodingArgument> for SealedImageEncoding {
     }
 }
 
-/// Returns the file name that is stored inside the sealed image.
-pub fn file_name(input: &Path) -> String {
-    input.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned())
-}
-
 /// A sealed or labeled image that has been written to its destination.
-pub struct WrittenOutputImage {
-    /// Contents of the output file.
-    pub image: Bytes,
-    pub output: OutputDestination,
-    pub report: Report,
+pub struct WrittenImage<'a> {
+    pub input: &'a Path,
+    pub input_bytes: usize,
+    pub output: &'a OutputDestination,
+    pub output_bytes: usize,
+    /// The node that produced it, or `None` for this machine.
+    pub node: Option<NodeId>,
+    pub duration: Duration,
 }
 
-/// Submits the image read from `input` as a job and writes the result.
-pub async fn run_job(
-    input: &Path,
-    image: Bytes,
-    work: JobSpec,
-    sink: &OutputDestination,
-    cluster: &Cluster,
-    verb: &str,
-) -> Result<WrittenOutputImage, CommandError> {
-    let start = now();
-    let input_bytes = image.len();
-    let job = Job { id: new_request_id(), image, name: file_name(input), work };
-    let JobOutput { image, node, .. } = cluster.run(job).await?;
-    write_result(verb, (input, input_bytes), image, Some(node), now().since(start), sink)
+impl WrittenImage<'_> {
+    /// `verb` is also the report's type.
+    pub fn report(&self, verb: &str) -> Report {
+        let input = self.input.to_string_lossy();
+        let output = self.output.name();
+        let duration_ms = self.duration.as_millis() as u64;
+        let fields = json!({
+            "input": input, "input_bytes": self.input_bytes, "output": output, "output_bytes": self.output_bytes,
+            "node": self.node, "duration_ms": duration_ms
+        });
+        let location = match self.node {
+            Some(node) => format!("on node {node} in {duration_ms} ms"),
+            None => "locally".to_owned(),
+        };
+        let input_size = format_size(self.input_bytes);
+        let output_size = format_size(self.output_bytes);
+        Report::new(verb, fields)
+            .message(format!("{verb} {input} ({input_size}) {location}: {output} ({output_size})"))
+            .warnings(extension_warning(self.output))
+    }
 }
 
-/// Writes the image that `node`, or this machine if `None`, produced from `input`. `verb` is also the report's type.
-pub fn write_result(
-    verb: &str,
-    (input, input_bytes): (&Path, usize),
-    image: Bytes,
-    node: Option<NodeId>,
-    elapsed: Duration,
-    sink: &OutputDestination,
-) -> Result<WrittenOutputImage, CommandError> {
-    let output = sink.write(&image)?;
-    let (input, name, duration_ms) = (input.to_string_lossy(), output.name(), elapsed.as_millis() as u64);
-    let location = node.map_or_else(|| "locally".to_owned(), |node| format!("on node {node} in {duration_ms} ms"));
-    let (input_size, output_size) = (format_size(input_bytes), format_size(image.len()));
-    let fields = json!({
-        "input": input, "input_bytes": input_bytes, "output": name, "output_bytes": image.len(), "node": node,
-        "duration_ms": duration_ms
-    });
-    let report = Report::new(verb, fields)
-        .message(format!("{verb} {input} ({input_size}) {location}: {name} ({output_size})"))
-        .warnings(extension_warning(&output));
-    Ok(WrittenOutputImage { image, output, report })
+/// Returns a warning if the written file's extension does not match its format.
+pub fn extension_warning(output: &OutputDestination) -> Option<String> {
+    let path = output.file()?;
+    let extension = path.extension()?.to_str()?;
+    let format = ImageFileFormat::detect(&read_prefix(path).ok()?)?;
+    let is_match = format.extensions().iter().any(|known| known.eq_ignore_ascii_case(extension));
+    (!is_match).then(|| format!("{}: the format is {format}, but the extension is .{extension}", path.display()))
 }
 
 /// Returns the ID of a sealed image, or `None` if its header cannot be read.

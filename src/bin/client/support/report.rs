@@ -52,11 +52,6 @@ impl Report {
         report
     }
 
-    /// Whether this reports an input that was left out.
-    pub fn is_skipped(&self) -> bool {
-        self.fields.get("type").is_some_and(|kind| kind == "skipped")
-    }
-
     /// Sets a JSON field.
     pub fn field(mut self, name: &str, value: impl Serialize) -> Report {
         self.fields.insert(name.to_owned(), json!(value));

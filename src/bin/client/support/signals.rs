@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use image_cloud_base::platform::console::enable_echo;
 use image_cloud_base::platform::process::{Signal, SignalKind};
+use image_cloud_base::task::spawn_blocking;
 
+use crate::support::batch::summarize_interrupted_batch;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 
 /// Grace period for cleanup after a signal.
@@ -26,6 +28,8 @@ pub async fn force_exit_after_signal(mut interrupt: Signal, mut terminate: Signa
         () = terminate.recv() => CliExitCode::Terminated,
     };
     tokio::time::sleep(if IS_SERVING.load(Ordering::Relaxed) { SERVE_EXIT_TIMEOUT } else { EXIT_TIMEOUT }).await;
+    // Stderr may be the pipe that blocks the command.
+    let _ = tokio::time::timeout(EXIT_TIMEOUT, spawn_blocking(summarize_interrupted_batch)).await;
     // The passphrase prompt may have disabled terminal echo.
     enable_echo();
     std::process::exit(exit as i32);

@@ -11,7 +11,7 @@ pub fn expand(paths: &[PathBuf]) -> Vec<PathBuf> {
 }
 
 /// Whether `path` contains a wildcard.
-pub fn is_pattern(path: &Path) -> bool {
+fn is_pattern(path: &Path) -> bool {
     path.components().any(|component| as_pattern(component).is_some())
 }
 

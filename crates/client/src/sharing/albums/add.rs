@@ -1,7 +1,7 @@
 //! Encrypts the images that an edit adds, and finds the album's images that they replace.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use image_cloud_base::id::ImageId;
@@ -39,13 +39,10 @@ impl AlbumContext<'_> {
         for entry in self.entries() {
             by_name.entry(normalize_name(&entry.name)).or_default().push(entry);
         }
-        let mut paths = BTreeSet::new();
-        let is_first = |source: &&ImageSource| {
-            source.path().and_then(|path| path.canonicalize().ok()).is_none_or(|path| paths.insert(path))
-        };
-        let sources: Vec<&'s ImageSource> = sources.iter().filter(is_first).collect();
+        let sources = ImageSource::distinct(sources);
         let album = &self.record.album;
         let seal = async |source: &&'s ImageSource| {
+            let _namesakes = sealer.wait_for_namesakes(source).await;
             let contents = source.read(&request.limits).await?;
             let hash = OriginalImageHash::from_bytes(&contents);
             let is_original = !image_cloud_image::has_sealed_prefix(&contents);

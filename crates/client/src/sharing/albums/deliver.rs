@@ -116,26 +116,37 @@ impl AlbumDelivery<'_> {
         };
         let offers: Vec<(ImageId, Vec<String>)> = plan.offer.iter().filter_map(granted).collect();
         let progress = Mutex::new((record, 0_usize));
-        let results = self.sharer.for_each(&offers, async |(image, recipients)| {
-            self.offer(*image, recipients, &plan.album.album.readers).await?;
+        let offer = async |(image, recipients): &(ImageId, Vec<String>)| {
+            let shared = self.offer(*image, recipients, &plan.album.album.readers).await?;
             let (record, offered) = &mut *progress.lock();
-            recipients.iter().for_each(|name| _ = record.state.pending_offers.remove(&(name.clone(), *image)));
+            for name in recipients {
+                record.state.pending_offers.remove(&(name.clone(), *image));
+            }
             *offered += 1;
-            if offered.is_multiple_of(CHECKPOINT_INTERVAL) { self.save(record) } else { Ok(()) }
-        });
-        let results = results.await;
+            if offered.is_multiple_of(CHECKPOINT_INTERVAL) {
+                self.save(record)?;
+            }
+            Ok(shared)
+        };
+        let report =
+            |(image, recipients): &(ImageId, Vec<String>), result: Result<SharedImage, ShareError>| match result {
+                Ok(shared) => self.sharer.report_image(shared),
+                Err(error) => self.fail(Some(*image), error, recipients.iter().any(is_named)),
+            };
+        let finished = self.sharer.report_each(&offers, offer, report).await;
         self.save(progress.into_inner().0)?;
-        for ((image, recipients), result) in offers.iter().zip(results?) {
-            result.unwrap_or_else(|error| self.fail(Some(*image), error, recipients.iter().any(is_named)));
-        }
-        Ok(())
+        finished
     }
 
-    async fn offer(&self, image: ImageId, names: &[String], quotas: &BTreeMap<String, u64>) -> Result<(), ShareError> {
+    async fn offer(
+        &self,
+        image: ImageId,
+        names: &[String],
+        quotas: &BTreeMap<String, u64>,
+    ) -> Result<SharedImage, ShareError> {
         let added = self.added.get(&image).map(|added| added.shared.clone());
         if let Some(shared) = added.clone().filter(|_| names.is_empty()) {
-            self.sharer.report_image(shared);
-            return Ok(());
+            return Ok(shared);
         }
         let recipient = |name: &String| Ok::<_, ShareError>((self.user(name)?.clone(), quotas[name]));
         let recipients: Vec<(User, u64)> = names.iter().map(recipient).collect::<Result<_, _>>()?;
@@ -165,8 +176,7 @@ impl AlbumDelivery<'_> {
                 self.sharer.session.send_inbox_request(&InboxRequest::Close { number: *number }).await?;
             }
         }
-        self.sharer.report_image(sealed.shared);
-        Ok(())
+        Ok(sealed.shared)
     }
 
     async fn read_sealed(&self, image: ImageId) -> Result<(SealedImageFile, PathBuf), ShareError> {

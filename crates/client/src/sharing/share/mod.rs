@@ -7,12 +7,17 @@ mod offer;
 mod outcome;
 mod request;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::panic::resume_unwind;
+use std::path::Path;
+use std::sync::Arc;
 
-use futures::{StreamExt, stream};
+use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::user::User;
 use image_cloud_base::task::spawn_blocking;
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 
 pub use error::ShareError;
 pub(super) use error::quote;
@@ -24,10 +29,9 @@ pub use outcome::{
 };
 pub use request::{ClusterStorage, ImageSource, LinkRecipient, ShareRequest, parse_display_name};
 
+use super::batch::{BatchOutputs, run_in_order};
+use super::output_file::OverwritePolicy;
 use super::{SharingError, UserSession};
-
-/// At most this many images are in memory at once. The client's upload window decides how many of them are being sent.
-const MAX_CONCURRENT_IMAGES: usize = 4;
 
 impl UserSession {
     /// Shares images: creates the requested links, then encrypts each image locally and offers it to the recipients.
@@ -48,6 +52,8 @@ impl UserSession {
         request: &ShareRequest,
         on_event: &ShareEventFn<'_>,
     ) -> Result<ShareOutcome, ShareError> {
+        let images: Vec<ImageSource> = ImageSource::distinct(images).into_iter().cloned().collect();
+        let images = images.as_slice();
         let sharer = Sharer::new(self, request, on_event);
         let recipients = sharer.validate_recipients().await?;
         let links = sharer.draft_links(images.len()).await?;
@@ -69,11 +75,23 @@ pub(super) struct Sharer<'a> {
     pub request: &'a ShareRequest,
     on_event: &'a ShareEventFn<'a>,
     outcome: Mutex<ShareOutcome>,
+    outputs: BatchOutputs,
+    namesake_queues: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// The earlier sealed files that an original has claimed. Two copies of a photo each keep their own.
+    claimed: Mutex<BTreeSet<ImageId>>,
 }
 
 impl<'a> Sharer<'a> {
     pub fn new(session: &'a UserSession, request: &'a ShareRequest, on_event: &'a ShareEventFn<'a>) -> Sharer<'a> {
-        Sharer { session, request, on_event, outcome: Mutex::default() }
+        Sharer {
+            session,
+            request,
+            on_event,
+            outcome: Mutex::default(),
+            outputs: BatchOutputs::new(Path::new(""), OverwritePolicy::Refuse, []),
+            namesake_queues: Mutex::default(),
+            claimed: Mutex::default(),
+        }
     }
 
     /// Looks up the requested recipients, and returns them with their view quotas.
@@ -90,26 +108,45 @@ impl<'a> Sharer<'a> {
         Ok(recipients)
     }
 
-    /// Calls `work` for a few items at a time, and returns the results in order.
+    /// Calls `work` for a few items at a time, and passes the results to `report` in order.
     ///
     /// # Errors
     /// Stops at an error that affects all items. Otherwise, each of them would wait for its own timeout.
+    pub async fn report_each<'i, T, R>(
+        &self,
+        items: &'i [T],
+        work: impl AsyncFn(&'i T) -> Result<R, ShareError>,
+        mut report: impl FnMut(&'i T, Result<R, ShareError>),
+    ) -> Result<(), ShareError> {
+        let report_or_stop = |index: usize, result: Result<R, ShareError>| {
+            match result {
+                Err(error) if error.affects_all_images() => return ControlFlow::Break(error),
+                result => report(&items[index], result),
+            }
+            (self.on_event)(ShareEvent::Progress { done: index + 1, total: items.len() });
+            ControlFlow::Continue(())
+        };
+        match run_in_order(items.len(), None, |index, _| work(&items[index]), report_or_stop).await {
+            ControlFlow::Continue(()) => Ok(()),
+            ControlFlow::Break(error) => Err(error),
+        }
+    }
+
+    /// Like [`report_each`](Self::report_each), but returns the results.
     pub async fn for_each<'i, T, R>(
         &self,
         items: &'i [T],
         work: impl AsyncFn(&'i T) -> Result<R, ShareError>,
     ) -> Result<Vec<Result<R, ShareError>>, ShareError> {
-        let work = &work;
-        let mut running = stream::iter(items.iter().map(async |item| work(item).await)).buffered(MAX_CONCURRENT_IMAGES);
         let mut results = Vec::new();
-        while let Some(result) = running.next().await {
-            match result {
-                Err(error) if error.affects_all_images() => return Err(error),
-                result => results.push(result),
-            }
-            (self.on_event)(ShareEvent::Progress { done: results.len(), total: items.len() });
-        }
+        self.report_each(items, work, |_, result| results.push(result)).await?;
         Ok(results)
+    }
+
+    /// Waits for the earlier images whose sealed files want the same name, so that they are numbered in order.
+    pub async fn wait_for_namesakes(&self, source: &ImageSource) -> OwnedMutexGuard<()> {
+        let queue = self.namesake_queues.lock().entry(source.destination.name()).or_default().clone();
+        queue.lock_owned().await
     }
 
     /// Reports a warning, unless it was reported before.
@@ -122,7 +159,9 @@ impl<'a> Sharer<'a> {
 
     /// Records a failure. `image` is `None` if the failure does not concern a single image.
     pub fn fail(&self, image: Option<String>, error: ShareError) {
-        self.outcome.lock().failures.push(ShareFailure { image, error });
+        let failure = ShareFailure { image, error };
+        (self.on_event)(ShareEvent::Failure(&failure));
+        self.outcome.lock().failures.push(failure);
     }
 
     pub fn report_image(&self, image: SharedImage) {

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
-use crate::sharing::output_file::{OutputDestination, numbered_path};
+use crate::sharing::output_file::OutputDestination;
 use crate::sharing::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError};
 
 /// The sealed files in the catalog, by the hash of their original.
@@ -77,8 +77,10 @@ impl Sharer<'_> {
         let quotas: BTreeMap<UserId, u64> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
         let reused: Mutex<Vec<ImageId>> = Mutex::default();
         let share = async |source: &ImageSource| {
+            let namesakes = self.wait_for_namesakes(source).await;
             let contents = source.read(&self.request.limits).await?;
             let mut sealed = self.seal_or_reuse(source, contents, &quotas, &index).await?;
+            drop(namesakes);
             if sealed.shared.encryption.is_none() {
                 reused.lock().push(sealed.file.image);
                 self.session.set_quotas(&sealed.file, &quotas).await?;
@@ -86,15 +88,16 @@ impl Sharer<'_> {
             if let Err(error) = self.offer(&mut sealed, recipients).await {
                 return Err(self.not_offered(sealed.shared, recipients, error));
             }
-            self.report_image(sealed.shared);
-            Ok(())
+            Ok(sealed.shared)
         };
-        let results = self.for_each(images, share).await;
+        let report = |source: &ImageSource, result: Result<SharedImage, ShareError>| match result {
+            Ok(shared) => self.report_image(shared),
+            Err(error) => self.fail(Some(source.label()), error),
+        };
+        let finished = self.report_each(images, share, report).await;
         let names: Vec<&str> = recipients.iter().map(|(user, _)| user.name.as_str()).collect();
         let recorded = self.session.identity.record_direct_shares(&reused.into_inner(), &names);
-        for (source, result) in images.iter().zip(results?) {
-            result.unwrap_or_else(|error| self.fail(Some(source.label()), error));
-        }
+        finished?;
         Ok(recorded?)
     }
 
@@ -135,12 +138,21 @@ impl Sharer<'_> {
         let options = ShareOptions { expires, form: self.request.encoding, ..ShareOptions::default() };
         let bytes = self.session.seal_locally((&source.name, original), quotas, &options, limits).await?;
         let file = SealedImageFile::parse(bytes, limits.clone())?;
-        let path = write(&source.destination, &file).await?;
+        let path = self.save(source, &file)?;
         let mut sealed = self.add_to_catalog(source, file, path, hash)?;
         (sealed.shared.encryption, sealed.shared.expires) = (Some((original.len(), now().since(start))), expires);
         let damage = detect_corruption(original).map(|damage| damage.to_string());
         sealed.shared.warnings.extend(damage.map(|damage| ShareWarning::Corrupt { image: source.label(), damage }));
         Ok(sealed)
+    }
+
+    /// Saves a sealed file and returns its path. It does not yield, so Ctrl-C leaves no file that the catalog lacks.
+    fn save(&self, source: &ImageSource, file: &SealedImageFile) -> Result<PathBuf, ShareError> {
+        let written = match &source.destination {
+            OutputDestination::Numbered(path) => self.outputs.save(path, &file.bytes)?,
+            named => named.write(&file.bytes)?,
+        };
+        Ok(written.file().map_or_else(|| written.name().into(), Path::to_owned))
     }
 
     /// Accepts an input that is already sealed, if the user owns it.
@@ -154,7 +166,7 @@ impl Sharer<'_> {
         let known_path = || entry.and_then(|entry| entry.file).filter(is_intact);
         let path = match source.path().map(Path::to_owned).or_else(known_path) {
             Some(path) => path,
-            None => write(&source.destination, &file).await?,
+            None => self.save(source, &file)?,
         };
         let mut sealed = self.add_to_catalog(source, file, path, None)?;
         sealed.shared.warnings.extend(warning);
@@ -183,17 +195,22 @@ impl Sharer<'_> {
             return Ok(None);
         }
         let namesakes = candidates.iter().filter(|entry| entry.name == source.name);
-        let numbered = namesakes.filter_map(|entry| {
-            let (_, number) = entry.file.as_ref()?.file_stem()?.to_str()?.rsplit_once('-')?;
-            Some(numbered_path(default_path, number.parse().ok()?))
-        });
-        let mut paths: Vec<PathBuf> = [default_path.clone()].into_iter().chain(numbered).collect();
+        // The folder may have been moved, so only the names of the recorded files count.
+        let names = namesakes.filter_map(|entry| entry.file.as_ref()?.file_name()?.to_str());
+        let numbered_prefix = format!("{}-", default_path.file_stem().unwrap_or_default().display());
+        let mut names: Vec<&str> = names.filter(|name| name.starts_with(&numbered_prefix)).collect();
+        names.sort_by_key(|name| (name.len(), *name));
+        let mut paths = vec![default_path.clone()];
+        paths.extend(names.iter().map(|name| default_path.with_file_name(name)));
         paths.dedup();
         for path in paths {
             let file = self.read_sealed(&path).await;
             let Some(file) = file.filter(|file| candidates.iter().any(|entry| entry.image == file.image)) else {
                 continue;
             };
+            if !self.claimed.lock().insert(file.image) {
+                continue;
+            }
             match self.is_expired(&file).await {
                 Ok(false) => return Ok(Some((file, path))),
                 Err(error) if !is_rejection(&error) => return Err(error.into()),
@@ -275,11 +292,4 @@ impl Sharer<'_> {
         let retry = format!("client share {file} --to {to} --user {user}");
         ShareError::NotOffered { file: shared.file, retry, source: Box::new(error) }
     }
-}
-
-/// Saves a sealed file and returns its path.
-async fn write(destination: &OutputDestination, file: &SealedImageFile) -> Result<PathBuf, ShareError> {
-    let (destination, bytes) = (destination.clone(), file.bytes.clone());
-    let written = blocking(move || destination.write(&bytes)).await?;
-    Ok(written.file().map_or_else(|| written.name().into(), Path::to_owned))
 }

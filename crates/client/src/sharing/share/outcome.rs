@@ -237,6 +237,7 @@ pub enum ShareEvent<'a> {
     Image(&'a SharedImage),
     Link(&'a SharedLink),
     Removal(&'a AlbumRemoval),
+    Failure(&'a ShareFailure),
 }
 
 /// A callback that receives [`ShareEvent`]s.

@@ -1,5 +1,6 @@
 //! What to share, and with whom.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -7,6 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use image_cloud_base::platform::fs::file_id;
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::protocol::share_links::MAX_LINK_TTL_MS;
@@ -164,6 +166,19 @@ impl ImageSource {
     #[must_use]
     pub fn with_destination(self, destination: OutputDestination) -> ImageSource {
         ImageSource { destination, ..self }
+    }
+
+    /// Drops further paths to a file, for callers that have not planned their inputs.
+    pub(in crate::sharing) fn distinct(sources: &[ImageSource]) -> Vec<&ImageSource> {
+        let mut seen = BTreeSet::new();
+        let mut distinct = Vec::new();
+        for source in sources {
+            let file = source.path().and_then(|path| file_id(path).ok());
+            if file.is_none() || seen.insert(file) {
+                distinct.push(source);
+            }
+        }
+        distinct
     }
 
     pub(in crate::sharing) fn path(&self) -> Option<&Path> {

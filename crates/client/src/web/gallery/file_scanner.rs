@@ -1,25 +1,21 @@
 //! Scans a directory for sealed images.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Metadata};
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use bytes::Bytes;
-use image_cloud_image::{ImageSizeLimits, has_sealed_prefix};
+use image_cloud_image::ImageSizeLimits;
 use parking_lot::Mutex;
 
 use crate::SealedImageFile;
+use crate::sharing::batch::{Entry, EntryKind, PlannedImage, Wanted, list_folder, plan, read_native_header};
 
 /// The maximum number of sealed images returned. The newest take priority.
 const MAX_SEALED_FILES: usize = 2_000;
 
 /// The maximum number of files inspected.
 const MAX_SCANNED_FILES: usize = 20_000;
-
-/// The number of leading bytes needed to recognize a sealed image.
-const SIGNATURE_BYTES: u64 = 64;
 
 /// A caching scanner for one directory.
 pub struct SealedFileScanner {
@@ -30,7 +26,6 @@ pub struct SealedFileScanner {
 }
 
 /// The scan result for one file. Only the header of a sealed image is cached.
-#[derive(Clone)]
 struct CachedFileScan {
     size: u64,
     modified: SystemTime,
@@ -46,44 +41,44 @@ impl SealedFileScanner {
         &self.directory
     }
 
-    /// Returns the sealed images and their paths, newest first. Copies re-encoded by other software are not detected,
-    /// since that would require decoding every image.
-    pub fn sealed_files(&self) -> io::Result<Vec<(PathBuf, SealedImageFile)>> {
-        let mut files: Vec<(SystemTime, u64, PathBuf)> = fs::read_dir(&self.directory)?
-            .filter_map(|entry| {
-                let path = entry.ok()?.path();
-                let metadata = fs::metadata(&path).ok().filter(Metadata::is_file)?;
-                Some((metadata.modified().ok()?, metadata.len(), path))
-            })
-            .filter(|(_, size, _)| *size <= self.limits.max_file_bytes())
-            .collect();
+    /// Returns each sealed image once, with its header, newest first. Copies that other software has saved again are not
+    /// detected, since that would require decoding them.
+    pub fn sealed_images(&self) -> io::Result<Vec<(PlannedImage, SealedImageFile)>> {
+        let files = self.newest_files()?;
+        let mut cache = self.cache.lock();
+        let mut previous = std::mem::take(&mut *cache);
+        let mut entries = Vec::new();
+        for (modified, size, path) in files {
+            let scan = match previous.remove(&path) {
+                Some(cached) if cached.size == size && cached.modified == modified => cached,
+                _ => CachedFileScan { size, modified, sealed: read_native_header(&path, &self.limits) },
+            };
+            if let Some(header) = &scan.sealed {
+                let kind = EntryKind::Sealed { image: header.image, original: None };
+                entries.push(Entry { path: path.clone(), folder: None, kind });
+            }
+            cache.insert(path, scan);
+        }
+        let with_header = |image: PlannedImage| {
+            let header = cache.get(&image.path)?.sealed.clone()?;
+            Some((image, header))
+        };
+        let images = plan(entries, Wanted::Sealed).images;
+        Ok(images.into_iter().filter_map(with_header).take(MAX_SEALED_FILES).collect())
+    }
+
+    fn newest_files(&self) -> io::Result<Vec<(SystemTime, u64, PathBuf)>> {
+        let mut files = Vec::new();
+        for path in list_folder(&self.directory)? {
+            if let Ok(metadata) = path.metadata()
+                && metadata.is_file()
+                && let Ok(modified) = metadata.modified()
+            {
+                files.push((modified, metadata.len(), path));
+            }
+        }
         files.sort_by(|a, b| b.cmp(a));
         files.truncate(MAX_SCANNED_FILES);
-        let mut cache = self.cache.lock();
-        let previous = std::mem::take(&mut *cache);
-        for (modified, size, path) in &files {
-            let unchanged = previous.get(path).filter(|cached| (cached.size, cached.modified) == (*size, *modified));
-            let load = || read_header(path, &self.limits);
-            let cached = unchanged.cloned().unwrap_or_else(|| CachedFileScan {
-                size: *size,
-                modified: *modified,
-                sealed: load(),
-            });
-            cache.insert(path.clone(), cached);
-        }
-        let sealed_files =
-            files.into_iter().filter_map(|(_, _, path)| Some((path.clone(), cache.get(&path)?.sealed.clone()?)));
-        Ok(sealed_files.take(MAX_SEALED_FILES).collect())
+        Ok(files)
     }
-}
-
-/// Returns `None` if the file is unreadable or is not a sealed image.
-fn read_header(path: &Path, limits: &ImageSizeLimits) -> Option<SealedImageFile> {
-    let mut prefix = Vec::new();
-    File::open(path).ok()?.take(SIGNATURE_BYTES).read_to_end(&mut prefix).ok()?;
-    if !has_sealed_prefix(&prefix) {
-        return None;
-    }
-    let sealed = SealedImageFile::parse(fs::read(path).ok()?.into(), limits.clone()).ok()?;
-    Some(SealedImageFile { bytes: Bytes::new(), ..sealed })
 }

@@ -11,7 +11,7 @@ mod previews;
 mod seal;
 mod share_links;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
 use std::io;
 use std::ops::ControlFlow;
@@ -40,6 +40,7 @@ use super::WebPageServer;
 use crate::SealedImageFile;
 use crate::api::new_request_id;
 use crate::p2p::{self, IncomingOffer};
+use crate::sharing::batch::{BatchError, PlannedImage, read_intact};
 use crate::sharing::{DecryptedInboxItem, UserSession};
 
 /// Formats that browsers can display. Others can only be downloaded.
@@ -118,19 +119,17 @@ impl GalleryAppState {
     }
 
     /// Returns the sealed images in the gallery directory.
-    async fn sealed_files(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedImageFile)>, Error> {
+    async fn sealed_images(self: &Arc<Self>) -> Result<Vec<(PlannedImage, SealedImageFile)>, Error> {
         let gallery = self.clone();
         let read_error = |error| api_error(format!("cannot read {}: {error}", self.scanner.directory().display()));
-        web::block(move || gallery.scanner.sealed_files()).await?.map_err(read_error)
+        web::block(move || gallery.scanner.sealed_images()).await?.map_err(read_error)
     }
 
-    /// Returns the sealed images that belong to this cluster, deduplicated.
+    /// Returns the sealed images that belong to this cluster.
     async fn cluster_files(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedImageFile)>, Error> {
-        let mut seen = BTreeSet::new();
-        let mut files = self.sealed_files().await?;
-        let cluster = self.session.about.cluster_id;
-        files.retain(|(_, file)| file.header.public.cluster_id == cluster && seen.insert(file.image));
-        Ok(files)
+        let mut images = self.sealed_images().await?;
+        images.retain(|(_, header)| header.header.public.cluster_id == self.session.about.cluster_id);
+        Ok(images.into_iter().map(|(image, header)| (image.path, header)).collect())
     }
 
     /// Loads an image's header from the catalog or the gallery directory.
@@ -139,7 +138,7 @@ impl GalleryAppState {
         if let Some(file) = entry.and_then(|entry| SealedImageFile::from_catalog_entry(&entry, self.limits.clone())) {
             return Ok(file);
         }
-        let scanned = self.sealed_files().await?.into_iter().find(|(_, file)| file.image == image);
+        let scanned = self.sealed_images().await?.into_iter().find(|(_, file)| file.image == image);
         scanned
             .map(|(_, file)| file)
             .ok_or_else(|| ErrorNotFound("this image was encrypted on another machine, and no local copy was found"))
@@ -152,16 +151,22 @@ impl GalleryAppState {
         self.session.open_as_owner(&file).await.map_err(api_error)
     }
 
-    /// Loads a complete sealed file from the gallery directory or the path in the catalog.
+    /// Loads the first intact file of an image, from the gallery directory or the path in the catalog.
     async fn load_file(self: &Arc<Self>, image: ImageId) -> Result<SealedImageFile, Error> {
-        let scanned_path =
-            self.sealed_files().await?.into_iter().find(|(_, file)| file.image == image).map(|(path, _)| path);
-        let entry = self.session.identity.catalog_entry(image).map_err(api_error)?.and_then(|entry| entry.file);
-        let not_found = || ErrorNotFound("the image file no longer exists; reload the page");
-        let path = scanned_path.or(entry).ok_or_else(not_found)?;
-        let limits = self.limits.clone();
-        let read = move || SealedImageFile::parse(std::fs::read(path).ok()?.into(), limits).ok();
-        web::block(read).await?.filter(|file| file.image == image).ok_or_else(not_found)
+        let scanned = self.sealed_images().await?.into_iter().find(|(_, header)| header.image == image);
+        let mut paths = scanned.map(|(planned, _)| planned.files).unwrap_or_default();
+        let record = self.session.identity.catalog_entry(image).map_err(api_error)?;
+        paths.extend(record.and_then(|record| record.file));
+        let mut damage = None;
+        for path in paths {
+            let limits = self.limits.clone();
+            match web::block(move || read_intact(&path, image, &limits)).await? {
+                Ok(file) => return Ok(file),
+                Err(BatchError::Sharing(error)) => damage = Some(error),
+                Err(_) => {}
+            }
+        }
+        Err(damage.map_or_else(|| ErrorNotFound("the image file no longer exists; reload the page"), api_error))
     }
 }
 

@@ -91,7 +91,7 @@ pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedI
         paths.extend(entry.file.clone().filter(|path| path.is_file()).map(|path| (entry.image, path)));
         catalog.insert(entry.image, entry);
     }
-    paths.extend(gallery.sealed_files().await?.into_iter().map(|(path, header)| (header.image, path)));
+    paths.extend(gallery.sealed_images().await?.into_iter().map(|(image, header)| (header.image, image.path)));
     // Albums only label the cards, so a damaged one must not hide the buttons that revoke access.
     let albums = session.identity.readable_albums().readable;
     let links: BTreeMap<UserId, ActiveShareLink> =

@@ -3,19 +3,19 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{self, ClusterKeyRing};
-use image_cloud_client::sharing::output_file::ensure_output_directory;
+use image_cloud_client::SealedImageFile;
+use image_cloud_client::sharing::batch::{FromFile, PlannedImage};
 use image_cloud_image::{ClusterKey, KeyRing, UnsealedImage};
 use serde_json::json;
 
-use crate::support::batch::run_each;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
-use crate::support::image_job::{ImageOutputArguments, image_id, single_output_error};
-use crate::support::input_files::InputImagesArgument;
+use crate::support::image_arguments::InputImagesArgument;
+use crate::support::image_batch::Planner;
+use crate::support::image_job::ImageOutputArguments;
 use crate::support::keystore::KeyStorePathArguments;
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
-use crate::support::sealed_files;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -48,27 +48,21 @@ pub async fn run(
     let ClusterKeyRing { current, old, retired } = secrets::read_cluster_keys(&arguments.cluster_key)?;
     let old = old.into_iter().map(|key| ClusterKey::new(key.0));
     let keys = KeyRing::new(ClusterKey::new(current.0), old, retired);
-    let limits = target.limits();
-    let inputs = arguments.images.sealed_paths()?;
-    if let (Some(output_path), [_, _, ..]) = (&arguments.output.output, &inputs[..])
-        && !ensure_output_directory(output_path)?
-    {
-        return Err(single_output_error(output_path, inputs.len(), "decrypted/"));
-    }
-    let decrypt = async |path: &Path| {
-        let file = sealed_files::read_bytes(path, &arguments.store, target)?;
-        let unsealed = image_cloud_image::unseal_with_key_ring(&file, &keys, &limits)?;
-        let destination = arguments.output.sink(&default_name(&unsealed))?.write(&unsealed.original)?;
-        let (input, output, bytes) = (path.to_string_lossy(), destination.name(), unsealed.original.len());
-        let image = image_id(&file, &limits);
-        let fields = json!({ "input": input, "output": output, "output_bytes": bytes, "image": image });
-        let message = format!("decrypted {input}: {output} ({})", format_size(bytes));
-        Ok::<_, CommandError>(Report::new("decrypted", fields).message(message))
+    let scan = arguments.images.paths().scan_sealed(&arguments.store, target)?;
+    let batch = Planner::new("decrypted", target).with_reporter(reporter).plan(scan)?;
+    let outputs = arguments.output.resolve(&batch.inputs, "decrypted/")?;
+    let unseal = async |_: &Path, file: SealedImageFile| {
+        Ok(image_cloud_image::unseal_with_key_ring(&file.bytes, &keys, &file.limits)?)
     };
-    run_each(&inputs, "decrypted", reporter, async |path| {
-        decrypt(path).await.map_err(|error| if inputs.len() > 1 { error.with_path(path) } else { error })
-    })
-    .await
+    let decrypt = async |image: &PlannedImage, _| {
+        let FromFile { value: unsealed, input, warnings } = batch.inputs.try_files(image, &unseal).await?;
+        let output = outputs.save(&default_name(&unsealed), &unsealed.original)?.name();
+        let bytes = unsealed.original.len();
+        let fields = json!({ "input": input, "output": output, "output_bytes": bytes, "image": image.id });
+        let message = format!("decrypted {input}: {output} ({})", format_size(bytes));
+        Ok(Report::new("decrypted", fields).message(message).warnings(warnings))
+    };
+    batch.print_reports(reporter, None, decrypt).await
 }
 
 /// Returns the default output name. The embedded name is untrusted, so it is sanitized.

@@ -1,26 +1,23 @@
 //! `client encrypt`: seals images for specific recipients.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::JobSpec;
-use image_cloud_client::sharing::ShareOptions;
-use image_cloud_client::sharing::output_file::{OutputDestination, default_sealed_name};
+use image_cloud_client::Cluster;
+use image_cloud_client::sharing::batch::{BatchOutputs, PlannedImage};
+use image_cloud_client::sharing::seal_batch::{OwnerTerms, SavedSeal, SealBatch, Sealer};
+use image_cloud_client::sharing::{ShareOptions, ShareWarning, SharingError, UserSession};
+use serde_json::{Value, json};
 
 use crate::commands::sharing::rights::timestamp_after;
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::image_job::{ImageEncodingArgument, ImageOutputArguments, image_id, run_job};
-use crate::support::input_directories::RecursiveArgument;
-use crate::support::input_files::{self, InputImagesArgument};
-use crate::support::report::Reporter;
-use crate::support::seal::{
-    EncryptionLocation, OwnerImageSealer, RecipientQuotas, for_each_image, merge_recipients, parse_recipients,
-    resolve_outputs,
-};
+use crate::support::exit_codes::{CommandError, insert_before_hints};
+use crate::support::image_arguments::InputImagesArgument;
+use crate::support::image_batch::{ImageBatch, Planner, notify_resuming};
+use crate::support::image_job::{ImageEncodingArgument, ImageOutputArguments, WrittenImage, image_id};
+use crate::support::recipients::{RecipientQuotas, merge_recipients, parse_recipients};
+use crate::support::report::{Report, Reporter, warn};
 use crate::support::user_identity::KeyUnlockArguments;
 
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
@@ -43,8 +40,6 @@ exists. --input is optional: `client encrypt cat.jpg` also works.")]
 pub struct EncryptArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
-    #[command(flatten)]
-    pub directories: RecursiveArgument,
     /// Owner of the image, who has unlimited views and controls access
     #[arg(long, visible_alias = "user", value_name = "NAME")]
     pub owner: Option<String>,
@@ -75,63 +70,108 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let EncryptArguments {
-        images: pictures,
-        directories,
-        owner,
-        to,
-        expires,
-        leases_returnable,
-        local,
-        output,
-        encoding: form,
-        keys,
-    } = arguments;
-    let inputs = directories.find_images(pictures.raw_paths(), reporter)?;
-    let destinations = match (pictures.single(), &output.output) {
-        (Some(input), None) => vec![(input.to_owned(), output.sink(Path::new(DEFAULT_OUTPUT))?)],
-        _ => resolve_outputs(&inputs, &output, |input| default_sealed_name(input).into())?,
-    };
-    input_files::check_single_input(&inputs)?;
-    let limits = target.limits();
-    let read = |input: &Path| {
-        let original = input_files::read_original(input, &limits)?;
-        if image_cloud_image::has_sealed_prefix(&original) {
-            let message =
-                format!("{} is already encrypted; hint: use `client share` to offer it to others", input.display());
-            return Err(CommandError::new(CliExitCode::Failure, message));
-        }
-        Ok(original)
-    };
-    let Some(name) = owner else {
-        let cluster = target.open(None)?;
+    let scan = arguments.images.paths().scan_originals(target);
+    let batch = Planner::new("encrypted", target).with_reporter(reporter).plan(scan)?;
+    let outputs = arguments.output.resolve(&batch.inputs, "locked/")?;
+    let command = EncryptCommand { arguments, batch, outputs, reporter };
+    match &command.arguments.owner {
+        Some(owner) => command.encrypt_for_owner(&command.arguments.keys.open(Some(owner), target).await?).await,
+        None => command.encrypt_unowned(&target.open(None)?).await,
+    }
+}
+
+struct EncryptCommand {
+    arguments: EncryptArguments,
+    batch: ImageBatch,
+    outputs: BatchOutputs,
+    reporter: Reporter,
+}
+
+impl EncryptCommand {
+    async fn encrypt_unowned(&self, cluster: &Cluster) -> Result<(), CommandError> {
         cluster.wait_for_any_node().await?;
-        let encrypt = async |input: &Path, original: Bytes, sink: &OutputDestination| {
-            let sealed = run_job(input, original, JobSpec::Seal(form.into()), sink, &cluster, "encrypted").await?;
-            Ok(sealed.report.field("image", image_id(&sealed.image, &limits)))
+        // Only resuming needs a key directory.
+        let store = if self.batch.inputs.is_single() { None } else { self.arguments.keys.store().ok() };
+        let sealer = Sealer::Unowned { cluster, encoding: self.arguments.encoding.into(), store };
+        self.encrypt(sealer, cluster, |report, _| report).await
+    }
+
+    async fn encrypt_for_owner(&self, session: &UserSession) -> Result<(), CommandError> {
+        let EncryptArguments { expires, leases_returnable, local, encoding, .. } = self.arguments;
+        let to = merge_recipients(&self.arguments.to)?;
+        let recipients = session.resolve_recipients(&to).await?;
+        let warnings = warn_about_recipients(session, &to).await;
+        let quotas: Vec<Value> = to.iter().map(|(user, views)| json!({ "user": user, "views": views })).collect();
+        let add_permissions = |report: Report, saved: &SavedSeal| {
+            report
+                .field("owner", session.identity.name())
+                .field("recipients", &quotas)
+                .field("expires_unix_ms", saved.details.expires)
+                .printed_warnings(warnings.clone())
         };
-        return for_each_image(&destinations, read, &cluster, reporter, encrypt).await;
-    };
-    let session = keys.open(Some(&name), target).await?;
-    let options = ShareOptions {
-        to: merge_recipients(&to)?,
-        expires: expires.map(timestamp_after),
-        leases_returnable,
-        form: form.into(),
-    };
-    let encryption = if local { EncryptionLocation::Local } else { EncryptionLocation::Cluster };
-    let owner = OwnerImageSealer::new(Arc::new(session), options, encryption, limits.clone()).await?;
-    let encrypt = async |input: &Path, original: Bytes, sink: &OutputDestination| {
-        let sealed = owner.seal(input, original.clone(), sink).await?;
-        // The image is already sealed, so failing to save its catalog entry is only a warning.
-        let warning = owner.add_to_catalog(input, &original, &sealed).err().map(|error| {
-            format!(
-                "cannot record the ID of {}, so you will need the file to change its permissions: {}",
-                input.display(),
-                error.message.unwrap_or_default()
-            )
-        });
-        Ok(owner.add_permissions(sealed.report.field("image", image_id(&sealed.image, &limits))).warnings(warning))
-    };
-    for_each_image(&destinations, read, &owner.session.cluster, reporter, encrypt).await
+        let options =
+            ShareOptions { to, expires: expires.map(timestamp_after), leases_returnable, form: encoding.into() };
+        let terms = OwnerTerms { session, options, recipients, lifetime: expires, is_local: local };
+        self.encrypt(Sealer::Owned(terms), &session.cluster, add_permissions).await
+    }
+
+    async fn encrypt(
+        &self,
+        sealer: Sealer<'_>,
+        cluster: &Cluster,
+        extend_report: impl Fn(Report, &SavedSeal) -> Report,
+    ) -> Result<(), CommandError> {
+        let inputs = &self.batch.inputs;
+        let mut sealing = SealBatch::new(sealer, inputs, &self.outputs);
+        match sealing.open_record().await {
+            Ok(true) => notify_resuming(),
+            Ok(false) => {}
+            Err(SharingError::Keys(error)) => warn(format!("this command cannot resume if it is interrupted: {error}")),
+            Err(error) => return Err(error.into()),
+        }
+        let has_default_output = inputs.is_single() && self.arguments.output.output.is_none();
+        let name = has_default_output.then_some(DEFAULT_OUTPUT);
+        let encrypt_one = async |image: &PlannedImage, turn| {
+            let saved = sealing.seal(image, name, turn).await?;
+            Ok(extend_report(self.report(&image.path, &saved), &saved))
+        };
+        self.batch.print_reports(self.reporter, Some(cluster), encrypt_one).await
+    }
+
+    fn report(&self, input: &Path, saved: &SavedSeal) -> Report {
+        let written = WrittenImage {
+            input,
+            input_bytes: saved.input_bytes,
+            output: &saved.output,
+            output_bytes: saved.sealed.len(),
+            node: saved.details.node,
+            duration: saved.details.duration,
+        };
+        let mut warnings = Vec::new();
+        if let Some(error) = &saved.catalog_error {
+            let input = input.display();
+            warnings.push(format!(
+                "cannot record the ID of {input}, so you will need the file to change its permissions: {error}"
+            ));
+        }
+        if let Some(damage) = &saved.damage {
+            warnings.push(insert_before_hints(&damage.to_string(), "; the image was encrypted as is"));
+        }
+        let image = image_id(&saved.sealed, self.batch.inputs.limits());
+        written.report("encrypted").field("image", image).warnings(warnings)
+    }
+}
+
+/// Prints the warnings once, and returns them for each image's JSON.
+async fn warn_about_recipients(session: &UserSession, recipients: &[(String, u64)]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (name, _) in recipients {
+        if let Ok(user) = session.get_user(name).await
+            && let Some(warning) = ShareWarning::for_recipient(&user)
+        {
+            warn(&warning);
+            warnings.push(warning.to_string());
+        }
+    }
+    warnings
 }

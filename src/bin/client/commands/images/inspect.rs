@@ -3,16 +3,17 @@
 use std::path::Path;
 
 use image_cloud_base::id::ImageId;
+use image_cloud_client::SealedImageFile;
+use image_cloud_client::sharing::batch::{BatchError, PlannedImage};
 use image_cloud_image::SealedImageInfo;
 use serde::Serialize;
 
-use crate::support::batch::run_and_print_values;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
-use crate::support::input_files::InputImagesArgument;
+use crate::support::image_arguments::InputImagesArgument;
+use crate::support::image_batch::Planner;
 use crate::support::keystore::KeyStorePathArguments;
 use crate::support::output::OutputFormat;
-use crate::support::sealed_files;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -38,11 +39,13 @@ struct InspectImageResult {
 }
 
 pub async fn run(arguments: &InspectImageArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let limits = target.limits();
-    let inspect = async |path: &Path| {
-        let file = sealed_files::read_bytes(path, &arguments.store, target)?;
-        let image = image_cloud_image::read_header(&file, &limits)?.image_id();
-        Ok(InspectImageResult { image, info: image_cloud_image::inspect(&file, &limits)? })
-    };
-    run_and_print_values(&arguments.images.sealed_paths()?, "inspected", arguments.output, inspect).await
+    let scan = arguments.images.paths().scan_sealed(&arguments.store, target)?;
+    let batch = Planner::new("inspected", target).plan(scan)?;
+    let inspect = async |image: &PlannedImage| Ok(batch.inputs.try_files(image, inspect_file).await?.value);
+    batch.print_values(arguments.output, inspect).await
+}
+
+async fn inspect_file(_: &Path, file: SealedImageFile) -> Result<InspectImageResult, BatchError> {
+    let info = image_cloud_image::inspect(&file.bytes, &file.limits)?;
+    Ok(InspectImageResult { image: file.image, info })
 }

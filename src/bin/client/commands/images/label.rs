@@ -3,22 +3,24 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use image_cloud_base::protocol::job::ImageLabel;
 use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::time::now;
 use image_cloud_base::units::parse::integer_parser;
-use image_cloud_client::JobSpec;
+use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::output_file::{OutputDestination, truncate_file_name};
+use image_cloud_client::sharing::batch::{PlannedImage, Turn, file_name, read_original};
+use image_cloud_client::sharing::output_file::truncate_file_name;
+use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
 use tokio::sync::OnceCell;
 
-use crate::support::batch::transfer_each;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
-use crate::support::image_job::{ImageOutputArguments, run_job};
-use crate::support::input_directories::RecursiveArgument;
-use crate::support::input_files::{self, InputImagesArgument};
+use crate::support::image_arguments::InputImagesArgument;
+use crate::support::image_batch::Planner;
+use crate::support::image_job::{ImageOutputArguments, WrittenImage};
 use crate::support::report::Reporter;
-use crate::support::seal::resolve_outputs;
 use crate::support::user_identity::UserIdentityArguments;
 
 const DEFAULT_OUTPUT: &str = "labelled_image.png";
@@ -34,8 +36,6 @@ Supported formats: PNG, JPEG and WebP.")]
 pub struct EmbedLabelArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
-    #[command(flatten)]
-    pub directories: RecursiveArgument,
     /// Users allowed to view the image, comma-separated
     #[arg(long, value_name = "NAMES", required = true)]
     pub to: Vec<String>,
@@ -53,46 +53,75 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let EmbedLabelArguments { images, directories, to, quota, output, user } = &arguments;
-    let inputs = directories.find_images(images.raw_paths(), reporter)?;
-    let targets = match images.single() {
-        Some(input) => vec![(input.to_owned(), output.sink(Path::new(DEFAULT_OUTPUT))?)],
-        None => resolve_outputs(&inputs, output, labeled_name)?,
-    };
-    input_files::check_single_input(&inputs)?;
+    let EmbedLabelArguments { images, to, quota, output, user } = &arguments;
+    let batch = Planner::new("labeled", target).with_reporter(reporter).plan(images.paths().scan_originals(target))?;
+    let outputs = output.resolve(&batch.inputs, "labeled/")?;
     let names = to.iter().flat_map(|names| names.split([',', ';']));
     let label = ImageLabel { usernames: names.map(|name| name.trim().to_owned()).collect(), quota: *quota };
-    let limits = target.limits();
-    let (cluster, is_reachable, session) = (target.open(None)?, OnceCell::new(), OnceCell::<UserSession>::new());
-    let ping = || is_reachable.get_or_try_init(|| cluster.wait_for_any_node());
-    let sign_in = || session.get_or_try_init(|| user.keys.open_with(cluster.clone(), user.user.as_deref()));
-    let label_one = async |(input, sink): &(PathBuf, OutputDestination)| {
-        let image = input_files::read_original(input, &limits)?;
-        let submit = async |work: JobSpec| {
-            let written = run_job(input, image.clone(), work, sink, &cluster, "labeled").await?;
-            Ok::<_, CommandError>(written.report.field("usernames", &label.usernames).field("quota", label.quota))
+    let labeler = Labeler { cluster: target.open(None)?, label, user, session: OnceCell::new() };
+    labeler.connect().await?;
+
+    let label_one = async |image: &PlannedImage, turn: Turn| {
+        let input = image.path.as_path();
+        let original = read_original(input, batch.inputs.limits())?;
+        let start = now();
+        let labeled = labeler.label(input, &original).await?;
+        let duration = now().since(start);
+        turn.wait().await;
+        let name = if batch.inputs.is_single() { DEFAULT_OUTPUT.into() } else { labeled_name(input) };
+        let output = outputs.save(&name, &labeled.image)?;
+        let written = WrittenImage {
+            input,
+            input_bytes: original.len(),
+            output: &output,
+            output_bytes: labeled.image.len(),
+            node: Some(labeled.node),
+            duration,
         };
-        if user.user.is_none() && !session.initialized() {
-            ping().await?;
-            match submit(JobSpec::Label(label.clone())).await {
-                // The cluster requires authentication, so retry with a signed request.
+        Ok(written.report("labeled").field("usernames", &labeler.label.usernames).field("quota", quota))
+    };
+    batch.print_reports(reporter, Some(&labeler.cluster), label_one).await
+}
+
+/// Submits label jobs, and signs them if the user or the cluster asks for that.
+struct Labeler<'a> {
+    cluster: Cluster,
+    label: ImageLabel,
+    user: &'a UserIdentityArguments,
+    session: OnceCell<UserSession>,
+}
+
+impl Labeler<'_> {
+    /// Connects before the first job, so that an unreachable cluster or a wrong passphrase is one error.
+    async fn connect(&self) -> Result<(), CommandError> {
+        if self.user.user.is_some() {
+            self.sign_in().await?;
+        } else {
+            self.cluster.wait_for_any_node().await?;
+        }
+        Ok(())
+    }
+
+    async fn label(&self, input: &Path, original: &Bytes) -> Result<JobOutput, CommandError> {
+        if !self.session.initialized() {
+            match self.submit(input, original, JobSpec::Label(self.label.clone())).await {
                 Err(CommandError { problem: Some(problem), .. }) if problem.code == ProblemCode::Unauthorized => {}
                 result => return result,
             }
         }
-        let session = sign_in().await?;
-        submit(JobSpec::SignedLabel(label.clone(), Arc::new(session.signer().clone()))).await
-    };
-    // Connect once, so that an unreachable cluster or a wrong passphrase is one error.
-    match (targets.len(), &user.user) {
-        (1, _) => {}
-        (_, None) => _ = ping().await?,
-        (_, Some(_)) => _ = sign_in().await?,
+        let signer = Arc::new(self.sign_in().await?.signer().clone());
+        self.submit(input, original, JobSpec::SignedLabel(self.label.clone(), signer)).await
     }
-    transfer_each(&targets, "labeled", reporter, &cluster, async |item| {
-        label_one(item).await.map_err(|error| if targets.len() == 1 { error } else { error.with_path(&item.0) })
-    })
-    .await
+
+    async fn submit(&self, input: &Path, original: &Bytes, work: JobSpec) -> Result<JobOutput, CommandError> {
+        let job = Job { id: new_request_id(), image: original.clone(), name: file_name(input), work };
+        Ok(self.cluster.run(job).await?)
+    }
+
+    async fn sign_in(&self) -> Result<&UserSession, CommandError> {
+        let open = || self.user.keys.open_with(self.cluster.clone(), self.user.user.as_deref());
+        self.session.get_or_try_init(open).await
+    }
 }
 
 fn labeled_name(input: &Path) -> PathBuf {

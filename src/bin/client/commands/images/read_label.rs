@@ -1,13 +1,12 @@
 //! `client read-label`: prints an image's label as JSON.
 
-use std::path::Path;
+use image_cloud_client::sharing::batch::{PlannedImage, read_any_image};
 
-use crate::support::batch::run_per_image;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
-use crate::support::input_directories::RecursiveArgument;
-use crate::support::input_files::{self, InputImagesArgument};
-use crate::support::report::Reporter;
+use crate::support::image_arguments::InputImagesArgument;
+use crate::support::image_batch::Planner;
+use crate::support::output::OutputFormat;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -16,14 +15,14 @@ Examples:
 pub struct ReadLabelArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
-    #[command(flatten)]
-    pub directories: RecursiveArgument,
 }
 
 pub async fn run(arguments: &ReadLabelArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let batch = Planner::new("read the labels of", target).plan(arguments.images.paths().scan_originals(target))?;
     let limits = target.limits();
-    let read_one = async |path: &Path| Ok(image_cloud_image::read_label(&input_files::read(path, &limits)?, &limits)?);
-    // Stdout has one value per image, so skipped files are reported only on stderr.
-    let inputs = arguments.directories.find_images(arguments.images.raw_paths(), Reporter { is_json: false })?;
-    run_per_image(&inputs, read_one, |_| ()).await.print_json("read the labels of")
+    let read_label = async |image: &PlannedImage| {
+        let labeled = read_any_image(&image.path, &limits)?;
+        Ok(image_cloud_image::read_label(&labeled, &limits)?)
+    };
+    batch.print_values(OutputFormat::Json, read_label).await
 }

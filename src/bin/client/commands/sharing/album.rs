@@ -10,24 +10,22 @@ use image_cloud_base::id::ImageId;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::sharing::albums::{Album, AlbumEdit};
+use image_cloud_client::sharing::batch::is_pipe;
 use image_cloud_client::sharing::names::fold_name;
-use image_cloud_client::sharing::{
-    ImageSource, LinkRecipient, ShareError, ShareWarning, UserSession, parse_display_name,
-};
+use image_cloud_client::sharing::{LinkRecipient, ShareError, ShareWarning, UserSession, parse_display_name};
 use image_cloud_image::PreviewKind;
 
-use crate::commands::sharing::share::PreviewSharpnessArgument;
+use crate::commands::sharing::share::{PreviewSharpnessArgument, image_sources};
 use crate::commands::sharing::share_output::SharePrinter;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
-use crate::support::input_directories::RecursiveArgument;
-use crate::support::input_files::is_pipe;
+use crate::support::image_arguments::{ImagePaths, RecursiveArgument};
+use crate::support::image_batch::Planner;
 use crate::support::output::{OutputFormat, json_line, new_table, print_line, print_table};
 use crate::support::progress::{show_count, with_transfers};
+use crate::support::recipients::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::report::{Reporter, notify, warn};
-use crate::support::seal::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::user_identity::UserIdentityArguments;
-use crate::support::wildcards;
 
 /// The length of the ID prefix in an album's listing.
 const ID_PREFIX_DIGITS: usize = 8;
@@ -87,23 +85,22 @@ pub async fn run(
 ) -> Result<(), CommandError> {
     let AlbumArguments { name, images, directories, to, link, expires, remove, delete, repair, preview, user, output } =
         arguments;
-    let images = wildcards::expand(&images);
-    if let Some(missing) = images.iter().find(|path| !path.exists()) {
+    let paths = ImagePaths::new(&images, directories);
+    // In `client album Summer trip a.jpg`, going on would create the wrong album.
+    if let Some(missing) = paths.paths.first().filter(|path| !path.exists() && path.extension().is_none()) {
         let message = format!(
             "file not found: {}; hint: if this is part of the album name, put the name in quotes",
             missing.display()
         );
         return Err(CommandError::new(CliExitCode::NotFound, message));
     }
-    let images = directories.find_images(&images, reporter)?;
-    if images.iter().any(|path| is_pipe(path)) {
+    if paths.paths.iter().any(|path| is_pipe(path)) {
         let message = "cannot add a pipe to an album; hint: specify regular files";
         return Err(CommandError::new(CliExitCode::Usage, message));
     }
     let is_edit = delete || repair || preview.is_some() || images.len() + to.len() + link.len() + remove.len() > 0;
 
     let mut edit = AlbumEdit::default();
-    edit.add = images.into_iter().map(ImageSource::file).collect();
     edit.to = merge_recipients(&to)?;
     edit.links = link;
     edit.links_expire_in = expires;
@@ -126,10 +123,13 @@ pub async fn run(
         return show_album(&name, existing, &session, output, target).await;
     }
     let name = existing.map_or(name, |album| album.name);
-    let printer = SharePrinter::new(reporter, &session, Some(&name));
-    show_count(&printer.bar, 0, edit.add.len());
+    let planner = Planner::new("shared", target).with_reporter(reporter);
+    let batch = planner.plan_for_owner(paths.scan_originals(target), &session)?;
+    edit.add = image_sources(&batch.inputs, None)?;
+    let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.display);
+    show_count(&batch.display.bar, 0, edit.add.len());
     let edit_album = Box::pin(async { session.edit_album(&name, &edit, &|event| printer.print(event)).await });
-    let outcome = with_transfers(&printer.bar, &session.cluster, edit_album).await?;
+    let outcome = with_transfers(&batch.display.bar, &session.cluster, printer.display.watch(edit_album)).await?;
     let is_silent = outcome.images.is_empty() && outcome.links.is_empty() && outcome.removals.is_empty();
     let is_incomplete = outcome.warnings.iter().any(|warning| {
         matches!(warning, ShareWarning::AlbumIncomplete { .. } | ShareWarning::LinkListNotUpdated { .. })

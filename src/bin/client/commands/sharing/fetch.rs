@@ -1,5 +1,6 @@
 //! `client fetch`: downloads offered images.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -12,7 +13,7 @@ use image_cloud_client::sharing::{DecryptedInboxItem, UserSession};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use crate::support::batch::transfer_each;
+use crate::support::batch::Batch;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::format_size;
@@ -69,7 +70,7 @@ pub async fn run(
     let mut offers = find_offers(&arguments.offers, &session).await?;
     let clients = P2pHttpClients::default();
     if offers.len() == 1 {
-        let (offer, image) = &offers.remove(0)?;
+        let (offer, image) = &offers.remove(0).1?;
         let style = ProgressStyle::with_template("{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left");
         // `indicatif` hides the bar if stderr is not a terminal.
         let bar = ProgressBar::new(offer.bytes).with_style(style.unwrap_or(ProgressStyle::default_bar()));
@@ -82,7 +83,7 @@ pub async fn run(
         return reporter.print(&build_report(offer, *image, &result?));
     }
     // An invalid offer number must not abort the other downloads.
-    let fetch_one = async |offer: &OfferLookup| {
+    let fetch_one = async |(_, offer): &(u64, OfferLookup), _| {
         let (offer, image) = offer.as_ref().map_err(CommandError::clone)?;
         let download = fetch(&session, &clients, offer, &directory, &|_| ControlFlow::Continue(()));
         let path = download.await.map_err(|error| {
@@ -91,7 +92,10 @@ pub async fn run(
         })?;
         Ok(build_report(offer, *image, &path))
     };
-    transfer_each(&offers, "fetched", reporter, &session.cluster, fetch_one).await
+    let batch = Batch::new("fetched", "images", offers.len(), target);
+    let label = |(number, _): &(u64, OfferLookup)| format!("offer {number}");
+    batch.run(&offers, label, Some(&session.cluster), fetch_one, |_, report| reporter.print(&report)).await;
+    batch.finish()
 }
 
 fn build_report(offer: &IncomingOffer, image: ImageId, path: &Path) -> Report {
@@ -108,17 +112,24 @@ fn build_report(offer: &IncomingOffer, image: ImageId, path: &Path) -> Report {
 /// An offer and its image, or the reason it cannot be fetched.
 type OfferLookup = Result<(IncomingOffer, ImageId), CommandError>;
 
-async fn find_offers(selectors: &[OfferSelector], session: &UserSession) -> Result<Vec<OfferLookup>, CommandError> {
+/// Returns each selected offer once, with its number.
+async fn find_offers(
+    selectors: &[OfferSelector],
+    session: &UserSession,
+) -> Result<Vec<(u64, OfferLookup)>, CommandError> {
     let user_id = session.identity.user();
     let to_offer = |item: &DecryptedInboxItem| -> OfferLookup {
         Ok((IncomingOffer::from_inbox_item(item, user_id)?, item.letter.image))
     };
     if !selectors.contains(&OfferSelector::All) {
         let mut offers = Vec::new();
+        let mut seen = BTreeSet::new();
         for selector in selectors {
-            if let OfferSelector::One(number) = selector {
+            if let OfferSelector::One(number) = selector
+                && seen.insert(*number)
+            {
                 let offer = async { to_offer(&session.inbox_item(*number).await?) };
-                offers.push(offer.await);
+                offers.push((*number, offer.await));
             }
         }
         return Ok(offers);
@@ -130,7 +141,7 @@ async fn find_offers(selectors: &[OfferSelector], session: &UserSession) -> Resu
             && item.from.id != user_id
             && matches!(item.matter, InboxItemKind::Offer { .. })
     });
-    let offers: Vec<_> = pending.map(to_offer).collect();
+    let offers: Vec<_> = pending.map(|item| (item.letter.number, to_offer(item))).collect();
     if offers.is_empty() {
         return Err(CommandError::new(CliExitCode::NotFound, "no pending offers to fetch"));
     }

@@ -1,23 +1,24 @@
 //! The inbox commands: `client inbox`, `request`, `approve`, `refuse` and `withdraw`.
 
-use std::path::{Path, absolute};
+use std::path::absolute;
 
+use image_cloud_base::diagnostic;
 use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, InboxRequest, InboxResponse};
 use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::sharing::DecryptedInboxItem;
+use image_cloud_client::sharing::batch::{PlannedImage, file_name};
 
 use crate::commands::sharing::inbox_selection::{InboxItemsArgument, describe_item, image_name};
 use crate::commands::sharing::lost_images::warn_about_lost_images;
-use crate::support::batch::{run_and_print, run_batch};
+use crate::support::batch::Batch;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
-use crate::support::image_job::file_name;
-use crate::support::input_files::InputImagesArgument;
+use crate::support::image_arguments::InputImagesArgument;
+use crate::support::image_batch::Planner;
 use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::notify;
-use crate::support::sealed_files;
 use crate::support::user_identity::UserIdentityArguments;
 
 /// Arguments shared by the inbox commands.
@@ -89,11 +90,14 @@ pub async fn request(
     arguments: &RequestViewsArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let RequestViewsArguments { images: inputs, views, common } = arguments;
-    let (inputs, session) = (inputs.sealed_paths()?, common.user.open(target).await?);
+    let RequestViewsArguments { images, views, common } = arguments;
+    let scan = images.paths().scan_sealed(&common.user.keys.store, target)?;
+    let batch = Planner::new("requested views of", target).plan(scan)?;
+    let session = common.user.open(target).await?;
     let items = session.inbox().await?;
-    let request = async |path: &Path| {
-        let file = sealed_files::find(path, &common.user.keys, target)?;
+    let request = async |image: &PlannedImage| {
+        let file = batch.inputs.header(image)?;
+        let path = image.path.as_path();
         let previous = items.iter().find(|DecryptedInboxItem { letter: item, .. }| {
             let is_request = matches!(item.matter, InboxItemKind::Request { .. });
             is_request
@@ -120,7 +124,7 @@ pub async fn request(
         );
         Ok((response, with_user_flag(&message, target.user.as_deref())))
     };
-    run_and_print(&inputs, "requested views of", common.output, request).await
+    batch.print_messages(common.output, request).await
 }
 
 pub async fn approve(
@@ -151,7 +155,8 @@ pub async fn approve(
         };
         Ok((response, format!("granted {} {granted} of {}", decrypted.letter.from.name, image_name(&decrypted))))
     };
-    respond_to_each(&numbers, "approved", "requests", common.output, approve).await
+    let batch = Batch::new("approved", "requests", numbers.len(), target);
+    respond_to_each(&numbers, &batch, common.output, approve).await
 }
 
 /// Declines requests and offers from other users.
@@ -214,40 +219,32 @@ async fn close(
         };
         Ok((response, format!("{number} was {new_state}{note}")))
     };
-    respond_to_each(
-        &numbers,
-        past_verb,
-        if is_withdrawal { "requests, offers and links" } else { "requests and offers" },
-        common.output,
-        close,
-    )
-    .await
+    let noun = if is_withdrawal { "requests, offers and links" } else { "requests and offers" };
+    respond_to_each(&numbers, &Batch::new(past_verb, noun, numbers.len(), target), common.output, close).await
 }
 
 /// Calls `respond` for each inbox item and prints the results.
 async fn respond_to_each(
     numbers: &[u64],
-    verb: &str,
-    noun: &str,
+    batch: &Batch,
     format: OutputFormat,
     respond: impl AsyncFn(u64) -> Result<(InboxResponse, String), CommandError>,
 ) -> Result<(), CommandError> {
-    let respond = async |number: &u64| match respond(*number).await {
+    let respond = async |number: &u64, _| match respond(*number).await {
         Err(error) if numbers.len() > 1 => {
             Err(CommandError { message: error.message.map(|message| format!("{number}: {message}")), ..error })
         }
         result => result,
     };
-    let show = |(_, line): &(InboxResponse, String)| {
-        if format == OutputFormat::Table {
-            notify(line);
+    let show = |_, (response, message): (InboxResponse, String)| {
+        if format == OutputFormat::Json {
+            return print_line(&json_line(&response)?);
         }
+        notify(message);
+        Ok(())
     };
-    let outcome = run_batch(numbers, respond, show).await;
-    if format == OutputFormat::Json {
-        outcome.results.iter().try_for_each(|(response, _)| print_line(&json_line(response)?))?;
-    }
-    outcome.summarize(verb, noun)
+    batch.run(numbers, u64::to_string, None, respond, show).await;
+    batch.finish()
 }
 
 pub async fn inbox(
@@ -281,15 +278,15 @@ pub async fn inbox(
         })
     };
     if items.is_empty() {
-        eprintln!("No pending requests or offers.{}", if *all { "" } else { " Use --all to include closed ones." });
+        diagnostic!("No pending requests or offers.{}", if *all { "" } else { " Use --all to include closed ones." });
     }
     if has_pending(|kind| matches!(kind, InboxItemKind::Request { .. })) {
-        eprintln!(
+        diagnostic!(
             "hint: to respond to a request, run `client approve NUMBER{user_flag}` or `client refuse NUMBER{user_flag}`"
         );
     }
     if has_pending(|kind| matches!(kind, InboxItemKind::Offer { .. })) {
-        eprintln!(
+        diagnostic!(
             "hint: to respond to an offer, run `client fetch NUMBER{user_flag}` or `client decline NUMBER{user_flag}`"
         );
     }

@@ -1,22 +1,20 @@
 //! `client lease`: reserves views for offline use and returns unused ones.
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
 use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::units::format;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
-use image_cloud_client::sharing::ViewLeaseReceipt;
+use image_cloud_client::sharing::batch::PlannedImage;
+use image_cloud_client::sharing::{LeaseBatch, ViewLeaseReceipt};
 use serde_json::json;
 
 use crate::commands::sharing::view::format_views_left;
-use crate::support::batch::run_and_print;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::image_arguments::EncryptedImagesArgument;
+use crate::support::image_batch::{Planner, notify_resuming};
 use crate::support::output::{OutputFormat, date};
-use crate::support::sealed_files::{self, EncryptedImagesArgument};
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -75,24 +73,24 @@ pub async fn run(arguments: &ViewLeaseArguments, target: &ClusterConnectionArgum
             "--views and --for are required; hint: run `client lease locked.png --views 2 --for 24h`",
         ));
     };
+    let batch = Planner::new("leased views for", target).plan(images.paths().scan_sealed(&user.keys.store, target)?)?;
     let session = user.open(target).await?;
-    let seen_images = RefCell::new(BTreeSet::new());
-    let lease_one = async |image: &Path| {
-        let file = sealed_files::find(image, &user.keys, target)?;
-        if !seen_images.borrow_mut().insert(file.image) {
-            return Err(CommandError::new(CliExitCode::Usage, "image specified more than once"));
-        }
-        let ViewLeaseReceipt { until, answer: response } = session.lease(&file, views, time).await?;
+    let leasing = LeaseBatch::open(&session, &batch.inputs, views, time)?;
+    if leasing.is_resumed() {
+        notify_resuming();
+    }
+    let lease_one = async |image: &PlannedImage| {
+        let ViewLeaseReceipt { until, answer: response } = leasing.lease(image).await?;
         let remaining = format_views_left(response.right);
         let json_output = json!({
-            "image": file.image, "views": views, "until": until, "right": response.right, "commit": response.commit
+            "image": image.id, "views": views, "until": until, "right": response.right, "commit": response.commit
         });
         Ok((
             json_output,
             format!("leased {} until {}: {remaining}", format::pluralize(views, "view", "views"), date(until)),
         ))
     };
-    run_and_print(&images.paths()?, "leased views for", *output, lease_one).await
+    batch.print_messages(*output, lease_one).await
 }
 
 async fn return_views(
@@ -102,9 +100,11 @@ async fn return_views(
     target: &ClusterConnectionArguments,
     format: OutputFormat,
 ) -> Result<(), CommandError> {
+    let batch =
+        Planner::new("returned views for", target).plan(images.paths().scan_sealed(&user.keys.store, target)?)?;
     let session = user.open(target).await?;
-    let return_one = async |image: &Path| {
-        let file = sealed_files::find(image, &user.keys, target)?;
+    let return_one = async |image: &PlannedImage| {
+        let file = batch.inputs.header(image)?;
         let (returned_views, response) = session.return_views(&file, views).await?;
         let line = format!(
             "returned {}: {}",
@@ -113,5 +113,5 @@ async fn return_views(
         );
         Ok((response, line))
     };
-    run_and_print(&images.paths()?, "returned views for", format, return_one).await
+    batch.print_messages(format, return_one).await
 }

@@ -2,12 +2,10 @@
 
 pub mod album;
 pub mod fetch;
-pub mod image_target;
 pub mod inbox;
 pub mod inbox_selection;
 pub mod lease;
 pub mod lost_images;
-pub mod resolve_grantee;
 pub mod rights;
 pub mod serve;
 pub mod share;

@@ -1,31 +1,32 @@
 //! Permission commands: `client rights` shows an image's permissions; `grant`, `quota`, `revoke`, `expire`, `returns`
 //! and `burn` change them.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
-use image_cloud_base::protocol::sharing_api::RightsInfo;
+use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, RightsInfo};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
+use image_cloud_client::sharing::batch::{PermissionChange, PlannedImage, Scan, other_copies};
 
-use crate::commands::sharing::image_target::ImageTarget;
-use crate::commands::sharing::resolve_grantee::{check_catalog, expand_originals, resolve_grantee};
 use crate::commands::sharing::view::format_views_left;
 use crate::commands::sharing::view_history::ImageQueryArguments;
-use crate::support::batch::{run_and_print, run_per_image};
+use crate::support::batch::list_names;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::image_arguments::{EncryptedImagesArgument, ImagePaths, ImagesAndUserArgument};
+use crate::support::image_batch::{ImageBatch, Planner};
 use crate::support::output::{OutputFormat, date, new_table, print_table};
 use crate::support::report::warn;
-use crate::support::sealed_files::{self, EncryptedImagesArgument, ImagesAndUserArgument};
-use crate::support::user_identity::{KeyUnlockArguments, UserIdentityArguments};
+use crate::support::user_identity::UserIdentityArguments;
 
 /// Flags shared by the commands that change permissions.
 #[derive(Clone, Debug, clap::Args)]
@@ -157,68 +158,71 @@ pub struct BurnViewsArguments {
     pub action: PermissionChangeArguments,
 }
 
+/// The verb of the summary.
+const CHANGED: &str = "changed permissions for";
+
 pub async fn grant(arguments: &GrantViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let GrantViewsArguments { images, views, action } = arguments;
-    let ((images, grantee), session) = (images.parts()?, action.user.open(target).await?);
-    let (images, user) = resolve_grantee(images, &grantee, true, &session, &action.user.keys, target).await?;
-    let message = format!("granted {grantee} {}", pluralize(*views, "more view", "more views"));
-    apply_action(&session, &images, ImageRightsAction::Grant { user, views: *views }, action, target, &message).await
+    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::SetsViews, action, target).await?;
+    let message = format!("granted {} {}", images.grantee(), pluralize(*views, "more view", "more views"));
+    command.apply(ImageRightsAction::Grant { user, views: *views }, &message).await
 }
 
 pub async fn quota(arguments: &ViewQuotaArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let ViewQuotaArguments { images, views, action } = arguments;
-    let ((images, grantee), session) = (images.parts()?, action.user.open(target).await?);
-    let (images, user) = resolve_grantee(images, &grantee, true, &session, &action.user.keys, target).await?;
-    let message = format!("updated {grantee}'s quota");
-    apply_action(&session, &images, ImageRightsAction::SetQuota { user, left: *views }, action, target, &message).await
+    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::SetsViews, action, target).await?;
+    let message = format!("updated {}'s quota", images.grantee());
+    command.apply(ImageRightsAction::SetQuota { user, left: *views }, &message).await
 }
 
 pub async fn revoke(arguments: &RevokeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let RevokeArguments { images, action } = arguments;
-    let ((images, grantee), session) = (images.parts()?, action.user.open(target).await?);
-    // The copies that can be found are revoked even if the record of another one is damaged.
-    let catalog = check_catalog(&images, &session);
-    let (images, user) = match resolve_grantee(images, &grantee, false, &session, &action.user.keys, target).await {
-        Ok(resolved) => resolved,
-        Err(error) => return catalog.and(Err(error)),
-    };
-    let message = format!("revoked {grantee}'s access");
-    catalog.and(apply_action(&session, &images, ImageRightsAction::Revoke { user }, action, target, &message).await)
+    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::Revokes, action, target).await?;
+    command.apply(ImageRightsAction::Revoke { user }, &format!("revoked {}'s access", images.grantee())).await
 }
 
 pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let ImageExpiryArguments { images, within, action, .. } = arguments;
-    let session = action.user.open(target).await?;
-    let images = expand_originals(images.paths()?, &session, target)?;
+    let command = PermissionCommand::for_all_recipients(images, action, target).await?;
     let expires_at = within.map(timestamp_after);
-    warn_about_link_expiry(&images, expires_at, &session, &action.user.keys, target).await?;
-    let message = expires_at.map_or_else(
-        || "permissions never expire".to_owned(),
-        |expires_at| format!("permissions expire at {}", date(expires_at)),
-    );
-    apply_action(&session, &images, ImageRightsAction::Expire { at: expires_at }, action, target, &message).await
+    warn_about_links(&command.batch.inputs.ids(), expires_at, &command.session).await?;
+    let message = match expires_at {
+        Some(expires_at) => format!("permissions expire at {}", date(expires_at)),
+        None => "permissions never expire".to_owned(),
+    };
+    command.apply(ImageRightsAction::Expire { at: expires_at }, &message).await
 }
 
-/// Warns about share links that expire before the new expiry of their images.
-async fn warn_about_link_expiry(
-    images: &[PathBuf],
+/// Warns about share links in which the photos do not get their new expiry: a link either ends earlier, or stays open
+/// longer because its own copies are not among `images`.
+async fn warn_about_links(
+    images: &BTreeSet<ImageId>,
     expires_at: Option<UnixMillis>,
     session: &UserSession,
-    keys: &KeyUnlockArguments,
-    target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let mut links = if session.about.keeps_pictures { session.share_links().await? } else { Vec::new() };
-    links.retain(|link| expires_at.is_none_or(|expires_at| link.until < expires_at));
-    let mut ids: Vec<ImageId> = Vec::new();
-    for image in images.iter().filter(|_| !links.is_empty()) {
-        ids.extend(ImageTarget::find(image, session, keys, target).await.map(|image| image.image()));
+    let links = if session.about.keeps_pictures { session.share_links().await? } else { Vec::new() };
+    if links.is_empty() {
+        return Ok(());
     }
-    for link in links.iter().filter(|link| ids.iter().any(|image| link.rights.contains_key(image))) {
-        let (name, until) = (link.name.as_deref().unwrap_or("?"), date(link.until));
-        warn(format!(
-            "the share link for {name} still expires on {until}; hint: create a new link with --expires, or extend an \
-             album's link with `client album ALBUM --link NAME=VIEWS --expires TIME`"
-        ));
+    let other_copies = other_copies(&session.identity, images);
+    for link in links {
+        let name = link.name.as_deref().unwrap_or("?");
+        let ends_earlier = expires_at.is_none_or(|expires_at| link.until < expires_at);
+        if ends_earlier && link.rights.keys().any(|image| images.contains(image)) {
+            warn(format!(
+                "the share link for {name} still expires on {}; hint: create a new link with --expires, or extend an \
+                 album's link with `client album ALBUM --link NAME=VIEWS --expires TIME`",
+                date(link.until)
+            ));
+        }
+        let unaffected: Vec<String> = link.rights.keys().filter_map(|image| other_copies.get(image)).cloned().collect();
+        if !ends_earlier && !unaffected.is_empty() {
+            warn(format!(
+                "the share link for {name} has its own copy of {}, which is unaffected; hint: specify the original, or \
+                 an ID from `client images`",
+                list_names(&unaffected)
+            ));
+        }
     }
     Ok(())
 }
@@ -228,20 +232,21 @@ pub async fn returns(
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let LeaseReturnPolicyArguments { images, allow, action, .. } = arguments;
-    let session = action.user.open(target).await?;
-    let images = expand_originals(images.paths()?, &session, target)?;
+    let command = PermissionCommand::for_all_recipients(images, action, target).await?;
     let message = format!("leased views may {}be returned", if *allow { "" } else { "not " });
-    apply_action(&session, &images, ImageRightsAction::AllowReturns { allowed: *allow }, action, target, &message).await
+    command.apply(ImageRightsAction::AllowReturns { allowed: *allow }, &message).await
 }
 
 pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let BurnViewsArguments { images, yes, action } = arguments;
-    let (images, session) = (images.paths()?, action.user.open(target).await?);
-    if images.len() > 1 && !yes {
-        let consequence = format!("you will forfeit all your remaining views of {} images", images.len());
-        confirm(&consequence, "Continue?").await?;
+    let batch = Planner::new(CHANGED, target).plan(images.paths().scan_sealed(&action.user.keys.store, target)?)?;
+    let session = action.user.open(target).await?;
+    let count = batch.inputs.images.len();
+    if count > 1 && !yes {
+        confirm(&format!("you will forfeit all your remaining views of {count} images"), "Continue?").await?;
     }
-    apply_action(&session, &images, ImageRightsAction::Burn, action, target, "forfeited the remaining views").await
+    let command = PermissionCommand { session, batch, arguments: action };
+    command.apply(ImageRightsAction::Burn, "forfeited the remaining views").await
 }
 
 /// Returns the timestamp `delay` from now, by the local clock.
@@ -249,41 +254,99 @@ pub fn timestamp_after(delay: Duration) -> UnixMillis {
     UnixMillis(unix_millis().saturating_add(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)))
 }
 
-async fn apply_action(
-    session: &UserSession,
-    images: &[PathBuf],
-    action: ImageRightsAction,
-    arguments: &PermissionChangeArguments,
-    target: &ClusterConnectionArguments,
-    message: &str,
-) -> Result<(), CommandError> {
-    if images.len() > 1 && arguments.request_id.is_some() {
-        let text = "--request-id applies to a single image; hint: specify only the image to retry";
-        return Err(CommandError::new(CliExitCode::Usage, text));
+/// The images whose permissions a user is about to change.
+struct PermissionCommand<'a> {
+    session: UserSession,
+    batch: ImageBatch,
+    arguments: &'a PermissionChangeArguments,
+}
+
+impl<'a> PermissionCommand<'a> {
+    async fn for_all_recipients(
+        images: &EncryptedImagesArgument,
+        arguments: &'a PermissionChangeArguments,
+        target: &ClusterConnectionArguments,
+    ) -> Result<PermissionCommand<'a>, CommandError> {
+        let (session, scan) = scan_as_owner(&images.paths(), &arguments.user, target).await?;
+        let batch = Planner::new(CHANGED, target).plan_for_owner(scan, &session)?;
+        Ok(PermissionCommand { session, batch, arguments })
     }
-    let apply_one = async |image: &Path| {
-        let image = ImageTarget::find(image, session, &arguments.user.keys, target).await?;
-        let id = arguments.request_id.unwrap_or_else(new_request_id);
-        let response = image.act(session, action, id).await.map_err(|error| {
+
+    /// Also returns the ID of the user or share link.
+    async fn for_grantee(
+        images: &ImagesAndUserArgument,
+        change: PermissionChange,
+        arguments: &'a PermissionChangeArguments,
+        target: &ClusterConnectionArguments,
+    ) -> Result<(PermissionCommand<'a>, UserId), CommandError> {
+        let (session, mut scan) = scan_as_owner(&images.paths(), &arguments.user, target).await?;
+        scan.match_catalog(&session.identity);
+        let grantee = scan.narrow_to_grantee(&session, &images.grantee(), change).await;
+        // Only a revocation proceeds despite a damaged record. A repeated grant would add its views twice.
+        let may_proceed = change == PermissionChange::Revokes && grantee.is_ok();
+        if !may_proceed && let Some(error) = scan.take_catalog_error() {
+            return Err(error.into());
+        }
+        let grantee = grantee?;
+        let batch = Planner::new(CHANGED, target).plan(scan)?;
+        Ok((PermissionCommand { session, batch, arguments }, grantee))
+    }
+
+    async fn apply(&self, action: ImageRightsAction, message: &str) -> Result<(), CommandError> {
+        let inputs = &self.batch.inputs;
+        if inputs.images.len() > 1 && self.arguments.request_id.is_some() {
+            let text = "--request-id applies to a single image; hint: specify only the image to retry";
+            return Err(CommandError::new(CliExitCode::Usage, text));
+        }
+        let apply_one = async |image: &PlannedImage| {
+            let response = self.send(image, action).await?;
+            let message = match response.right {
+                Some(right) => format!("{message}: {}", format_views_left(Some(right))),
+                None => message.to_owned(),
+            };
+            Ok((response, message))
+        };
+        self.batch.print_messages(self.arguments.output, apply_one).await
+    }
+
+    async fn send(
+        &self,
+        image: &PlannedImage,
+        action: ImageRightsAction,
+    ) -> Result<ImageRightsActionResponse, CommandError> {
+        let inputs = &self.batch.inputs;
+        let id = self.arguments.request_id.unwrap_or_else(new_request_id);
+        let result = match (inputs.header(image), image.id) {
+            // The image was sealed on another machine, or its local record is damaged.
+            (Err(_), Some(image)) => self.session.act_by_id(image, action, id, inputs.limits()).await,
+            (header, _) => self.session.act(&header?, action, id).await,
+        };
+        result.map_err(|error| {
             let is_outcome_unknown = error.problem_code().is_none_or(|code| code.is_retryable());
             let error = CommandError::from(error);
             if is_outcome_unknown { error.with_unknown_outcome(id) } else { error }
-        })?;
-        let remaining =
-            response.right.map_or_else(String::new, |remaining| format!(": {}", format_views_left(Some(remaining))));
-        Ok((response, format!("{message}{remaining}")))
-    };
-    run_and_print(images, "changed permissions for", arguments.output, apply_one).await
+        })
+    }
+}
+
+async fn scan_as_owner(
+    images: &ImagePaths,
+    user: &UserIdentityArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<(UserSession, Scan), CommandError> {
+    let mut scan = Planner::new(CHANGED, target).check(images.scan_sealed(&user.keys.store, target)?)?;
+    let session = user.open(target).await?;
+    scan.match_cluster(&session).await?;
+    Ok((session, scan))
 }
 
 pub async fn rights(
     ListRightsArguments { query: about }: &ListRightsArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let (images, session) = (about.images.paths()?, about.user.open(target).await?);
-    let images = expand_originals(images, &session, target)?;
-    let query = async |image: &Path| {
-        let file = sealed_files::find(image, &about.user.keys, target)?;
+    let (session, batch) = about.plan("showed", target).await?;
+    let query = async |image: &PlannedImage| {
+        let file = batch.inputs.header(image)?;
         let mut info =
             session.cluster.query_rights(session.signer(), new_request_id(), &file.rights_query(u64::MAX)).await?;
         if let Some(owned) = &mut info.owned {
@@ -291,9 +354,9 @@ pub async fn rights(
         }
         Ok(info)
     };
-    let outcome = run_per_image(&images, query, |_| ()).await;
-    if about.output == OutputFormat::Json || outcome.results.is_empty() {
-        return outcome.print_json("showed");
+    let rows = batch.table_rows(about.output, query).await;
+    if rows.is_empty() {
+        return batch.display.finish();
     }
     let user_id = session.identity.user();
     let rights_by_user = |info: &RightsInfo| -> Vec<(UserId, ViewBalance)> {
@@ -302,25 +365,22 @@ pub async fn rights(
             None => info.right.map(|right| (user_id, right)).into_iter().collect(),
         }
     };
-    let users = outcome
-        .results
-        .iter()
-        .flat_map(|(_, info)| rights_by_user(info).into_iter().map(|(user, _)| user).chain([info.owner]));
+    let users =
+        rows.iter().flat_map(|(_, info)| rights_by_user(info).into_iter().map(|(user, _)| user).chain([info.owner]));
     let names = session.names(users).await?;
     // The image and expiry columns are shown only for multiple images.
-    let columns = if images.len() > 1 { 0..10 } else { 1..9 };
+    let columns = if batch.inputs.is_single() { 1..9 } else { 0..10 };
     let table = |_| {
         let mut table = new_table();
         let header = ["IMAGE", "USER", "LEFT", "GRANTED", "SPENT", "LEASED", "REVOKED", "BURNED", "", "EXPIRES"];
         table.set_header(&header[columns.clone()]);
-        for (image, info) in &outcome.results {
+        for (image, info) in &rows {
             for (user, right) in rights_by_user(info) {
                 let ViewBalance { granted, left, spent, revoked, burnt, leased, is_revoked } = right;
                 let counts = [left, granted, spent, leased, revoked, burnt].map(|number| number.to_string());
                 let state = if is_revoked { "revoked" } else { "" };
                 let expiry = info.expires.map_or_else(|| "never".to_owned(), date);
-                let (first, last) =
-                    ([image.display().to_string(), names.display_name(user)], [state.to_owned(), expiry]);
+                let (first, last) = ([image.clone(), names.display_name(user)], [state.to_owned(), expiry]);
                 table.add_row(&[&first[..], &counts, &last].concat()[columns.clone()]);
             }
         }
@@ -328,13 +388,13 @@ pub async fn rights(
     };
     let optional_columns = [7, 6, 5, 9].map(|column| column - columns.start);
     print_table(table, &optional_columns)?;
-    if let [(_, info)] = &outcome.results[..]
-        && images.len() == 1
+    if let [(_, info)] = &rows[..]
+        && batch.inputs.is_single()
     {
         let expiry = info
             .expires
             .map_or_else(|| "never expire".to_owned(), |expires_at| format!("expire at {}", date(expires_at)));
-        eprintln!("owner: {} (unlimited views); permissions {expiry}", names.display_name(info.owner));
+        diagnostic!("owner: {} (unlimited views); permissions {expiry}", names.display_name(info.owner));
     }
-    outcome.summarize("showed", "images")
+    batch.display.finish()
 }

@@ -1,10 +1,11 @@
 //! `client share`: seals images, grants views and offers the files to recipients.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::sharing::output_file::default_sealed_name;
+use image_cloud_client::sharing::batch::{BatchInputs, is_pipe};
+use image_cloud_client::sharing::output_file::{OutputDestination, default_sealed_name};
 use image_cloud_client::sharing::{
     ClusterStorage, ImageSource, LinkRecipient, ShareEvent, ShareRequest, parse_display_name,
 };
@@ -13,12 +14,12 @@ use image_cloud_image::PreviewKind;
 use crate::commands::sharing::share_output::SharePrinter;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
+use crate::support::image_arguments::InputImagesArgument;
+use crate::support::image_batch::Planner;
 use crate::support::image_job::{ForceOverwriteArgument, ImageEncodingArgument, ImageOutputArguments};
-use crate::support::input_directories::RecursiveArgument;
-use crate::support::input_files::{InputImagesArgument, check_single_input, is_pipe};
 use crate::support::progress::{show_count, with_slow_notice, with_transfers};
+use crate::support::recipients::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::report::{Reporter, notify};
-use crate::support::seal::{RecipientQuotas, merge_recipients, parse_recipients, resolve_outputs};
 use crate::support::user_identity::UserIdentityArguments;
 
 /// How much of an unopened image recipients can see.
@@ -52,8 +53,6 @@ image that you have already encrypted is offered as is, even if you specify its 
 pub struct ShareArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
-    #[command(flatten)]
-    pub directories: RecursiveArgument,
     /// Recipients and their view quotas, e.g. bob=3,carol=1
     #[arg(long, value_name = "USER=VIEWS,…", required_unless_present = "link", value_parser = parse_recipients)]
     pub to: Vec<RecipientQuotas>,
@@ -93,18 +92,13 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let inputs = arguments.directories.find_images(arguments.images.raw_paths(), reporter)?;
-    if inputs.iter().chain(&arguments.output).any(|path| is_pipe(path)) {
+    let paths = arguments.images.paths();
+    if paths.paths.iter().chain(&arguments.output).any(|path| is_pipe(path)) {
         let text = "cannot share through a pipe: shared images are served from their files; hint: specify file paths";
         return Err(CommandError::new(CliExitCode::Usage, text));
     }
-    let output = ImageOutputArguments { output: arguments.output, force: ForceOverwriteArgument { force: false } };
-    let targets = resolve_outputs(&inputs, &output, |input| input.with_file_name(default_sealed_name(input)))?;
-    check_single_input(&inputs)?;
-    let images: Vec<ImageSource> = targets
-        .into_iter()
-        .map(|(input, destination)| ImageSource::file(input).with_destination(destination))
-        .collect();
+    let planner = Planner::new("shared", target).with_reporter(reporter);
+    let scan = planner.check(paths.scan_originals(target))?;
 
     let mut request = ShareRequest::default();
     request.to = merge_recipients(&arguments.to)?;
@@ -118,14 +112,17 @@ pub async fn run(
     request.limits = target.limits();
 
     let session = arguments.user.open(target).await?;
-    let printer = SharePrinter::new(reporter, &session, None);
-    show_count(&printer.bar, 0, images.len());
+    let batch = planner.plan_for_owner(scan, &session)?;
+    let images = image_sources(&batch.inputs, arguments.output)?;
+    let printer = SharePrinter::new(reporter, &session, None, &batch.display);
+    let bar = &batch.display.bar;
+    show_count(bar, 0, images.len());
     let print = |event: ShareEvent<'_>| printer.print(event);
-    let share =
-        with_transfers(&printer.bar, &session.cluster, Box::pin(session.share_with_events(&images, &request, &print)));
+    let share = Box::pin(printer.display.watch(session.share_with_events(&images, &request, &print)));
+    let share = with_transfers(bar, &session.cluster, share);
     // Preparing a large photo for a link can take seconds without any request.
     let is_quick = images.len() == 1 && request.links.is_empty();
-    let outcome = if is_quick { with_slow_notice(&printer.bar, &session.cluster, share).await? } else { share.await? };
+    let outcome = if is_quick { with_slow_notice(bar, &session.cluster, share).await? } else { share.await? };
     let is_stored = outcome.images.last().map(|image| image.is_stored);
     printer.finish(outcome, images.len())?;
     match is_stored {
@@ -139,4 +136,19 @@ pub async fn run(
         None => {}
     }
     Ok(())
+}
+
+/// Returns the images to share. Without `output`, each is encrypted next to its original.
+pub fn image_sources(inputs: &BatchInputs, output: Option<PathBuf>) -> Result<Vec<ImageSource>, CommandError> {
+    let paths = inputs.images.iter().map(|image| inputs.best_path(image));
+    if output.is_none() {
+        return Ok(paths.map(ImageSource::file).collect());
+    }
+    let output = ImageOutputArguments { output, force: ForceOverwriteArgument { force: false } };
+    let outputs = output.resolve(inputs, "locked/")?;
+    let destination = |path: &Path| match outputs.named() {
+        Some(named) => named.clone(),
+        None => OutputDestination::Numbered(outputs.directory().join(default_sealed_name(path))),
+    };
+    Ok(paths.map(|path| ImageSource::file(path).with_destination(destination(path))).collect())
 }

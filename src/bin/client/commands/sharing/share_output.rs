@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::Cluster;
@@ -10,13 +10,14 @@ use image_cloud_client::sharing::output_file::OutputDestination;
 use image_cloud_client::sharing::{
     AlbumRemoval, LinkChange, ShareEvent, ShareFailure, ShareOutcome, SharedImage, SharedLink, UserSession,
 };
-use indicatif::ProgressBar;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::support::batch::Batch;
 use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
-use crate::support::input_files::extension_warning;
+use crate::support::image_job::extension_warning;
 use crate::support::output::{date, format_size};
-use crate::support::progress::{explain_timeout, progress_line, show_count};
+use crate::support::progress::{explain_timeout, show_count};
 use crate::support::report::{Report, Reporter, warn};
 
 pub struct SharePrinter<'a> {
@@ -24,68 +25,81 @@ pub struct SharePrinter<'a> {
     owner: &'a str,
     album: Option<&'a str>,
     cluster: &'a Cluster,
-    pub bar: ProgressBar,
-    print_error: OnceLock<CommandError>,
+    pub display: Batch,
+    image_count: AtomicUsize,
+    /// An unreadable image fails in the same way for links and for users, but is reported once.
+    failures: Mutex<BTreeSet<String>>,
 }
 
 impl<'a> SharePrinter<'a> {
-    pub fn new(reporter: Reporter, session: &'a UserSession, album: Option<&'a str>) -> SharePrinter<'a> {
-        let (owner, cluster) = (session.identity.name(), &session.cluster);
-        SharePrinter { reporter, owner, album, cluster, bar: progress_line(), print_error: OnceLock::new() }
+    pub fn new(reporter: Reporter, session: &'a UserSession, album: Option<&'a str>, display: &Batch) -> Self {
+        SharePrinter {
+            reporter,
+            owner: session.identity.name(),
+            album,
+            cluster: &session.cluster,
+            display: display.without_total(),
+            image_count: AtomicUsize::new(0),
+            failures: Mutex::default(),
+        }
     }
 
     pub fn print(&self, event: ShareEvent<'_>) {
+        let bar = &self.display.bar;
         let report = match event {
-            ShareEvent::Progress { done, total } => return show_count(&self.bar, done, total),
+            ShareEvent::Progress { done, total } => return show_count(bar, done, total),
             ShareEvent::Warning(warning) => {
-                return self.bar.suspend(|| warn(with_user_flag(&warning.to_string(), Some(self.owner))));
+                return bar.suspend(|| warn(with_user_flag(&warning.to_string(), Some(self.owner))));
             }
-            ShareEvent::Image(image) => self.image_report(image),
-            ShareEvent::Link(link) => self.link_report(link),
+            ShareEvent::Image(image) => {
+                let earlier_images = self.image_count.fetch_add(1, Ordering::Relaxed);
+                self.display.raise_successes(earlier_images + 1);
+                self.image_report(image)
+            }
+            ShareEvent::Link(link) => {
+                match &link.change {
+                    LinkChange::Created => self.display.raise_successes(link.image_count),
+                    LinkChange::Extended(images) => self.display.raise_successes(images.len()),
+                    _ => {}
+                }
+                self.link_report(link)
+            }
+            ShareEvent::Failure(failure) => return self.print_failure(failure),
             ShareEvent::Removal(removal) => self.removal_report(removal),
             _ => return,
         };
         let report = if self.album.is_some() { report.field("album", self.album) } else { report };
-        if let Err(error) = self.bar.suspend(|| self.reporter.print(&report)) {
-            self.print_error.get_or_init(|| error);
+        self.display.print(|| self.reporter.print(&report));
+    }
+
+    fn print_failure(&self, failure: &ShareFailure) {
+        let Some(image) = &failure.image else { return };
+        if self.failures.lock().insert(failure.to_string()) {
+            let error = CommandError::new(CliExitCode::Failure, failure.error.to_string());
+            self.display.fail(image.clone(), error.with_path(Path::new(image)));
         }
     }
 
-    /// Removes the progress bar, and fails if anything failed. `input_count` is the number of images given.
-    pub fn finish(self, outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
-        self.bar.finish_and_clear();
-        if let Some(error) = self.print_error.into_inner() {
-            return Err(error);
+    /// Prints the summary, and fails if anything failed. `input_count` is the number of images given.
+    pub fn finish(self, mut outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
+        let mut seen = BTreeSet::new();
+        outcome.failures.retain(|failure| seen.insert(failure.to_string()));
+        let mut image_errors = Vec::new();
+        let mut general_errors = Vec::new();
+        for failure in outcome.failures {
+            let errors = if failure.image.is_some() { &mut image_errors } else { &mut general_errors };
+            errors.push(explain_timeout(self.cluster, command_error(failure)));
         }
-        let has_results = !(outcome.images.is_empty() && outcome.links.is_empty() && outcome.removals.is_empty());
-        let failed_images: BTreeSet<String> =
-            outcome.failures.iter().filter_map(|failure| failure.image.clone()).collect();
-        let has_general_failure = outcome.failures.iter().any(|failure| failure.image.is_none());
-        if has_general_failure
-            && input_count > outcome.images.len().max(1)
-            && outcome.links.is_empty()
-            && !self.reporter.is_json
-        {
-            warn(format!(
-                "stopped after {} of {input_count} images; hint: share the others again",
-                outcome.images.len()
-            ));
+        self.display.refine_failures(image_errors);
+        if let Some(mut last) = general_errors.pop() {
+            let shared = outcome.images.len();
+            if input_count > shared.max(1) && outcome.links.is_empty() && !self.reporter.is_json {
+                warn(format!("stopped after {shared} of {input_count} images; hint: share the others again"));
+            }
+            last.causes = general_errors.into_iter().filter_map(|error| error.message).collect();
+            self.display.defer(last);
         }
-        let mut messages = BTreeSet::new();
-        let errors = outcome.failures.into_iter().map(|failure| explain_timeout(self.cluster, command_error(failure)));
-        let mut errors: Vec<CommandError> = errors.filter(|error| messages.insert(error.message.clone())).collect();
-        let Some(last) = errors.last().cloned() else { return Ok(()) };
-        let summary = if has_general_failure || (errors.len() == 1 && input_count <= 1) {
-            errors.pop();
-            last
-        } else {
-            let has_common_exit_code = !has_results && errors.iter().all(|error| error.exit == last.exit);
-            let exit = if has_common_exit_code { last.exit } else { CliExitCode::Failure };
-            let failed = pluralize(failed_images.len() as u64, "image", "images");
-            let others = if has_results { "; the rest succeeded" } else { "" };
-            CommandError::new(exit, format!("{failed} could not be shared{others}"))
-        };
-        Err(CommandError { causes: errors.into_iter().filter_map(|error| error.message).collect(), ..summary })
+        self.display.finish()
     }
 
     fn image_report(&self, shared: &SharedImage) -> Report {

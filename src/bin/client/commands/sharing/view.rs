@@ -1,26 +1,25 @@
 //! `client view`: unseals an image for a user who has permission to view it.
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::SealedImageFile;
-use image_cloud_client::keystore::UserIdentity;
-use image_cloud_client::sharing::output_file::{OutputWriteError, OverwritePolicy, ensure_output_directory};
-use image_cloud_client::sharing::{self, PreparedImageView, UserSession, ViewOutputTarget, save_cover};
-use serde_json::json;
+use image_cloud_client::sharing::batch::{BatchInputs, BatchOutputs, PlannedImage};
+use image_cloud_client::sharing::output_file::{OutputWriteError, ensure_output_directory};
+use image_cloud_client::sharing::view_batch::{ViewBatch, ViewedImage, Viewer, ViewsLeft};
+use image_cloud_client::sharing::{ViewOutputTarget, save_cover};
+use serde_json::{Value, json};
 
-use crate::support::batch::run_each;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::image_job::{ForceOverwriteArgument, reject_format_as_file_name, single_output_error};
-use crate::support::input_files::{InputImagesArgument, extension_warning};
+use crate::support::image_arguments::InputImagesArgument;
+use crate::support::image_batch::{Planner, notify_resuming};
+use crate::support::image_job::{
+    ForceOverwriteArgument, extension_warning, reject_format_as_file_name, single_output_error,
+};
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
-use crate::support::sealed_files;
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -56,43 +55,59 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let ViewImageArguments { images: pictures, output, force, user, .. } = arguments;
-    output.iter().try_for_each(|output| reject_format_as_file_name(output))?;
-    let existing = OverwritePolicy::from(*force);
-    let find = |sealed_path: &Path| sealed_files::find_with_contents(sealed_path, &user.keys, target);
-    if let Some(sealed_path) = pictures.single() {
-        let file = find(sealed_path)?;
-        let prepared = ViewOutputTarget::new(output.as_deref(), existing, sealed_path)?.prepare(&file)?;
-        let viewer =
-            ViewerSession::new(&file, arguments, target).await.map_err(|error| match error.is_unregistered {
-                true => error.with_cover(write_cover(&file, output.as_deref())),
-                false => error,
-            })?;
-        return reporter.print(&viewer.view(sealed_path, file.image, prepared).await?);
+    if let Some(output) = &arguments.output {
+        reject_format_as_file_name(output)?;
     }
-    let paths = pictures.sealed_paths()?;
-    let directory = output.as_deref().unwrap_or(Path::new(""));
-    if output.is_some() && !ensure_output_directory(directory)? {
-        return Err(single_output_error(directory, paths.len(), "opened/"));
+    let scan = arguments.images.paths().scan_sealed(&arguments.user.keys.store, target)?;
+    let batch = Planner::new("opened", target).with_reporter(reporter).plan(scan)?;
+    let inputs = &batch.inputs;
+    let Some(first) = inputs.images.first() else { return Ok(()) };
+    if inputs.is_single() {
+        return reporter.print(&view_single(arguments, inputs, first, target).await?);
     }
-    let first_readable = paths.iter().find_map(|sealed_path| find(sealed_path).ok());
-    let viewer = ViewerSession::new(&first_readable.map_or_else(|| find(&paths[0]), Ok)?, arguments, target).await?;
-    let seen_images = RefCell::new(BTreeSet::new());
-    let view_one = async |sealed_path: &PathBuf| {
-        let file = find(sealed_path)?;
-        // Two copies of the same image count as one view. The second would also deadlock waiting for the first.
-        if !seen_images.borrow_mut().insert(file.image) {
-            let input = sealed_path.to_string_lossy();
-            let report = Report::new("skipped", json!({ "input": input, "image": file.image, "reason": "duplicate" }));
-            return Ok(report.message(format!("skipped {input}: duplicate of another input image")));
-        }
-        let prepared = ViewOutputTarget::with_original_name(directory, existing, sealed_path).prepare(&file)?;
-        viewer.view(sealed_path, file.image, prepared).await
+
+    let directory = arguments.output.as_deref().unwrap_or(Path::new(""));
+    if arguments.output.is_some() && !ensure_output_directory(directory)? {
+        return Err(single_output_error(directory, inputs.total(), "opened/"));
+    }
+    let outputs = BatchOutputs::new(directory, arguments.force.into(), inputs.files());
+    let readable = inputs.images.iter().find(|image| inputs.header(image).is_ok());
+    let viewer = open_viewer(&inputs.header(readable.unwrap_or(first))?, arguments, target).await?;
+    let viewing = ViewBatch::open(&viewer, inputs, &outputs)?;
+    if viewing.is_resumed() {
+        notify_resuming();
+    }
+    let view_one = async |image: &PlannedImage, turn| {
+        let viewed = viewing.view(image, turn).await.map_err(|error| with_repeat_hint(error.into()))?;
+        Ok(report(&viewed.input, image, &viewed.value).warnings(viewed.warnings))
     };
-    run_each(&paths, "opened", reporter, async |sealed_path| {
-        view_one(sealed_path).await.map_err(|error| error.with_path(sealed_path))
-    })
-    .await
+    let mut result = batch.print_reports(reporter, None, view_one).await;
+    if viewing.has_pending_images()
+        && let Err(CommandError { message: Some(message), .. }) = &mut result
+    {
+        *message += "; hint: to resume, repeat this command unchanged; with other inputs or options, the saved images \
+                     cost another view";
+    }
+    result
+}
+
+/// Unlike an image in a batch, a single one has a default name, and a denial saves the Access Denied image.
+async fn view_single(
+    arguments: &ViewImageArguments,
+    inputs: &BatchInputs,
+    image: &PlannedImage,
+    target: &ClusterConnectionArguments,
+) -> Result<Report, CommandError> {
+    let output = arguments.output.as_deref();
+    let found = inputs.try_files(image, async |path, file| Ok((path.to_owned(), file))).await?;
+    let (path, file) = found.value;
+    let prepared = ViewOutputTarget::new(output, arguments.force.into(), &path)?.prepare(&file)?;
+    let viewer = match open_viewer(&file, arguments, target).await {
+        Err(error) if error.is_unregistered => return Err(error.with_cover(write_cover(&file, output))),
+        viewer => viewer?,
+    };
+    let viewed = viewer.view(prepared).await.map_err(|error| with_repeat_hint(error.into()))?;
+    Ok(report(&found.input, image, &viewed))
 }
 
 /// Saves the Access Denied image (the sealed file itself) for a user without keys, under the same name as when the
@@ -105,55 +120,36 @@ fn write_cover(file: &SealedImageFile, output: Option<&Path>) -> Result<Option<S
     save_cover(&requested, &file.bytes)
 }
 
-/// The user who opens the images, and how their views are counted.
-enum ViewerSession {
-    /// The cluster counts the views.
-    Online(Box<UserSession>),
-    /// Uses leased views without contacting the cluster.
-    Offline(Box<UserIdentity>),
+/// `file` is any of the input images; it identifies the cluster.
+async fn open_viewer(
+    file: &SealedImageFile,
+    arguments: &ViewImageArguments,
+    target: &ClusterConnectionArguments,
+) -> Result<Viewer, CommandError> {
+    if arguments.offline {
+        return Ok(Viewer::Offline(Box::new(arguments.user.load(file.header.public.cluster_id)?)));
+    }
+    Ok(Viewer::Online(Box::new(arguments.user.open(target).await?)))
 }
 
-impl ViewerSession {
-    /// `file` is any of the input images; it identifies the cluster.
-    async fn new(
-        file: &SealedImageFile,
-        arguments: &ViewImageArguments,
-        target: &ClusterConnectionArguments,
-    ) -> Result<ViewerSession, CommandError> {
-        let ViewImageArguments { user, offline, .. } = arguments;
-        if *offline {
-            return Ok(ViewerSession::Offline(Box::new(user.load(file.header.public.cluster_id)?)));
-        }
-        Ok(ViewerSession::Online(Box::new(user.open(target).await?)))
-    }
-
-    /// Unseals an image and saves it.
-    async fn view(
-        &self,
-        sealed_path: &Path,
-        image: ImageId,
-        prepared: PreparedImageView<'_>,
-    ) -> Result<Report, CommandError> {
-        let (destination, bytes, left, granted, remaining) = match self {
-            ViewerSession::Online(session) => {
-                let viewed = session.view(prepared).await.map_err(|error| with_repeat_hint(error.into()))?;
-                let (left, granted) = viewed.right.map(|right| (right.left, right.granted)).unzip();
-                (viewed.place, viewed.bytes, left, granted, format_views_left(viewed.right))
-            }
-            ViewerSession::Offline(identity) => {
-                let viewed = sharing::view_offline(identity, prepared)?;
-                let remaining = format!("{} left", pluralize(viewed.left, "leased view", "leased views"));
-                (viewed.place, viewed.bytes, Some(viewed.left), None, remaining)
-            }
-        };
-        let (input, output) = (sealed_path.to_string_lossy(), destination.name());
-        let fields = json!({
-            "input": input, "output": output, "output_bytes": bytes, "image": image, "views_left": left,
-            "views_granted": granted, "offline": matches!(self, ViewerSession::Offline(_))
-        });
-        let message = format!("opened {input} as {output} ({}): {remaining}", format_size(bytes));
-        Ok(Report::new("viewed", fields).message(message).warnings(extension_warning(&destination)))
-    }
+fn report(input: &str, image: &PlannedImage, viewed: &ViewedImage) -> Report {
+    let output = viewed.output.name();
+    let fields = json!({ "input": input, "output": output, "output_bytes": viewed.bytes, "image": image.id });
+    let report = Report::new("viewed", fields);
+    let report = report.message(format!("opened {input} as {output} ({}): ", format_size(viewed.bytes)));
+    let report = match viewed.left {
+        ViewsLeft::InCluster(right) => report
+            .field("views_left", right.map(|right| right.left))
+            .field("views_granted", right.map(|right| right.granted))
+            .field("offline", false)
+            .append(&format_views_left(right)),
+        ViewsLeft::Leased(left) => report
+            .field("views_left", left)
+            .field("views_granted", Value::Null)
+            .field("offline", true)
+            .append(&format!("{} left", pluralize(left, "leased view", "leased views"))),
+    };
+    report.warnings(extension_warning(&viewed.output))
 }
 
 /// Without a response from the cluster, the view may have been spent.

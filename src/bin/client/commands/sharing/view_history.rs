@@ -1,7 +1,6 @@
 //! Owner commands: `client views` (an image's audit log), `images` and `audit verify`.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, ViewBalance};
@@ -9,17 +8,17 @@ use image_cloud_base::protocol::sharing_api::OwnedImage;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::keystore::CatalogEntry;
 use image_cloud_client::sharing::audit::{ImageAuditReport, verify};
+use image_cloud_client::sharing::batch::PlannedImage;
 use image_cloud_client::sharing::{UserNames, UserSession};
 use serde_json::json;
 
 use crate::commands::sharing::lost_images::warn_about_lost_images;
-use crate::commands::sharing::resolve_grantee::expand_originals;
 use crate::commands::sharing::share_links::format_balance;
-use crate::support::batch::run_per_image;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::image_arguments::EncryptedImagesArgument;
+use crate::support::image_batch::{ImageBatch, Planner};
 use crate::support::output::{OutputFormat, TableLayout, date, json_line, new_table, print_line, print_table};
-use crate::support::sealed_files::{self, EncryptedImagesArgument};
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -92,24 +91,23 @@ pub async fn views(
     ViewHistoryArguments { query: about }: &ViewHistoryArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let (images, session) = (about.images.paths()?, about.user.open(target).await?);
-    let images = expand_originals(images, &session, target)?;
-    let fetch = async |image: &Path| Ok(fetch_owner_report(&session, image, about, target).await?.audit);
-    let audits = run_per_image(&images, fetch, |_| ()).await;
-    if about.output == OutputFormat::Json || audits.results.is_empty() {
-        return audits.print_json("showed");
+    let (session, batch) = about.plan("showed", target).await?;
+    let fetch = async |image: &PlannedImage| Ok(session.audit_report(&batch.inputs.header(image)?).await?.audit);
+    let audits = batch.table_rows(about.output, fetch).await;
+    if audits.is_empty() {
+        return batch.display.finish();
     }
-    let entries = || audits.results.iter().flat_map(|(image, audit)| audit.iter().map(move |entry| (image, entry)));
+    let entries = || audits.iter().flat_map(|(image, audit)| audit.iter().map(move |entry| (image, entry)));
     let user_ids = entries().flat_map(|(_, entry)| [Some(entry.by), target_user(&entry.action)]).flatten();
     let names = session.names(user_ids).await?;
     // The image column is shown only for multiple images.
-    let first_column = usize::from(images.len() == 1);
+    let first_column = usize::from(batch.inputs.is_single());
     let table = |_| {
         let mut table = new_table();
         table.set_header(&["IMAGE", "", "TIME", "USER", "NODE", "ACTION", "LEFT"][first_column..]);
         for (image, entry) in entries() {
             let row = [
-                image.display().to_string(),
+                image.clone(),
                 entry.number.to_string(),
                 date(entry.at),
                 names.display_name(entry.by),
@@ -123,7 +121,7 @@ pub async fn views(
     };
     let [number, node] = [1 - first_column, 4 - first_column];
     print_table(table, &[node, number])?;
-    audits.summarize("showed", "images")
+    batch.display.finish()
 }
 
 /// Returns the user that an action targets.
@@ -202,43 +200,45 @@ fn display_name(entry: &CatalogEntry) -> String {
 
 pub async fn audit(arguments: &AuditArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let AuditSubcommand::Verify(query) = &arguments.command;
-    let (images, session) = (query.images.paths()?, query.user.open(target).await?);
-    let images = expand_originals(images, &session, target)?;
-    let check = async |image: &Path| {
-        let report = fetch_owner_report(&session, image, query, target).await?;
+    let (session, batch) = query.plan("checked", target).await?;
+    let check = async |image: &PlannedImage| {
+        let report = session.audit_report(&batch.inputs.header(image)?).await?;
         verify(&report).map_err(|fault| {
             CommandError::new(CliExitCode::Corrupt, format!("audit chain verification failed: {fault}"))
         })?;
         Ok(report)
     };
-    let verified = run_per_image(&images, check, |_| ()).await;
-    if query.output == OutputFormat::Json {
-        let to_json = |report: ImageAuditReport| {
-            json!({
+    let show = |image: &PlannedImage, report: ImageAuditReport| {
+        if query.output == OutputFormat::Json {
+            let fields = json!({
                 "image": report.image, "entries": report.entries, "users": report.rights.len(), "link": report.link,
                 "whole": true
-            })
-        };
-        return verified.map(to_json).print_json("checked");
-    }
-    for (image, report) in &verified.results {
-        let name = if images.len() > 1 { format!("{}: ", image.display()) } else { String::new() };
-        print_line(&format!(
-            "{name}audit chain is intact: {}, {}, view counts are consistent; last link {}",
+            });
+            return batch.print_json(image, &fields);
+        }
+        let verdict = format!(
+            "audit chain is intact: {}, {}, view counts are consistent; last link {}",
             pluralize(report.entries, "entry", "entries"),
             pluralize(report.rights.len() as u64, "user", "users"),
             report.link
-        ))?;
-    }
-    verified.summarize("checked", "images")
+        );
+        print_line(&batch.with_label(image, &verdict))
+    };
+    batch.show_each(check, show).await;
+    batch.display.finish()
 }
 
-/// Fetches the cluster's full report on an image for its owner.
-async fn fetch_owner_report(
-    session: &UserSession,
-    image: &Path,
-    query: &ImageQueryArguments,
-    target: &ClusterConnectionArguments,
-) -> Result<ImageAuditReport, CommandError> {
-    Ok(session.audit_report(&sealed_files::find(image, &query.user.keys, target)?).await?)
+impl ImageQueryArguments {
+    /// Opens the user's session, and plans the images. `verb` is the verb of the summary.
+    pub async fn plan(
+        &self,
+        verb: &'static str,
+        target: &ClusterConnectionArguments,
+    ) -> Result<(UserSession, ImageBatch), CommandError> {
+        let planner = Planner::new(verb, target);
+        let scan = planner.check(self.images.paths().scan_sealed(&self.user.keys.store, target)?)?;
+        let session = self.user.open(target).await?;
+        let batch = planner.plan_for_owner(scan, &session)?;
+        Ok((session, batch))
+    }
 }

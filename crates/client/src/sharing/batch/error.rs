@@ -1,0 +1,93 @@
+//! Why one input of a batch failed.
+
+use std::io;
+use std::path::PathBuf;
+
+use image_cloud_base::protocol::problem_details::ProblemCode;
+use thiserror::Error;
+
+use crate::keystore::ViewLeaseError;
+use crate::sharing::SharingError;
+
+#[derive(Debug, Error)]
+pub enum BatchError {
+    #[error(transparent)]
+    Sharing(SharingError),
+
+    #[error("cannot read {}: {source}; hint: specify an image file", .path.display())]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error("cannot read {}: {source}; hint: check its permissions", .path.display())]
+    UnreadableFolder { path: PathBuf, source: io::Error },
+    #[error("no {wanted} found in directory {}", .path.display())]
+    NoImages { path: PathBuf, wanted: &'static str },
+    #[error(
+        "{} is larger than {mebibytes} MiB; hint: use a smaller file, or raise {setting} in the configuration",
+        .path.display()
+    )]
+    TooLarge { path: PathBuf, mebibytes: u64, setting: &'static str },
+    #[error("{} is already encrypted; hint: use `client share` to offer it to others", .path.display())]
+    AlreadySealed { path: PathBuf },
+    #[error("the encrypted image is no longer at {location}; hint: specify the path of the encrypted file")]
+    Moved { location: String },
+
+    #[error(
+        "no file or local image ID matches {prefix}; hint: run `client images` to list your images, or specify the \
+         encrypted file"
+    )]
+    UnknownId { prefix: String },
+    #[error("ID prefix {prefix} is ambiguous, matching {}; hint: use a longer prefix", .candidates.join(", "))]
+    AmbiguousId { prefix: String, candidates: Vec<String> },
+    #[error("the local record of {name} has been modified; hint: specify the encrypted file instead")]
+    ModifiedRecord { name: String },
+
+    #[error("{} was encrypted more than once; hint: specify one of {}", .path.display(), .copies.join(", "))]
+    AmbiguousOriginal { path: PathBuf, copies: Vec<String> },
+    #[error("{name} is an image, not a user; hint: specify the user as the last argument, after all images")]
+    ImageAsUser { name: String },
+    #[error(
+        "the share link for {name} does not include this image; hint: run `client links` to see the images in each link"
+    )]
+    NotInLink { name: String },
+    #[error(
+        "{name} has multiple share links with this image; hint: use the link number ({}) instead of the name",
+        .numbers.join(" or ")
+    )]
+    AmbiguousLink { name: String, numbers: Vec<String> },
+}
+
+impl<E: Into<SharingError>> From<E> for BatchError {
+    fn from(error: E) -> BatchError {
+        BatchError::Sharing(error.into())
+    }
+}
+
+impl BatchError {
+    /// Whether the fault is in the file, so that another copy of the image may work.
+    pub(super) fn is_bad_file(&self) -> bool {
+        matches!(
+            self,
+            BatchError::Unreadable { .. } | BatchError::Moved { .. } | BatchError::Sharing(SharingError::Image(_))
+        )
+    }
+
+    /// Whether the network or a disk kept the image from finishing. A denied or damaged image is finished.
+    pub(super) fn leaves_image_pending(&self) -> bool {
+        let BatchError::Sharing(error) = self else {
+            return matches!(self, BatchError::Unreadable { .. });
+        };
+        match error {
+            SharingError::Call(_) | SharingError::Job(_) => error.problem_code().is_none_or(is_temporary),
+            SharingError::Sink(_)
+            | SharingError::NotKept(_)
+            | SharingError::Keys(_)
+            | SharingError::Lease(ViewLeaseError::Store(_) | ViewLeaseError::KeysReplaced { .. })
+            | SharingError::NoKeyInAnswer => true,
+            _ => false,
+        }
+    }
+}
+
+/// A signature is also rejected when the clock jumps, or the laptop sleeps before the request leaves.
+pub(super) fn is_temporary(code: ProblemCode) -> bool {
+    code.is_retryable() || matches!(code, ProblemCode::SignatureRefused | ProblemCode::TooSlow | ProblemCode::Internal)
+}

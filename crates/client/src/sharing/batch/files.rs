@@ -1,0 +1,129 @@
+//! Reads input files within the configured size limits.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use image_cloud_base::id::ImageId;
+use image_cloud_image::{ImageSizeLimits, has_sealed_prefix};
+
+use super::error::BatchError;
+use crate::sharing::SealedImageFile;
+use crate::sharing::names::normalize_name;
+
+/// The path that denotes stdin.
+const STDIN: &str = "-";
+
+/// One disk block, which holds the signature of every supported format.
+const PREFIX_BYTES: u64 = 4096;
+
+/// Returns the sorted paths in a folder, without the hidden ones.
+pub fn list_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in folder.read_dir()? {
+        let entry = entry?;
+        if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+            paths.push(entry.path());
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
+
+/// Whether the path can be read only once, like a pipe or stdin.
+pub fn is_pipe(path: &Path) -> bool {
+    path == Path::new(STDIN) || path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
+}
+
+/// Returns the file name that is stored inside a sealed image.
+pub fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Reads enough leading bytes to detect the image format.
+pub fn read_prefix(path: &Path) -> io::Result<Vec<u8>> {
+    let mut prefix = Vec::new();
+    File::open(path)?.take(PREFIX_BYTES).read_to_end(&mut prefix)?;
+    Ok(prefix)
+}
+
+/// Reads an original image, or stdin for `-`.
+pub fn read_original(path: &Path, limits: &ImageSizeLimits) -> Result<Bytes, BatchError> {
+    read_up_to(path, limits.original_bytes, "limits.original_mib")
+}
+
+/// Reads any image, or stdin for `-`. Sealed and labeled images have a higher size limit than originals.
+pub fn read_any_image(path: &Path, limits: &ImageSizeLimits) -> Result<Bytes, BatchError> {
+    read_up_to(path, limits.max_file_bytes(), "limits.sealed_mib")
+}
+
+pub fn read_sealed(path: &Path, limits: &ImageSizeLimits) -> Result<SealedImageFile, BatchError> {
+    let bytes = read_any_image(path, limits)?;
+    Ok(SealedImageFile::parse(bytes, limits.clone())?)
+}
+
+/// Returns the header of a sealed file, unless other software has saved it again. Decodes no pixels.
+pub fn read_native_header(path: &Path, limits: &ImageSizeLimits) -> Option<SealedImageFile> {
+    let prefix = read_prefix(path).ok()?;
+    if !has_sealed_prefix(&prefix) {
+        return None;
+    }
+    let file = read_sealed(path, limits).ok()?;
+    Some(SealedImageFile { bytes: Bytes::new(), ..file })
+}
+
+/// Returns the file at `path` if it is `image`, and no damage is visible without the key.
+pub fn read_intact(path: &Path, image: ImageId, limits: &ImageSizeLimits) -> Result<SealedImageFile, BatchError> {
+    let file = read_sealed(path, limits)?;
+    if file.image != image {
+        return Err(BatchError::Moved { location: path.display().to_string() });
+    }
+    file.check()?;
+    Ok(file)
+}
+
+pub fn unreadable(path: &Path, mut source: io::Error) -> BatchError {
+    // Windows rejects a pattern without matches as an invalid name.
+    if source.kind() == io::ErrorKind::InvalidFilename && path.to_string_lossy().contains(['*', '?']) {
+        source = io::Error::new(io::ErrorKind::NotFound, "no files match");
+    }
+    BatchError::Unreadable { path: path.to_owned(), source }
+}
+
+fn read_up_to(path: &Path, limit: u64, setting: &'static str) -> Result<Bytes, BatchError> {
+    let bytes = read_first_bytes(path, limit + 1).map_err(|error| unreadable(path, error))?;
+    if bytes.len() as u64 > limit {
+        return Err(BatchError::TooLarge { path: path.to_owned(), mebibytes: limit >> 20, setting });
+    }
+    Ok(bytes.into())
+}
+
+fn read_first_bytes(path: &Path, count: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if path == Path::new(STDIN) {
+        io::stdin().lock().take(count).read_to_end(&mut bytes)?;
+        return Ok(bytes);
+    }
+    let file = File::open(path)?;
+    let size = file.metadata()?.len().min(count);
+    // The spare byte lets the last read see the end without growing the buffer.
+    bytes.reserve_exact(size as usize + 1);
+    file.take(count).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Returns one spelling of a path, whether or not the file exists. An empty path is the current directory.
+pub fn canonical(path: &Path) -> PathBuf {
+    let path = Path::new(".").join(path);
+    let resolved = match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) => parent.canonicalize().map(|parent| parent.join(name)),
+        _ => path.canonicalize(),
+    };
+    resolved.unwrap_or(path)
+}
+
+/// Returns a file's name without its extension, for comparing it with the name of a sealed copy.
+pub fn stem(path: &Path) -> String {
+    normalize_name(&path.file_stem().unwrap_or_default().to_string_lossy())
+}

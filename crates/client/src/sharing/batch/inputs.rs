@@ -1,0 +1,174 @@
+//! The planned images of a command, and access to their files.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use image_cloud_base::id::ImageId;
+use image_cloud_image::{ImageError, ImageSizeLimits};
+
+use super::error::BatchError;
+use super::files::{canonical, read_intact, read_sealed};
+use super::plan::{Entry, EntryKind, FailedInput, Plan, PlannedImage, SkippedFile, Wanted, plan};
+use super::scan::Scan;
+use crate::sharing::{SealedImageFile, SharingError};
+
+pub struct BatchInputs {
+    pub images: Vec<PlannedImage>,
+    pub skipped: Vec<SkippedFile>,
+    failed_paths: Vec<PathBuf>,
+    arguments: Vec<PathBuf>,
+    has_folder: bool,
+    /// The arguments by which a repeat is recognized.
+    identifying: Vec<PathBuf>,
+    /// What the scan has learned about the images. Its entries have become the plan.
+    scan: Scan,
+}
+
+/// What one of an image's files has yielded.
+pub struct FromFile<T> {
+    pub value: T,
+    /// The file or ID that was used.
+    pub input: String,
+    /// One for each damaged file that was tried before.
+    pub warnings: Vec<String>,
+}
+
+impl BatchInputs {
+    /// Plans a scan. Also returns the inputs that have already failed.
+    pub fn plan(mut scan: Scan) -> (BatchInputs, Vec<FailedInput>) {
+        let entries = std::mem::take(&mut scan.entries);
+        let arguments: Vec<&Entry> = entries.iter().filter(|entry| entry.folder.is_none()).collect();
+        let has_folder = arguments.iter().any(|argument| matches!(argument.kind, EntryKind::Folder));
+        let identifying = arguments.iter().filter(|argument| !may_be_result(&argument.kind, scan.options.wanted));
+        let identifying = identifying.map(|argument| argument.path.clone()).collect();
+        let arguments = arguments.iter().map(|argument| argument.path.clone()).collect();
+        let Plan { images, skipped, mut failed } = plan(entries, scan.options.wanted);
+        for input in &mut failed {
+            explain_not_sealed(input, &scan.options.limits);
+        }
+        let failed_paths = failed.iter().map(|input| input.path.clone()).collect();
+        (BatchInputs { images, skipped, failed_paths, arguments, has_folder, identifying, scan }, failed)
+    }
+
+    /// Whether the user named one image, rather than a folder or a list.
+    pub fn is_single(&self) -> bool {
+        !self.has_folder && self.arguments.len() == 1 && self.images.len() <= 1
+    }
+
+    /// Returns the number of images and failed inputs.
+    pub fn total(&self) -> usize {
+        self.images.len() + self.failed_paths.len()
+    }
+
+    pub fn limits(&self) -> &ImageSizeLimits {
+        &self.scan.options.limits
+    }
+
+    /// Returns a sealed image's header, which is enough for all rights requests.
+    pub fn header(&self, image: &PlannedImage) -> Result<SealedImageFile, BatchError> {
+        let id = image.id.ok_or(ImageError::NotSealed)?;
+        if let Some(header) = self.scan.headers.get(&id) {
+            return Ok(header.clone());
+        }
+        let record = self.scan.catalog.get(&id).ok_or_else(|| BatchError::UnknownId { prefix: id.to_string() })?;
+        let header = SealedImageFile::from_catalog_entry(record, self.limits().clone());
+        header.ok_or_else(|| BatchError::ModifiedRecord { name: record.name.clone() })
+    }
+
+    /// Calls `open` with each file of a sealed image, until one is not damaged.
+    ///
+    /// # Errors
+    /// If every file is damaged, returns the error of the first.
+    pub async fn try_files<T>(
+        &self,
+        image: &PlannedImage,
+        open: impl AsyncFn(&Path, SealedImageFile) -> Result<T, BatchError>,
+    ) -> Result<FromFile<T>, BatchError> {
+        let files = self.files_of(image);
+        let mut first_error = None;
+        for (index, path) in files.iter().enumerate() {
+            let result = match self.read(image, path) {
+                Ok(file) => open(path, file).await,
+                Err(error) => Err(error),
+            };
+            match result {
+                Ok(value) => {
+                    let warning = |bad: &PathBuf| format!("{} is damaged; used {}", bad.display(), path.display());
+                    let warnings = files[..index].iter().map(warning).collect();
+                    let input = if index == 0 { image.label() } else { path.display().to_string() };
+                    return Ok(FromFile { value, input, warnings });
+                }
+                Err(error) if error.is_bad_file() => first_error = first_error.or(Some(error)),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| BatchError::Moved { location: "the pipe that it was written to".to_owned() }))
+    }
+
+    /// Returns the path to share: that of an original, or of the first intact file of a sealed image.
+    pub fn best_path<'a>(&self, image: &'a PlannedImage) -> &'a Path {
+        if let Some(id) = image.id
+            && image.files.len() > 1
+            && let Some(path) = image.files.iter().find(|path| read_intact(path, id, self.limits()).is_ok())
+        {
+            return path;
+        }
+        &image.path
+    }
+
+    /// Returns the files that no output may replace.
+    pub fn files(&self) -> impl Iterator<Item = &Path> {
+        let files = self.images.iter().flat_map(|image| self.files_of(image));
+        files.chain(&self.failed_paths).chain(&self.arguments).map(PathBuf::as_path)
+    }
+
+    /// Returns the IDs of the sealed images.
+    pub fn ids(&self) -> BTreeSet<ImageId> {
+        self.images.iter().filter_map(|image| image.id).collect()
+    }
+
+    /// Describes the inputs in a way that is equal for a repeat of the command.
+    pub(super) fn fingerprint(&self) -> String {
+        let arguments: BTreeSet<PathBuf> = self.identifying.iter().map(|path| canonical(path)).collect();
+        format!("{arguments:?}, recursive: {}", self.scan.options.is_recursive)
+    }
+
+    /// An ID refers to the file that was written when the image was sealed.
+    fn files_of<'a>(&'a self, image: &'a PlannedImage) -> &'a [PathBuf] {
+        match image.id.and_then(|id| self.scan.catalog.get(&id)) {
+            Some(record) if image.files.is_empty() => record.file.as_slice(),
+            _ => &image.files,
+        }
+    }
+
+    fn read(&self, image: &PlannedImage, path: &Path) -> Result<SealedImageFile, BatchError> {
+        if let Some(file) = self.scan.piped.get(path) {
+            return Ok(file.clone());
+        }
+        let is_from_catalog = image.files.is_empty();
+        match read_sealed(path, self.limits()) {
+            Ok(file) if Some(file.image) == image.id => Ok(file),
+            Err(error) if !is_from_catalog => Err(error),
+            _ => Err(BatchError::Moved { location: path.display().to_string() }),
+        }
+    }
+}
+
+/// Whether the command produces files of this kind. In a repeat, a pattern such as `trip/*` also matches those.
+fn may_be_result(kind: &EntryKind, wanted: Wanted) -> bool {
+    match wanted {
+        Wanted::Originals => matches!(kind, EntryKind::Sealed { .. } | EntryKind::Damaged(_)),
+        Wanted::Sealed => matches!(kind, EntryKind::Original { .. }),
+    }
+}
+
+/// Finds out whether a file that is not sealed is empty, an archive, or a recompressed copy. That takes a full decode,
+/// which the scan avoids.
+fn explain_not_sealed(input: &mut FailedInput, limits: &ImageSizeLimits) {
+    if matches!(input.error, BatchError::Sharing(SharingError::Image(ImageError::NotSealed)))
+        && input.path.is_file()
+        && let Err(error) = read_sealed(&input.path, limits)
+    {
+        input.error = error;
+    }
+}

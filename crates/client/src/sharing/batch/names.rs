@@ -1,0 +1,61 @@
+//! Chooses the names of a batch's results. This is pure: the caller says what occupies a path.
+//!
+//! A result gets the first of `a.png`, `a-2.png`, `a-3.png`, … that is free, or that `--force` may replace. The batch's
+//! own inputs and results are never replaced. They are recognized by file identity, which also covers links, and file
+//! systems that ignore case.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use crate::sharing::output_file::{OverwritePolicy, numbered_path};
+
+/// What is at a path. `F` identifies a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Occupant<F> {
+    Nothing,
+    File(F),
+    /// A directory, a device or a broken link.
+    Other,
+}
+
+pub struct NameAllocator<F> {
+    overwrite: OverwritePolicy,
+    own_files: BTreeSet<F>,
+    /// The last number given to each name, so that many namesakes take linear time.
+    last_numbers: BTreeMap<PathBuf, u32>,
+}
+
+impl<F: Ord> NameAllocator<F> {
+    pub fn new(overwrite: OverwritePolicy) -> NameAllocator<F> {
+        NameAllocator { overwrite, own_files: BTreeSet::new(), last_numbers: BTreeMap::new() }
+    }
+
+    /// Adds an input or a result. Call this for each result before allocating the next name.
+    pub fn protect(&mut self, file: F) {
+        self.own_files.insert(file);
+    }
+
+    pub fn is_protected(&self, file: &F) -> bool {
+        self.own_files.contains(file)
+    }
+
+    pub fn allocate(&mut self, wanted: &Path, occupant: impl Fn(&Path) -> Occupant<F>) -> PathBuf {
+        let mut number = self.last_numbers.get(wanted).copied().unwrap_or(0) + 1;
+        while !self.may_write(&occupant(&numbered_path(wanted, number))) {
+            number += 1;
+        }
+        self.last_numbers.insert(wanted.to_owned(), number);
+        numbered_path(wanted, number)
+    }
+
+    fn may_write(&self, occupant: &Occupant<F>) -> bool {
+        match occupant {
+            Occupant::Nothing => true,
+            Occupant::File(file) => self.overwrite == OverwritePolicy::Replace && !self.is_protected(file),
+            Occupant::Other => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,108 @@
+//! Saves the results of a batch under the names that the allocator chooses.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use image_cloud_base::platform::fs::{FileId, file_id};
+use parking_lot::Mutex;
+
+use super::files::canonical;
+use super::names::{NameAllocator, Occupant};
+use crate::sharing::output_file::{OutputDestination, OutputWriteError, OverwritePolicy};
+
+pub struct BatchOutputs {
+    /// Empty for the current directory.
+    directory: PathBuf,
+    /// The file or pipe that the user named for the only result.
+    named: Option<OutputDestination>,
+    overwrite: OverwritePolicy,
+    names: Mutex<NameAllocator<FileId>>,
+}
+
+impl BatchOutputs {
+    /// Results go into `directory`, and replace none of `inputs`.
+    pub fn new<'a>(
+        directory: &Path,
+        overwrite: OverwritePolicy,
+        inputs: impl IntoIterator<Item = &'a Path>,
+    ) -> BatchOutputs {
+        let names = Mutex::new(NameAllocator::new(overwrite));
+        let outputs = BatchOutputs { directory: directory.to_owned(), named: None, overwrite, names };
+        for input in inputs {
+            outputs.protect(input);
+        }
+        outputs
+    }
+
+    /// Sends the only result to `path` instead.
+    pub fn into_file(self, path: &Path) -> Result<BatchOutputs, OutputWriteError> {
+        let named = Some(self.check_named(path)?);
+        Ok(BatchOutputs { named, ..self })
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    pub fn named(&self) -> Option<&OutputDestination> {
+        self.named.as_ref()
+    }
+
+    /// Saves a result as `name`, or under a numbered name.
+    pub fn save(&self, name: &Path, bytes: &[u8]) -> Result<OutputDestination, OutputWriteError> {
+        self.save_with(name, |destination| destination.write(bytes))
+    }
+
+    /// Like [`save`](Self::save), but `write` writes to the chosen destination and returns the final one.
+    pub(crate) fn save_with<E>(
+        &self,
+        name: &Path,
+        write: impl FnOnce(&OutputDestination) -> Result<OutputDestination, E>,
+    ) -> Result<OutputDestination, E> {
+        if let Some(named) = &self.named {
+            return write(named);
+        }
+        let mut names = self.names.lock();
+        let path = names.allocate(&self.directory.join(name), occupant);
+        let written = write(&OutputDestination::for_default_name(path, self.overwrite))?;
+        if let Some(Occupant::File(file)) = written.file().map(occupant) {
+            names.protect(file);
+        }
+        Ok(written)
+    }
+
+    /// Validates a path that the user named. It gets no number, so a conflict is an error.
+    pub(crate) fn check_named(&self, path: &Path) -> Result<OutputDestination, OutputWriteError> {
+        let is_file = OutputDestination::check(path, OverwritePolicy::Replace)?.file().is_some();
+        if is_file && self.is_protected(path) {
+            let source = io::Error::other("it is the input");
+            return Err(OutputWriteError::Io { what: "overwrite", path: path.to_owned(), source, instead: "file" });
+        }
+        OutputDestination::check_binary(path, self.overwrite)
+    }
+
+    fn is_protected(&self, path: &Path) -> bool {
+        matches!(occupant(path), Occupant::File(file) if self.names.lock().is_protected(&file))
+    }
+
+    pub(crate) fn protect(&self, path: &Path) {
+        if let Occupant::File(file) = occupant(path) {
+            self.names.lock().protect(file);
+        }
+    }
+
+    /// Describes the options in a way that is equal for a repeat of the command.
+    pub(super) fn fingerprint(&self) -> String {
+        format!("{:?}, {:?}", canonical(&self.directory), self.overwrite)
+    }
+}
+
+fn occupant(path: &Path) -> Occupant<FileId> {
+    if path.symlink_metadata().is_err() {
+        return Occupant::Nothing;
+    }
+    if !path.is_file() {
+        return Occupant::Other;
+    }
+    file_id(path).map_or(Occupant::Other, Occupant::File)
+}

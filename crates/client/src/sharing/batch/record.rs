@@ -1,0 +1,266 @@
+//! Remembers the results of a batch, so that a repeat after an interruption pays for nothing twice.
+//!
+//! A record is a file of JSON lines in the key store, named by a hash of the command, its inputs and its options. A
+//! result is noted before its file is saved, so no crash leaves a file that the record does not know. The record is
+//! removed once no image is pending, and ignored after a day.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
+use image_cloud_base::platform::fs::sync_file;
+use image_cloud_base::time::unix_millis;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::error::BatchError;
+use super::files::file_name;
+use super::inputs::BatchInputs;
+use super::outputs::BatchOutputs;
+use crate::sharing::output_file::OutputDestination;
+
+const RECORD_DIRECTORY: &str = "batches";
+
+/// Long enough to continue the next morning. docs/sharing.md promises this time.
+const MAX_AGE_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// The record of one batch. `T` is what the command notes about a result.
+pub struct BatchRecord<T> {
+    /// `None` if the batch is not recorded.
+    file: Option<RecordFile>,
+    /// The results of earlier runs by key, or `None` in the first run.
+    earlier: Option<BTreeMap<String, T>>,
+    pending_images: AtomicUsize,
+}
+
+/// The lock on the file makes a second run of the same batch wait for the first.
+struct RecordFile {
+    directory: SecretDirectory,
+    name: String,
+    file: File,
+}
+
+impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
+    /// Opens or starts the record of a batch below `keys`. `command` names the command and its options.
+    pub fn open(
+        keys: &SecretDirectory,
+        command: &str,
+        inputs: &BatchInputs,
+        outputs: Option<&BatchOutputs>,
+    ) -> Result<BatchRecord<T>, SecretsError> {
+        // A single result has no earlier ones to keep.
+        if inputs.is_single() || outputs.is_some_and(|outputs| outputs.named().is_some()) {
+            return Ok(BatchRecord::none());
+        }
+        let identity = format!("{command}\n{}\n{:?}", inputs.fingerprint(), outputs.map(BatchOutputs::fingerprint));
+        BatchRecord::open_at(keys, &identity, inputs.images.len(), unix_millis())
+    }
+
+    fn open_at(keys: &SecretDirectory, identity: &str, images: usize, now: u64) -> Result<Self, SecretsError> {
+        let directory = keys.child(RECORD_DIRECTORY)?;
+        remove_expired(&directory, now)?;
+        let name = blake3::hash(identity.as_bytes()).to_string();
+        let file = RecordFile { file: directory.open_locked(&name)?, directory, name };
+        let earlier = read_or_start(&file.file, now).map_err(|source| file.error(source))?;
+        Ok(BatchRecord { file: Some(file), earlier, pending_images: AtomicUsize::new(images) })
+    }
+
+    /// Returns a record that remembers nothing.
+    pub fn none() -> BatchRecord<T> {
+        BatchRecord { file: None, earlier: None, pending_images: AtomicUsize::new(0) }
+    }
+
+    pub fn is_resumed(&self) -> bool {
+        self.earlier.is_some()
+    }
+
+    pub fn has_pending_images(&self) -> bool {
+        self.pending_images.load(Ordering::Relaxed) > 0
+    }
+
+    pub fn earlier_result(&self, key: &str) -> Option<&T> {
+        self.earlier.as_ref()?.get(key)
+    }
+
+    pub fn earlier_results(&self) -> impl Iterator<Item = &T> {
+        self.earlier.iter().flat_map(BTreeMap::values)
+    }
+
+    /// Notes a result, which replaces any earlier one with this key.
+    pub fn note(&self, key: &str, result: &T) -> Result<(), SecretsError> {
+        let Some(file) = &self.file else { return Ok(()) };
+        // The line break comes first, so that a torn line does not spoil the next.
+        let mut line = vec![b'\n'];
+        serde_json::to_writer(&mut line, &(key, result)).map_err(|error| file.error(error.into()))?;
+        (&file.file).write_all(&line).map_err(|source| file.error(source))
+    }
+
+    /// Like [`note`](Self::note), but survives a power loss.
+    pub fn note_durably(&self, key: &str, result: &T) -> Result<(), SecretsError> {
+        self.note(key, result)?;
+        let Some(file) = &self.file else { return Ok(()) };
+        sync_file(&file.file).map_err(|source| file.error(source))
+    }
+
+    /// Counts an image as finished, unless `result` leaves it pending. The last image removes the record.
+    pub fn settle<R>(&self, result: Result<R, BatchError>) -> Result<R, BatchError> {
+        let Some(file) = &self.file else { return result };
+        if result.as_ref().is_err_and(BatchError::leaves_image_pending) {
+            return result;
+        }
+        let was_last = self.pending_images.fetch_sub(1, Ordering::Relaxed) == 1;
+        if was_last && let Err(error) = file.remove() {
+            log::warn!("cannot remove the record of a finished batch: {error}");
+        }
+        result
+    }
+}
+
+impl RecordFile {
+    fn remove(&self) -> Result<(), SecretsError> {
+        // On some file systems, a removed file remains visible to the processes that are waiting for its lock.
+        self.file.set_len(0).map_err(|source| self.error(source))?;
+        self.directory.remove(&self.name)
+    }
+
+    fn error(&self, source: io::Error) -> SecretsError {
+        SecretsError::Unusable { path: self.directory.path(&self.name), source }
+    }
+}
+
+/// Returns the results in a record. If it is new, writes its first line instead, which is the time.
+fn read_or_start<T: DeserializeOwned>(mut file: &File, now: u64) -> io::Result<Option<BTreeMap<String, T>>> {
+    let mut reader = BufReader::new(file);
+    if read_start_time(&mut reader).is_none() {
+        file.set_len(0)?;
+        file.rewind()?;
+        write!(file, "{now}")?;
+        return Ok(None);
+    }
+    let mut results = BTreeMap::new();
+    for line in reader.split(b'\n') {
+        if let Ok((key, result)) = serde_json::from_slice(&line?) {
+            results.insert(key, result);
+        }
+    }
+    Ok(Some(results))
+}
+
+fn read_start_time(reader: &mut impl BufRead) -> Option<u64> {
+    let mut line = String::new();
+    reader.read_line(&mut line).ok()?;
+    line.trim_end().parse().ok()
+}
+
+fn remove_expired(directory: &SecretDirectory, now: u64) -> Result<(), SecretsError> {
+    for name in directory.names()? {
+        let file = File::open(directory.path(&name));
+        let started = file.ok().and_then(|file| read_start_time(&mut BufReader::new(file)));
+        // The clock may have been set back since.
+        if started.is_some_and(|started| started.abs_diff(now) > MAX_AGE_MS) {
+            directory.remove(&name)?;
+        }
+    }
+    Ok(())
+}
+
+/// A result in the batch's output directory.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedFile {
+    name: String,
+    bytes: usize,
+    hash: String,
+}
+
+impl SavedFile {
+    /// Describes contents that have no name yet.
+    pub fn of(contents: &[u8]) -> SavedFile {
+        SavedFile { name: String::new(), bytes: contents.len(), hash: blake3::hash(contents).to_string() }
+    }
+
+    pub fn set_destination(&mut self, destination: &OutputDestination) {
+        self.name = file_name(destination.file().unwrap_or(Path::new("")));
+    }
+
+    /// Returns the file and its contents, unless it is missing or has changed.
+    pub fn read_if_intact(&self, outputs: &BatchOutputs) -> Option<(OutputDestination, Vec<u8>)> {
+        let path = outputs.directory().join(&self.name);
+        if path.metadata().ok()?.len() != self.bytes as u64 {
+            return None;
+        }
+        let contents = fs::read(&path).ok()?;
+        let is_intact = blake3::hash(&contents).to_string() == self.hash;
+        is_intact.then_some((OutputDestination::New(path), contents))
+    }
+
+    /// Keeps `--force` from replacing the file, if it is intact.
+    pub fn protect(&self, outputs: &BatchOutputs) {
+        if self.read_if_intact(outputs).is_some() {
+            outputs.protect(&outputs.directory().join(&self.name));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_image::ImageError;
+
+    use super::*;
+    use crate::api::ClientError;
+
+    const START: u64 = 1_800_000_000_000;
+
+    fn open(root: &Path, identity: &str, now: u64) -> BatchRecord<u32> {
+        let keys = SecretDirectory::create(&root.join("keys")).unwrap();
+        BatchRecord::open_at(&keys, identity, 2, now).unwrap()
+    }
+
+    #[test]
+    fn record_lasts_until_no_image_is_pending() {
+        let root = tempfile::tempdir().unwrap();
+        let record = open(root.path(), "view", START);
+        record.note("a", &1).unwrap();
+        record.settle(Ok(())).unwrap();
+        record.settle::<()>(Err(ClientError::NoCoordinator.into())).unwrap_err();
+        drop(record);
+        assert!(!open(root.path(), "lease", START).is_resumed());
+
+        let record = open(root.path(), "view", START);
+        assert_eq!(record.earlier_result("a"), Some(&1));
+        record.settle(Ok(())).unwrap();
+        record.settle::<()>(Err(ImageError::ChangedCopy.into())).unwrap_err();
+        drop(record);
+        assert!(!open(root.path(), "view", START).is_resumed());
+    }
+
+    #[test]
+    fn record_lasts_at_most_a_day_however_often_it_is_resumed() {
+        for later in [START + MAX_AGE_MS + 1, START - MAX_AGE_MS - 1] {
+            let root = tempfile::tempdir().unwrap();
+            open(root.path(), "view", START).note("a", &1).unwrap();
+            assert!(open(root.path(), "view", START + MAX_AGE_MS).is_resumed());
+            assert!(!open(root.path(), "view", later).is_resumed());
+        }
+    }
+
+    #[test]
+    fn record_that_is_cut_anywhere_keeps_whole_results_and_accepts_new_ones() {
+        let whole = format!("{START}\n[\"a\",11]\n[\"b\",22]");
+        for length in 0..=whole.len() {
+            let root = tempfile::tempdir().unwrap();
+            let record = open(root.path(), "view", START);
+            record.note("a", &11).unwrap();
+            record.note("b", &22).unwrap();
+            record.file.unwrap().file.set_len(length as u64).unwrap();
+            open(root.path(), "view", START).note("c", &33).unwrap();
+
+            let mut expected = [11, 22][..whole[..length].matches(']').count()].to_vec();
+            expected.push(33);
+            let results: Vec<u32> = open(root.path(), "view", START).earlier_results().copied().collect();
+            assert_eq!(results, expected, "cut at {length}");
+        }
+    }
+}

@@ -1,0 +1,300 @@
+//! Looks at a command's arguments, and describes each file, folder and ID as an [`Entry`]. The plan decides what to do
+//! with them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use image_cloud_base::config::secrets::SecretsError;
+use image_cloud_base::id::ImageId;
+use image_cloud_base::platform::fs::{FileId, file_id};
+use image_cloud_base::protocol::inbox::InboxItemKind;
+use image_cloud_image::{ImageFileFormat, ImageSizeLimits, has_sealed_prefix, may_be_reencoded};
+
+use super::error::BatchError;
+use super::files::{is_pipe, list_folder, read_any_image, read_prefix, read_sealed, stem, unreadable};
+use super::plan::{Entry, EntryKind, SkipReason, Wanted};
+use crate::api::{ClientError, new_request_id};
+use crate::keystore::{CatalogEntry, KeyStore, OriginalImageHash, UserIdentity};
+use crate::sharing::{SealedImageFile, UserSession};
+
+/// Minimum length of an ID prefix. A shorter argument is treated as a mistyped file name.
+const MIN_ID_DIGITS: usize = 4;
+
+pub struct ScanOptions {
+    pub wanted: Wanted,
+    pub is_recursive: bool,
+    pub limits: ImageSizeLimits,
+    /// Resolves ID prefixes. Without it, every argument is a path.
+    pub store: Option<KeyStore>,
+}
+
+pub struct Scan {
+    pub(super) options: ScanOptions,
+    pub(super) entries: Vec<Entry>,
+    /// The sealed files without their contents, so that memory use does not depend on their size.
+    pub(super) headers: BTreeMap<ImageId, SealedImageFile>,
+    /// The sealed files from pipes, which cannot be read again.
+    pub(super) piped: BTreeMap<PathBuf, SealedImageFile>,
+    pub(super) catalog: BTreeMap<ImageId, CatalogEntry>,
+    catalog_error: Option<SecretsError>,
+    /// The names under which each original that has copies was found.
+    pub(super) original_stems: BTreeMap<OriginalImageHash, BTreeSet<String>>,
+    file_numbers: BTreeMap<FileId, usize>,
+}
+
+impl Scan {
+    pub fn new(arguments: &[PathBuf], options: ScanOptions) -> Scan {
+        let mut scan = Scan {
+            options,
+            entries: Vec::new(),
+            headers: BTreeMap::new(),
+            piped: BTreeMap::new(),
+            catalog: BTreeMap::new(),
+            catalog_error: None,
+            original_stems: BTreeMap::new(),
+            file_numbers: BTreeMap::new(),
+        };
+        for path in arguments {
+            let index = scan.entries.len();
+            let kind = scan.describe_argument(path).unwrap_or_else(EntryKind::Failed);
+            let is_folder = matches!(kind, EntryKind::Folder);
+            scan.entries.push(Entry { path: path.clone(), folder: None, kind });
+            if is_folder {
+                scan.add_contents(path, index);
+            }
+        }
+        scan
+    }
+
+    /// Whether anything could be an image. Otherwise, the command can fail without contacting the cluster.
+    pub fn has_candidates(&self) -> bool {
+        self.entries.iter().any(|entry| match entry.kind {
+            EntryKind::Original { .. } | EntryKind::Sealed { .. } | EntryKind::Id(_) => true,
+            _ => self.unresolved_id(entry).is_some(),
+        })
+    }
+
+    /// Finds out which images `owner` has sealed from each original on this machine.
+    pub fn match_catalog(&mut self, owner: &UserIdentity) {
+        let has_originals = self.entries.iter().any(|entry| matches!(entry.kind, EntryKind::Original { .. }));
+        // A command that wants originals needs the catalog only to recognize pairs.
+        let is_needed = self.options.wanted == Wanted::Sealed || !self.headers.is_empty();
+        if !has_originals || !is_needed {
+            return;
+        }
+        let records = owner.readable_catalog_entries();
+        self.catalog.extend(records.readable.into_iter().map(|record| (record.image, record)));
+        self.add_hashes();
+        if self.options.wanted == Wanted::Sealed {
+            self.add_copies();
+            self.catalog_error = records.error;
+        }
+    }
+
+    /// Takes the error of an unreadable record. It means that an original may have a copy that was not found.
+    pub fn take_catalog_error(&mut self) -> Option<SecretsError> {
+        self.catalog_error.take()
+    }
+
+    fn add_hashes(&mut self) {
+        for entry in &mut self.entries {
+            match &mut entry.kind {
+                EntryKind::Sealed { image, original } => {
+                    *original = self.catalog.get(image).and_then(|record| record.original.clone());
+                }
+                EntryKind::Original { hash, .. } => match read_any_image(&entry.path, &self.options.limits) {
+                    Ok(contents) => *hash = Some(OriginalImageHash::from_bytes(&contents)),
+                    // Such a file cannot have been sealed.
+                    Err(BatchError::TooLarge { .. }) => {}
+                    Err(error) => entry.kind = EntryKind::Failed(error),
+                },
+                _ => {}
+            }
+        }
+    }
+
+    /// Of several originals with the same contents, the first leads to all copies, so the cost stays linear.
+    fn add_copies(&mut self) {
+        let mut by_original: BTreeMap<&OriginalImageHash, Vec<ImageId>> = BTreeMap::new();
+        for record in self.catalog.values() {
+            if let Some(original) = &record.original {
+                by_original.entry(original).or_default().push(record.image);
+            }
+        }
+        for entry in &mut self.entries {
+            let EntryKind::Original { hash: Some(hash), copies, .. } = &mut entry.kind else { continue };
+            let Some(unclaimed) = by_original.get_mut(&*hash) else { continue };
+            self.original_stems.entry(hash.clone()).or_default().insert(stem(&entry.path));
+            *copies = std::mem::take(unclaimed);
+            if copies.is_empty() {
+                entry.kind = EntryKind::Represented;
+            }
+        }
+    }
+
+    /// Asks the cluster about the IDs without a usable local record. An owner can change permissions by ID alone.
+    pub async fn match_cluster(&mut self, owner: &UserSession) -> Result<(), ClientError> {
+        let prefixes: Vec<Option<String>> = self.entries.iter().map(|entry| self.unresolved_id(entry)).collect();
+        if prefixes.iter().all(Option::is_none) {
+            return Ok(());
+        }
+        let owned = owned_images(owner).await?;
+        for (entry, prefix) in self.entries.iter_mut().zip(prefixes) {
+            let Some(prefix) = prefix else { continue };
+            let matches: Vec<&ImageId> = owned.iter().filter(|image| image.to_string().starts_with(&prefix)).collect();
+            match matches[..] {
+                [] => {}
+                [image] => entry.kind = EntryKind::Id(*image),
+                _ => {
+                    let candidates = matches.iter().map(ToString::to_string).collect();
+                    entry.kind = EntryKind::Failed(BatchError::AmbiguousId { prefix, candidates });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn unresolved_id(&self, entry: &Entry) -> Option<String> {
+        match entry.kind {
+            EntryKind::Failed(BatchError::AmbiguousId { .. }) => None,
+            EntryKind::Failed(_) if self.options.store.is_some() => as_id_prefix(&entry.path),
+            _ => None,
+        }
+    }
+
+    fn describe_argument(&mut self, path: &Path) -> Result<EntryKind, BatchError> {
+        if let Some(store) = &self.options.store
+            && let Some(prefix) = as_id_prefix(path)
+        {
+            let record = find_record(store, prefix)?;
+            let image = record.image;
+            self.catalog.insert(image, record);
+            return Ok(EntryKind::Id(image));
+        }
+        if is_pipe(path) {
+            return self.describe_pipe(path);
+        }
+        if path.is_dir() {
+            return Ok(EntryKind::Folder);
+        }
+        let prefix = read_prefix(path).map_err(|error| unreadable(path, error))?;
+        Ok(self.describe_file(path, &prefix))
+    }
+
+    fn describe_pipe(&mut self, path: &Path) -> Result<EntryKind, BatchError> {
+        if self.options.wanted == Wanted::Originals {
+            return Ok(self.describe_original(path));
+        }
+        let file = read_sealed(path, &self.options.limits)?;
+        self.piped.insert(path.to_owned(), file.clone());
+        Ok(self.describe_sealed(file))
+    }
+
+    /// Adds what is in `directory`, which is the argument at index `folder` or lies below it.
+    fn add_contents(&mut self, directory: &Path, folder: usize) {
+        let paths = match list_folder(directory) {
+            Ok(paths) => paths,
+            Err(source) => {
+                let kind = EntryKind::Failed(BatchError::UnreadableFolder { path: directory.to_owned(), source });
+                self.entries.push(Entry { path: directory.to_owned(), folder: Some(folder), kind });
+                return;
+            }
+        };
+        for path in paths {
+            let kind = if !path.is_dir() {
+                self.describe_found_file(&path)
+            } else if !self.options.is_recursive {
+                EntryKind::Skipped(SkipReason::Subfolder)
+            } else if path.is_symlink() {
+                // Such links can form a cycle.
+                EntryKind::Skipped(SkipReason::LinkedFolder)
+            } else {
+                self.add_contents(&path, folder);
+                continue;
+            };
+            self.entries.push(Entry { path, folder: Some(folder), kind });
+        }
+    }
+
+    fn describe_found_file(&mut self, path: &Path) -> EntryKind {
+        // Opening a pipe would block.
+        if is_pipe(path) {
+            return EntryKind::Skipped(SkipReason::Unsupported);
+        }
+        match read_prefix(path) {
+            Ok(prefix) if ImageFileFormat::detect(&prefix).is_some() => self.describe_file(path, &prefix),
+            Ok(_) => EntryKind::Skipped(SkipReason::Unsupported),
+            Err(_) => EntryKind::Skipped(SkipReason::Unreadable),
+        }
+    }
+
+    fn describe_file(&mut self, path: &Path, prefix: &[u8]) -> EntryKind {
+        if !has_sealed_prefix(prefix) && !may_be_reencoded(prefix) {
+            return self.describe_original(path);
+        }
+        match read_sealed(path, &self.options.limits) {
+            Ok(file) => self.describe_sealed(file),
+            Err(error) if has_sealed_prefix(prefix) => EntryKind::Damaged(error),
+            Err(_) => self.describe_original(path),
+        }
+    }
+
+    fn describe_sealed(&mut self, file: SealedImageFile) -> EntryKind {
+        let image = file.image;
+        self.headers.insert(image, SealedImageFile { bytes: Bytes::new(), ..file });
+        EntryKind::Sealed { image, original: None }
+    }
+
+    fn describe_original(&mut self, path: &Path) -> EntryKind {
+        let unused_number = self.entries.len();
+        let mut file_number = unused_number;
+        if path.is_file()
+            && let Ok(id) = file_id(path)
+        {
+            file_number = *self.file_numbers.entry(id).or_insert(unused_number);
+        }
+        EntryKind::Original { file_number, hash: None, copies: Vec::new() }
+    }
+}
+
+/// Returns the argument as a lowercase ID prefix, unless it is a file name.
+pub fn as_id_prefix(argument: &Path) -> Option<String> {
+    let text = argument.to_str()?;
+    let is_id = text.len() >= MIN_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    (is_id && !argument.exists()).then(|| text.to_lowercase())
+}
+
+/// Returns the IDs and names of the further images that `owner` sealed from the originals of `images`.
+pub fn other_copies(owner: &UserIdentity, images: &BTreeSet<ImageId>) -> BTreeMap<ImageId, String> {
+    let records = owner.readable_catalog_entries().readable.into_iter().filter(|record| record.original.is_some());
+    let (selected, mut others): (Vec<_>, Vec<_>) = records.partition(|record| images.contains(&record.image));
+    let originals: BTreeSet<_> = selected.into_iter().map(|record| record.original).collect();
+    others.retain(|record| originals.contains(&record.original));
+    others.into_iter().map(|record| (record.image, record.name)).collect()
+}
+
+fn find_record(store: &KeyStore, prefix: String) -> Result<CatalogEntry, BatchError> {
+    let mut records = store.catalog_entries(&prefix)?;
+    // Several local users may have a record of the same image.
+    records.sort_by_key(|record| record.image);
+    records.dedup_by_key(|record| record.image);
+    if records.len() > 1 {
+        let candidates = records.iter().map(|record| format!("{} ({})", record.image, record.name)).collect();
+        return Err(BatchError::AmbiguousId { prefix, candidates });
+    }
+    records.pop().ok_or(BatchError::UnknownId { prefix })
+}
+
+/// Returns the user's images that the cluster knows: those that have been opened, changed or offered.
+async fn owned_images(owner: &UserSession) -> Result<BTreeSet<ImageId>, ClientError> {
+    let signer = owner.signer();
+    let recorded = owner.cluster.images(signer, new_request_id()).await?;
+    let mut images: BTreeSet<ImageId> = recorded.iter().map(|owned| owned.image).collect();
+    for item in owner.cluster.list_inbox(signer).await? {
+        if item.from.id == signer.user && matches!(item.matter, InboxItemKind::Offer { .. }) {
+            images.insert(item.image);
+        }
+    }
+    Ok(images)
+}

@@ -1,0 +1,203 @@
+//! Seals the images of `client encrypt`, and resumes after an interruption. Sealing an image twice would give its
+//! recipients their views twice.
+
+use std::collections::BTreeMap;
+use std::path::{Path, absolute};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use image_cloud_base::id::{NodeId, UserId};
+use image_cloud_base::protocol::job::SealedImageEncoding;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::{now, unix_millis};
+use image_cloud_image::{ImageError, detect_corruption, has_sealed_prefix};
+use serde::{Deserialize, Serialize};
+
+use super::batch::{
+    BatchError, BatchInputs, BatchOutputs, BatchRecord, PlannedImage, SavedFile, Turn, canonical, file_name,
+    read_original,
+};
+use super::output_file::{OutputDestination, default_sealed_name};
+use super::seal::{ShareOptions, seal_on_node};
+use super::{SealedImageFile, SharingError, UserSession};
+use crate::api::{Cluster, new_request_id};
+use crate::jobs::{Job, JobSpec};
+use crate::keystore::{CatalogEntry, KeyStore, OriginalImageHash};
+
+/// For whom images are sealed.
+pub enum Sealer<'a> {
+    /// Only the cluster key opens the images. `store` holds the batch's record.
+    Unowned {
+        cluster: &'a Cluster,
+        encoding: SealedImageEncoding,
+        store: Option<KeyStore>,
+    },
+    Owned(OwnerTerms<'a>),
+}
+
+pub struct OwnerTerms<'a> {
+    pub session: &'a UserSession,
+    pub options: ShareOptions,
+    /// `options.to` by user ID.
+    pub recipients: BTreeMap<UserId, u64>,
+    /// The lifetime from which `options.expires` was computed. Unlike that time, it is the same in a repeat.
+    pub lifetime: Option<Duration>,
+    /// Whether to seal on this machine, so that no node receives the plaintext.
+    pub is_local: bool,
+}
+
+pub struct SealBatch<'a> {
+    sealer: Sealer<'a>,
+    inputs: &'a BatchInputs,
+    outputs: &'a BatchOutputs,
+    record: BatchRecord<(SavedFile, SealDetails)>,
+}
+
+/// An image that has been sealed and saved.
+pub struct SavedSeal {
+    pub sealed: Bytes,
+    pub output: OutputDestination,
+    pub input_bytes: usize,
+    pub details: SealDetails,
+    /// What is wrong with the original. It was sealed as is.
+    pub damage: Option<ImageError>,
+    /// Why the image is not in its owner's catalog.
+    pub catalog_error: Option<SharingError>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct SealDetails {
+    /// `None` for this machine.
+    pub node: Option<NodeId>,
+    pub duration: Duration,
+    pub expires: Option<UnixMillis>,
+}
+
+impl<'a> SealBatch<'a> {
+    pub fn new(sealer: Sealer<'a>, inputs: &'a BatchInputs, outputs: &'a BatchOutputs) -> SealBatch<'a> {
+        SealBatch { sealer, inputs, outputs, record: BatchRecord::none() }
+    }
+
+    /// Opens the batch's record, and returns whether it resumes an earlier run. After an error, the batch still works,
+    /// but cannot be resumed.
+    pub async fn open_record(&mut self) -> Result<bool, SharingError> {
+        let (keys, command) = match &self.sealer {
+            Sealer::Unowned { store: None, .. } => return Ok(false),
+            Sealer::Unowned { cluster, encoding, store: Some(store) } => {
+                let cluster_id = cluster.identity().await?.cluster_id;
+                (store.directory(), format!("encrypt {cluster_id} {encoding:?}"))
+            }
+            Sealer::Owned(OwnerTerms { session, options, recipients, lifetime, is_local }) => {
+                let ShareOptions { leases_returnable, form, .. } = options;
+                let command = format!("encrypt {recipients:?} {lifetime:?} {is_local} {leases_returnable} {form:?}");
+                (&session.identity.directory, command)
+            }
+        };
+        self.record = BatchRecord::open(keys, &command, self.inputs, Some(self.outputs))?;
+        for (file, _) in self.record.earlier_results() {
+            file.protect(self.outputs);
+        }
+        Ok(self.record.is_resumed())
+    }
+
+    /// Seals one image, and saves it as `name`, or by default as `locked_NAME.png`.
+    pub async fn seal(&self, image: &PlannedImage, name: Option<&str>, turn: Turn) -> Result<SavedSeal, BatchError> {
+        let name = name.map_or_else(|| default_sealed_name(&image.path), str::to_owned);
+        let result = self.seal_or_reuse(&image.path, Path::new(&name), turn).await;
+        self.record.settle(result)
+    }
+
+    async fn seal_or_reuse(&self, input: &Path, name: &Path, turn: Turn) -> Result<SavedSeal, BatchError> {
+        let original = read_original(input, self.inputs.limits())?;
+        if has_sealed_prefix(&original) {
+            return Err(BatchError::AlreadySealed { path: input.to_owned() });
+        }
+        let hash = OriginalImageHash::from_bytes(&original);
+        // A photo that was edited since the earlier run is sealed again.
+        let key = format!("{:?} {hash:?}", canonical(input));
+        let (sealed, output, details) = match self.earlier_result(&key) {
+            Some(earlier) => earlier,
+            None => {
+                let (sealed, details) = self.sealer.seal(input, original.clone(), self.inputs).await?;
+                turn.wait().await;
+                let output = self.save(&key, name, &sealed, details)?;
+                (sealed, output, details)
+            }
+        };
+        let catalog_error = self.add_to_catalog(input, hash, &sealed, &output).err();
+        let damage = detect_corruption(&original);
+        Ok(SavedSeal { sealed, output, input_bytes: original.len(), details, damage, catalog_error })
+    }
+
+    fn earlier_result(&self, key: &str) -> Option<(Bytes, OutputDestination, SealDetails)> {
+        let (file, details) = self.record.earlier_result(key)?;
+        if details.expires.is_some_and(|expires| expires.0 <= unix_millis()) {
+            return None;
+        }
+        let (output, sealed) = file.read_if_intact(self.outputs)?;
+        Some((sealed.into(), output, *details))
+    }
+
+    fn save(
+        &self,
+        key: &str,
+        name: &Path,
+        sealed: &[u8],
+        details: SealDetails,
+    ) -> Result<OutputDestination, BatchError> {
+        let mut file = SavedFile::of(sealed);
+        self.outputs.save_with(name, |destination| {
+            file.set_destination(destination);
+            self.record.note(key, &(file, details))?;
+            Ok(destination.write(sealed)?)
+        })
+    }
+
+    /// Lets the owner's commands find the image by its ID or its original.
+    fn add_to_catalog(
+        &self,
+        input: &Path,
+        original: OriginalImageHash,
+        sealed: &Bytes,
+        output: &OutputDestination,
+    ) -> Result<(), SharingError> {
+        let Sealer::Owned(owner) = &self.sealer else { return Ok(()) };
+        let file = SealedImageFile::parse(sealed.clone(), self.inputs.limits().clone())?;
+        let path = output.file().and_then(|path| absolute(path).ok());
+        let entry = CatalogEntry { original: Some(original), ..file.to_catalog_entry(file_name(input), path) };
+        Ok(owner.session.identity.save_catalog_entry(&entry)?)
+    }
+}
+
+impl Sealer<'_> {
+    async fn seal(
+        &self,
+        input: &Path,
+        original: Bytes,
+        inputs: &BatchInputs,
+    ) -> Result<(Bytes, SealDetails), SharingError> {
+        let name = file_name(input);
+        let id = new_request_id();
+        let start = now();
+        let (sealed, node) = match self {
+            Sealer::Unowned { cluster, encoding, .. } => {
+                let output = cluster.run(Job { id, image: original, name, work: JobSpec::Seal(*encoding) }).await?;
+                (output.image, Some(output.node))
+            }
+            Sealer::Owned(OwnerTerms { session, options, recipients, is_local: true, .. }) => {
+                (session.seal_locally((&name, &original), recipients, options, inputs.limits()).await?, None)
+            }
+            Sealer::Owned(OwnerTerms { session, options, .. }) => {
+                let signer = Arc::new(session.signer().clone());
+                let output = seal_on_node(&session.cluster, &signer, (&name, original), options, id).await?;
+                (output.image, Some(output.node))
+            }
+        };
+        let expires = match self {
+            Sealer::Unowned { .. } => None,
+            Sealer::Owned(owner) => owner.options.expires,
+        };
+        Ok((sealed, SealDetails { node, duration: now().since(start), expires }))
+    }
+}

@@ -1,0 +1,253 @@
+//! Opens several images, and resumes after an interruption.
+//!
+//! A view's request ID has one holder at a time. Until the image is saved, that is the request journal, so any command
+//! can collect a view that was paid for. Afterwards it is the batch's record, so only a repeat of this batch can save
+//! the image again for free.
+
+use std::path::{Path, PathBuf};
+
+use image_cloud_base::id::{ImageId, RequestId};
+use image_cloud_base::identity::ViewKey;
+use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::unix_millis;
+use image_cloud_image::safe_file_name;
+use serde::{Deserialize, Serialize};
+
+use super::batch::{BatchError, BatchInputs, BatchOutputs, BatchRecord, FromFile, PlannedImage, SavedFile, Turn};
+use super::output_file::{OutputDestination, PendingOutputWriter};
+use super::view::{ImageViewOutcome, request_view, spend_leased_view, view_offline};
+use super::view_output::PreparedImageView;
+use super::{SealedImageFile, SharingError, UserSession};
+use crate::keystore::{RequestJournalEntry, UserIdentity, ViewLeaseStore};
+
+/// The user who opens the images, and how their views are counted.
+pub enum Viewer {
+    /// The cluster counts the views.
+    Online(Box<UserSession>),
+    /// Uses leased views without contacting the cluster.
+    Offline(Box<UserIdentity>),
+}
+
+/// An image that has been opened and saved.
+pub struct ViewedImage {
+    pub output: OutputDestination,
+    pub bytes: usize,
+    pub left: ViewsLeft,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum ViewsLeft {
+    /// `None` for the owner, whose views are not counted.
+    InCluster(Option<ViewBalance>),
+    Leased(u64),
+}
+
+impl Viewer {
+    /// Opens a single image.
+    pub async fn view(&self, prepared: PreparedImageView<'_>) -> Result<ViewedImage, SharingError> {
+        match self {
+            Viewer::Online(session) => {
+                let saved = session.view(prepared).await?;
+                Ok(ViewedImage { output: saved.place, bytes: saved.bytes, left: ViewsLeft::InCluster(saved.right) })
+            }
+            Viewer::Offline(identity) => {
+                let saved = view_offline(identity, prepared)?;
+                Ok(ViewedImage { output: saved.place, bytes: saved.bytes, left: ViewsLeft::Leased(saved.left) })
+            }
+        }
+    }
+
+    fn identity(&self) -> &UserIdentity {
+        match self {
+            Viewer::Online(session) => &session.identity,
+            Viewer::Offline(identity) => identity,
+        }
+    }
+}
+
+/// Saves each image under its original name.
+pub struct ViewBatch<'a> {
+    viewer: &'a Viewer,
+    inputs: &'a BatchInputs,
+    outputs: &'a BatchOutputs,
+    record: BatchRecord<RecordedView>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct RecordedView {
+    file: SavedFile,
+    payment: Payment,
+    /// Whether the view now belongs to this batch, because the image was saved.
+    is_collected: bool,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Payment {
+    Request { id: RequestId, right: Option<ViewBalance> },
+    Lease,
+}
+
+/// An unsealed image that is ready to be saved.
+struct Unsealed<'a> {
+    image: ImageId,
+    original: &'a [u8],
+    key: &'a ViewKey,
+    payment: Payment,
+}
+
+impl<'a> ViewBatch<'a> {
+    pub fn open(viewer: &'a Viewer, inputs: &'a BatchInputs, outputs: &'a BatchOutputs) -> Result<Self, SharingError> {
+        let command = match viewer {
+            Viewer::Online(_) => "view",
+            Viewer::Offline(_) => "view --offline",
+        };
+        let record = BatchRecord::<RecordedView>::open(&viewer.identity().directory, command, inputs, Some(outputs))?;
+        for earlier in record.earlier_results() {
+            earlier.file.protect(outputs);
+        }
+        Ok(ViewBatch { viewer, inputs, outputs, record })
+    }
+
+    pub fn is_resumed(&self) -> bool {
+        self.record.is_resumed()
+    }
+
+    pub fn has_pending_images(&self) -> bool {
+        self.record.has_pending_images()
+    }
+
+    /// Opens and saves one image.
+    pub async fn view(&self, image: &PlannedImage, turn: Turn) -> Result<FromFile<ViewedImage>, BatchError> {
+        let view_file = async |_: &Path, file: SealedImageFile| Ok(self.view_file(&file, &turn).await?);
+        let result = self.inputs.try_files(image, view_file).await;
+        self.record.settle(result)
+    }
+
+    async fn view_file(&self, file: &SealedImageFile, turn: &Turn) -> Result<ViewedImage, SharingError> {
+        let earlier = self.record.earlier_result(&file.image.to_string());
+        if let Some(earlier) = earlier
+            && let Some((output, contents)) = earlier.file.read_if_intact(self.outputs)
+        {
+            return self.finish_earlier(file.image, earlier.clone(), output, contents.len());
+        }
+        // Both checks come before the view is spent.
+        file.check()?;
+        let writer = OutputDestination::Numbered(self.outputs.directory().join("viewable_image")).open()?;
+        if let Some(earlier) = earlier.filter(|earlier| earlier.is_collected) {
+            return self.save_again(file, earlier.payment, writer, turn).await;
+        }
+        match self.viewer {
+            Viewer::Online(session) => self.spend_view(session, file, writer, turn).await,
+            Viewer::Offline(identity) => self.spend_lease(identity, file, writer),
+        }
+    }
+
+    async fn spend_view(
+        &self,
+        session: &UserSession,
+        file: &SealedImageFile,
+        writer: PendingOutputWriter,
+        turn: &Turn,
+    ) -> Result<ViewedImage, SharingError> {
+        let opened = session.open_image(file).await?;
+        turn.wait().await;
+        let payment = Payment::Request { id: opened.id(), right: opened.right };
+        let unsealed = Unsealed { image: file.image, original: &opened.original, key: &opened.released, payment };
+        let (output, recorded) = self.save(&unsealed, writer)?;
+        self.collect(file.image, recorded)?;
+        let viewed = ViewedImage { output, bytes: opened.original.len(), left: ViewsLeft::InCluster(opened.right) };
+        opened.close()?;
+        Ok(viewed)
+    }
+
+    fn spend_lease(
+        &self,
+        identity: &UserIdentity,
+        file: &SealedImageFile,
+        writer: PendingOutputWriter,
+    ) -> Result<ViewedImage, SharingError> {
+        let save = |original: &[u8], key: &ViewKey| {
+            self.save(&Unsealed { image: file.image, original, key, payment: Payment::Lease }, writer)
+        };
+        let (saved, recorded) = spend_leased_view(identity, file, save)?;
+        self.collect(file.image, recorded)?;
+        Ok(ViewedImage { output: saved.place, bytes: saved.bytes, left: ViewsLeft::Leased(saved.left) })
+    }
+
+    /// Saves an image whose earlier file is missing or has changed, without paying again.
+    async fn save_again(
+        &self,
+        file: &SealedImageFile,
+        payment: Payment,
+        writer: PendingOutputWriter,
+        turn: &Turn,
+    ) -> Result<ViewedImage, SharingError> {
+        let key = match (self.viewer, payment) {
+            (Viewer::Online(session), Payment::Request { id, .. }) => repeat_request(session, file, id).await?,
+            _ => ViewLeaseStore::open(self.viewer.identity())?.key(file.image, UnixMillis(unix_millis()))?,
+        };
+        let original = file.open(&key)?;
+        turn.wait().await;
+        let unsealed = Unsealed { image: file.image, original: &original, key: &key, payment };
+        let (output, recorded) = self.save(&unsealed, writer)?;
+        self.finish_earlier(file.image, recorded, output, original.len())
+    }
+
+    /// Completes the steps that an earlier run may have missed after it saved the image.
+    fn finish_earlier(
+        &self,
+        image: ImageId,
+        recorded: RecordedView,
+        output: OutputDestination,
+        bytes: usize,
+    ) -> Result<ViewedImage, SharingError> {
+        let identity = self.viewer.identity();
+        let payment = recorded.payment;
+        if !recorded.is_collected {
+            self.collect(image, recorded)?;
+        }
+        let left = match payment {
+            Payment::Request { id, right } => {
+                RequestJournalEntry::close_if_pending(identity, image, ImageRightsAction::View, id)?;
+                ViewsLeft::InCluster(right)
+            }
+            Payment::Lease => {
+                ViewsLeft::Leased(ViewLeaseStore::open(identity)?.views_left(image, UnixMillis(unix_millis()))?)
+            }
+        };
+        Ok(ViewedImage { output, bytes, left })
+    }
+
+    fn save(
+        &self,
+        unsealed: &Unsealed<'_>,
+        writer: PendingOutputWriter,
+    ) -> Result<(OutputDestination, RecordedView), SharingError> {
+        let Unsealed { image, original, key, payment } = *unsealed;
+        let record_key = image.to_string();
+        let is_collected = self.record.earlier_result(&record_key).is_some_and(|earlier| earlier.is_collected);
+        let mut recorded = RecordedView { file: SavedFile::of(original), payment, is_collected };
+        let name = PathBuf::from(safe_file_name(&key.name, original));
+        let output = self.outputs.save_with(&name, |destination| {
+            recorded.file.set_destination(destination);
+            self.record.note(&record_key, &recorded)?;
+            writer.publish(original, destination).map_err(SharingError::NotKept)
+        })?;
+        Ok((output, recorded))
+    }
+
+    fn collect(&self, image: ImageId, recorded: RecordedView) -> Result<(), SharingError> {
+        let recorded = RecordedView { is_collected: true, ..recorded };
+        Ok(self.record.note_durably(&image.to_string(), &recorded)?)
+    }
+}
+
+/// Gets the key of a view that was already spent. The cluster denies it if the owner has revoked access since.
+async fn repeat_request(session: &UserSession, file: &SealedImageFile, id: RequestId) -> Result<ViewKey, SharingError> {
+    let (_, outcome) = request_view(&session.cluster, session.signer(), session.identity.secrets(), file, id).await;
+    match outcome? {
+        ImageViewOutcome::Released(_, key) => Ok(key),
+        ImageViewOutcome::Denied(error) => Err(SharingError::Denied { why: error.to_string(), cover: Ok(None) }),
+    }
+}

@@ -1,0 +1,239 @@
+//! Where a single opened image is saved, or the Access Denied image in its place.
+
+use std::path::{Path, PathBuf};
+
+use image_cloud_base::identity::ViewKey;
+use image_cloud_base::platform::fs::file_id;
+use image_cloud_image::{ImageFileFormat, safe_file_name};
+
+use super::batch::BatchOutputs;
+use super::output_file::{
+    OutputDestination, OutputWriteError, OverwritePolicy, PendingOutputWriter, ensure_output_directory,
+};
+use super::{SealedImageFile, SharingError};
+
+/// How the output file is named.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OutputFileNaming {
+    /// The path given by the user.
+    Explicit,
+    /// The default name with the original's extension.
+    Default,
+    /// The original file name. A denied view saves nothing.
+    Original,
+    /// The original file name. A denied view saves the cover under the default name.
+    OriginalOrCover,
+}
+
+/// The destination of an opened image. The original name and extension are unknown until the image is unsealed.
+pub struct ViewOutputTarget {
+    /// For [`OutputFileNaming::Original`], the default name in the target directory.
+    base_path: PathBuf,
+    naming: OutputFileNaming,
+    overwrite: OverwritePolicy,
+    /// The path of the sealed input file.
+    sealed_path: PathBuf,
+}
+
+/// An integrity-checked sealed image and an open destination, both prepared before a view is spent.
+pub struct PreparedImageView<'a> {
+    pub(super) output: ViewOutputTarget,
+    pub(super) file: &'a SealedImageFile,
+    pub(super) pending: PendingOutputWriter,
+}
+
+impl ViewOutputTarget {
+    /// The default output file name, without extension.
+    const DEFAULT_STEM: &str = "viewable_image";
+
+    /// Creates an output for `path`, which is either a file or a directory in which to use the original name.
+    /// Defaults to the default name in the current directory.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created.
+    pub fn new(
+        path: Option<&Path>,
+        overwrite: OverwritePolicy,
+        sealed_path: &Path,
+    ) -> Result<ViewOutputTarget, OutputWriteError> {
+        let (base_path, naming) = match path {
+            None => (PathBuf::from(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::Default),
+            Some(directory) if ensure_output_directory(directory)? => {
+                (directory.join(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::OriginalOrCover)
+            }
+            Some(file) => (file.to_owned(), OutputFileNaming::Explicit),
+        };
+        Ok(ViewOutputTarget { base_path, naming, overwrite, sealed_path: sealed_path.to_owned() })
+    }
+
+    /// Creates an output that uses the original file name in `directory`.
+    pub fn with_original_name(directory: &Path, overwrite: OverwritePolicy, sealed_path: &Path) -> ViewOutputTarget {
+        let base_path = directory.join(ViewOutputTarget::DEFAULT_STEM);
+        ViewOutputTarget {
+            base_path,
+            naming: OutputFileNaming::Original,
+            overwrite,
+            sealed_path: sealed_path.to_owned(),
+        }
+    }
+
+    /// Runs the checks that could otherwise fail after a view is spent.
+    ///
+    /// # Errors
+    /// Fails if the sealed image is corrupt or the destination is not writable.
+    pub fn prepare(self, file: &SealedImageFile) -> Result<PreparedImageView<'_>, SharingError> {
+        file.check()?;
+        let pending = self.open_pending(&file.bytes)?;
+        Ok(PreparedImageView { output: self, file, pending })
+    }
+
+    fn path(&self, extension: &str) -> PathBuf {
+        if self.naming == OutputFileNaming::Explicit {
+            self.base_path.clone()
+        } else {
+            self.base_path.with_extension(extension)
+        }
+    }
+
+    /// Returns the allocator for a batch of this one image.
+    fn outputs(&self, path: &Path, sealed: &[u8]) -> BatchOutputs {
+        // A cover from an earlier denial is replaced, unless the input is a pipe: then it may be the only copy.
+        let is_cover = self.sealed_path.is_file() && holds(path, sealed) && !self.is_sealed_input(path);
+        let overwrite = if is_cover { OverwritePolicy::Replace } else { self.overwrite };
+        BatchOutputs::new(Path::new(""), overwrite, [self.sealed_path.as_path()])
+    }
+
+    fn is_sealed_input(&self, path: &Path) -> bool {
+        file_id(&self.sealed_path).ok() == file_id(path).ok()
+    }
+
+    fn open_pending(&self, sealed: &[u8]) -> Result<PendingOutputWriter, OutputWriteError> {
+        let path = &self.base_path;
+        match self.naming {
+            OutputFileNaming::Explicit => self.outputs(path, sealed).check_named(path)?.open(),
+            _ => OutputDestination::Numbered(path.clone()).open(),
+        }
+    }
+
+    pub(super) fn write(
+        &self,
+        pending: PendingOutputWriter,
+        original: &[u8],
+        view_key: &ViewKey,
+        sealed: &[u8],
+    ) -> Result<OutputDestination, OutputWriteError> {
+        let publish = |destination: &OutputDestination| pending.publish(original, destination);
+        match self.naming {
+            OutputFileNaming::Explicit => publish(&self.outputs(&self.base_path, sealed).check_named(&self.base_path)?),
+            OutputFileNaming::Default => {
+                let format = ImageFileFormat::detect(original);
+                let path = self.path(format.map_or("bin", |format| format.extension(&view_key.name)));
+                self.outputs(&path, sealed).save_with(&path, publish)
+            }
+            OutputFileNaming::Original | OutputFileNaming::OriginalOrCover => {
+                let path = self.base_path.with_file_name(safe_file_name(&view_key.name, original));
+                BatchOutputs::new(Path::new(""), self.overwrite, [self.sealed_path.as_path()]).save_with(&path, publish)
+            }
+        }
+    }
+
+    /// Saves the Access Denied image (the sealed file itself) as a `.png`. Skipped for stdout and pipes, where it could
+    /// be mistaken for the original, and for original-name outputs, because the name is unknown.
+    pub(super) fn write_cover(&self, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
+        if self.naming == OutputFileNaming::Original {
+            return Ok(None);
+        }
+        save_cover(&self.path("png"), sealed)
+    }
+}
+
+/// Saves a sealed file as the Access Denied image: at `requested` with the extension `.png`, or under a numbered name
+/// if that file exists. Returns the name of the new file, or `None` if `requested` is a pipe or the image is already
+/// there.
+pub fn save_cover(requested: &Path, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
+    if OutputDestination::check(requested, OverwritePolicy::Replace)?.file().is_none() {
+        return Ok(None);
+    }
+    let path = requested.with_extension("png");
+    if holds(&path, sealed) {
+        // The file is a cover from an earlier denial, or the sealed input itself.
+        return Ok(None);
+    }
+    // An existing file may be a previously opened image. `--force` allows overwriting it with the original, but not
+    // with the cover.
+    Ok(Some(OutputDestination::Numbered(path).write(sealed)?.name()))
+}
+
+fn holds(path: &Path, contents: &[u8]) -> bool {
+    let has_same_size = path.metadata().is_ok_and(|file| file.is_file() && file.len() == contents.len() as u64);
+    has_same_size && std::fs::read(path).is_ok_and(|found| found == contents)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const COVER: &[u8] = b"cover";
+
+    #[test]
+    fn output_is_checked_up_front_and_cover_is_saved_as_png() {
+        let directory = tempfile::tempdir().unwrap();
+        let output = |name: &str, overwrite| ViewOutputTarget {
+            base_path: directory.path().join(name),
+            naming: OutputFileNaming::Explicit,
+            overwrite,
+            sealed_path: directory.path().join("locked.png"),
+        };
+        std::fs::write(directory.path().join("cat.jpg"), "mine").unwrap();
+        assert!(output("cat.jpg", OverwritePolicy::Refuse).open_pending(COVER).is_err());
+        assert!(output("cat.jpg", OverwritePolicy::Replace).open_pending(COVER).is_ok());
+        assert!(output("no/such/cat.jpg", OverwritePolicy::Refuse).open_pending(COVER).is_err());
+
+        let new_file = output("dog.jpg", OverwritePolicy::Refuse);
+        let pending = new_file.open_pending(COVER).unwrap();
+        let view_key =
+            ViewKey { data_key: [0; 32], media_type: "image/jpeg".to_owned(), name: "../holiday.jpg".to_owned() };
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "the temporary file should exist");
+        new_file.write(pending, b"dog", &view_key, COVER).unwrap();
+        new_file.write_cover(COVER).unwrap();
+        assert_eq!(std::fs::read(directory.path().join("dog.jpg")).unwrap(), b"dog");
+        assert_eq!(std::fs::read(directory.path().join("dog.png")).unwrap(), b"cover");
+        let existing_output = output("dog.png", OverwritePolicy::Replace);
+        std::fs::write(directory.path().join("dog.png"), "the original").unwrap();
+        let cover = existing_output.write_cover(COVER).unwrap().expect("the cover should get a numeric suffix");
+        assert!(cover.ends_with("dog-2.png") && std::fs::read(&cover).unwrap() == COVER, "{cover}");
+        assert_eq!(std::fs::read(directory.path().join("dog.png")).unwrap(), b"the original");
+        std::fs::remove_file(cover).unwrap();
+        std::fs::write(directory.path().join("locked.png"), COVER).unwrap();
+        std::fs::write(directory.path().join("denied.png"), COVER).unwrap();
+        assert!(output("locked.png", OverwritePolicy::Refuse).open_pending(COVER).is_err());
+        let retry = output("denied.png", OverwritePolicy::Refuse);
+        retry.write(retry.open_pending(COVER).unwrap(), b"granted", &view_key, COVER).unwrap();
+        assert_eq!(std::fs::read(directory.path().join("denied.png")).unwrap(), b"granted");
+        let default_named =
+            ViewOutputTarget { naming: OutputFileNaming::Default, ..output("cat", OverwritePolicy::Refuse) };
+        std::fs::remove_file(directory.path().join("cat.jpg")).unwrap();
+        std::fs::write(directory.path().join("cat.png"), "cover").unwrap();
+        assert!(default_named.open_pending(COVER).is_ok(), "a cover from an earlier denial should be replaceable");
+        std::fs::write(directory.path().join("cat.png"), "mine").unwrap();
+        assert!(default_named.open_pending(COVER).is_ok(), "the image should get a numeric suffix");
+        let original_named = ViewOutputTarget::with_original_name(
+            directory.path(),
+            OverwritePolicy::Refuse,
+            &directory.path().join("locked.png"),
+        );
+        for name in ["holiday.jpg", "holiday-2.jpg"] {
+            let destination = original_named
+                .write(original_named.open_pending(COVER).unwrap(), b"\xff\xd8\xff", &view_key, COVER)
+                .unwrap();
+            assert_eq!(destination.file(), Some(directory.path().join(name).as_path()));
+            std::fs::read(directory.path().join(name)).unwrap();
+        }
+        drop(output("cow.jpg", OverwritePolicy::Refuse).open_pending(COVER).unwrap());
+        assert_eq!(
+            std::fs::read_dir(directory.path()).unwrap().count(),
+            7,
+            "an unpublished temporary file should be deleted"
+        );
+    }
+}

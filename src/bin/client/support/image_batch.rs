@@ -1,0 +1,238 @@
+//! Runs a command on its planned images, and prints what was skipped and the results.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use image_cloud_client::Cluster;
+use image_cloud_client::sharing::UserSession;
+use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, Turn};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::support::batch::{Batch, list_names};
+use crate::support::cluster_selection::ClusterConnectionArguments;
+use crate::support::exit_codes::{CliExitCode, CommandError};
+use crate::support::output::{OutputFormat, json_line, print_line, print_values};
+use crate::support::report::{Report, Reporter, notify, warn};
+
+pub struct ImageBatch {
+    pub inputs: BatchInputs,
+    pub display: Batch,
+}
+
+/// How a command reports its plan.
+#[derive(Clone, Copy)]
+pub struct Planner<'a> {
+    /// The verb of the summary, e.g. "encrypted".
+    verb: &'static str,
+    target: &'a ClusterConnectionArguments,
+    reporter: Option<Reporter>,
+}
+
+impl<'a> Planner<'a> {
+    pub fn new(verb: &'static str, target: &'a ClusterConnectionArguments) -> Planner<'a> {
+        Planner { verb, target, reporter: None }
+    }
+
+    /// Also reports skipped files as results. Commands with `-o json` do not, because each of their lines is an image.
+    pub fn with_reporter(self, reporter: Reporter) -> Planner<'a> {
+        Planner { reporter: Some(reporter), ..self }
+    }
+
+    /// Plans a scan, and reports the skipped files and failed inputs.
+    ///
+    /// # Errors
+    /// Fails if only failed inputs are left.
+    pub fn plan(self, mut scan: Scan) -> Result<ImageBatch, CommandError> {
+        let catalog_error = scan.take_catalog_error();
+        let (inputs, failed) = BatchInputs::plan(scan);
+        let display = Batch::new(self.verb, "images", inputs.total(), self.target);
+        if let Some(error) = catalog_error {
+            display.defer(error.into());
+        }
+        let batch = ImageBatch { inputs, display };
+        batch.report_skipped(self.reporter);
+        for input in failed {
+            let error = batch.name_input(input.error.into(), &input.path);
+            batch.display.fail(input.path.display().to_string(), error);
+        }
+        if batch.inputs.images.is_empty() {
+            batch.display.finish()?;
+        }
+        Ok(batch)
+    }
+
+    /// Like [`plan`](Self::plan), with the knowledge of which images `owner` has sealed from which originals.
+    pub fn plan_for_owner(self, mut scan: Scan, owner: &UserSession) -> Result<ImageBatch, CommandError> {
+        scan.match_catalog(&owner.identity);
+        self.plan(scan)
+    }
+
+    /// For a command that plans after it has connected: fails first if no argument could be an image.
+    pub fn check(self, scan: Scan) -> Result<Scan, CommandError> {
+        if scan.has_candidates() {
+            return Ok(scan);
+        }
+        let failure = self.plan(scan).err();
+        Err(failure.unwrap_or_else(|| CommandError::new(CliExitCode::Usage, "no images found")))
+    }
+}
+
+impl ImageBatch {
+    /// Prints the report that `work` returns for each image. Work that transfers images passes its client as `link`.
+    pub async fn print_reports(
+        &self,
+        reporter: Reporter,
+        link: Option<&Cluster>,
+        work: impl AsyncFn(&PlannedImage, Turn) -> Result<Report, CommandError>,
+    ) -> Result<(), CommandError> {
+        self.run(link, work, |_, report| reporter.print(&report)).await;
+        self.display.finish()
+    }
+
+    /// Prints either the JSON value or the message that `work` returns for each image.
+    pub async fn print_messages<A: Serialize>(
+        &self,
+        format: OutputFormat,
+        work: impl AsyncFn(&PlannedImage) -> Result<(A, String), CommandError>,
+    ) -> Result<(), CommandError> {
+        let show = |image: &PlannedImage, (value, message): (A, String)| {
+            if format == OutputFormat::Json {
+                return self.print_json(image, &value);
+            }
+            notify(self.with_label(image, &message));
+            Ok(())
+        };
+        self.show_each(work, show).await;
+        self.display.finish()
+    }
+
+    /// Prints the value that `work` returns for each image, as a table or a line of JSON.
+    pub async fn print_values<A: Serialize>(
+        &self,
+        format: OutputFormat,
+        work: impl AsyncFn(&PlannedImage) -> Result<A, CommandError>,
+    ) -> Result<(), CommandError> {
+        let show = |image: &PlannedImage, value: A| {
+            if format == OutputFormat::Json {
+                return self.print_json(image, &value);
+            }
+            if !self.inputs.is_single() {
+                print_line(&image.label())?;
+            }
+            print_values(&value, format)
+        };
+        self.show_each(work, show).await;
+        self.display.finish()
+    }
+
+    /// Returns each image's label and result for one table, or prints them as JSON and returns none. The caller finishes
+    /// the display.
+    pub async fn table_rows<A: Serialize>(
+        &self,
+        format: OutputFormat,
+        work: impl AsyncFn(&PlannedImage) -> Result<A, CommandError>,
+    ) -> Vec<(String, A)> {
+        let mut rows = Vec::new();
+        let show = |image: &PlannedImage, value: A| {
+            if format == OutputFormat::Json {
+                return self.print_json(image, &value);
+            }
+            rows.push((image.label(), value));
+            Ok(())
+        };
+        self.show_each(work, show).await;
+        rows
+    }
+
+    /// Passes each result of `work` to `show`. The caller finishes the display.
+    pub async fn show_each<R>(
+        &self,
+        work: impl AsyncFn(&PlannedImage) -> Result<R, CommandError>,
+        show: impl FnMut(&PlannedImage, R) -> Result<(), CommandError>,
+    ) {
+        self.run(None, async |image, _| work(image).await, show).await;
+    }
+
+    /// Prints a line of JSON. Unless the user named a single image, an object gets a `file` field.
+    pub fn print_json(&self, image: &PlannedImage, value: &impl Serialize) -> Result<(), CommandError> {
+        match serde_json::to_value(value) {
+            Ok(Value::Object(mut fields)) if !self.inputs.is_single() => {
+                fields.insert("file".to_owned(), image.path.to_string_lossy().into());
+                print_line(&json_line(&fields)?)
+            }
+            _ => print_line(&json_line(value)?),
+        }
+    }
+
+    pub fn with_label(&self, image: &PlannedImage, message: &str) -> String {
+        if self.inputs.is_single() { message.to_owned() } else { format!("{}: {message}", image.label()) }
+    }
+
+    async fn run<R>(
+        &self,
+        link: Option<&Cluster>,
+        work: impl AsyncFn(&PlannedImage, Turn) -> Result<R, CommandError>,
+        show: impl FnMut(&PlannedImage, R) -> Result<(), CommandError>,
+    ) {
+        let work = async |image: &PlannedImage, turn| {
+            let result = work(image, turn).await;
+            result.map_err(|error| self.name_input(error, Path::new(&image.label())))
+        };
+        self.display.run(&self.inputs.images, PlannedImage::label, link, work, show).await;
+    }
+
+    fn name_input(&self, error: CommandError, input: &Path) -> CommandError {
+        if self.inputs.is_single() { error } else { error.with_path(input) }
+    }
+
+    fn report_skipped(&self, reporter: Option<Reporter>) {
+        let mut by_reason: BTreeMap<SkipReason, Vec<String>> = BTreeMap::new();
+        for skipped in &self.inputs.skipped {
+            let input = skipped.path.display().to_string();
+            if let Some(reporter) = reporter {
+                let mut report = Report::new("skipped", json!({ "input": input, "reason": code(skipped.reason) }));
+                if let Some(image) = skipped.image {
+                    report = report.field("image", image);
+                }
+                self.display.print(|| reporter.print(&report));
+            }
+            by_reason.entry(skipped.reason).or_default().push(input);
+        }
+        for (reason, inputs) in by_reason {
+            warn(format!("skipped {}: {}", list_names(&inputs), explanation(reason)));
+        }
+    }
+}
+
+pub fn notify_resuming() {
+    notify("resuming an unfinished run of this command; its results are reused");
+}
+
+/// Returns the `reason` field of the JSON output.
+const fn code(reason: SkipReason) -> &'static str {
+    match reason {
+        SkipReason::Subfolder => "directory",
+        SkipReason::LinkedFolder | SkipReason::Unsupported | SkipReason::Unreadable => "unsupported",
+        SkipReason::Sealed => "encrypted",
+        SkipReason::NotSealed | SkipReason::NotShared | SkipReason::NotInLink => "unencrypted",
+        SkipReason::Duplicate => "duplicate",
+    }
+}
+
+const fn explanation(reason: SkipReason) -> &'static str {
+    match reason {
+        SkipReason::Subfolder => "subdirectory; hint: pass --recursive to include subdirectories",
+        SkipReason::LinkedFolder => "link to a directory; hint: specify it by name",
+        SkipReason::Unsupported => "not a readable image (videos are not supported)",
+        SkipReason::Unreadable => "cannot be read; hint: check its permissions, or specify it by name for details",
+        SkipReason::Sealed => "already encrypted; hint: specify encrypted files by name",
+        SkipReason::NotSealed => "not encrypted, or changed since it was encrypted",
+        SkipReason::Duplicate => "duplicate of another input image",
+        SkipReason::NotShared => "not shared with this user",
+        SkipReason::NotInLink => {
+            "leads to no image in this share link; hint: a link has its own copy of each image, so specify the \
+             original, or an ID from `client images`"
+        }
+    }
+}

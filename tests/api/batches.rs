@@ -1,0 +1,132 @@
+//! Commands that take several images, end to end. The plan, the names and the runner have generated tests in
+//! `crates/client/src/sharing/batch/`.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use serde_json::Value;
+use testkit::{SharingFixture, test_png};
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+async fn start_with_photos(paths: &[&str]) -> SharingFixture {
+    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+    for (seed, path) in (10..).zip(paths) {
+        let path = fixture.path(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, test_png(seed)).unwrap();
+    }
+    fixture
+}
+
+async fn json_lines(fixture: &SharingFixture, command: &str) -> Vec<Value> {
+    let (code, stdout, stderr) = fixture.run_client(&format!("{command} --json")).await;
+    assert_eq!(code, 0, "{stderr}");
+    stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// Returns one of Bob's counters for each image in a folder.
+async fn counters(fixture: &SharingFixture, folder: &str, counter: &str) -> Vec<u64> {
+    let lines = json_lines(fixture, &format!("rights @{folder} --user bob")).await;
+    lines.iter().map(|line| line["right"][counter].as_u64().unwrap()).collect()
+}
+
+/// Makes Bob's requests for one image fail like on a broken disk, until the returned directory is removed.
+async fn block_journal(fixture: &SharingFixture, file: &str, suffix: &str) -> PathBuf {
+    let inspected = json_lines(fixture, &format!("inspect @{file}")).await;
+    let image = inspected[0]["image"].as_str().unwrap();
+    let cluster = fs::read_dir(fixture.path("keys")).unwrap().next().unwrap().unwrap().path();
+    let entry = cluster.join("bob").join("journal").join(format!("{image}{suffix}"));
+    image_cloud_base::platform::fs::create_private_directories(&entry).unwrap();
+    entry
+}
+
+/// Drops the private chunk that follows the PNG header, as an image editor does.
+fn save_again(fixture: &SharingFixture, file: &str) {
+    let mut png = fixture.read(file);
+    png.drain(33..49);
+    assert!(!image_cloud_image::has_sealed_prefix(&png));
+    fs::write(fixture.path(file), png).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoking_a_folder_closes_every_image_or_names_it() {
+    let fixture = start_with_photos(&["trip/a.png", "trip/b.png", "trip/c.png", "trip/day/d.png"]).await;
+    fixture.run_ok("share @trip --recursive --to bob=1 --link Grandma=1 --user alice").await;
+    fixture.run_ok("fetch all --user bob -o @got/").await;
+    fs::remove_file(fixture.path("trip/locked_a.png")).unwrap();
+    fs::remove_file(fixture.path("trip/b.png")).unwrap();
+    save_again(&fixture, "trip/locked_b.png");
+    fs::copy(fixture.path("trip/locked_c.png"), fixture.path("trip/copy.png")).unwrap();
+    fs::copy(fixture.path("photo.png"), fixture.path("trip/private.png")).unwrap();
+
+    fixture.run_ok("grant @trip @trip/c.png bob --views 2 --user alice").await;
+    assert_eq!(counters(&fixture, "got", "left").await, [3, 3, 3, 1]);
+    let output = fixture.run_ok("revoke @trip bob --user alice").await;
+    assert!(output.contains("day: subdirectory") && output.contains("private.png: not encrypted"), "{output}");
+    assert_eq!(counters(&fixture, "got", "left").await, [0, 0, 0, 1]);
+    fixture.run_expecting(1, "revoke @missing.png @trip bob --recursive --user alice").await;
+    assert_eq!(counters(&fixture, "got", "left").await, [0, 0, 0, 0]);
+
+    let output = fixture.run_ok("expire @trip --recursive --in 1h --user alice").await;
+    assert!(output.contains("all 7 images") && output.contains("Grandma has its own copy of b."), "{output}");
+    let output = fixture.run_ok("revoke @trip Grandma --recursive --user alice").await;
+    assert!(output.contains("all 3 images") && output.contains("locked_b.png: leads to no image"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_view_and_lease_resume_without_paying_twice() {
+    let fixture = start_with_photos(&["trip/1/a.png", "trip/2/a.png", "trip/b.png"]).await;
+    fixture.run_ok("encrypt @trip --recursive --owner alice --to bob=9 -o @got/").await;
+    let mut damaged = fixture.read("got/locked_b.png");
+    *damaged.iter_mut().nth_back(40).unwrap() ^= 1;
+    fs::write(fixture.path("got/locked_b-damaged.png"), damaged).unwrap();
+
+    // The blocked image sorts first, and has the same name as one that is saved.
+    let view = "view @got --user bob -o @opened/ --force";
+    let blocked = block_journal(&fixture, "got/locked_a-2.png", "").await;
+    fixture.run_expecting(1, view).await;
+    fs::remove_dir(blocked).unwrap();
+    fs::remove_file(fixture.path("opened/b.png")).unwrap();
+    fixture.run_ok("view @got/locked_a.png --user bob -o @single.png").await;
+    assert_eq!(counters(&fixture, "got", "spent").await, [0, 2, 1], "another command should pay");
+
+    let output = fixture.run_ok(view).await;
+    assert!(output.contains("resuming") && output.contains("opened all 3 images"), "{output}");
+    assert_eq!(counters(&fixture, "got", "spent").await, [1, 2, 1]);
+    for (opened, original) in [("a.png", "1/a.png"), ("a-2.png", "2/a.png"), ("b.png", "b.png")] {
+        assert!(fixture.read(&format!("opened/{opened}")) == fixture.read(&format!("trip/{original}")), "{opened}");
+    }
+    fixture.run_ok(view).await;
+    assert_eq!(counters(&fixture, "got", "spent").await, [2, 3, 2], "a finished batch should start over");
+
+    let lease = "lease @got --views 1 --for 1h --user bob";
+    let blocked = block_journal(&fixture, "got/locked_a.png", ".lease").await;
+    fixture.run_expecting(1, lease).await;
+    fs::remove_dir(blocked).unwrap();
+    assert_eq!(json_lines(&fixture, lease).await.len(), 3);
+    assert_eq!(counters(&fixture, "got", "leased").await, [1, 1, 1]);
+    fixture.run_ok("view @got --user bob --offline -o @offline/").await;
+    fixture.run_expecting(5, "view @got --user bob --offline -o @offline/").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn killed_encrypt_resumes_and_keeps_its_inputs() {
+    let fixture = start_with_photos(&["trip/a.png", "trip/b.png", "trip/c.png", "trip/locked_a.png"]).await;
+    let namesake = fixture.read("trip/locked_a.png");
+    let arguments = fixture.expand_args("encrypt @trip - --owner alice --to bob=1 -o @trip/ --force --json");
+    // The last input never arrives, so the batch cannot finish.
+    let mut command = fixture.cluster.client_command(&arguments);
+    let mut first = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut results = BufReader::new(first.stdout.take().unwrap()).lines();
+    let first_result = results.next_line().await.unwrap().unwrap();
+    first.kill().await.unwrap();
+
+    let stdin = fs::File::open(fixture.path("photo.png")).unwrap();
+    let repeat = fixture.cluster.client_command(&arguments).stdin(stdin).output().await.unwrap();
+    assert!(String::from_utf8_lossy(&repeat.stdout).starts_with(&first_result), "{repeat:?}");
+    assert_eq!(counters(&fixture, "trip", "left").await, [1; 5]);
+    assert!(fixture.read("trip/locked_a.png") == namesake);
+    fixture.run_expecting(1, "encrypt @photo.png -o @photo.png --force").await;
+    assert!(fixture.read("photo.png") == fixture.original);
+}
