@@ -142,7 +142,9 @@ async fn client_rejects_foreign_cluster_on_same_port() {
 #[tokio::test]
 #[cfg_attr(windows, ignore = "a directory with open files cannot be moved")]
 async fn runner_exits_when_any_part_of_its_data_is_gone() {
-    for part in ["data", "data/run", "data/node-1"] {
+    for (part, leaves_directory) in
+        [("data", false), ("data/run", false), ("data/node-1", false), ("data/node-1", true)]
+    {
         let cluster = TestCluster::configure(1, "");
         let _guard = ClusterShutdownGuard(&cluster);
         let log_path = cluster.directory().join("up.log");
@@ -152,10 +154,14 @@ async fn runner_exits_when_any_part_of_its_data_is_gone() {
         wait_for("the node is ready", async || read_log().contains("press Ctrl-C").then_some(())).await;
 
         fs::rename(cluster.directory().join(part), cluster.directory().join("trash")).unwrap();
+        if leaves_directory {
+            fs::create_dir(cluster.directory().join(part)).unwrap();
+        }
         let status = wait_for("the runner has exited", async || runner.try_wait().unwrap()).await;
         assert_eq!(status.code(), Some(1), "{part}: {}", read_log());
         assert!(read_log().contains("was deleted or moved"), "{part}: {}", read_log());
         assert!(!is_listening(&cluster, 1), "{part}");
-        assert_eq!(cluster.directory().join("data/node-1").exists(), part == "data/run", "{part}");
+        assert!(read_log().contains("which otherwise starts"), "{part}: {}", read_log());
+        assert_eq!(cluster.directory().join("data/node-1/node.toml").exists(), part == "data/run", "{part}");
     }
 }

@@ -85,7 +85,13 @@ pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
     if is_temporary(path) {
         return Ok(());
     }
-    match sync_directory(directory.unwrap_or(Path::new("."))) {
+    sync_directory(directory.unwrap_or(Path::new(".")))
+}
+
+/// Like [`sync_parent_directory`] for a file that the user asked for, whose directory need not be readable. Not for a
+/// node's data, where a failed sync is a disk fault.
+pub fn sync_parent_of_user_output(path: &Path) -> io::Result<()> {
+    match sync_parent_directory(path) {
         // A drop folder accepts files, but cannot be opened.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         result => result,
@@ -186,5 +192,20 @@ mod tests {
         check("a/b", &["a", ""]);
         mark_temporary(&root.join("a"));
         check("a/e", &[]);
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn only_user_output_may_go_to_a_drop_folder() {
+        use crate::platform::fs::set_mode;
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.png");
+        set_mode(folder.path(), 0o300).unwrap();
+        // Root can open any directory.
+        let is_readable = File::open(folder.path()).is_ok();
+        assert_eq!(sync_parent_directory(&path).is_ok(), is_readable);
+        sync_parent_of_user_output(&path).unwrap();
+        assert!(sync_parent_of_user_output(&folder.path().join("missing/a.png")).is_err());
+        set_mode(folder.path(), 0o700).unwrap();
     }
 }

@@ -116,6 +116,14 @@ pub fn flush_queues() {
     }
 }
 
+/// Waits until stderr has taken all queued diagnostics, however slow its reader is. The demo calls it after its final
+/// error. A node must not, because it has to exit even if nobody reads its log.
+pub fn wait_for_diagnostics() {
+    if let Some(queue) = STDERR_QUEUE.get() {
+        queue.flush(Duration::MAX);
+    }
+}
+
 fn stderr_queue() -> &'static LogQueue {
     STDERR_QUEUE.get_or_init(|| start_queue(io::stderr()))
 }

@@ -17,7 +17,7 @@ use image_cloud_base::cli::{
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 use image_cloud_base::diagnostic;
 use image_cloud_base::logging::filters_from_env;
-use image_cloud_base::output::QueuedStderr;
+use image_cloud_base::output::{QueuedStderr, wait_for_diagnostics};
 use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::thread_scheduling;
 use image_cloud_base::time::unix_millis;
@@ -71,6 +71,7 @@ pub fn main() -> ExitCode {
             exit_with_parser_message(error);
         }
         print_error(format_args!("{error:#}"));
+        wait_for_diagnostics();
         ExitCode::from(error.downcast_ref().map_or(1, SetupError::exit_code))
     })
 }
@@ -88,10 +89,6 @@ fn runtime() -> Runtime {
 }
 
 fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> Result<ExitCode> {
-    let reject_sweeps = |paths: &[PathBuf]| {
-        print_error(paths.iter().find_map(|path| sweep::reject_as_run(path))?);
-        Some(ExitCode::from(EXIT_RUN_NOT_FOUND))
-    };
     if name == "merge" {
         let arguments = MergeArguments::from_arg_matches(subcommand)?;
         return Ok(reject_sweeps(&arguments.runs).unwrap_or_else(|| merge::run(&arguments)));
@@ -109,6 +106,13 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
             reject_sweeps(&[runs.before.clone(), runs.after.clone()]).unwrap_or_else(|| compare_runs::run(&runs))
         }
     })
+}
+
+/// Reports the first path that holds a sweep instead of a run, and returns the exit code.
+fn reject_sweeps(paths: &[PathBuf]) -> Option<ExitCode> {
+    let error = paths.iter().find_map(|path| sweep::reject_as_run(path))?;
+    print_error(error);
+    Some(ExitCode::from(EXIT_RUN_NOT_FOUND))
 }
 
 fn run_load_test(matches: &ArgMatches) -> Result<u8> {

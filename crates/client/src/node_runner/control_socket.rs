@@ -13,7 +13,7 @@ use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::is_displaced;
 use image_cloud_base::platform::process::{LocalListener, connect_local};
-use image_cloud_base::task::spawn;
+use image_cloud_base::task::{spawn, spawn_blocking};
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,7 @@ enum RunnerControlResponse {
 pub struct ControlServer {
     /// Dropped before the lock, so that it cannot remove the socket of the next runner.
     listener: LocalListener,
-    lock: File,
+    lock: Arc<File>,
     directory: PathBuf,
 }
 
@@ -82,7 +82,7 @@ impl ControlServer {
             );
             io::Error::new(error.kind(), message)
         })?;
-        Ok(Some(ControlServer { listener, lock, directory: directory.to_owned() }))
+        Ok(Some(ControlServer { listener, lock: Arc::new(lock), directory: directory.to_owned() }))
     }
 
     /// Serves requests forever. Stops the nodes if the directory disappears, because no command could reach them.
@@ -91,16 +91,23 @@ impl ControlServer {
     }
 
     async fn stop_nodes_when_unreachable(&self, runner: &NodeRunner) {
-        let path = self.directory.join(LOCK_FILE);
         let mut interval = Ticker::new(DIRECTORY_CHECK_INTERVAL);
-        while !is_displaced(&self.lock, &path) {
+        while !self.is_lock_displaced().await {
             interval.tick().await;
         }
         let error = format!(
-            "{} was deleted or moved, so all nodes are stopping; hint: run `cloud-node up` to start them again",
+            "{} was deleted or moved, so all nodes are stopping; hint: if you moved the data, move it back before \
+             you run `cloud-node up`, which otherwise starts an empty cluster",
             self.directory.display()
         );
         runner.stop_with_error(&error).await;
+    }
+
+    /// Checks on another thread, because this task also handles signals, and a network share can hang.
+    async fn is_lock_displaced(&self) -> bool {
+        let lock = self.lock.clone();
+        let path = self.directory.join(LOCK_FILE);
+        spawn_blocking(move || is_displaced(&lock, &path)).await.unwrap_or(false)
     }
 
     async fn accept_connections(&self, runner: &Arc<NodeRunner>) {

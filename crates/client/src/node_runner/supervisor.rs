@@ -89,7 +89,7 @@ struct SupervisedNode {
     has_failed: bool,
     /// Whether the node exited because it is no longer a member, which is not a failure while other nodes run.
     is_removed: bool,
-    /// Whether the node has been ready with a data directory.
+    /// Whether the node has been ready with data on disk.
     had_data: bool,
 }
 
@@ -126,8 +126,10 @@ impl NodeRunner {
         self.state().nodes.get(&node).map_or(NodeProcessPhase::Down, |supervised| supervised.phase)
     }
 
+    /// Whether the node has an identity or a log. If only one of them is lost, the node itself reports the damage.
     fn has_data(&self, node: NodeId) -> bool {
-        self.options.config.node_directory(node).exists()
+        let directory = self.options.config.node_directory(node);
+        directory.join("node.toml").exists() || directory.join("raft").exists()
     }
 
     /// Supervises the nodes until none are left. Returns `false` if any node is down because of a failure.
@@ -194,8 +196,8 @@ impl NodeRunner {
             {
                 supervised.phase = NodeProcessPhase::Down;
                 self.options.log.write_runner_line(&format_error(format!(
-                    "cannot restart node {node}: its data directory is gone; hint: run `cloud-node up` to start it \
-                     with an empty one"
+                    "cannot restart node {node}: its data is gone; hint: move it back if you still have it, then run \
+                     `cloud-node up`, which otherwise starts the node empty"
                 )));
                 continue;
             }
@@ -269,7 +271,10 @@ impl NodeRunner {
     async fn wait_for_addresses(&self, nodes: &[NodeId]) {
         let deadline = now() + ADDRESS_RELEASE_TIMEOUT;
         for node in &self.options.config.nodes {
-            while nodes.contains(&node.id) && !self.has_data(node.id) && now() < deadline && is_listening(&node.http) {
+            if !nodes.contains(&node.id) || self.has_data(node.id) {
+                continue;
+            }
+            while now() < deadline && is_listening(&node.http) {
                 sleep(READY_POLL_INTERVAL).await;
             }
         }

@@ -7,7 +7,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, IsTerminal, Seek, Write};
 use std::path::{Path, PathBuf, is_separator};
 
-use image_cloud_base::fs::sync_parent_directory;
+use image_cloud_base::fs::sync_parent_of_user_output;
+use image_cloud_base::output::{StdoutError, write_result};
 use image_cloud_base::platform::console::STDOUT_PATH;
 use image_cloud_base::platform::fs::{
     copy_permissions, create_private_file, is_stream, remove_file, rename, sync_file,
@@ -200,10 +201,11 @@ impl PendingOutputWriter {
     /// Appends a chunk of streamed output. Call [`publish`](Self::publish) to finish.
     pub fn write_chunk(&mut self, bytes: &[u8], sink: &OutputDestination) -> Result<(), OutputWriteError> {
         let result = match self {
-            PendingOutputWriter::Stdout => {
-                let mut stdout = io::stdout().lock();
-                stdout.write_all(bytes).and_then(|()| stdout.flush())
-            }
+            PendingOutputWriter::Stdout => match write_result(bytes) {
+                Ok(()) => Ok(()),
+                Err(StdoutError::Closed) => return Err(OutputWriteError::Closed),
+                Err(StdoutError::Failed(error)) => Err(error),
+            },
             PendingOutputWriter::Stream(file) | PendingOutputWriter::File(TempFile { file, .. }) => {
                 file.write_all(bytes)
             }
@@ -286,7 +288,7 @@ impl TempFile {
                 _ => claim_name(&self.path, &target).map(|()| sink.clone())?,
             };
             if is_durable {
-                sync_parent_directory(&target)?;
+                sync_parent_of_user_output(&target)?;
             }
             Ok(destination)
         };

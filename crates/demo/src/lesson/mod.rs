@@ -27,6 +27,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use image_cloud_base::cli::print_error;
+use image_cloud_base::output::wait_for_diagnostics;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::web::dashboard::fault_buttons::DashboardButtonSet;
 use image_cloud_client::web::dashboard::lesson_panel::END_LABEL;
@@ -84,6 +85,7 @@ pub async fn run(arguments: LessonArguments) -> ExitCode {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             print_error(format_args!("{error:#}"));
+            wait_for_diagnostics();
             ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { 1 })
         }
     }

@@ -2,8 +2,7 @@
 
 pub mod combine;
 
-use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
@@ -52,12 +51,10 @@ pub fn run(arguments: &MergeArguments) -> ExitCode {
 }
 
 fn merge(arguments: &MergeArguments) -> Result<()> {
-    let is_in_use =
-        |out: &&PathBuf| out.is_file() || fs::read_dir(out).is_ok_and(|mut entries| entries.next().is_some());
-    if let Some(out) = arguments.out.as_ref().filter(is_in_use) {
-        let message = format!("{} already exists; hint: choose a new directory with --out DIR", out.display());
-        return Err(SetupError::Usage(message).into());
-    }
+    let _lock = match &arguments.out {
+        Some(out) => Some(lock_empty_directory(out)?),
+        None => None,
+    };
     let runs = arguments.runs.iter().map(|path| read_run(path)).collect::<Result<Vec<_>, _>>()?;
     let (first, others) = runs.split_first().context("no runs to merge")?;
     let id = run_directory::run_id(unix_millis(), std::process::id());
@@ -65,7 +62,6 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
     for warning in &merged.warnings {
         print_warning(printable(warning));
     }
-    let _lock = arguments.out.as_deref().map(OutputLock::acquire).transpose().map_err(SetupError::Usage)?;
     let directory = run_directory::create(arguments.out.as_deref(), &id)?;
     let (record, written) = merged.write(&directory)?;
     written?;
@@ -77,4 +73,14 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
     let has_recovered = report.run.partial || report.failures.iter().all(|failure| failure.active_again_s.is_some());
     print_result(&render_summary(&report, has_recovered, terminal::detect_color_mode()));
     Ok(())
+}
+
+/// Locks before it checks, so that no other command can fill the directory in between.
+fn lock_empty_directory(out: &Path) -> Result<OutputLock> {
+    let lock = OutputLock::acquire(out).map_err(SetupError::Usage)?;
+    if lock.has_contents() {
+        let message = format!("{} already exists; hint: choose a new directory with --out DIR", out.display());
+        return Err(SetupError::Usage(message).into());
+    }
+    Ok(lock)
 }

@@ -3,45 +3,69 @@
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::platform::fs::open_directory_lock;
+use image_cloud_base::platform::fs::{DIRECTORY_LOCK_FILE, is_displaced, open_directory_lock};
 
 /// Released on drop, or when the process is killed.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct OutputLock {
-    _file: Option<File>,
-    /// The directory, if it was created for the lock. It is removed again if the command writes nothing.
-    created: Option<PathBuf>,
+    file: Option<File>,
+    directory: PathBuf,
+    /// Whether the directory was created for the lock. It is removed again if the command writes nothing.
+    is_created: bool,
 }
 
 impl OutputLock {
     /// Fails only if another command holds the lock. A file system without locks stays usable, and an inaccessible
     /// directory is reported by the first write.
     pub(crate) fn acquire(directory: &Path) -> Result<OutputLock, String> {
-        let mut created = None;
-        if !directory.exists() && fs::create_dir_all(directory).is_ok() {
-            created = Some(directory.to_owned());
-        }
+        let is_created = !directory.exists() && fs::create_dir_all(directory).is_ok();
         let file = open_directory_lock(directory).ok();
         if let Some(file) = &file
-            && let Err(TryLockError::WouldBlock) = file.try_lock()
+            && !try_claim(file, directory)
         {
             return Err(format!(
                 "{} is in use by another run; hint: wait until that run has exited, or choose another --out DIR",
                 directory.display()
             ));
         }
-        Ok(OutputLock { _file: file, created })
+        Ok(OutputLock { file, directory: directory.to_owned(), is_created })
+    }
+
+    /// Whether the path is a file, or a directory that holds more than this lock.
+    pub(crate) fn has_contents(&self) -> bool {
+        let Ok(entries) = fs::read_dir(&self.directory) else { return self.directory.is_file() };
+        let lock_file = lock_file(&self.directory);
+        entries.flatten().any(|entry| Some(entry.path()) != lock_file)
     }
 }
 
 impl Drop for OutputLock {
     fn drop(&mut self) {
-        if let Some(directory) = &self.created {
+        // Remove the file while it is locked, so that it cannot be the next command's lock.
+        if let Some(path) = lock_file(&self.directory)
+            && let Some(file) = self.file.take()
+        {
+            let _ = fs::remove_file(path);
+            drop(file);
+        }
+        if self.is_created {
             // This fails unless the directory is empty.
-            let _ = fs::remove_dir(directory);
+            let _ = fs::remove_dir(&self.directory);
         }
     }
+}
+
+/// Locks `file`. Returns `false` if another command holds it, or has removed it since it was opened.
+fn try_claim(file: &File, directory: &Path) -> bool {
+    if let Err(TryLockError::WouldBlock) = file.try_lock() {
+        return false;
+    }
+    lock_file(directory).is_none_or(|path| !is_displaced(file, &path))
+}
+
+fn lock_file(directory: &Path) -> Option<PathBuf> {
+    DIRECTORY_LOCK_FILE.map(|name| directory.join(name))
 }
 
 #[cfg(test)]
@@ -60,5 +84,21 @@ mod tests {
         }
         drop(sweep);
         assert!(OutputLock::acquire(&out).is_ok());
+    }
+
+    #[test]
+    fn lock_is_not_content_and_leaves_nothing_behind() {
+        let root = tempfile::tempdir().unwrap();
+        for out in [root.path().to_owned(), root.path().join("new")] {
+            let lock = OutputLock::acquire(&out).unwrap();
+            assert!(!lock.has_contents());
+            drop(lock);
+            assert_eq!(fs::read_dir(&root).unwrap().count(), 0);
+        }
+        let file = root.path().join("report.json");
+        fs::write(&file, "").unwrap();
+        for out in [root.path(), &file] {
+            assert!(OutputLock::acquire(out).unwrap().has_contents());
+        }
     }
 }

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use image_cloud_base::cli::print_error;
-use image_cloud_base::output::print_result;
+use image_cloud_base::output::{print_result, wait_for_diagnostics};
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::keystore::KeyStore;
 
@@ -56,6 +56,7 @@ pub async fn run(arguments: TourArguments) -> ExitCode {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             print_error(format_args!("{error:#}"));
+            wait_for_diagnostics();
             ExitCode::from(if error.is::<LocalClusterError>() { EXIT_UNAVAILABLE } else { 1 })
         }
     }

@@ -177,6 +177,14 @@ fn log_start(
     Ok(())
 }
 
+/// Checks on a detached thread, so that a hung blob disk delays neither the start nor the exit.
+fn check_blob_directory(guard: BlobDiskGuard, config: &ClusterConfig) -> Result<(), NodeError> {
+    let directory = config.blob_directory();
+    let thread = std::thread::Builder::new().name("blob-check".to_owned());
+    thread.spawn(move || guard.warn_if_not_durable(&directory)).map_err(NodeError::system)?;
+    Ok(())
+}
+
 /// Starts the actor and builds the node's services.
 fn start_node(
     process: &ProcessContext,
@@ -230,6 +238,7 @@ fn start_node(
     );
     // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
     let guard = BlobDiskGuard { data: config.data.clone(), marker: process.directory.raft().join("kept.path") };
+    check_blob_directory(guard.clone(), config)?;
     let blobs = Arc::new(blobs.with_storage(guard, process.bucket.clone()));
     Ok(Node {
         membership: MembershipService {

@@ -119,21 +119,35 @@ pub fn address_toward(peers: &[IpAddr]) -> Option<IpAddr> {
 
 /// A public address is used only if the computer's own traffic leaves there, or is routed to an unplugged port.
 fn select_likeliest(ranked: &[Candidate]) -> Option<IpAddr> {
-    let is_default_unplugged =
-        ranked.iter().any(|candidate| candidate.link == LinkKind::Unplugged && !candidate.lacks_default_route);
-    ranked
-        .iter()
-        .filter(|candidate| candidate.link.reaches_other_computers())
-        .find(|candidate| !candidate.is_public || !candidate.lacks_default_route || is_default_unplugged)
-        .map(|candidate| candidate.address)
+    let default = ranked.iter().find(|candidate| !candidate.lacks_default_route);
+    let is_default_unplugged = default.is_some_and(|candidate| candidate.link == LinkKind::Unplugged);
+    for candidate in ranked {
+        if !candidate.link.reaches_other_computers() {
+            continue;
+        }
+        let is_unused_public = candidate.is_public && candidate.lacks_default_route;
+        if is_unused_public && !is_default_unplugged {
+            continue;
+        }
+        return Some(candidate.address);
+    }
+    None
 }
 
 /// Selects the private addresses of interfaces with a default route, because a home router is on the LAN. This excludes
-/// container, VM and tunnel interfaces. If there is no default route, all interfaces are considered.
+/// container, VM and tunnel interfaces. If there is no default route, all interfaces are considered. If only
+/// unplugged ports have one, all shared networks are.
 fn select_lan_addresses(mut interfaces: Vec<NetworkInterface>, route: &DefaultRoute) -> Vec<IpAddr> {
     match route {
+        DefaultRoute::Interfaces(names) if names.is_empty() => {}
         DefaultRoute::Interfaces(names) => {
-            interfaces.retain(|interface| names.is_empty() || names.contains(&interface.name));
+            let routed: Vec<_> = interfaces.iter().filter(|interface| names.contains(&interface.name)).collect();
+            let is_route_unplugged = !routed.is_empty() && routed.iter().all(|interface| interface.is_unplugged);
+            if is_route_unplugged {
+                interfaces.retain(|interface| interface.is_shared);
+            } else {
+                interfaces.retain(|interface| names.contains(&interface.name));
+            }
         }
         DefaultRoute::Source(source) => {
             interfaces.retain(|interface| interface.is_shared);
@@ -249,5 +263,7 @@ mod tests {
         for route in [DefaultRoute::Interfaces(Vec::new()), DefaultRoute::Source(port.2.parse().ok())] {
             assert_eq!(select(&[port, HOME_HOST[0]], &route), "192.168.1.10 10.0.0.7");
         }
+        let only_port = DefaultRoute::Interfaces(vec![port.0.to_owned()]);
+        assert_eq!(select(&[port, HOME_HOST[0], HOME_HOST[3]], &only_port), "192.168.1.10 10.0.0.7");
     }
 }

@@ -1,14 +1,15 @@
 //! The hint for a secret that other users can access.
 //!
 //! A tool that drops permissions, such as git or zip, exposes all secrets at once, but a command stops at the first one.
-//! The hint therefore covers the others too. It is recursive only where it finds further exposed secrets, because the
-//! path may be in a directory with unrelated files, such as the user's home.
+//! The hint therefore covers the others too. It is recursive only for a directory that holds further exposed secrets
+//! and little else, because the user may have named any directory, such as their home.
 
 use std::path::{Path, PathBuf};
 
 use super::bundles::operator_dir;
+use super::shared_files::NODE_FILES;
 use super::{ADMIN_TOKEN_FILE, CA_CERT_FILE, CA_KEY_FILE, CLUSTER_KEY_FILE};
-use crate::platform::fs::{is_private_mode, path_mode, restrict_hint, restrict_tree_hint};
+use crate::platform::fs::{is_file_manager_metadata, is_private_mode, path_mode, restrict_hint, restrict_tree_hint};
 
 /// The files by which the secrets of a cluster, and a user's key store, are recognized.
 const SECRET_FILES: [&str; 4] = [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE, "identity.toml"];
@@ -16,35 +17,75 @@ const SECRET_FILES: [&str; 4] = [CLUSTER_KEY_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE
 /// The deepest layout is the key store's `CLUSTER/NAME/identity.toml`.
 const MAX_DEPTH: usize = 3;
 
+/// Leaves room for a README, a configuration file and a `.gitignore` beside the secrets.
+const MAX_UNRELATED_FILES: usize = 3;
+
+/// The key store names its entries after this many hexadecimal digits of a cluster's ID.
+const CLUSTER_ID_PREFIX_LEN: usize = 16;
+
 /// Tells the user how to give `path` the mode `wanted`, and how to protect the secrets that belong with it.
 pub(super) fn permission_hint(path: &Path, wanted: u32) -> String {
     match secrets_root(path) {
-        // A recursive change would not reach the target of a link.
-        Some(root) if (path == root || !path.is_symlink()) && has_exposed_secret(root, path, MAX_DEPTH) => {
-            restrict_tree_hint(root)
-        }
+        Some(root) if has_exposed_secret(root, path, MAX_DEPTH) => restrict_tree_hint(root),
         _ => restrict_hint(path, wanted),
     }
 }
 
-/// Returns the outermost secrets directory that `path` is part of, or `None` for a file that stands alone.
+/// Returns the outermost secrets directory that `path` is part of, if any.
 fn secrets_root(path: &Path) -> Option<&Path> {
-    let directory = if path.is_dir() { path } else { path.parent().filter(|parent| is_cluster_secrets(parent))? };
-    let bundles = directory.parent().filter(|parent| is_bundle_collection(parent));
-    Some(bundles.unwrap_or(directory))
+    let mut root = None;
+    for ancestor in path.ancestors().take(MAX_DEPTH + 1) {
+        if is_cluster_secrets(ancestor) || is_bundle_collection(ancestor) || is_key_store(ancestor) {
+            root = Some(ancestor);
+        }
+        // A recursive change from further up would not reach `path`.
+        if ancestor.is_symlink() || ancestor.ends_with("..") {
+            break;
+        }
+    }
+    root
 }
 
 fn is_cluster_secrets(directory: &Path) -> bool {
-    let entries = entries(directory);
-    let has = |name: &str| entries.contains(&directory.join(name));
-    has(CLUSTER_KEY_FILE) && has(CA_CERT_FILE) && entries.iter().all(|entry| entry.is_file())
+    let has = |name: &str| directory.join(name).is_file();
+    has(CLUSTER_KEY_FILE) && has(CA_CERT_FILE) && holds_little_but(directory, is_cluster_file)
+}
+
+fn is_cluster_file(path: &Path) -> bool {
+    let name = file_name(path);
+    path.is_file() && (NODE_FILES.contains(&name) || name.starts_with("node-") || name.starts_with("retired-"))
 }
 
 /// Whether `directory` is the output of `cloud-node init`.
 fn is_bundle_collection(directory: &Path) -> bool {
-    let entries = entries(directory);
-    entries.contains(&operator_dir(directory))
-        && entries.iter().all(|entry| entry.is_file() || is_cluster_secrets(entry))
+    is_cluster_secrets(&operator_dir(directory)) && holds_little_but(directory, is_cluster_secrets)
+}
+
+fn is_key_store(directory: &Path) -> bool {
+    entries(directory).iter().any(|entry| is_named_after_cluster(entry))
+        && holds_little_but(directory, is_named_after_cluster)
+}
+
+fn is_named_after_cluster(path: &Path) -> bool {
+    let stem = path.file_stem().unwrap_or_default().as_encoded_bytes();
+    stem.len() == CLUSTER_ID_PREFIX_LEN && stem.iter().all(u8::is_ascii_hexdigit)
+}
+
+/// Whether `directory` has only a few files, and no subdirectory, besides the entries that belong there.
+fn holds_little_but(directory: &Path, belongs: fn(&Path) -> bool) -> bool {
+    let mut unrelated = entries(directory);
+    unrelated.retain(|entry| !belongs(entry) && !is_bookkeeping_file(entry));
+    unrelated.len() <= MAX_UNRELATED_FILES && unrelated.iter().all(|entry| entry.is_file())
+}
+
+fn is_bookkeeping_file(path: &Path) -> bool {
+    let name = file_name(path);
+    path.is_file() && (name == "lock" || is_file_manager_metadata(name))
+}
+
+/// Empty for a name that is not UTF-8.
+fn file_name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 /// Skips symbolic links, as a recursive change of permissions does.

@@ -287,3 +287,29 @@ fn hint_for_a_secret_among_other_files_changes_only_that_secret() {
     let error = read_secret(&home.path().join(ADMIN_TOKEN_FILE)).unwrap_err().to_string();
     assert!(error.contains(HINTS[0]), "{error}");
 }
+
+#[test]
+fn hint_is_recursive_only_for_a_known_layout_with_little_else() {
+    let layouts = [
+        ("cluster.key ca.pem lock node-1.key node-1.pem node-2.key node-2.pem", true),
+        ("operator/cluster.key operator/ca.pem node-1/cluster.key node-1/ca.pem", true),
+        ("0123456789abcdef/alice/identity.toml 0123456789abcdef.json lock", true),
+        ("certs/ca.key", false),
+        ("projects/game/identity.toml", false),
+        ("data/cluster/cluster.key data/cluster/ca.pem", false),
+    ];
+    for (layout, is_known) in layouts {
+        for (others, are_few) in [("", true), ("README .DS_Store", true), ("photos/a.png", false), ("a b c d", false)] {
+            let root = tempfile::tempdir().unwrap();
+            for name in layout.split_whitespace().chain(others.split_whitespace()) {
+                let path = root.path().join(name);
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(&path, "").unwrap();
+                set_mode(&path, 0o644);
+            }
+            let hint = super::permission_hint::permission_hint(root.path(), 0o700);
+            let is_recursive = hint == crate::platform::fs::restrict_tree_hint(root.path());
+            assert_eq!(is_recursive, is_known && are_few, "{layout} {others}: {hint}");
+        }
+    }
+}

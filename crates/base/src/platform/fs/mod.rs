@@ -18,11 +18,11 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 pub use system::{
-    copy_permissions, create_new_private_directory, create_private_directories, create_private_file, describe_mode,
-    evict_from_cache, exchange, file_id, file_mode, file_version, is_stream, link_directory, open_directory_lock,
-    open_file_id, open_private_file, os_string_from_bytes, ownership_hint, path_mode, preallocate, read_exact_at,
-    remove_dir_all, remove_file, rename, restrict_directory, restrict_hint, restrict_tree_hint, set_mode, sync_data,
-    sync_file, touch, try_sync_directory, user_data_directory, write_all_at,
+    DIRECTORY_LOCK_FILE, copy_permissions, create_new_private_directory, create_private_directories,
+    create_private_file, describe_mode, evict_from_cache, exchange, file_id, file_mode, file_version, is_stream,
+    link_directory, open_directory_lock, open_file_id, open_private_file, os_string_from_bytes, ownership_hint,
+    path_mode, preallocate, read_exact_at, remove_dir_all, remove_file, rename, restrict_directory, restrict_hint,
+    restrict_tree_hint, set_mode, sync_data, sync_file, touch, try_sync_directory, user_data_directory, write_all_at,
 };
 
 /// The mode of a directory that only its owner can access.

@@ -35,6 +35,9 @@ pub fn open_private_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(PRIVATE_FILE_MODE).open(path)
 }
 
+/// The file that [`open_directory_lock`] creates in the directory, if it needs one.
+pub const DIRECTORY_LOCK_FILE: Option<&str> = None;
+
 /// Opens the file whose lock stands for a directory. Here, that is the directory itself.
 pub fn open_directory_lock(path: &Path) -> io::Result<File> {
     // Without the dot, opening a named pipe would block.

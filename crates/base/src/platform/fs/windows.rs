@@ -254,9 +254,12 @@ pub fn try_sync_directory(path: &Path) -> io::Result<bool> {
     }
 }
 
+const LOCK_FILE: &str = "data.lock";
+pub const DIRECTORY_LOCK_FILE: Option<&str> = Some(LOCK_FILE);
+
 /// Windows cannot lock a directory.
 pub fn open_directory_lock(path: &Path) -> io::Result<File> {
-    open_private_file(&path.join("data.lock"))
+    open_private_file(&path.join(LOCK_FILE))
 }
 
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::fs::{Staging, create_private_directory, replace_file, sync_parent_directory};
-use image_cloud_base::platform::fs::{file_id, os_string_from_bytes};
+use image_cloud_base::platform::fs::{file_id, os_string_from_bytes, try_sync_directory};
 
 use super::layout::{OWNER_FILE, ignore_not_found};
 use super::store::{BlobStore, BlobStoreError};
@@ -52,10 +52,7 @@ impl BlobDiskGuard {
 
     /// Does nothing for the default directory on the data disk, which cannot be unmounted.
     fn arm(&self, root: &Path) -> io::Result<()> {
-        let data_device = file_id(&self.data)?.device;
-        let is_default = root.parent() == Some(&self.data)
-            && ignore_not_found(file_id(root))?.is_none_or(|root| root.device == data_device);
-        if is_default || is_armed(&self.marker, root)? {
+        if self.is_default(root)? || is_armed(&self.marker, root)? {
             return Ok(());
         }
         let owner_file = root.join(OWNER_FILE);
@@ -65,6 +62,38 @@ impl BlobDiskGuard {
             sync_parent_directory(&owner_file)?;
         }
         replace_file(&self.marker, Staging::Shared, root.as_os_str().as_encoded_bytes())
+    }
+
+    fn is_default(&self, root: &Path) -> io::Result<bool> {
+        let data_device = file_id(&self.data)?.device;
+        Ok(root.parent() == Some(&self.data)
+            && ignore_not_found(file_id(root))?.is_none_or(|root| root.device == data_device))
+    }
+
+    /// Warns if a separate directory cannot be synced. The Raft log does the same for the data disk.
+    pub(crate) fn warn_if_not_durable(&self, root: &Path) {
+        if let Some(cause) = self.probe_sync(root) {
+            log::warn!(
+                "cannot sync {} ({cause}), so a power failure may lose stored images; hint: set `kept` to a directory \
+                 that this user owns on a local disk",
+                root.display()
+            );
+        }
+    }
+
+    /// Returns why a separate directory cannot be synced. Creates nothing, because its disk may be unmounted.
+    fn probe_sync(&self, root: &Path) -> Option<String> {
+        if self.is_default(root).unwrap_or(false) {
+            return None;
+        }
+        let existing = root.ancestors().find(|directory| directory.is_dir())?;
+        match try_sync_directory(existing) {
+            Ok(true) => None,
+            Ok(false) => Some("its file system cannot sync directories".to_owned()),
+            Err(error) if existing == root => Some(error.to_string()),
+            // An ancestor need not be readable.
+            Err(_) => None,
+        }
     }
 
     /// The last separate directory that was in use.
@@ -103,5 +132,15 @@ mod tests {
             fs::write(root.directory.join(OWNER_FILE), "").unwrap();
             assert!(guard.check(&root).is_ok(), "{name} was accepted");
         }
+    }
+
+    #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs procfs, which cannot sync directories")]
+    fn missing_directory_sync_is_detected_before_the_first_use() {
+        let data = tempfile::tempdir().unwrap();
+        let guard = BlobDiskGuard { data: data.path().to_owned(), marker: data.path().join("kept.path") };
+        assert!(guard.probe_sync(Path::new("/proc/kept")).is_some());
+        assert_eq!(guard.probe_sync(&data.path().join("photos/kept")), None);
+        assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Write, stdin};
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::fs::sync_parent_directory;
+use image_cloud_base::fs::sync_parent_of_user_output;
 use image_cloud_base::platform::console::STDIN_PATH;
 use image_cloud_base::platform::fs::{create_private_file, sync_file};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -174,7 +174,7 @@ fn write_private_file(path: &Path, contents: &str) -> Result<(), CommandError> {
         let mut file = create_private_file(path)?;
         file.write_all(contents.as_bytes())?;
         sync_file(&file)?;
-        sync_parent_directory(path)
+        sync_parent_of_user_output(path)
     };
     write().map_err(|error: std::io::Error| {
         CommandError::from_io(format!("cannot write {}", path.display()), &error, "specify a new file with -o")
