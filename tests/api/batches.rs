@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use serde_json::Value;
-use testkit::{SharingFixture, test_png};
+use testkit::{SharingFixture, test_png, wait_for};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 async fn start_with_photos(paths: &[&str]) -> SharingFixture {
@@ -71,7 +71,25 @@ async fn revoking_a_folder_closes_every_image_or_names_it() {
     let output = fixture.run_ok("expire @trip --recursive --in 1h --user alice").await;
     assert!(output.contains("all 7 images") && output.contains("Grandma has its own copy of b."), "{output}");
     let output = fixture.run_ok("revoke @trip Grandma --recursive --user alice").await;
-    assert!(output.contains("all 3 images") && output.contains("locked_b.png: leads to no image"), "{output}");
+    assert!(output.contains("all 3 images") && output.contains("locked_b.png: does not identify"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_copy_elsewhere_does_not_fail_a_folder() {
+    let fixture = start_with_photos(&["trip/a.png", "trip/b.png"]).await;
+    fixture.run_ok("encrypt @trip --owner alice --to bob=1 --expires 5s -o @old/").await;
+    fixture.run_ok("share @trip/a.png --to bob=1 --user alice").await;
+    wait_for("the copies to expire", async || {
+        // A write advances the cluster's time.
+        fixture.cluster.run_client_ok("set tick 1").await;
+        let (code, ..) = fixture.run_client("rights @old --user alice").await;
+        (code == 5).then_some(())
+    })
+    .await;
+    for command in ["rights @trip", "expire @trip --in 1d", "grant @trip bob --views 1", "revoke @trip bob"] {
+        let output = fixture.run_ok(&format!("{command} --user alice")).await;
+        assert!(output.contains("skipped") && output.contains("b.png"), "{output}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

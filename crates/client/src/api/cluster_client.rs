@@ -86,7 +86,7 @@ impl Cluster {
         self.shared.driver.core().link_status(now())
     }
 
-    /// Returns how many image jobs a batch should keep open: two per known worker, but from 4 to 16, to bound memory.
+    /// Returns how many image jobs a program can usefully keep open: two per known worker, but from 4 to 16, to bound memory.
     pub fn batch_size(&self) -> usize {
         self.shared.driver.core().workers().clamp(2, 8) * 2
     }

@@ -152,12 +152,25 @@ impl<'a> LeaseBatch<'a> {
                 return Ok(ViewLeaseReceipt { until: earlier.until, answer: earlier.response.clone() });
             }
         }
-        let (receipt, entry) = self.session.store_lease(&file, self.views, self.duration).await?;
+        let (receipt, entry) = self.store_usable_lease(&file).await?;
         let response = ImageRightsActionResponse { key: None, ..receipt.answer };
         let recorded = RecordedLease { id: entry.id, action: entry.action, until: receipt.until, response };
         self.record.note_durably(&key, &recorded)?;
         entry.close()?;
         Ok(receipt)
+    }
+
+    /// A request that an earlier run left pending may yield a lease that has already expired.
+    async fn store_usable_lease(
+        &self,
+        file: &SealedImageFile,
+    ) -> Result<(ViewLeaseReceipt, RequestJournalEntry), SharingError> {
+        let (receipt, entry) = self.session.store_lease(file, self.views, self.duration).await?;
+        if !entry.is_repeated || receipt.until.0 > unix_millis() {
+            return Ok((receipt, entry));
+        }
+        entry.close()?;
+        self.session.store_lease(file, self.views, self.duration).await
     }
 }
 

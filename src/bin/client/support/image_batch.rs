@@ -52,6 +52,7 @@ impl<'a> Planner<'a> {
         }
         let batch = ImageBatch { inputs, display };
         batch.report_skipped(self.reporter);
+        batch.report_files_elsewhere();
         for input in failed {
             let error = batch.name_input(input.error.into(), &input.path);
             batch.display.fail(input.path.display().to_string(), error);
@@ -63,8 +64,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Like [`plan`](Self::plan), with the knowledge of which images `owner` has sealed from which originals.
-    pub fn plan_for_owner(self, mut scan: Scan, owner: &UserSession) -> Result<ImageBatch, CommandError> {
+    pub async fn plan_for_owner(self, mut scan: Scan, owner: &UserSession) -> Result<ImageBatch, CommandError> {
         scan.match_catalog(&owner.identity);
+        scan.drop_closed_copies(owner).await;
         self.plan(scan)
     }
 
@@ -186,6 +188,13 @@ impl ImageBatch {
         if self.inputs.is_single() { error } else { error.with_path(input) }
     }
 
+    fn report_files_elsewhere(&self) {
+        let files: Vec<String> = self.inputs.files_elsewhere().iter().map(|path| path.display().to_string()).collect();
+        if !files.is_empty() {
+            notify(format!("note: also selected {}, encrypted from the same photos", list_names(&files)));
+        }
+    }
+
     fn report_skipped(&self, reporter: Option<Reporter>) {
         let mut by_reason: BTreeMap<SkipReason, Vec<String>> = BTreeMap::new();
         for skipped in &self.inputs.skipped {
@@ -215,7 +224,7 @@ const fn code(reason: SkipReason) -> &'static str {
         SkipReason::Subfolder => "directory",
         SkipReason::LinkedFolder | SkipReason::Unsupported | SkipReason::Unreadable => "unsupported",
         SkipReason::Sealed => "encrypted",
-        SkipReason::NotSealed | SkipReason::NotShared | SkipReason::NotInLink => "unencrypted",
+        SkipReason::NotSealed | SkipReason::Closed | SkipReason::NotShared | SkipReason::NotInLink => "unencrypted",
         SkipReason::Duplicate => "duplicate",
     }
 }
@@ -228,11 +237,12 @@ const fn explanation(reason: SkipReason) -> &'static str {
         SkipReason::Unreadable => "cannot be read; hint: check its permissions, or specify it by name for details",
         SkipReason::Sealed => "already encrypted; hint: specify encrypted files by name",
         SkipReason::NotSealed => "not encrypted, or changed since it was encrypted",
-        SkipReason::Duplicate => "duplicate of another input image",
+        SkipReason::Duplicate => "duplicate of another input image, and needed only if that is damaged",
+        SkipReason::Closed => "its encrypted copies have expired permanently, or their key was retired",
         SkipReason::NotShared => "not shared with this user",
         SkipReason::NotInLink => {
-            "leads to no image in this share link; hint: a link has its own copy of each image, so specify the \
-             original, or an ID from `client images`"
+            "does not identify an image of this share link, which may still include the photo; hint: specify the \
+             unchanged original, or an ID from `client images`"
         }
     }
 }

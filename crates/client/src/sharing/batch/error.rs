@@ -27,7 +27,9 @@ pub enum BatchError {
     TooLarge { path: PathBuf, mebibytes: u64, setting: &'static str },
     #[error("{} is already encrypted; hint: use `client share` to offer it to others", .path.display())]
     AlreadySealed { path: PathBuf },
-    #[error("the encrypted image is no longer at {location}; hint: specify the path of the encrypted file")]
+    #[error(
+        "the encrypted image was written to {location} but is no longer there; hint: specify the path of the encrypted file"
+    )]
     Moved { location: String },
 
     #[error(

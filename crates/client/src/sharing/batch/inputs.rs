@@ -102,7 +102,7 @@ impl BatchInputs {
                 Err(error) => return Err(error),
             }
         }
-        Err(first_error.unwrap_or_else(|| BatchError::Moved { location: "the pipe that it was written to".to_owned() }))
+        Err(first_error.unwrap_or_else(|| BatchError::Moved { location: "a pipe".to_owned() }))
     }
 
     /// Returns the path to share: that of an original, or of the first intact file of a sealed image.
@@ -120,6 +120,15 @@ impl BatchInputs {
     pub fn files(&self) -> impl Iterator<Item = &Path> {
         let files = self.images.iter().flat_map(|image| self.files_of(image));
         files.chain(&self.failed_paths).chain(&self.arguments).map(PathBuf::as_path)
+    }
+
+    /// Returns the sealed files outside a folder that its originals have selected.
+    pub fn files_elsewhere(&self) -> Vec<&PathBuf> {
+        if !self.has_folder {
+            return Vec::new();
+        }
+        let implied = self.images.iter().filter(|image| image.original.is_some());
+        implied.flat_map(|image| self.files_of(image)).filter(|path| path.exists()).collect()
     }
 
     /// Returns the IDs of the sealed images.

@@ -2,16 +2,16 @@
 //!
 //! | Step | Module | Result |
 //! |---|---|---|
-//! | Look at the arguments | `scan`, narrowed by `grantee` | One entry per file, folder or ID |
+//! | Look at the arguments | `scan`, narrowed by `copies` | One entry per file, folder or ID |
 //! | Decide (pure) | `plan` | Images, skipped files and failed inputs |
 //! | Run | `runner` | A few images at a time, reported in order |
 //! | Read | `inputs` | The first intact file of an image |
 //! | Save | `outputs`, with `names` (pure) | A file that replaces no input and no other result |
 //! | Remember | `record` | What a repeat of an interrupted batch can reuse |
 
+mod copies;
 mod error;
 mod files;
-mod grantee;
 mod inputs;
 mod names;
 mod outputs;
@@ -20,10 +20,10 @@ mod record;
 mod runner;
 mod scan;
 
+pub use copies::PermissionChange;
 pub use error::BatchError;
 pub(crate) use files::{canonical, list_folder, read_intact, read_native_header};
 pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix};
-pub use grantee::PermissionChange;
 pub use inputs::{BatchInputs, FromFile};
 pub use outputs::BatchOutputs;
 pub(crate) use plan::{Entry, EntryKind, plan};

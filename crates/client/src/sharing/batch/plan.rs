@@ -104,6 +104,8 @@ pub enum SkipReason {
     Sealed,
     NotSealed,
     Duplicate,
+    /// No recipient can ever open a copy of this original again.
+    Closed,
     /// The command concerns a user who has no permission for any copy of this original.
     NotShared,
     /// The command concerns a share link, and this file leads to none of its images.

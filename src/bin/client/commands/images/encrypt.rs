@@ -7,7 +7,7 @@ use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::batch::{BatchOutputs, PlannedImage};
 use image_cloud_client::sharing::seal_batch::{OwnerTerms, SavedSeal, SealBatch, Sealer};
-use image_cloud_client::sharing::{ShareOptions, ShareWarning, SharingError, UserSession};
+use image_cloud_client::sharing::{ShareOptions, ShareWarning, UserSession};
 use serde_json::{Value, json};
 
 use crate::commands::sharing::rights::timestamp_after;
@@ -126,8 +126,7 @@ impl EncryptCommand {
         match sealing.open_record().await {
             Ok(true) => notify_resuming(),
             Ok(false) => {}
-            Err(SharingError::Keys(error)) => warn(format!("this command cannot resume if it is interrupted: {error}")),
-            Err(error) => return Err(error.into()),
+            Err(error) => warn(format!("this command cannot resume if it is interrupted: {error}")),
         }
         let has_default_output = inputs.is_single() && self.arguments.output.output.is_none();
         let name = has_default_output.then_some(DEFAULT_OUTPUT);

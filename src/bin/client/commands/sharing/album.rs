@@ -124,7 +124,7 @@ pub async fn run(
     }
     let name = existing.map_or(name, |album| album.name);
     let planner = Planner::new("shared", target).with_reporter(reporter);
-    let batch = planner.plan_for_owner(paths.scan_originals(target), &session)?;
+    let batch = planner.plan_for_owner(paths.scan_originals(target), &session).await?;
     edit.add = image_sources(&batch.inputs, None)?;
     let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.display);
     show_count(&batch.display.bar, 0, edit.add.len());

@@ -268,7 +268,7 @@ impl<'a> PermissionCommand<'a> {
         target: &ClusterConnectionArguments,
     ) -> Result<PermissionCommand<'a>, CommandError> {
         let (session, scan) = scan_as_owner(&images.paths(), &arguments.user, target).await?;
-        let batch = Planner::new(CHANGED, target).plan_for_owner(scan, &session)?;
+        let batch = Planner::new(CHANGED, target).plan_for_owner(scan, &session).await?;
         Ok(PermissionCommand { session, batch, arguments })
     }
 

@@ -112,7 +112,7 @@ pub async fn run(
     request.limits = target.limits();
 
     let session = arguments.user.open(target).await?;
-    let batch = planner.plan_for_owner(scan, &session)?;
+    let batch = planner.plan_for_owner(scan, &session).await?;
     let images = image_sources(&batch.inputs, arguments.output)?;
     let printer = SharePrinter::new(reporter, &session, None, &batch.display);
     let bar = &batch.display.bar;

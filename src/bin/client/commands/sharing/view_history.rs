@@ -238,7 +238,7 @@ impl ImageQueryArguments {
         let planner = Planner::new(verb, target);
         let scan = planner.check(self.images.paths().scan_sealed(&self.user.keys.store, target)?)?;
         let session = self.user.open(target).await?;
-        let batch = planner.plan_for_owner(scan, &session)?;
+        let batch = planner.plan_for_owner(scan, &session).await?;
         Ok((session, batch))
     }
 }

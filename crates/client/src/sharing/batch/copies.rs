@@ -1,11 +1,12 @@
-//! Narrows a scan to the images that concern one user or share link. An original may have been sealed several times,
-//! for different people, and every link has its own copy.
+//! Narrows the copies that originals lead to. An original may have been sealed several times, for different people, and
+//! every share link has its own copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::Path;
 
 use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::protocol::rights::ViewBalance;
 
 use super::error::{BatchError, is_temporary};
 use super::files::stem;
@@ -25,7 +26,25 @@ pub enum PermissionChange {
     Revokes,
 }
 
+enum CopyState {
+    Open(BTreeMap<UserId, ViewBalance>),
+    /// It has expired permanently, or its key was retired.
+    Closed,
+    ModifiedRecord,
+    Unavailable(ClientError),
+}
+
 impl Scan {
+    /// Drops the copies that only a folder's originals lead to, and that no recipient can ever open again. Otherwise, each
+    /// expired share link would make all later commands on the folder fail.
+    pub async fn drop_closed_copies(&mut self, owner: &UserSession) {
+        let inputs: BTreeSet<ImageId> = self.entries.iter().filter_map(own_image).collect();
+        let found = self.entries.iter().filter(|entry| entry.folder.is_some()).flat_map(copies);
+        let implied: Vec<ImageId> = found.filter(|image| !inputs.contains(image)).copied().collect();
+        let states = self.query_copies(owner, &implied).await;
+        self.retain_copies(|image| !matches!(states.get(image), Some(CopyState::Closed)), SkipReason::Closed);
+    }
+
     /// Keeps the images that concern `grantee`, and returns the grantee's ID. If `grantee` is not a user, it is the name
     /// or number of one of the owner's share links.
     pub async fn narrow_to_grantee(
@@ -68,6 +87,7 @@ impl Scan {
             }
         }
         if change == PermissionChange::SetsViews {
+            self.drop_closed_copies(owner).await;
             self.prefer_namesakes();
         }
 
@@ -83,7 +103,12 @@ impl Scan {
             }
         }
         let doubtful: Vec<ImageId> = doubtful.difference(&selected).copied().collect();
-        selected.extend(self.images_held_by(owner, user, &doubtful, change).await?);
+        let mut states = self.query_copies(owner, &doubtful).await;
+        for image in doubtful {
+            if concerns(user, change, states.remove(&image))? {
+                selected.insert(image);
+            }
+        }
 
         for entry in &mut self.entries {
             let copies = copies(entry);
@@ -96,54 +121,29 @@ impl Scan {
         Ok(())
     }
 
-    /// Returns those of `images` for which `user` has a permission.
-    async fn images_held_by(
-        &self,
-        owner: &UserSession,
-        user: UserId,
-        images: &[ImageId],
-        change: PermissionChange,
-    ) -> Result<Vec<ImageId>, ClientError> {
-        let mut held = Vec::new();
-        let query = |index: usize, _| self.is_held_by(owner, user, images[index], change);
-        let collect = |index: usize, result: Result<bool, ClientError>| {
-            match result {
-                Ok(true) => held.push(images[index]),
-                Ok(false) => {}
-                // In doubt, the copy is revoked, or fails by itself.
-                Err(_) if change == PermissionChange::Revokes => held.push(images[index]),
-                Err(error) => return ControlFlow::Break(error),
-            }
-            ControlFlow::Continue(())
+    /// Asks the cluster for the permissions of each copy. After the first request without a response, the others are
+    /// missing from the result too.
+    async fn query_copies(&self, owner: &UserSession, images: &[ImageId]) -> BTreeMap<ImageId, CopyState> {
+        let mut states = BTreeMap::new();
+        let query = |index: usize, _| self.query_copy(owner, images[index]);
+        let collect = |index: usize, state: CopyState| {
+            let is_unavailable = matches!(state, CopyState::Unavailable(_));
+            states.insert(images[index], state);
+            if is_unavailable { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        match run_in_order(images.len(), None, query, collect).await {
-            ControlFlow::Continue(()) => Ok(held),
-            ControlFlow::Break(error) => Err(error),
-        }
+        let _ = run_in_order(images.len(), None, query, collect).await;
+        states
     }
 
-    async fn is_held_by(
-        &self,
-        owner: &UserSession,
-        user: UserId,
-        image: ImageId,
-        change: PermissionChange,
-    ) -> Result<bool, ClientError> {
+    async fn query_copy(&self, owner: &UserSession, image: ImageId) -> CopyState {
         let record = self.catalog.get(&image);
         let file = record.and_then(|record| SealedImageFile::from_catalog_entry(record, self.options.limits.clone()));
-        let Some(file) = file else {
-            // The record was modified, but a revocation needs only the ID.
-            return Ok(change == PermissionChange::Revokes);
-        };
-        let query = file.rights_query(u64::MAX);
-        let info = match owner.cluster.query_rights(owner.signer(), new_request_id(), &query).await {
-            Ok(info) => info,
-            // The image can no longer be opened, e.g. because its key was retired.
-            Err(error) if error.problem_code().is_some_and(|code| !is_temporary(code)) => return Ok(false),
-            Err(error) => return Err(error),
-        };
-        let Some(balance) = info.owned.and_then(|owned| owned.rights.get(&user).copied()) else { return Ok(false) };
-        Ok(change == PermissionChange::Revokes || !balance.is_revoked)
+        let Some(file) = file else { return CopyState::ModifiedRecord };
+        match owner.cluster.query_rights(owner.signer(), new_request_id(), &file.rights_query(u64::MAX)).await {
+            Ok(info) => CopyState::Open(info.owned.map(|owned| owned.rights).unwrap_or_default()),
+            Err(error) if error.problem_code().is_none_or(is_temporary) => CopyState::Unavailable(error),
+            Err(_) => CopyState::Closed,
+        }
     }
 
     fn narrow_to_link(
@@ -206,6 +206,17 @@ impl Scan {
                 copies.retain(|image| stem_of(image).is_some_and(|stem| wanted_stems.contains(&stem)));
             }
         }
+    }
+}
+
+/// Whether a change for `user` applies to a copy. In doubt, a copy is revoked, or fails by itself.
+fn concerns(user: UserId, change: PermissionChange, state: Option<CopyState>) -> Result<bool, ClientError> {
+    let revokes = change == PermissionChange::Revokes;
+    match state {
+        Some(CopyState::Open(rights)) => Ok(rights.get(&user).is_some_and(|balance| revokes || !balance.is_revoked)),
+        Some(CopyState::Closed) => Ok(false),
+        Some(CopyState::Unavailable(error)) if !revokes => Err(error),
+        _ => Ok(revokes),
     }
 }
 
