@@ -65,7 +65,13 @@ async fn resumed_node_executes_no_write_that_waited() {
         clocks.set_offset(node, PAUSE_S);
         cluster.signal(node, Signal::CONT);
 
-        cluster.run_client_ok(&format!("incr count --node {node} --timeout 30s")).await;
+        // The node closes its accept queue once, after draining. A retry that is in it has no other node to turn to.
+        let increment = format!("incr count --node {node} --timeout 30s --request-id {node:032}");
+        let (code, _, stderr) = cluster.run_client(&increment).await;
+        if code != 0 {
+            assert!(stderr.contains("no node responded"), "{stderr}");
+            cluster.run_client_ok(&increment).await;
+        }
         retransmitted.write_all(write.as_bytes()).await.unwrap();
         for connection in [buffered, queued, retransmitted] {
             let response = read_until_closed(connection).await;
