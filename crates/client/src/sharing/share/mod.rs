@@ -159,9 +159,10 @@ impl<'a> Sharer<'a> {
 
     /// Records a failure. `image` is `None` if the failure does not concern a single image.
     pub fn fail(&self, image: Option<String>, error: ShareError) {
-        let failure = ShareFailure { image, error };
-        (self.on_event)(ShareEvent::Failure(&failure));
-        self.outcome.lock().failures.push(failure);
+        if let Some(image) = &image {
+            (self.on_event)(ShareEvent::ImageFailed { image, reason: &error.to_string() });
+        }
+        self.outcome.lock().failures.push(ShareFailure { image, error });
     }
 
     pub fn report_image(&self, image: SharedImage) {

@@ -237,7 +237,11 @@ pub enum ShareEvent<'a> {
     Image(&'a SharedImage),
     Link(&'a SharedLink),
     Removal(&'a AlbumRemoval),
-    Failure(&'a ShareFailure),
+    /// An image could not be shared. [`ShareOutcome::failures`] has the error as a value.
+    ImageFailed {
+        image: &'a str,
+        reason: &'a str,
+    },
 }
 
 /// A callback that receives [`ShareEvent`]s.

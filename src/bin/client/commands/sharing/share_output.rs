@@ -28,7 +28,7 @@ pub struct SharePrinter<'a> {
     pub display: Batch,
     image_count: AtomicUsize,
     /// An unreadable image fails in the same way for links and for users, but is reported once.
-    failures: Mutex<BTreeSet<String>>,
+    failures: Mutex<BTreeSet<(String, String)>>,
 }
 
 impl<'a> SharePrinter<'a> {
@@ -64,7 +64,7 @@ impl<'a> SharePrinter<'a> {
                 }
                 self.link_report(link)
             }
-            ShareEvent::Failure(failure) => return self.print_failure(failure),
+            ShareEvent::ImageFailed { image, reason } => return self.print_failure(image, reason),
             ShareEvent::Removal(removal) => self.removal_report(removal),
             _ => return,
         };
@@ -72,18 +72,18 @@ impl<'a> SharePrinter<'a> {
         self.display.print(|| self.reporter.print(&report));
     }
 
-    fn print_failure(&self, failure: &ShareFailure) {
-        let Some(image) = &failure.image else { return };
-        if self.failures.lock().insert(failure.to_string()) {
-            let error = CommandError::new(CliExitCode::Failure, failure.error.to_string());
-            self.display.fail(image.clone(), error.with_path(Path::new(image)));
+    fn print_failure(&self, image: &str, reason: &str) {
+        let is_new = self.failures.lock().insert((image.to_owned(), reason.to_owned()));
+        if is_new {
+            let error = CommandError::new(CliExitCode::Failure, reason);
+            self.display.fail(image.to_owned(), error.with_path(Path::new(image)));
         }
     }
 
     /// Prints the summary, and fails if anything failed. `input_count` is the number of images given.
     pub fn finish(self, mut outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
         let mut seen = BTreeSet::new();
-        outcome.failures.retain(|failure| seen.insert(failure.to_string()));
+        outcome.failures.retain(|failure| seen.insert((failure.image.clone(), failure.error.to_string())));
         let mut image_errors = Vec::new();
         let mut general_errors = Vec::new();
         for failure in outcome.failures {
