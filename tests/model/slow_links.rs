@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use futures::future::{join, join_all};
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_node::raft::ProposeError;
+use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 use sim::disk::FsyncMode;
 use sim::node_cluster::{SimCluster, now};
-use sim::raft_cluster::{SimWorld, index_of, test_command};
+use sim::raft_cluster::{SimWorld, index_of, test_command, test_write};
 use sim::runtime::SimRuntime;
 use testkit::env_or;
 
@@ -67,7 +69,52 @@ fn leader_keeps_writing_and_reading_at_round_trips_up_to_one_second() {
             let elapsed = now().since(started_at);
             assert!(elapsed < round_trip.mul_f64(3.3), "{elapsed:?} at a round trip of {round_trip:?}");
         }
+        // The follower's write waits in the leader's queue while the leader's own is being committed.
+        let own = world.ledger(index_of(coordinator.node)).unwrap();
+        let follower = world.ledger((index_of(coordinator.node) + 1) % world.size).unwrap();
+        for result in join_all([own.write(test_write(1)), follower.write(test_write(2))]).await {
+            assert_eq!(result.err(), None, "write at a round trip of {round_trip:?}");
+        }
+        for result in join_all([own.read_barrier(), follower.read_barrier()]).await {
+            assert_eq!(result.err(), None, "read at a round trip of {round_trip:?}");
+        }
         assert_eq!(cluster.coordinator(), Some(coordinator));
+    });
+}
+
+/// Invariant 13. A slow link and a slow disk keep one follower behind the majority.
+#[test]
+fn read_on_any_node_sees_the_last_acknowledged_write() {
+    for_each_seed(2, async |cluster, coordinator| {
+        let world = &cluster.world;
+        let leader = index_of(coordinator.node);
+        let slow = (leader + 1) % world.size;
+        world.disk(slow).set_sync_latency(Some(Duration::from_millis(1)..=Duration::from_millis(40)));
+        let nodes: Vec<_> = (0..world.size).map(|index| world.ledger(index).unwrap()).collect();
+        for number in 0..20 {
+            world.set_delay(leader, slow, Duration::from_millis(world.random(|rng| rng.random_range(0..20))));
+            let writer = world.random(|rng| rng.random_range(0..world.size));
+            let commit = nodes[writer].write(test_write(number)).await.unwrap().commit;
+            for applied in join_all(nodes.iter().map(|node| node.read_barrier())).await {
+                let applied = applied.unwrap();
+                assert!(applied >= commit, "write {number} is commit {commit}, but a later read saw only {applied}");
+            }
+        }
+    });
+}
+
+/// The silent leader may have applied the write, so its error must not claim otherwise.
+#[test]
+fn forwarded_requests_end_when_a_silent_leader_is_replaced() {
+    for_each_seed(2, async |cluster, coordinator| {
+        let leader = index_of(coordinator.node);
+        let follower = cluster.world.ledger((leader + 1) % cluster.world.size).unwrap();
+        cluster.world.isolate(leader, false);
+        let started_at = now();
+        let (write, read) = join(follower.write(test_write(1)), follower.read_barrier()).await;
+        assert_eq!(write, Err(ProposeError::LeaderLost));
+        assert_eq!(read, Err(ProposeError::NotLeader { leader: None }));
+        assert!(now().since(started_at) < REQUEST_TIMEOUT);
     });
 }
 

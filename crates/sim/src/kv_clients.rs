@@ -9,18 +9,20 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerCommandResult, LedgerWriteCommand};
 use image_cloud_base::time::MonotonicTime;
-use image_cloud_node::raft::types::{RaftCommandOutcome, log_position};
-use image_cloud_node::raft::{AppliedCommand, ProposeError, RaftCommand};
+use image_cloud_core::leader_redirect::KnownLeader;
+use image_cloud_node::raft::forward_to_leader::ForwardingHost;
+use image_cloud_node::raft::handle::RaftGroup;
+use image_cloud_node::raft::types::log_position;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
 
 use crate::history::{KvRequest, KvResponse, KvResponsePayload, NEVER, RecordedKvCall, VersionedValue};
 use crate::node_cluster::SimCluster;
-use crate::raft_cluster::{SimMessageBody, SimWorld, index_of};
+use crate::raft_cluster::{SimWorld, index_of};
 use crate::runtime::now;
 
 const CLIENT_COUNT: usize = 4;
@@ -58,12 +60,11 @@ pub struct SimClients {
     bug: InjectedClientBug,
     calls: Arc<Mutex<Vec<RecordedKvCall>>>,
     running: Arc<Mutex<usize>>,
-    skipped_time: Arc<Mutex<Duration>>,
 }
 
 impl SimClients {
     pub fn new(cluster: SimCluster, bug: InjectedClientBug) -> SimClients {
-        SimClients { cluster, bug, calls: Arc::default(), running: Arc::default(), skipped_time: Arc::default() }
+        SimClients { cluster, bug, calls: Arc::default(), running: Arc::default() }
     }
 
     /// Starts the clients that make random calls.
@@ -89,9 +90,44 @@ impl SimClients {
             let number = (client * CALLS_PER_CLIENT + round) as u64 + 1;
             let (start, request) = (now(), world.random(|rng| random_request(rng, number)));
             let response = self.call_with_retries(number, &request).await;
-            self.record(client, start, request, response);
+            self.record(client, start, request.clone(), response.clone());
+            if let KvRequest::Write(operations) = request
+                && response.is_some()
+            {
+                self.read_back(client, operations[0].key().clone()).await;
+            }
         }
         *self.running.lock().unwrap() -= 1;
+    }
+
+    /// Reads a key that was just written, on the follower that has the least of the log. A follower usually lags for
+    /// only milliseconds, so reads at random times hardly ever depend on its read barrier.
+    async fn read_back(&self, client: usize, key: Bytes) {
+        let Some(index) = self.choose_lagging_follower() else { return };
+        let start = now();
+        let request = KvRequest::Get(key);
+        let attempt = SimRuntime::timeout(ATTEMPT_TIMEOUT, self.attempt(index, 0, &request)).await;
+        if let Ok(Some(response)) = attempt {
+            self.record(client, start, request, Some(response));
+        }
+    }
+
+    /// Chooses among the followers that know a coordinator, and of whose logs the leader has confirmed the least.
+    fn choose_lagging_follower(&self) -> Option<usize> {
+        let world = &self.cluster.world;
+        let (leader, _) = world.leader()?;
+        let (group, _) = world.running_group(leader)?;
+        let mut followers = Vec::new();
+        for (member, matched) in group.view().matched {
+            let index = index_of(member.node);
+            let coordinator = self.cluster.inspect(index, |core| core.election.coordinator()).flatten();
+            if index != leader && coordinator.is_some() && !world.ignores_clients(index) {
+                followers.push((index, matched.length));
+            }
+        }
+        let shortest = followers.iter().map(|(_, length)| *length).min()?;
+        followers.retain(|(_, length)| *length == shortest);
+        world.random(|rng| followers.choose(rng).map(|(index, _)| *index))
     }
 
     /// Retries a call, usually against a node in the leader state, until it gets a response or times out.
@@ -154,64 +190,28 @@ impl SimClients {
         Some(response)
     }
 
-    /// Runs `step` on the leader. As on a real node, a follower forwards it only if it knows a coordinator.
-    async fn on_leader<T, F>(&self, index: usize, step: impl FnOnce(usize) -> F) -> Option<T>
-    where
-        F: Future<Output = Option<T>>,
-    {
-        let world = &self.cluster.world;
-        let leader = match world.running_group(index)?.0.ensure_leader() {
-            Ok(()) => return step(index).await,
-            Err(ProposeError::NotLeader { leader }) => index_of(leader?.node),
-            Err(_) => return None,
-        };
-        self.cluster.inspect(index, |core| core.election.coordinator())??;
-        let epoch = world.epoch(leader);
-        world.transmit(index, leader, SimMessageBody::Forwarded).await.then_some(())?;
-        let result = step(leader).await;
-        world.wait_until_scheduled(leader, epoch).await.then_some(())?;
-        world.transmit(leader, index, SimMessageBody::Forwarded).await.then_some(result)?
-    }
-
-    /// Adds time that was not simulated to the timestamps of all later entries.
-    pub(crate) fn skip_ledger_time(&self, time: Duration) {
-        *self.skipped_time.lock().unwrap() += time;
-    }
-
-    pub(crate) fn write_command(&self, id: u64, operations: Vec<KvOperation>) -> RaftCommand {
-        let write = LedgerWriteCommand::kv(RequestId(u128::from(id).to_be_bytes()), operations);
-        // A client that retries early can send a duplicate, so one entry may contain the same request twice.
-        let copies = if self.cluster.world.random(|rng| rng.random_bool(0.1)) { 2 } else { 1 };
-        let time = now() + *self.skipped_time.lock().unwrap();
-        let millis = time.0 / 1000;
-        RaftCommand::Ledger { stamp: LedgerTime(millis), date: UnixMillis(millis), writes: vec![write; copies].into() }
-    }
-
-    pub(crate) fn write_response(applied: AppliedCommand) -> Option<KvResponse> {
-        let RaftCommandOutcome::Answered(responses) = applied.outcome else { return None };
-        let response = responses.into_iter().last()?;
-        let results = response.kv().map(<[_]>::to_vec).map_err(|rejection| rejection.why);
-        let payload = KvResponsePayload::from_write(results);
-        Some(KvResponse { commit: response.commit, revision: response.revision, payload })
+    /// Whether the election has deposed the leader to which the node would forward a request.
+    fn follows_deposed_leader(&self, index: usize, group: &RaftGroup<SimRuntime>) -> bool {
+        let view = group.view();
+        let coordinator = self.cluster.inspect(index, |core| core.election.coordinator()).flatten();
+        let known = KnownLeader { me: group.me().node, coordinator, term: view.term, leader: view.leader };
+        group.ensure_leader().is_err() && known.raft_is_behind()
     }
 
     async fn handle(&self, index: usize, id: u64, request: &KvRequest) -> Option<KvResponse> {
-        let world = &self.cluster.world;
-        let (group, _) = world.running_group(index)?;
+        let node = self.cluster.world.ledger(index)?;
+        let group = node.raft();
+        if self.follows_deposed_leader(index, group) {
+            return None;
+        }
         Some(match request {
             KvRequest::Write(operations) => {
-                let command = self.write_command(id, operations.clone());
-                let applied = self.on_leader(index, |leader| world.commit(leader, command)).await?;
-                SimClients::write_response(applied)?
+                let result = node.write(write_command(id, operations.clone())).await.ok()?;
+                write_response(&result)
             }
             KvRequest::Get(_) | KvRequest::List => {
-                let read_index = |leader| async move {
-                    let (group, _) = world.running_group(leader)?;
-                    group.read_barrier().await.ok()?;
-                    Some(log_position(group.machine().applied().last).length)
-                };
                 if self.bug != InjectedClientBug::StaleReads {
-                    group.wait_until_applied(self.on_leader(index, read_index).await?).await.ok()?;
+                    node.read_barrier().await.ok()?;
                 }
                 let applied = group.machine().applied();
                 let ledger = applied.state.ledger();
@@ -231,6 +231,15 @@ impl SimClients {
             }
         })
     }
+}
+
+pub(crate) fn write_command(id: u64, operations: Vec<KvOperation>) -> LedgerWriteCommand {
+    LedgerWriteCommand::kv(RequestId(u128::from(id).to_be_bytes()), operations)
+}
+
+pub(crate) fn write_response(result: &LedgerCommandResult) -> KvResponse {
+    let outcome = result.kv().map(<[_]>::to_vec).map_err(|rejection| rejection.why);
+    KvResponse { commit: result.commit, revision: result.revision, payload: KvResponsePayload::from_write(outcome) }
 }
 
 async fn network_delay(world: &SimWorld) {

@@ -9,8 +9,12 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_core::ledger::MajorityClock;
 use image_cloud_core::membership::Membership;
+use image_cloud_core::pause_detector::PauseDetector;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
+
+use super::proposals::ProposalClocks;
+use crate::pause;
 
 /// The clock readings that this node has received from the members. Clones share the same state.
 #[derive(Clone)]
@@ -47,5 +51,23 @@ impl ClusterClock {
 
     fn clocks(&self) -> MutexGuard<'_, MajorityClock> {
         self.clocks.lock()
+    }
+}
+
+impl ProposalClocks for ClusterClock {
+    fn monotonic_time(&self) -> MonotonicTime {
+        time::now()
+    }
+
+    fn wall_time(&self) -> UnixMillis {
+        UnixMillis(time::unix_millis())
+    }
+
+    fn quorum_time(&self, last_applied: UnixMillis) -> Option<UnixMillis> {
+        self.now(last_applied)
+    }
+
+    fn observe_pauses(&self) -> PauseDetector {
+        pause::observe()
     }
 }

@@ -1,16 +1,18 @@
 //! Forwards requests to the leader, so that clients can use any node.
 //!
 //! The leader orders writes and provides the read index for reads. The node that received the request verifies
-//! signatures and builds the response.
+//! signatures and builds the response. The simulator runs the same code, on its own [`ForwardingHost`].
 
 use std::sync::atomic::Ordering;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerWriteCommand};
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::ledger::{CommandCaller, LedgerCommandResult, LedgerWriteCommand};
 use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::task::spawn;
+use image_cloud_core::election::RaftView;
+use openraft::AsyncRuntime;
 
 use super::RaftNode;
 use crate::raft::error::ProposeError;
@@ -20,9 +22,51 @@ use crate::raft::messages::{RaftRpcRequest, RaftRpcResponse};
 use crate::raft::network::{self, RaftRpcError};
 use crate::raft::types::Tokio;
 
+/// What forwarding needs from a node.
+pub trait ForwardingHost: Clone + Send + Sync + 'static {
+    type Runtime: AsyncRuntime;
+
+    fn raft(&self) -> &RaftGroup<Self::Runtime>;
+
+    /// Commits and applies a write on this node, which must be the leader.
+    fn commit(&self, write: LedgerWriteCommand) -> BoxFuture<'_, Result<LedgerCommandResult, ProposeError>>;
+
+    /// Waits until [`has_other_leader`] holds. Returns `false` if Raft stops first.
+    fn wait_for_other_leader(&self, leader: NodeId) -> BoxFuture<'_, bool>;
+
+    fn count_forwarded_call(&self) {}
+}
+
+impl ForwardingHost for RaftNode {
+    type Runtime = Tokio;
+
+    fn raft(&self) -> &RaftGroup<Tokio> {
+        &self.group
+    }
+
+    fn commit(&self, write: LedgerWriteCommand) -> BoxFuture<'_, Result<LedgerCommandResult, ProposeError>> {
+        self.write(write).boxed()
+    }
+
+    fn wait_for_other_leader(&self, leader: NodeId) -> BoxFuture<'_, bool> {
+        // Raft's own metrics would wake every forwarded request on each append.
+        let mut views = self.views();
+        Box::pin(async move { views.wait_for(|view| has_other_leader(view, leader)).await.is_ok() })
+    }
+
+    fn count_forwarded_call(&self) {
+        self.forwarded_calls.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Whether another node has replaced `leader`.
+pub fn has_other_leader(view: &RaftView, leader: NodeId) -> bool {
+    view.leader.is_some_and(|current| current != leader)
+}
+
 /// Commits a write locally if this node is the leader, and otherwise forwards it to the leader.
-pub(super) async fn write(node: &RaftNode, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
-    let group = &node.group;
+pub async fn write(node: &impl ForwardingHost, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
+    let group = node.raft();
     let leader = match group.ensure_leader() {
         Err(ProposeError::NotLeader { leader: Some(leader) }) => leader,
         _ => return write_locally(node, write).await,
@@ -37,8 +81,8 @@ pub(super) async fn write(node: &RaftNode, write: LedgerWriteCommand) -> Result<
 }
 
 /// Waits until this node has applied all entries committed before the call.
-pub(super) async fn read_barrier(node: &RaftNode) -> Result<(), ProposeError> {
-    let group = &node.group;
+pub async fn read_barrier(node: &impl ForwardingHost) -> Result<(), ProposeError> {
+    let group = node.raft();
     let leader = match group.ensure_leader() {
         Err(ProposeError::NotLeader { leader: Some(leader) }) => leader,
         _ => return group.read_barrier().await,
@@ -61,34 +105,36 @@ pub(super) fn connect_to_leader(group: RaftGroup<Tokio>, leader: MemberId) {
 
 /// Sends a request to the leader. Aborts on a leader change, because the old leader may be unresponsive.
 async fn call_leader(
-    node: &RaftNode,
+    node: &impl ForwardingHost,
     leader: MemberId,
     request: RaftRpcRequest,
 ) -> Result<Result<RaftRpcResponse, RaftRpcError>, ProposeError> {
-    node.forwarded_calls.fetch_add(1, Ordering::Relaxed);
-    let group = &node.group;
-    let mut views = node.views();
-    let leader_changed = views.wait_for(|view| view.leader.is_some_and(|current| current != leader.node));
+    node.count_forwarded_call();
+    let group = node.raft();
+    let call =
+        network::call(group.transport(), group.me(), leader, RaftConnectionKind::Write, request, REQUEST_TIMEOUT);
     tokio::select! {
-        response = network::call(group.transport(), group.me(), leader, RaftConnectionKind::Write, request, REQUEST_TIMEOUT) => Ok(response),
-        Ok(_) = leader_changed => Err(ProposeError::LeaderLost),
+        // A response is worth more than an unknown outcome. The fixed order also keeps simulations deterministic.
+        biased;
+        response = call => Ok(response),
+        true = node.wait_for_other_leader(leader.node) => Err(ProposeError::LeaderLost),
     }
 }
 
 /// Handles a write that another member forwarded to this leader.
-pub(super) fn handle_forwarded_write(
-    node: &RaftNode,
+pub fn handle_forwarded_write(
+    node: &impl ForwardingHost,
     write: LedgerWriteCommand,
 ) -> BoxFuture<'static, Result<AppliedWrite, ForwardError>> {
     let node = node.clone();
     async move { write_locally(&node, write).await.map_err(ForwardError::from) }.boxed()
 }
 
-async fn write_locally(node: &RaftNode, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
+async fn write_locally(node: &impl ForwardingHost, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
     let caller = write.caller;
-    let result = node.write(write).await?;
+    let result = node.commit(write).await?;
     let keys = match caller {
-        CommandCaller::User(user) => node.read(|ledger| ledger.user(user)).1.map(|user| user.keys),
+        CommandCaller::User(user) => node.raft().machine().applied().state.ledger().user(user).map(|user| user.keys),
         CommandCaller::Anyone | CommandCaller::Administrator => None,
     };
     Ok(AppliedWrite { answer: result, keys })

@@ -12,7 +12,8 @@
 //! the state for backups and restores a cluster from one. `compaction` bounds the log size. `stall_timer` detects a
 //! stalled disk or quorum. `cluster_clock` provides the cluster time. `writes` describes the path of a write.
 //!
-//! `handle`, `network` and `state_machine` are runtime-agnostic. The simulator runs them with in-memory stores.
+//! `handle`, `forward_to_leader`, `proposals`, `network` and `state_machine` are runtime-agnostic. The simulator runs
+//! them with in-memory stores.
 
 mod disk_space;
 pub mod error;
@@ -35,7 +36,7 @@ mod membership_changes;
 pub mod messages;
 mod network;
 mod partial_snapshot;
-mod proposals;
+pub mod proposals;
 mod read_index;
 mod role_log;
 mod server_changes;

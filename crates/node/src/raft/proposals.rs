@@ -20,17 +20,15 @@ use image_cloud_base::id::Term;
 use image_cloud_base::protocol::kv::MAX_OPERATIONS;
 use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerRequest, LedgerTime, LedgerWriteCommand};
 use image_cloud_base::protocol::user::{MAX_NAME_BYTES, UnixMillis};
-use image_cloud_base::time;
+use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::group_commit::GroupCommitPolicy;
 use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, LeaderClock, Ledger};
-use image_cloud_core::pause_detector::Arrival;
+use image_cloud_core::pause_detector::{Arrival, PauseDetector};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, Instant, ServerState};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use crate::pause;
-use crate::raft::cluster_clock::ClusterClock;
 use crate::raft::error::{ProposeError, stale_write_error};
 use crate::raft::handle::RaftGroup;
 use crate::raft::types::{RaftCommand, RaftCommandOutcome, TypeConfig};
@@ -60,9 +58,22 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a stopping node checks for pending writes.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The clocks that the batcher reads: a node's, or the simulator's.
+pub trait ProposalClocks: Send + Sync + 'static {
+    fn monotonic_time(&self) -> MonotonicTime;
+
+    fn wall_time(&self) -> UnixMillis;
+
+    /// Returns the wall-clock time of a majority, once it is known. `last_applied` is the date of the last applied entry.
+    fn quorum_time(&self, last_applied: UnixMillis) -> Option<UnixMillis>;
+
+    /// Records that the process is running, and returns what it knows of its pauses.
+    fn observe_pauses(&self) -> PauseDetector;
+}
+
 /// The queue of writes waiting for a log entry. Clones share the same queue.
 #[derive(Clone)]
-pub(crate) struct ProposalQueue {
+pub struct ProposalQueue {
     queue: mpsc::Sender<QueuedProposal>,
     slots: Arc<Semaphore>,
     in_flight_bytes: Arc<AtomicU64>,
@@ -97,12 +108,12 @@ impl ProposalQueue {
     /// writes are rejected while the deduplication table exceeds `max_dedup_bytes`.
     pub fn start<R: AsyncRuntime>(
         group: RaftGroup<R>,
-        cluster_clock: ClusterClock,
+        clocks: impl ProposalClocks,
         capacity: usize,
         max_dedup_bytes: u64,
     ) -> ProposalQueue {
         let (queue, receiver) = mpsc::channel(capacity);
-        drop(R::spawn(ProposalBatcher::new(group, cluster_clock, receiver, max_dedup_bytes).run()));
+        drop(R::spawn(ProposalBatcher::new(group, Box::new(clocks), receiver, max_dedup_bytes).run()));
         ProposalQueue { queue, slots: Arc::new(Semaphore::new(capacity)), in_flight_bytes: Arc::default() }
     }
 
@@ -119,8 +130,12 @@ impl ProposalQueue {
     }
 
     /// Commits and applies the writes of one request, using a single queue slot. Their total size must not exceed the
-    /// request size limit.
-    pub async fn write(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<LedgerCommandResult>, ProposeError> {
+    /// request size limit. They are rejected if the process has paused since their `arrival`.
+    pub async fn write(
+        &self,
+        writes: Vec<LedgerWriteCommand>,
+        arrival: Arrival,
+    ) -> Result<Vec<LedgerCommandResult>, ProposeError> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| ProposeError::Overloaded)?;
         let bytes = writes.iter().map(max_encoded_size).sum();
         let previous_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -129,7 +144,7 @@ impl ProposalQueue {
             return Err(ProposeError::Overloaded);
         }
         let (reply_tx, reply_rx) = oneshot::channel();
-        let proposal = WriteProposal { writes, arrival: pause::request_arrival(), reservation, reply_tx };
+        let proposal = WriteProposal { writes, arrival, reservation, reply_tx };
         // Holding a slot guarantees capacity. If the queue is closed, the receive below fails.
         let _ = self.queue.try_send((proposal, slot));
         reply_rx.await.unwrap_or_else(|_| Err(ProposeError::Unknown("Raft is shutting down".to_owned())))
@@ -159,8 +174,8 @@ struct ProposalBatcher<R: AsyncRuntime> {
     group: RaftGroup<R>,
     queue: mpsc::Receiver<QueuedProposal>,
     max_dedup_bytes: u64,
-    cluster_clock: ClusterClock,
-    clock: LeaderClock,
+    clocks: Box<dyn ProposalClocks>,
+    leader_clock: LeaderClock,
     group_commit: GroupCommitPolicy,
     /// A proposal that did not fit in the previous entry and starts the next batch.
     carry_over: Option<WriteProposal>,
@@ -180,7 +195,7 @@ struct EntryTimestamps {
 impl<R: AsyncRuntime> ProposalBatcher<R> {
     fn new(
         group: RaftGroup<R>,
-        cluster_clock: ClusterClock,
+        clocks: Box<dyn ProposalClocks>,
         queue: mpsc::Receiver<QueuedProposal>,
         max_dedup_bytes: u64,
     ) -> Self {
@@ -188,8 +203,8 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
             group,
             queue,
             max_dedup_bytes,
-            cluster_clock,
-            clock: LeaderClock::default(),
+            clocks,
+            leader_clock: LeaderClock::default(),
             group_commit: GroupCommitPolicy::default(),
             carry_over: None,
             is_expiring: false,
@@ -204,7 +219,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
                     let mut batch = self.collect_batch(first).await;
                     let timestamps = self.admit_batch(&mut batch);
                     // A pause after this check is harmless, because the entry's earlier timestamp evicts no result.
-                    reject_stale_writes(&mut batch);
+                    reject_stale_writes(&mut batch, self.clocks.observe_pauses());
                     if batch.is_empty() {
                         // Every write was rejected. If the deduplication table is full, only advancing time evicts its
                         // results.
@@ -286,15 +301,16 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         };
         if !is_leader {
             // Reset the clock now, because the metrics may still show the old term when this node next becomes leader.
-            self.clock = LeaderClock::default();
+            self.leader_clock = LeaderClock::default();
         }
         let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();
-        let quorum_time = self.cluster_clock.now(ledger.date());
+        let quorum_time = self.clocks.quorum_time(ledger.date());
         // Until the quorum time is known, the local clock drives ledger time, where skew has little effect. It must not
         // set the wall-clock timestamp, because expiry is permanent.
-        let wall_time = quorum_time.unwrap_or_else(|| UnixMillis(time::unix_millis()));
-        let stamp = self.clock.stamp(term, time::now(), LedgerTime(wall_time.0), ledger.stamp());
+        let wall_time = quorum_time.unwrap_or_else(|| self.clocks.wall_time());
+        let stamp =
+            self.leader_clock.stamp(term, self.clocks.monotonic_time(), LedgerTime(wall_time.0), ledger.stamp());
         read(ledger, EntryTimestamps { stamp, date: quorum_time.unwrap_or(ledger.date()) }, is_leader)
     }
 
@@ -394,8 +410,7 @@ fn reject_new_writes(batch: &mut Vec<WriteProposal>, is_admissible: impl Fn(&Led
 }
 
 /// Rejects and removes the proposals that may have waited through a pause of this node.
-fn reject_stale_writes(batch: &mut Vec<WriteProposal>) {
-    let detector = pause::observe();
+fn reject_stale_writes(batch: &mut Vec<WriteProposal>, detector: PauseDetector) {
     for proposal in batch.extract_if(.., |proposal| detector.is_stale(proposal.arrival)) {
         // The caller may have dropped the receiver.
         let _ = proposal.reply_tx.send(Err(stale_write_error()));
@@ -411,6 +426,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::pause;
 
     fn operation() -> impl Strategy<Value = KvOperation> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..300).prop_map(Bytes::from);

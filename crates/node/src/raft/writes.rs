@@ -75,7 +75,7 @@ impl RaftNode {
     /// A [`ProposeError`] applies to all of the writes.
     pub async fn write_bulk(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<LedgerCommandResult>, ProposeError> {
         writes.iter().try_for_each(|write| self.admit(write))?;
-        self.proposals.write(writes).await
+        self.proposals.write(writes, pause::request_arrival()).await
     }
 
     /// Commits and applies a write, forwarding it to the leader if necessary. The caller must have verified the

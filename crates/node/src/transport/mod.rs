@@ -18,6 +18,7 @@ mod connector;
 mod dial_schedule;
 mod handshake_state;
 mod heartbeat;
+mod heartbeat_throttle;
 pub mod listener;
 mod locator;
 mod peer_addresses;
@@ -34,7 +35,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -42,6 +43,7 @@ pub use self::dial::{DialError, probe};
 pub use self::failure_gate::FailureGate;
 pub use self::faults::NetworkFaults;
 pub use self::handshake_state::OwnMembershipStatus;
+pub use self::heartbeat_throttle::HeartbeatThrottle;
 pub use self::rpc::RpcError;
 pub use self::tls::NodeTlsConfig;
 
@@ -60,7 +62,7 @@ use image_cloud_base::protocol::peer_frame::{
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::StaleData;
 use image_cloud_base::task::spawn;
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_core::heartbeat_filter::{HeartbeatPlan, HeartbeatRate};
 use image_cloud_core::membership::Membership;
@@ -74,11 +76,6 @@ use self::log_position::LogPositionSource;
 use self::peer_addresses::PeerAddresses;
 use self::rpc::{OutgoingFrame, SEND_QUEUE_CAPACITY};
 use self::watchdog::probe_host;
-
-/// Heartbeat interval while the node is muted (see [`PeerPool::set_muted`]). Heartbeats must not stop entirely, or two
-/// nodes that muted themselves after losing contact would never reconnect. One second is enough for the other nodes to
-/// elect a leader.
-pub const MUTED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Write timeout for a one-way message.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
@@ -119,8 +116,7 @@ struct PeerPoolState {
     faults: NetworkFaults,
     dialer: PeerDialContext,
     configured_addresses: BTreeMap<NodeId, HostAndPort>,
-    /// While muted, the time of muting or of the last heartbeat, whichever is later.
-    muted_since: Mutex<Option<MonotonicTime>>,
+    throttle: Mutex<HeartbeatThrottle>,
     peers: RwLock<PeerConnectionTable>,
     next_id: AtomicU64,
 }
@@ -191,9 +187,10 @@ impl PeerPool {
         let limits = Arc::new(DialLimits::new(config.peers.len()));
         let dialer = PeerDialContext { local_id, connect_timeout, tls, log_status, registry, search_hosts, limits };
         let next_id = AtomicU64::new(1);
-        let (muted_since, peers) = (Mutex::default(), RwLock::default());
+        let throttle = Mutex::default();
+        let peers = RwLock::default();
         let configured_addresses = config.peers.clone();
-        let shared = PeerPoolState { gate, faults, dialer, configured_addresses, muted_since, peers, next_id };
+        let shared = PeerPoolState { gate, faults, dialer, configured_addresses, throttle, peers, next_id };
         let keys = config.peers.keys().map(|node| (*node, (*node, None)));
         let connections =
             config.peers.iter().map(|(node, address)| ((*node, None), shared.connect(*node, None, address)));
@@ -369,12 +366,8 @@ impl PeerPool {
     }
 
     fn send_heartbeats(&self, frame_for: impl Fn(NodeId) -> Option<Bytes>) {
-        if let Some(since) = &mut *self.lock_muted_since() {
-            let now = time::now();
-            if now.since(*since) < MUTED_HEARTBEAT_INTERVAL {
-                return;
-            }
-            *since = now;
+        if !self.shared.throttle.lock().admit(time::now()) {
+            return;
         }
         for entry in self.shared.peers().connections.values() {
             if let Some(frame) = frame_for(entry.peer.node) {
@@ -386,11 +379,7 @@ impl PeerPool {
     /// Mutes or unmutes heartbeats. A muted node sends about one per second. A leader without a quorum mutes itself so
     /// that the other nodes can elect a new one. Other messages are unaffected.
     pub fn set_muted(&self, is_muted: bool) {
-        *self.lock_muted_since() = is_muted.then(time::now);
-    }
-
-    fn lock_muted_since(&self) -> MutexGuard<'_, Option<MonotonicTime>> {
-        self.shared.muted_since.lock()
+        self.shared.throttle.lock().set_muted(time::now(), is_muted);
     }
 
     /// Queues an election message without waiting for delivery.

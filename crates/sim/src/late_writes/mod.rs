@@ -24,7 +24,6 @@ use self::nodes::{SimNodes, Write};
 pub use self::process::PauseKind;
 use self::process::SimProcess;
 use crate::history::KvResponse;
-use crate::kv_clients::SimClients;
 use crate::raft_cluster::SimWorld;
 use crate::runtime::SimRuntime;
 
@@ -63,9 +62,9 @@ pub(crate) struct LateWrites {
 
 impl LateWrites {
     /// Starts the writes. Each tries `targets` in order.
-    pub fn start(world: &SimWorld, ledger: SimClients, rules: LateWriteRules, targets: &[usize]) -> LateWrites {
+    pub fn start(world: &SimWorld, rules: LateWriteRules, targets: &[usize]) -> LateWrites {
         let writes = LateWrites {
-            nodes: SimNodes::start(world.clone(), ledger, rules.nodes_check_pauses),
+            nodes: SimNodes::start(world.clone(), rules.nodes_check_pauses),
             client: SimProcess::default(),
             limits_retries: rules.clients_limit_retries,
             finished: Arc::default(),

@@ -6,13 +6,14 @@ use std::time::Duration;
 use image_cloud_base::protocol::ledger::KvOperation;
 use image_cloud_core::pause_detector::{Arrival, OBSERVATION_INTERVAL, PauseDetector};
 use image_cloud_node::raft::ProposeError;
+use image_cloud_node::raft::forward_to_leader::ForwardingHost;
 use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 
 use super::process::SimProcess;
 use crate::history::KvResponse;
-use crate::kv_clients::SimClients;
+use crate::kv_clients::{write_command, write_response};
 use crate::raft_cluster::{SimMessageBody, SimWorld, index_of};
 use crate::runtime::SimRuntime;
 
@@ -36,7 +37,6 @@ pub(super) struct Write {
 
 pub(super) struct SimNodes {
     world: SimWorld,
-    ledger: SimClients,
     checks_pauses: bool,
     pub processes: Vec<SimProcess>,
     /// `detectors[a][b]` is what node `a` knows of the pauses of node `b`, which may be itself.
@@ -44,11 +44,11 @@ pub(super) struct SimNodes {
 }
 
 impl SimNodes {
-    pub fn start(world: SimWorld, ledger: SimClients, checks_pauses: bool) -> Arc<SimNodes> {
+    pub fn start(world: SimWorld, checks_pauses: bool) -> Arc<SimNodes> {
         let processes: Vec<SimProcess> = world.slots().map(|_| SimProcess::default()).collect();
         let new_detector = |process: &SimProcess| Mutex::new(PauseDetector::new(process.now_with_sleep()));
         let detectors = world.slots().map(|_| processes.iter().map(new_detector).collect()).collect();
-        let nodes = Arc::new(SimNodes { world, ledger, checks_pauses, processes, detectors });
+        let nodes = Arc::new(SimNodes { world, checks_pauses, processes, detectors });
         SimRuntime::spawn(nodes.clone().observe_periodically());
         nodes
     }
@@ -143,10 +143,8 @@ impl SimNodes {
     }
 
     async fn commit(&self, leader: usize, write: Write) -> Option<KvResponse> {
-        let command = self.ledger.write_command(write.id, write.operations);
-        let world = self.world.clone();
-        // In a task of its own, because a paused waiter would hold up the leader's other entries.
-        let applied = SimRuntime::spawn(async move { world.commit(leader, command).await });
-        SimClients::write_response(applied.await.unwrap()?)
+        let ledger = self.world.ledger(leader)?;
+        let result = ledger.commit(write_command(write.id, write.operations)).await.ok()?;
+        Some(write_response(&result))
     }
 }

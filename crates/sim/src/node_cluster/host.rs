@@ -85,7 +85,7 @@ impl NodeHost for SimHost<'_> {
     }
 
     fn set_muted(&self, is_muted: bool) {
-        self.cluster.nodes.lock().unwrap()[self.index].muted_since = is_muted.then(now);
+        self.cluster.nodes.lock().unwrap()[self.index].throttle.set_muted(now(), is_muted);
     }
 
     fn set_failed(&self, is_failed: bool) {

@@ -16,7 +16,6 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, Heartbeat};
 use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{BootstrapMode, ElectionSettings};
 use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatRate};
 use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
@@ -24,7 +23,7 @@ use image_cloud_node::actor::executor;
 use image_cloud_node::actor::node_core::{HeartbeatDetails, NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings};
 use image_cloud_node::jobs::LoadSample;
 use image_cloud_node::raft::RaftCommand;
-use image_cloud_node::transport::MUTED_HEARTBEAT_INTERVAL;
+use image_cloud_node::transport::HeartbeatThrottle;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 
@@ -71,8 +70,7 @@ struct SimNode {
     heard: BTreeMap<MemberId, NodeState>,
     /// The process to which the job queue belongs.
     job_epoch: Option<u64>,
-    /// While the node is muted, the time of its last heartbeat.
-    muted_since: Option<MonotonicTime>,
+    throttle: HeartbeatThrottle,
     /// The leadership that the node last announced for itself.
     announced: Option<ElectedCoordinator>,
 }
@@ -191,7 +189,8 @@ impl SimCluster {
     /// Drops the node's core. Returns whether it was running.
     fn end_process(&self, index: usize) -> bool {
         let node = &mut self.nodes.lock().unwrap()[index];
-        (node.announced, node.muted_since) = (None, None);
+        node.announced = None;
+        node.throttle = HeartbeatThrottle::default();
         node.core.take().is_some()
     }
 
@@ -352,11 +351,8 @@ impl SimCluster {
 
     fn broadcast_heartbeat(&self, index: usize, sequence: u64, filter: &mut HeartbeatFilter) {
         let (workers, LoadSample { load, pressure, counters, report, .. }) = self.sample_load(index);
-        if let Some(since) = &mut self.nodes.lock().unwrap()[index].muted_since {
-            if now().since(*since) < MUTED_HEARTBEAT_INTERVAL {
-                return;
-            }
-            *since = now();
+        if !self.nodes.lock().unwrap()[index].throttle.admit(now()) {
+            return;
         }
         let disk_waits_ms = self.world.disk(index).pending_sync_time().as_millis() as u32;
         let member = self.world.member(index);

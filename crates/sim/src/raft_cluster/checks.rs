@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::runtime::SimRuntime;
-use image_cloud_base::id::MemberId;
+use image_cloud_base::id::{MemberId, RequestId};
 use image_cloud_node::raft::state_machine::AppliedState;
-use image_cloud_node::raft::types::{Entry, Payload, log_position};
+use image_cloud_node::raft::types::{Entry, Payload, RaftCommand, log_position};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState};
 
@@ -130,6 +130,13 @@ impl SimWorld {
                 return Err(InvariantViolation::new(RaftInvariant::Durability, details));
             }
         }
+        for (id, commit) in self.acknowledged_writes() {
+            let committed = invariants.committed(commit - 1);
+            if !committed.is_some_and(|entry| contains_write(entry, id)) {
+                let details = format!("write {id} was acknowledged as commit {commit}, but the log has {committed:?}");
+                return Err(InvariantViolation::new(RaftInvariant::Durability, details));
+            }
+        }
         let no_progress = |message: &str| InvariantViolation::new(RaftInvariant::Progress, message.to_owned());
         let (leader, _) = self.leader().ok_or_else(|| no_progress("no leader"))?;
         let membership = self.running_group(leader).map(|(group, _)| group.membership()).unwrap_or_default();
@@ -163,4 +170,9 @@ impl SimWorld {
         });
         nodes.collect::<Vec<_>>().join("\n")
     }
+}
+
+fn contains_write(entry: &Entry, id: RequestId) -> bool {
+    let Payload::Normal(RaftCommand::Ledger { writes, .. }) = &entry.payload else { return false };
+    writes.iter().any(|write| write.id == id)
 }

@@ -2,30 +2,34 @@
 //! and partitions, with crashing nodes. Its invariants must hold at all times.
 
 mod checks;
+mod ledger;
 mod network;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use crate::runtime::SimRuntime;
 use futures::channel::oneshot;
-use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
+use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, RequestId, Term};
 use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionResult};
+use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerWriteCommand};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_node::raft::handle::{LOCAL_RAFT_TIMEOUT, PEER_RPC_TIMEOUT, RaftGroup};
+use image_cloud_node::raft::proposals::ProposalQueue;
 use image_cloud_node::raft::stall_timer::StallTimer;
 use image_cloud_node::raft::state_machine::StateMachine;
 use image_cloud_node::raft::types::log_position;
-use image_cloud_node::raft::{AppliedCommand, RaftCommand, RaftConfig};
+use image_cloud_node::raft::{RaftCommand, RaftConfig};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState, SnapshotPolicy};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+pub use self::ledger::SimLedger;
 pub use self::network::{NetworkModel, SimMessage, SimMessageBody};
 use self::network::{SimLink, SimTransport};
 use crate::disk::{FsyncMode, SharedSimDisk};
@@ -75,7 +79,8 @@ struct SimSlot {
     /// While the process is paused, whatever waits for it, in order of arrival.
     waiting: Option<Vec<oneshot::Sender<()>>>,
     sync_timer: Arc<StallTimer>,
-    /// Held while a ledger entry is in flight. A real leader also commits one at a time.
+    write_queue: Arc<OnceLock<ProposalQueue>>,
+    /// Held while a [`test_command`] is in flight, because Raft times only one entry.
     commit_lock: Arc<futures::lock::Mutex<()>>,
 }
 
@@ -91,6 +96,10 @@ struct SimWorldState {
     messages_sent: u64,
     /// The progress of each node at the last check.
     checked: Vec<[u64; 3]>,
+    /// Time that has passed for the ledger, but was not simulated.
+    skipped_time: Duration,
+    /// The ID and commit index of each recorded ledger write.
+    acknowledged_writes: Vec<(RequestId, u64)>,
 }
 
 #[derive(Clone)]
@@ -121,6 +130,7 @@ impl SimWorld {
             is_powered_off: false,
             waiting: None,
             sync_timer: Arc::default(),
+            write_queue: Arc::default(),
             commit_lock: Arc::default(),
         };
         let slots = (0..MAX_NODES.min(size + SPARE_SLOTS)).map(slot).collect();
@@ -132,6 +142,8 @@ impl SimWorld {
             disks_created: MAX_NODES as u64,
             messages_sent: 0,
             checked: Vec::new(),
+            skipped_time: Duration::ZERO,
+            acknowledged_writes: Vec::new(),
         };
         SimWorld {
             state: Arc::new(Mutex::new(state)),
@@ -231,6 +243,7 @@ impl SimWorld {
             let slot = &mut state.slots[index];
             slot.epoch += 1;
             (slot.is_failed, slot.waiting) = (false, None);
+            slot.write_queue = Arc::default();
             slot.group.take()
         };
         self.disk(index).crash();
@@ -355,28 +368,29 @@ impl SimWorld {
         SimRuntime::spawn(self.clone().write(index, number));
     }
 
-    /// Commits a command on a node as the node's batcher would: after the previous one, and even if the caller leaves.
-    pub(crate) async fn commit(&self, index: usize, command: RaftCommand) -> Option<AppliedCommand> {
-        let (group, _) = self.running_group(index)?;
+    /// Commits a command on a node after the previous one, and records it if it is acknowledged.
+    async fn write(self, index: usize, number: u64) {
+        let Some((group, _)) = self.running_group(index) else { return };
         let lock = self.state().slots[index].commit_lock.clone();
-        let turn = lock.lock_owned().await;
-        let commit = async move {
-            let _turn = turn;
-            group.propose_timed(command, 0).await.ok()
-        };
-        SimRuntime::spawn(commit).await.ok()?
-    }
-
-    /// Commits a command on a node, and records it if it is acknowledged.
-    pub(crate) async fn write(self, index: usize, number: u64) {
-        if let Some(applied) = self.commit(index, test_command(number)).await {
+        let _turn = lock.lock_owned().await;
+        if let Ok(applied) = group.propose_timed(test_command(number), 0).await {
             self.acknowledged.lock().unwrap().insert(number, applied.position);
         }
+    }
+
+    pub(crate) fn acknowledged_writes(&self) -> Vec<(RequestId, u64)> {
+        self.state().acknowledged_writes.clone()
     }
 
     pub fn acknowledged(&self) -> BTreeMap<u64, LogPosition> {
         self.acknowledged.lock().unwrap().clone()
     }
+}
+
+/// Builds a ledger write that changes no key, so that the clients' history need not include it. Its ID lies above theirs.
+pub fn test_write(number: u64) -> LedgerWriteCommand {
+    let id = RequestId((u128::MAX - u128::from(number)).to_be_bytes());
+    LedgerWriteCommand::kv(id, vec![KvOperation::Require { key: "unused".into(), expect: KvPrecondition::Absent }])
 }
 
 /// Builds a command that tests can identify by its number, which is stored in `took_micros`.

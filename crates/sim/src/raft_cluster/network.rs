@@ -10,6 +10,7 @@ use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::failure_detector::PortProbeOutcome;
+use image_cloud_node::raft::forward_to_leader::{ForwardingHost, handle_forwarded_write};
 use image_cloud_node::raft::{RaftTransport, TransportError};
 use openraft::AsyncRuntime;
 use rand::RngExt;
@@ -61,7 +62,7 @@ pub enum SimMessageBody {
     Heartbeat(Box<Heartbeat>),
     /// A recovering node's state sync request, or the response to it.
     StateSync,
-    /// A client's request that a follower forwards to the leader, or the response to it.
+    /// A write that `late_writes` forwards to the leader.
     Forwarded,
 }
 
@@ -106,11 +107,12 @@ impl RaftTransport for SimTransport {
             let accepts = |group: &SimRaftGroup| {
                 group.me() == receiver && !group.machine().applied().state.removed().any(|removed| removed == sender)
             };
-            let Some((group, target_epoch)) = world.running_group(to).filter(|(group, _)| accepts(group)) else {
+            let Some(target) = world.ledger(to).filter(|target| accepts(target.raft())) else {
                 return Some(Err(TransportError::Unreachable("connection refused".to_owned())));
             };
-            let response =
-                group.receive(sender, request.to_vec(), |_| unreachable!("clients forward their writes")).await;
+            let target_epoch = world.epoch(to);
+            let handle_write = |write| handle_forwarded_write(&target, write);
+            let response = target.raft().receive(sender, request.to_vec(), handle_write).await;
             let body = SimMessageBody::Response(request, response.as_slice().into());
             (world.wait_until_scheduled(to, target_epoch).await && world.transmit(to, from, body).await)
                 .then_some(Ok(response))

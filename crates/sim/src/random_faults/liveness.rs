@@ -126,7 +126,7 @@ impl Run {
         self.write_and_read(majority, PROGRESS_TIMEOUT).await
     }
 
-    async fn write_and_read(&mut self, nodes: &[usize], timeout: Duration) -> Checked {
+    pub(super) async fn write_and_read(&mut self, nodes: &[usize], timeout: Duration) -> Checked {
         self.note(&format!("# A client of {} writes and reads.", names(nodes)));
         let mut client = SimRuntime::spawn(self.clients.clone().write_and_read(nodes.to_vec()));
         let is_done = |_: &Run| (&mut client).now_or_never().is_some();

@@ -7,6 +7,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::faults::names;
+use super::liveness::PROGRESS_TIMEOUT;
 use super::{Checked, Run};
 use crate::invariants::{InvariantViolation, RaftInvariant};
 use crate::jobs::faults::{FaultyJobs, JobFault};
@@ -71,6 +72,8 @@ impl Run {
     /// the next election the former.
     pub(super) async fn check_choices_by_load(&mut self) -> Checked {
         let mut nodes = self.active_voters();
+        // This postpones the entry that an idle leader appends, which could leave the top node with a shorter log.
+        self.write_and_read(&nodes, PROGRESS_TIMEOUT).await?;
         nodes.shuffle(&mut self.rng);
         self.note(&format!("# Averaged loads rise, and instantaneous ones fall, in the order {}.", names(&nodes)));
         for index in self.world.slots() {

@@ -65,7 +65,7 @@ impl Run {
         }
         let targets = self.targets_with_sleeper_first(pause.sleeper);
         let node = (pause.sleeper != Sleeper::Client).then_some(targets[0]);
-        let writes = LateWrites::start(&self.world, self.clients.clone(), pause.rules, &targets);
+        let writes = LateWrites::start(&self.world, pause.rules, &targets);
         self.wait(START_WINDOW / 2).await?;
 
         let paused_at = now();
@@ -79,7 +79,7 @@ impl Run {
         let idle_time = pause.length.saturating_sub(now().since(paused_at));
         let skipped = if pause.skips_idle_time { idle_time } else { Duration::ZERO };
         self.wait(idle_time - skipped).await?;
-        self.clients.skip_ledger_time(skipped);
+        self.world.skip_ledger_time(skipped);
 
         writes.resume(node, pause.kind, skipped);
         if let Some(node) = node {

@@ -30,7 +30,7 @@ use crate::invariants::{InvariantViolation, RaftInvariant};
 use crate::jobs::faults::FaultyJobs;
 use crate::kv_clients::{InjectedClientBug, SimClients};
 use crate::node_cluster::{EffectObserver, SimCluster};
-use crate::raft_cluster::{MAX_NODES, SimWorld, index_of};
+use crate::raft_cluster::{MAX_NODES, SimWorld, index_of, test_write};
 use crate::runtime::now;
 use crate::script::ScriptedNodes;
 use crate::script::trace::Trace;
@@ -228,10 +228,10 @@ impl Run {
             check_by_search::check(&calls).map_err(not_linearizable)?;
         }
         let mut hasher = DefaultHasher::new();
-        (format!("{calls:?}"), self.world.acknowledged()).hash(&mut hasher);
+        (format!("{calls:?}"), self.world.acknowledged_writes()).hash(&mut hasher);
         self.stats = RunStats {
             fingerprint: hasher.finish(),
-            commits: self.world.acknowledged().len(),
+            commits: self.world.acknowledged_writes().len(),
             terms: self.world.leader().map_or(0, |(_, leadership)| leadership.term.0),
             has_changed_members: self.world.voter_sets() != initial_voters,
             ..self.stats
@@ -349,13 +349,12 @@ impl Run {
     }
 }
 
-/// Proposes entries on whichever node is leader.
+/// Writes on whichever node is leader.
 async fn write_continuously(world: SimWorld, is_writing: Arc<Mutex<bool>>) {
     for number in (1..).take_while(|_| *is_writing.lock().unwrap()) {
         if let Some((leader, _)) = world.leader() {
-            let _ =
-                SimRuntime::timeout(Duration::from_micros(MAX_WRITE_GAP_MICROS), world.clone().write(leader, number))
-                    .await;
+            let write = world.write_and_record(leader, test_write(number));
+            let _ = SimRuntime::timeout(Duration::from_micros(MAX_WRITE_GAP_MICROS), write).await;
         }
         SimRuntime::sleep(Duration::from_micros(world.random(|rng| rng.random_range(0..MAX_WRITE_GAP_MICROS)))).await;
     }

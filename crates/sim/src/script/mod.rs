@@ -126,8 +126,9 @@ impl ScriptedNodes {
             }
             ["stop", node] => cluster.stop(parse_node(node), "shutdown"),
             ["upgrade", node] => {
-                let (world, index) = (world.clone(), parse_node(node));
-                SimRuntime::spawn(async move { world.commit(index, RaftCommand::Level(ClusterVersion::NEWEST)).await });
+                if let Some((group, _)) = world.running_group(parse_node(node)) {
+                    SimRuntime::spawn(async move { group.propose(RaftCommand::Level(ClusterVersion::NEWEST)).await });
+                }
             }
             ["write", node] => world.propose(parse_node(node), 0),
             ["disk", node, speed] => {
