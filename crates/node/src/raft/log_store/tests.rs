@@ -391,3 +391,29 @@ async fn write_to_a_deleted_or_replaced_segment_is_not_acknowledged() {
         assert!(error.to_string().contains("was deleted or moved"), "{error}");
     }
 }
+
+/// No caller waits for these two operations, so their errors must fail all later writes.
+#[tokio::test]
+async fn failure_to_create_or_delete_a_segment_is_permanent() {
+    for (operation, segment_number) in [("delete", 1), ("create", 3)] {
+        let directory = tempfile::tempdir().unwrap();
+        let mut log = open_with(directory.path(), SMALL_SEGMENT_BYTES).unwrap();
+        let whole_segment = |index| [put_entry(1, index, vec![7; SMALL_SEGMENT_BYTES])];
+        log.blocking_append(whole_segment(0)).await.unwrap();
+
+        // A directory can be neither created nor deleted as a file.
+        let obstacle = directory.path().join(format!("{segment_number:020}.wal"));
+        if obstacle.exists() {
+            fs::remove_file(&obstacle).unwrap();
+        }
+        fs::create_dir(&obstacle).unwrap();
+        log.blocking_append(whole_segment(1)).await.unwrap();
+        // These two calls may still precede the failure.
+        let _ = log.purge(log_id(1, 0)).await;
+        let _ = log.save_vote(&vote(1)).await;
+
+        assert!(log.save_vote(&vote(2)).await.is_err(), "the failure to {operation} a segment was ignored");
+        fs::remove_dir(&obstacle).unwrap();
+        assert!(log.save_vote(&vote(3)).await.is_err(), "the failure to {operation} a segment was forgotten");
+    }
+}

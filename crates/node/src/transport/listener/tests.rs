@@ -55,8 +55,10 @@ impl PeerMessageHandler for PeerEventRecorder {
         StateSyncResponse { node: request.node, active: false, coordinator: None, placements: Vec::new(), commit: 0 }
     }
 
+    /// Never responds, so that requests accumulate.
     async fn change(&self, _: Vec<u8>) -> Vec<u8> {
-        Vec::new()
+        self.record("change".to_owned());
+        std::future::pending().await
     }
 
     async fn raft(&self, _: MemberId, request: Vec<u8>) -> Vec<u8> {
@@ -200,7 +202,7 @@ async fn connect_raw(address: SocketAddr, bytes: &[u8]) -> TcpStream {
     stream
 }
 
-async fn send(stream: &mut PeerTlsStream, message: &PeerWireFrame) {
+async fn send(stream: &mut PeerTlsStream, message: &impl serde::Serialize) {
     stream.write_all(&encode_frame(message).unwrap()).await.unwrap();
     stream.flush().await.unwrap();
 }
@@ -220,8 +222,24 @@ fn encode_hello(to: u16, purpose: PeerTrafficClass) -> Vec<u8> {
 }
 
 fn heartbeat(node: u16, sequence: u64) -> PeerWireFrame {
-    PeerWireFrame::Heartbeat(Heartbeat {
-        member: member(node),
+    PeerWireFrame::Heartbeat(heartbeat_from(member(node), sequence))
+}
+
+fn heartbeat_in_every_format(sender: MemberId) -> [ExtendedFrame; 4] {
+    let heartbeat = || heartbeat_from(sender, 1);
+    let report = LoadReport::default();
+    let acks = HeartbeatAcks::default;
+    [
+        ExtendedFrame::Released(PeerWireFrame::Heartbeat(heartbeat())),
+        ExtendedFrame::Released(PeerWireFrame::HeartbeatWithLoad(heartbeat(), report)),
+        ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat(), report, acks())),
+        ExtendedFrame::Later(LaterFrame::SparseHeartbeat(heartbeat(), report, acks(), Duration::from_secs(1))),
+    ]
+}
+
+fn heartbeat_from(member: MemberId, sequence: u64) -> Heartbeat {
+    Heartbeat {
+        member,
         sequence,
         state: NodeState::Active,
         load: NodeLoad::default(),
@@ -232,7 +250,7 @@ fn heartbeat(node: u16, sequence: u64) -> PeerWireFrame {
         disk_waits_ms: 0,
         last_log: LogPosition::default(),
         coordinator: None,
-    })
+    }
 }
 
 #[tokio::test]
@@ -301,12 +319,27 @@ async fn malformed_or_unexpected_frames_close_connection() {
         (PeerTrafficClass::Control, heartbeat(2, 1)),
         (PeerTrafficClass::Raft(RaftConnectionKind::Vote), heartbeat(2, 1)),
         (PeerTrafficClass::Heartbeat, PeerWireFrame::Raft { id: 1, request: OpaqueBytes(vec![1]) }),
-        // A heartbeat that impersonates another node.
-        (PeerTrafficClass::Heartbeat, heartbeat(3, 1)),
     ] {
         let mut stream = server.connect_with_handshake(purpose).await;
         send(&mut stream, &message).await;
         assert_eq!(read_until_closed(stream).await, b"", "{message:?} on {purpose}");
+    }
+}
+
+#[tokio::test]
+async fn heartbeat_is_delivered_only_if_it_names_the_authenticated_member() {
+    let mut server = start_server(8).await;
+    let other_incarnation = MemberId { incarnation: Incarnation(8), ..member(2) };
+    for sender in [member(2), member(3), other_incarnation] {
+        for frame in heartbeat_in_every_format(sender) {
+            let mut stream = server.connect_with_handshake(PeerTrafficClass::Heartbeat).await;
+            send(&mut stream, &frame).await;
+            if sender == member(2) {
+                assert_eq!(server.next_event().await, "heartbeat 1", "{frame:?}");
+                drop(stream);
+            }
+            assert_eq!(server.next_event().await, "closed 2", "{frame:?}");
+        }
     }
 }
 
@@ -684,6 +717,19 @@ async fn pipelined_requests_all_get_responses() {
     }
     seen.sort_unstable();
     assert_eq!(seen, (0..100).collect::<Vec<u64>>());
+}
+
+#[tokio::test]
+async fn requests_beyond_the_limit_stay_unread() {
+    let mut server = start_server(8).await;
+    let mut stream = server.connect_with_handshake(PeerTrafficClass::Control).await;
+    for id in 0..2 * MAX_CONCURRENT_REQUESTS as u64 {
+        send(&mut stream, &PeerWireFrame::Change { id, request: OpaqueBytes(Vec::new()) }).await;
+    }
+    for _ in 0..MAX_CONCURRENT_REQUESTS {
+        assert_eq!(server.next_event().await, "change");
+    }
+    server.expect_no_event().await;
 }
 
 fn cut(cut_in: bool, cut_out: bool) -> [NetworkLinkFault; 1] {
