@@ -301,6 +301,47 @@ async fn slow_headers_and_bodies_time_out() {
     cluster.wait_for_status(1).await;
 }
 
+/// Sends the head of a request but never its body, and returns the head of the response.
+async fn send_without_body(address: SocketAddr, request: &str, length_header: &str) -> String {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+    let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+    let head = format!("{request} HTTP/1.1\r\nHost: {address}\r\n{length_header}\r\n\r\n");
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut reader = BufReader::new(stream);
+    let mut response = String::new();
+    while !response.ends_with("\r\n\r\n") {
+        assert_ne!(reader.read_line(&mut response).await.unwrap(), 0, "{request}: closed after {response:?}");
+    }
+    response
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_bodies_share_a_memory_budget_until_their_connections_close() {
+    // A round reserves 5.2 MiB, so the budget of 64 MiB runs out only if all four kinds of body count.
+    const ROUNDS: usize = 13;
+    let cluster = TestCluster::single("").await;
+    let address = cluster.http_address(1);
+    let mut uploads = tokio::task::JoinSet::new();
+    for _ in 0..ROUNDS {
+        for request in ["PUT /api/v1/kv/key", "POST /api/v1/kv"] {
+            for length_header in ["Content-Length: 1048576", "Transfer-Encoding: chunked"] {
+                uploads.spawn(send_without_body(address, request, length_header));
+            }
+        }
+    }
+    let first = uploads.join_next().await.unwrap().unwrap();
+    assert!(first.starts_with("HTTP/1.1 503") && first.contains("retry-after"), "{first}");
+
+    uploads.shutdown().await;
+    testkit::wait_for("the budget has room again", async || {
+        // The size of a body is checked only after its reservation.
+        let response = send_without_body(address, "POST /api/v1/kv", "Content-Length: 9000000").await;
+        response.starts_with("HTTP/1.1 413").then_some(())
+    })
+    .await;
+}
+
 /// The HTTP library supports header names of at most 65,535 bytes.
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_header_name_only_closes_connection() {

@@ -1,6 +1,7 @@
 //! Contract tests: for every documented operation, responses from running nodes match the OpenAPI document.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -17,10 +18,10 @@ use image_cloud_base::protocol::mailbox;
 use image_cloud_base::protocol::membership::route as membership;
 use image_cloud_base::protocol::share_links::route::SHARE_LINKS;
 use image_cloud_base::protocol::sharing_api::route as sharing;
-use reqwest::header::{CONTENT_TYPE, ETAG, HeaderMap, IF_NONE_MATCH, RETRY_AFTER};
+use reqwest::header::{CONTENT_TYPE, ETAG, HeaderMap, HeaderName, HeaderValue, IF_NONE_MATCH, RETRY_AFTER};
 use reqwest::redirect::Policy;
 use serde_json::{Value, json};
-use testkit::json_schema::find_violation;
+use testkit::json_schema::CompiledSchema;
 use testkit::users::TestUser;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
@@ -30,7 +31,11 @@ const JSON: &str = "application/json";
 struct OpenApiContractChecker {
     http: reqwest::Client,
     document: Value,
+    /// The schemas used so far, by their text.
+    schemas: RefCell<BTreeMap<String, CompiledSchema>>,
     covered: BTreeSet<(String, String)>,
+    /// The operations that have succeeded at least once.
+    succeeded: BTreeSet<(String, String)>,
 }
 
 /// A response that has been validated against the document.
@@ -50,18 +55,28 @@ impl OpenApiContractChecker {
         let http = testkit::http::builder().redirect(Policy::none()).timeout(testkit::WAIT_TIMEOUT).build().unwrap();
         let response = http.get(format!("{base_url}{}", job::OPENAPI)).send().await.unwrap();
         let document = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
-        OpenApiContractChecker { http, document, covered: BTreeSet::new() }
+        OpenApiContractChecker {
+            http,
+            document,
+            schemas: RefCell::default(),
+            covered: BTreeSet::new(),
+            succeeded: BTreeSet::new(),
+        }
     }
 
     /// Validates `value` against a schema from the document and returns the violation, if any.
     fn find_violation(&self, schema: &Value, value: &Value) -> Option<String> {
-        let mut schema = schema.clone();
-        schema["components"] = self.document["components"].clone();
-        find_violation(&schema, value)
+        let mut schemas = self.schemas.borrow_mut();
+        let compiled = schemas.entry(schema.to_string()).or_insert_with(|| {
+            let mut schema = schema.clone();
+            schema["components"] = self.document["components"].clone();
+            CompiledSchema::new(schema)
+        });
+        compiled.find_violation(value)
     }
 
-    /// Sends a request and asserts the expected status. The document must list that status for `path`, along with the
-    /// response's content type and, for a problem response, its error code.
+    /// Sends a request and asserts the expected status. The first successful request of each operation is then
+    /// repeated with malformed parameters. All responses are validated.
     async fn check(&mut self, path: &str, request: reqwest::RequestBuilder, status: u16) -> SchemaCheckedResponse {
         let request = request.build().unwrap();
         let method = request.method().as_str().to_lowercase();
@@ -81,14 +96,37 @@ impl OpenApiContractChecker {
         });
         let response = response.await;
         let actual_status = response.status().as_u16();
+        let checked = self.validate(path, &method, response, &context).await;
+        assert_eq!(actual_status, status, "{context}: {}", String::from_utf8_lossy(&checked.body));
+
+        if status < 300 && self.succeeded.insert((path.to_owned(), method.clone())) {
+            for parameter in parameters.into_iter().flatten() {
+                let Some(malformed) = with_malformed_parameter(&request, parameter) else { continue };
+                let context = format!("{method} {path} with a malformed {}", parameter["name"]);
+                let response = self.http.execute(malformed).await.expect(&context);
+                self.validate(path, &method, response, &context).await;
+            }
+        }
+        checked
+    }
+
+    /// Asserts that the document lists the response's status for this operation, along with its content type and, for a
+    /// problem response, its error code.
+    async fn validate(
+        &self,
+        path: &str,
+        method: &str,
+        response: reqwest::Response,
+        context: &str,
+    ) -> SchemaCheckedResponse {
+        let status = response.status().as_u16();
         let headers = response.headers().clone();
         let content_type = headers.get(CONTENT_TYPE).map(|content_type| content_type.to_str().unwrap().to_owned());
         let is_stream = content_type.as_deref() == Some("text/event-stream");
         let body = if is_stream { read_first_event(response).await } else { response.bytes().await.unwrap().to_vec() };
-        assert_eq!(actual_status, status, "{context}: {}", String::from_utf8_lossy(&body));
 
-        let spec = &self.document["paths"][path][&method]["responses"][status.to_string()];
-        assert!(spec.is_object(), "{context}: not documented");
+        let spec = &self.document["paths"][path][method]["responses"][status.to_string()];
+        assert!(spec.is_object(), "{context}: {status} is not documented: {}", String::from_utf8_lossy(&body));
         for (name, header) in spec["headers"].as_object().into_iter().flatten() {
             let is_optional = !header["schema"]["type"].is_string() || status >= 400;
             assert!(is_optional || headers.contains_key(name), "{context}: missing header {name}");
@@ -111,6 +149,28 @@ impl OpenApiContractChecker {
         }
         SchemaCheckedResponse { headers, body }
     }
+}
+
+/// Returns a copy of `request` with a malformed header or query parameter, unless the parameter takes any text.
+fn with_malformed_parameter(request: &reqwest::Request, parameter: &Value) -> Option<reqwest::Request> {
+    const MALFORMED: &str = "?";
+    if parameter["schema"]["type"].to_string().contains("string") {
+        return None;
+    }
+    let name = parameter["name"].as_str().unwrap();
+    let mut copy = request.try_clone().unwrap();
+    match parameter["in"].as_str().unwrap() {
+        "header" => {
+            let name: HeaderName = name.parse().unwrap();
+            copy.headers_mut().insert(name, HeaderValue::from_static(MALFORMED));
+        }
+        "query" => {
+            let others = request.url().query_pairs().filter(|(other, _)| other != name);
+            copy.url_mut().query_pairs_mut().clear().extend_pairs(others).append_pair(name, MALFORMED);
+        }
+        _ => return None,
+    }
+    Some(copy)
 }
 
 /// Returns the data of the first server-sent event.
