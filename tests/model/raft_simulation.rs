@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use image_cloud_base::protocol::election::CampaignKind;
-use image_cloud_node::raft::handle::{LOCAL_RAFT_TIMEOUT, RaftGroup};
+use image_cloud_node::raft::handle::{LOCAL_RAFT_TIMEOUT, PEER_RPC_TIMEOUT, RaftGroup};
 use image_cloud_node::raft::{ElectionCampaignError, LeadershipTransferError};
 use openraft::AsyncRuntime;
 use sim::disk::FsyncMode;
@@ -58,6 +58,25 @@ async fn stalled_disk_scenario(world: SimWorld) -> Result<(), InvariantViolation
 
     world.set_stalled(0, false);
     wait_for_convergence(&world).await
+}
+
+/// Invariant 5. The leader keeps committing afterward, because no transfer has started.
+#[test]
+fn transfer_to_unresponsive_node_fails_within_the_peer_timeout() {
+    run_scenario(1, unresponsive_target_scenario);
+}
+
+async fn unresponsive_target_scenario(world: SimWorld) -> Result<(), InvariantViolation> {
+    let leader_group = bootstrap(&world).await?;
+    let mut command_id = 0;
+    commit_some(&world, &mut command_id).await?;
+
+    world.isolate(2, true);
+    let regular = world.await_bounded(PEER_RPC_TIMEOUT, leader_group.transfer_leadership(member(2))).await;
+    assert!(matches!(regular, Some(Err(LeadershipTransferError::NotReady { .. }))), "{regular:?}");
+    let forced = world.await_bounded(PEER_RPC_TIMEOUT, leader_group.force_transfer_leadership(member(2))).await;
+    assert!(matches!(forced, Some(Err(LeadershipTransferError::NotReady { .. }))), "{forced:?}");
+    commit_some(&world, &mut command_id).await
 }
 
 /// The reason a leader cannot reach a follower.

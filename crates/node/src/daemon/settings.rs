@@ -124,29 +124,75 @@ mod tests {
 
     use super::*;
 
+    const MEMBER: MemberId = MemberId { node: NodeId(1), incarnation: Incarnation(7) };
+
+    fn options(config: ClusterConfig) -> NodeOptions {
+        NodeOptions {
+            id: MEMBER.node,
+            place: config.nodes[0].addresses(),
+            config,
+            first_start: BootstrapMode::Everybody,
+            home: None,
+            secrets_from: None,
+            seed: 1,
+            exit_with_parent: false,
+        }
+    }
+
     /// Docs, tests and running nodes must agree on the defaults.
     #[test]
     fn core_defaults_match_config_defaults() {
-        let (config, id) = (ClusterConfig::default(), NodeId(1));
-        let member = MemberId { node: id, incarnation: Incarnation(7) };
+        let config = ClusterConfig::default();
         let nodes: Vec<NodeId> = config.nodes.iter().map(|node| node.id).collect();
-        let peers = nodes.iter().copied().filter(|node| *node != id).collect();
-        assert_eq!(liveness_settings(&config, id), failure_detector::FailureDetectorSettings::new(peers));
-        let limits = image_limits(&config.limits);
-        assert_eq!(limits, ImageSizeLimits::default());
-        let addresses = config.nodes[0].addresses();
-        let first_start = BootstrapMode::Everybody;
-        let secrets_from = None;
-        let options = NodeOptions {
-            id,
-            config,
-            first_start,
-            place: addresses,
-            home: None,
-            secrets_from,
-            seed: 1,
-            exit_with_parent: false,
+        let peers = nodes.iter().copied().filter(|node| *node != MEMBER.node).collect();
+        assert_eq!(liveness_settings(&config, MEMBER.node), failure_detector::FailureDetectorSettings::new(peers));
+        assert_eq!(image_limits(&config.limits), ImageSizeLimits::default());
+        assert_eq!(election_settings(&options(config), MEMBER), election::ElectionSettings::new(MEMBER, nodes));
+    }
+
+    /// An omitted key would silently keep its default, so each one gets a value of its own.
+    #[test]
+    fn election_keys_reach_the_cores() {
+        let election = ElectionConfig {
+            strategy: ElectionStrategyName::Raft,
+            heartbeat_ms: 101,
+            suspicion_ms: 102,
+            tick_ms: 103,
+            raft_heartbeat_ms: 104,
+            raft_election_min_ms: 2 * 105,
+            raft_election_max_ms: 2 * 106,
+            round_timeout_ms: 107,
+            nominee_timeout_ms: 108,
+            back_off_ms: 109,
+            dead_man_ms: 110,
+            prefer: vec![NodeId(2)],
+            hand_over_margin: 111.0,
+            hand_over_cost: 112.0,
+            hand_over_hold_s: 113.0,
+            hand_over_cooldown_s: 114.0,
+            disk_stall_ms: 115,
         };
-        assert_eq!(election_settings(&options, member), election::ElectionSettings::new(member, nodes));
+        let config = ClusterConfig { election, ..ClusterConfig::default() };
+        let millis = Duration::from_millis;
+        let liveness = liveness_settings(&config, MEMBER.node);
+        assert_eq!([liveness.suspicion, liveness.tick, liveness.lease], [102, 103, 106].map(millis));
+        let expected = election::ElectionSettings {
+            strategy: ElectionStrategy::Raft,
+            suspicion: millis(102),
+            hand_over: millis(105),
+            lease: millis(106),
+            round_timeout: millis(107),
+            nominee_timeout: millis(108),
+            back_off: millis(109),
+            dead_man: millis(110),
+            prefer: vec![NodeId(2)],
+            hand_over_margin: NodeLoad::from(111.0),
+            hand_over_cost: NodeLoad::from(112.0),
+            hand_over_hold: Duration::from_secs(113),
+            hand_over_cool_down: Duration::from_secs(114),
+            disk_stall: millis(115),
+            ..election::ElectionSettings::new(MEMBER, config.nodes.iter().map(|node| node.id).collect())
+        };
+        assert_eq!(election_settings(&options(config), MEMBER), expected);
     }
 }

@@ -1,6 +1,7 @@
 //! Tests what the core passes from one state machine to another, where a whole cluster would soon make up for a loss.
 
 use image_cloud_base::id::{Incarnation, LogPosition};
+use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId};
 use image_cloud_base::protocol::load::{JobWork, ServiceTime};
 use image_cloud_base::protocol::state_sync::PlacementLoadEntry;
 use image_cloud_base::protocol::status::ElectedCoordinator;
@@ -94,4 +95,33 @@ fn synced_placements_and_coordinator_are_adopted() {
     );
     assert!(core.sync_state().placements.ends_with(&response.placements));
     assert_eq!(inputs, [election::ElectionInput::Learned(coordinator).into()]);
+}
+
+/// Invariant 48.
+#[test]
+fn peer_gets_jobs_until_it_is_suspected() {
+    let mut core = start();
+    hear(&mut core, 2, NodeState::Active, 10);
+    for millis in (0..300).step_by(5) {
+        let now = NOW + Duration::from_millis(millis);
+        core.on_tick(now, 1, &LoadSample::default(), RaftTimings::default());
+        let is_placed = core.placement.step(now, JobPlacementInput::Place) == [JobPlacementEffect::Placed(NodeId(2))];
+        assert_eq!(is_placed, !core.election.suspects(NodeId(2)), "after {millis} ms");
+    }
+    assert!(core.election.suspects(NodeId(2)));
+}
+
+/// Invariant 50.
+#[test]
+fn election_round_gets_the_averaged_load() {
+    let round = ElectionRoundId { caller: NodeId(2), number: 1 };
+    let query = ElectionMessage::LoadQuery { round, vacancy: None, cause: ElectionCause::NoCoordinator };
+    let load = start().receive(NOW, member(2), query).into_iter().find_map(|effect| match effect {
+        NodeCoreEffect::Election(election::ElectionEffect::Send {
+            message: ElectionMessage::LoadResponse { standing, .. },
+            ..
+        }) => Some(standing.load),
+        _ => None,
+    });
+    assert_eq!(load, Some(NodeLoad::from_hundredths(10)));
 }
