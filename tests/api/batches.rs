@@ -5,7 +5,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use serde_json::Value;
+use image_cloud_base::config::secrets::SecretDirectory;
+use image_cloud_base::protocol::rights::ImageRightsAction;
+use serde_json::{Value, json};
 use testkit::{SharingFixture, test_png, wait_for};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
@@ -31,12 +33,32 @@ async fn counters(fixture: &SharingFixture, folder: &str, counter: &str) -> Vec<
     lines.iter().map(|line| line["right"][counter].as_u64().unwrap()).collect()
 }
 
+fn bobs_keys(fixture: &SharingFixture) -> PathBuf {
+    let cluster = fs::read_dir(fixture.path("keys")).unwrap().next().unwrap().unwrap().path();
+    cluster.join("bob")
+}
+
+/// Puts the requests of Bob's unfinished batch back into his journal, as if it had been killed after saving each image.
+fn reopen_saved_requests(fixture: &SharingFixture) {
+    let keys = bobs_keys(fixture);
+    let journal = SecretDirectory::open(&keys.join("journal")).unwrap();
+    let record = fs::read_dir(keys.join("batches")).unwrap().next().unwrap().unwrap().path();
+    let record = fs::read_to_string(record).unwrap();
+    let (_start_time, results) = record.split_once('\n').unwrap();
+    for line in results.lines() {
+        let result: Value = serde_json::from_str(line).unwrap();
+        let image = result[0].as_str().unwrap();
+        let id = result[1].pointer("/payment/Request/id").unwrap();
+        let entry = json!({ "id": id, "action": ImageRightsAction::View });
+        journal.write(image, &format!("{entry}\n")).unwrap();
+    }
+}
+
 /// Makes Bob's requests for one image fail like on a broken disk, until the returned directory is removed.
 async fn block_journal(fixture: &SharingFixture, file: &str, suffix: &str) -> PathBuf {
     let inspected = json_lines(fixture, &format!("inspect @{file}")).await;
     let image = inspected[0]["image"].as_str().unwrap();
-    let cluster = fs::read_dir(fixture.path("keys")).unwrap().next().unwrap().unwrap().path();
-    let entry = cluster.join("bob").join("journal").join(format!("{image}{suffix}"));
+    let entry = bobs_keys(fixture).join("journal").join(format!("{image}{suffix}"));
     image_cloud_base::platform::fs::create_private_directories(&entry).unwrap();
     entry
 }
@@ -109,6 +131,7 @@ async fn unfinished_view_and_lease_resume_without_paying_twice() {
     fixture.run_ok("view @got/locked_a.png --user bob -o @single.png").await;
     assert_eq!(counters(&fixture, "got", "spent").await, [0, 2, 1], "another command should pay");
 
+    reopen_saved_requests(&fixture);
     let output = fixture.run_ok(view).await;
     assert!(output.contains("resuming") && output.contains("opened all 3 images"), "{output}");
     assert_eq!(counters(&fixture, "got", "spent").await, [1, 2, 1]);

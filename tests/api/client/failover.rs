@@ -5,6 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{ClusterId, NodeId, RequestId};
+use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
+use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobPlacementSource, UserRequestSigner};
@@ -45,6 +47,56 @@ async fn job_fails_over_from_a_silent_node_with_the_same_id() {
     );
     assert!(nodes.iter().all(|node| node.received().uploads[0].0 == job(5).id));
     assert_eq!(attempt_outcomes(&cluster.run(job(6)).await.unwrap()), ["ok"], "the silent node must be remembered");
+}
+
+/// A node would otherwise report the progress of one client's upload to another.
+#[tokio::test]
+async fn clients_with_equal_settings_use_different_upload_ids() {
+    let nodes: [FakeNode; 1] = start_nodes();
+    for _ in 0..2 {
+        connect(&nodes).run(job(1)).await.unwrap();
+    }
+    let ids = nodes[0].received().upload_ids;
+    assert!(ids[0].abs_diff(ids[1]) > 1_000_000, "IDs count up, so they must start far apart: {ids:?}");
+}
+
+fn report_job_time(node: &FakeNode, time: Duration) {
+    let mean_micros = time.as_micros() as u64;
+    let time = ServiceTime { mean_micros, mean_work: JobWork(1), variable_percent: 0, is_lower_bound: false };
+    let others = WorkReport { service_time: Some(time), ..WorkReport::default() };
+    let report = NodeReport { is_active: true, workers: 1, others, jobs_ended: 100, ..NodeReport::default() };
+    node.configure(|script| script.report = Some(report));
+}
+
+#[tokio::test]
+async fn upload_that_never_arrives_is_repeated_at_the_only_node() {
+    let nodes: [FakeNode; 1] = start_nodes();
+    report_job_time(&nodes[0], Duration::from_millis(1));
+    nodes[0].configure(|script| script.uploads = [FakeUploadBehavior::Hang].into());
+    let settings = ClientSettings { attempt_timeout: Duration::ZERO, ..relaxed_settings(&nodes) };
+    Cluster::new(settings).unwrap().run(job(1)).await.unwrap();
+    let received = nodes[0].received();
+    assert!(received.probed_uploads.contains(&received.upload_ids[0]), "{received:?}");
+}
+
+/// Without a trial, the node could never show that it has recovered.
+#[tokio::test]
+async fn node_that_seems_slow_gets_a_copy_of_a_job() {
+    let nodes: [FakeNode; 2] = start_nodes();
+    report_job_time(&nodes[0], Duration::from_millis(1));
+    report_job_time(&nodes[1], Duration::from_secs(60));
+    let cluster = connect(&nodes);
+    let mut number = 0;
+    let mut placed_on_fast_node = Vec::new();
+    wait_for("the slow node gets a trial", async || {
+        number += 1;
+        let output = cluster.run(job(number)).await.unwrap();
+        if output.attempts.iter().all(|attempt| attempt.node == Some(nodes[0].id)) {
+            placed_on_fast_node.push(job(number).id);
+        }
+        nodes[1].received().uploads.iter().any(|(id, ..)| placed_on_fast_node.contains(id)).then_some(())
+    })
+    .await;
 }
 
 /// There are more jobs than the retry budget allows, and they hold every upload permit.

@@ -15,12 +15,14 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
 use image_cloud_base::protocol::kv::{KvItem, KvListResponse, StateHashResponse, route as kv_route};
 use image_cloud_base::protocol::ledger::{LedgerTime, VersionedKeyValue};
+use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::sharing_api::route as sharing_route;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::{
     ElectedCoordinator, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole,
 };
+use image_cloud_base::protocol::upload_progress::{UPLOAD_ID, UPLOAD_REPORT, UploadReport};
 use image_cloud_client::NodeAddress;
 
 /// How the node responds to job announcements.
@@ -54,6 +56,8 @@ pub struct FakeNodeScript {
     pub load: f64,
     pub coordinator: Option<(u64, u16)>,
     pub placement: Option<u16>,
+    /// Without it, the node reports neither its speed nor its uploads, like an older release.
+    pub report: Option<NodeReport>,
     pub announce_behavior: FakeAnnounceBehavior,
     /// Responses to upcoming uploads. Defaults to `Ok` once the queue is empty.
     pub uploads: VecDeque<FakeUploadBehavior>,
@@ -72,6 +76,9 @@ pub struct FakeNodeRequestLog {
     pub announced: Vec<RequestId>,
     /// The request ID, query string and body size of each upload.
     pub uploads: Vec<(RequestId, String, usize)>,
+    pub upload_ids: Vec<u64>,
+    /// The upload IDs that probes have asked about.
+    pub probed_uploads: Vec<u64>,
     pub fail_durations_ms: Vec<u64>,
     pub hash_calls: usize,
     pub probes: usize,
@@ -104,6 +111,7 @@ impl FakeNode {
             load: 0.0,
             coordinator: None,
             placement: None,
+            report: None,
             announce_behavior: FakeAnnounceBehavior::Respond,
             uploads: VecDeque::new(),
             store_error: None,
@@ -192,7 +200,11 @@ async fn handle_announcements(
         placement: script.placement.map(NodeId),
     };
     let responses: Vec<_> = body.requests.iter().map(|request| to_response(request.request_id)).collect();
-    HttpResponse::Ok().json(responses)
+    let mut response = HttpResponse::Ok();
+    if let Some(report) = script.report {
+        response.insert_header((route::NODE_REPORT, serde_json::to_string(&report).unwrap()));
+    }
+    response.json(responses)
 }
 
 async fn handle_upload(node: web::Data<FakeNodeHandlerState>, request: HttpRequest, body: web::Bytes) -> HttpResponse {
@@ -202,6 +214,7 @@ async fn handle_upload(node: web::Data<FakeNodeHandlerState>, request: HttpReque
         let id = header(route::REQUEST_ID).parse().unwrap();
         let query = request.query_string().to_owned();
         script.received.uploads.push((id, query, body.len()));
+        script.received.upload_ids.extend(upload_ids(&request));
         script.uploads.pop_front().unwrap_or(FakeUploadBehavior::Ok)
     };
     let mut response = HttpResponse::Ok();
@@ -241,10 +254,24 @@ async fn hang_if_scripted(node: &FakeNodeHandlerState) {
     }
 }
 
-async fn handle_probe(node: web::Data<FakeNodeHandlerState>) -> &'static str {
+fn upload_ids(request: &HttpRequest) -> Vec<u64> {
+    let Some(list) = request.headers().get(UPLOAD_ID) else { return Vec::new() };
+    list.to_str().unwrap().split(',').map(|id| id.parse().unwrap()).collect()
+}
+
+/// Reports that no upload has arrived, so a hung upload looks like a dead connection.
+async fn handle_probe(node: web::Data<FakeNodeHandlerState>, request: HttpRequest) -> HttpResponse {
     node.script.lock().unwrap().received.probes += 1;
     hang_if_scripted(&node).await;
-    "live\n"
+    let ids = upload_ids(&request);
+    let mut script = node.script.lock().unwrap();
+    script.received.probed_uploads.extend(&ids);
+    let mut response = HttpResponse::Ok();
+    if script.report.is_some() && !ids.is_empty() {
+        let report = UploadReport { received: vec![None; ids.len()], limits: None };
+        response.insert_header((UPLOAD_REPORT, serde_json::to_string(&report).unwrap()));
+    }
+    response.body("live\n")
 }
 
 async fn handle_blob(node: web::Data<FakeNodeHandlerState>, body: web::Bytes) -> HttpResponse {

@@ -196,6 +196,15 @@ fn unrecorded_address_selects_by_certificate_but_not_across_clusters() {
     for mask in [0b011, 0b101] {
         assert!(matches!(at(mask), Err(SelectionError::SeveralOwners(_))), "{mask:b}");
     }
+    // Beside an unrecorded address, a recorded one still belongs to its record, whichever cluster responds there.
+    for at_recorded in [None, Some(0), Some(1), Some(2)] {
+        for at_unrecorded in [None, Some(1)] {
+            let assignment = [None, at_recorded, at_unrecorded];
+            *network.assignment.lock().unwrap() = assignment;
+            let trusted = at(0b110).ok().map(|selection| selection.credentials.authorities);
+            assert!(trusted.as_deref() == Some(&network.authorities[1..=1]), "{assignment:?}");
+        }
+    }
 }
 
 #[test]

@@ -239,4 +239,18 @@ mod tests {
             assert_eq!(crate::format::format_percent(success_rate), percent);
         }
     }
+
+    #[test]
+    fn each_threshold_reads_the_report_field_with_its_name() {
+        let latency =
+            LatencyPercentilesMs { min: 1.0, mean: 2.0, p50: 3.0, p90: 4.0, p95: 5.0, p99: 6.0, p999: 7.0, max: 8.0 };
+        let fields = serde_json::json!(latency);
+        let metrics = LoadTestMetrics { success_rate: 0.5, requests_per_sec: 9.0, latency_ms: Some(latency) };
+        let read = |text: &str| text.parse::<MetricThreshold>().unwrap().value(&metrics);
+        for (name, value) in fields.as_object().unwrap() {
+            assert_eq!(read(&format!("{name}<1s")), value.as_f64(), "{name}");
+        }
+        assert_eq!(read("success_rate>0"), Some(0.5));
+        assert_eq!(read("requests_per_sec>0"), Some(9.0));
+    }
 }

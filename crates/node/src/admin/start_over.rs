@@ -111,3 +111,55 @@ pub(super) fn measure_blobs(directory: &Path) -> (u64, u64) {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(measure).fold((0, 0), |total, entry| (total.0 + entry.0, total.1 + entry.1))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use image_cloud_base::id::NodeId;
+
+    use super::*;
+    use crate::admin::reset::{reset, reset_all};
+
+    fn create_cluster(data: &Path) -> ClusterConfig {
+        let config = ClusterConfig { data: data.to_owned(), ..ClusterConfig::default() };
+        DataDir::open(&config.node_directory(NodeId(1)), NodeId(1)).unwrap();
+        for name in ["kept", "run", "cluster"] {
+            fs::create_dir(data.join(name)).unwrap();
+        }
+        config
+    }
+
+    /// No node is running, so only the lock on the whole directory keeps the commands apart.
+    #[test]
+    fn cluster_is_not_replaced_or_deleted_beside_another_command() {
+        let root = tempfile::tempdir().unwrap();
+        let config = create_cluster(root.path());
+        let other_command = DataLock::shared(&config.data).unwrap();
+        assert!(StoppedCluster::open(&config).is_err());
+        assert!(reset_all(&config, true).unwrap_err().to_string().contains("in use"));
+        drop(other_command);
+
+        let _other_command = DataLock::exclusive(&config.data).unwrap();
+        assert!(reset(&config, NodeId(1), true).unwrap_err().to_string().contains("in use"));
+        assert!(config.node_directory(NodeId(1)).exists() && config.secrets_directory().exists());
+    }
+
+    #[test]
+    fn repeat_of_an_interrupted_move_keeps_the_old_cluster_together() {
+        let names = ["kept", "run", "node-1", "cluster"];
+        for moved in 0..names.len() {
+            let root = tempfile::tempdir().unwrap();
+            let config = create_cluster(root.path());
+            fs::create_dir_all(config.data.join("old-1/cluster")).unwrap();
+            let target = config.data.join("old-2");
+            fs::create_dir(&target).unwrap();
+            for name in &names[..moved] {
+                rename(&config.data.join(name), &target.join(name)).unwrap();
+            }
+            let mut cluster = StoppedCluster::open(&config).unwrap();
+            assert_eq!(cluster.move_aside().unwrap(), target, "after {moved} moves");
+            assert!(cluster.is_empty() && names.iter().all(|name| target.join(name).exists()), "after {moved} moves");
+        }
+    }
+}

@@ -230,21 +230,81 @@ fn busy_error(reason: &str, retry_after: Duration) -> ProblemDetails {
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
+
     use super::*;
 
     const NOW: MonotonicTime = MonotonicTime(0);
 
-    #[test]
-    fn jobs_are_evicted_only_if_that_makes_enough_room() {
+    fn empty_queue() -> JobQueueState<Ticket> {
         let settings = JobAdmissionSettings {
             workers: 1,
             waiting_per_worker: 32,
             transfer_bytes: 1000,
-            repeat_bytes: 0,
+            repeat_bytes: 1000,
             simulated_load: 0.0,
             smoothing: Duration::from_millis(500),
         };
-        let mut state = JobQueueState::<()>::new(settings, NOW);
+        JobQueueState::new(settings, NOW)
+    }
+
+    /// Retries arrive in every phase of their jobs. A job's result is its ticket.
+    #[test]
+    fn request_runs_once_however_often_it_is_retried() {
+        let mut replaced_uploads = 0;
+        for seed in 0..50 {
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let mut state = empty_queue();
+            let mut now = NOW;
+            let mut ids = BTreeMap::new();
+            let mut uploading = Vec::new();
+            let mut running = Vec::new();
+            let mut results = BTreeMap::new();
+            for _ in 0..40 {
+                now = MonotonicTime(now.0 + rng.random_range(0..800_000));
+                match rng.random_range(0..4) {
+                    0 if !uploading.is_empty() => state.enqueue(now, uploading.remove(0)),
+                    1 if !running.is_empty() => {
+                        let ticket = running.remove(0);
+                        state.end(now, ticket, Some((ticket, 1)));
+                    }
+                    _ => {
+                        let id = RequestId([rng.random_range(0..3); 16]);
+                        state.supersede(now, id);
+                        match state.admit(now, id, (1, JobWork(1)), JobTerms::default()) {
+                            AdmissionOutcome::Admitted(ticket) => {
+                                ids.insert(ticket, id);
+                                uploading.push(ticket);
+                            }
+                            AdmissionOutcome::InProgress => {}
+                            AdmissionOutcome::Repeated(result) => {
+                                assert_eq!(results.get(&id), Some(&result), "seed {seed}")
+                            }
+                            AdmissionOutcome::Rejected(error) => panic!("seed {seed}: {error}"),
+                        }
+                    }
+                }
+                for (ticket, turn) in state.take_turns() {
+                    if turn.is_ok() {
+                        assert_eq!(results.insert(ids[&ticket], ticket), None, "seed {seed}: a request ran twice");
+                        state.start(now, ticket);
+                        running.push(ticket);
+                    } else {
+                        assert!(uploading.contains(&ticket), "seed {seed}: a job was replaced after its upload");
+                        uploading.retain(|other| *other != ticket);
+                        replaced_uploads += 1;
+                    }
+                }
+            }
+            assert_eq!(state.admission.counters().done as usize, results.len() - running.len(), "seed {seed}");
+        }
+        assert!(replaced_uploads > 0, "a retry should replace a stuck upload");
+    }
+
+    #[test]
+    fn jobs_are_evicted_only_if_that_makes_enough_room() {
+        let mut state = empty_queue();
         state.admission.begin_sending(500);
         let mut admit = |id, client, bytes| {
             let terms = JobTerms { client, ..JobTerms::default() };

@@ -68,3 +68,75 @@ impl ConnectionPool {
         urls
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::{Ipv4Addr, TcpListener, TcpStream};
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::thread;
+
+    use tokio::runtime::Handle;
+
+    use super::*;
+    use crate::api::client_core::{Recovery, RetryRules};
+    use crate::api::driver::Driver;
+    use crate::api::error::NodeRequestError;
+    use crate::api::http;
+
+    const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    /// Reserved for documentation, so that no computer has it.
+    const LOST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 77));
+
+    /// Starts a server that responds to each request with the number of its connection.
+    fn start_server() -> NodeUrl {
+        let listener = TcpListener::bind((LOOPBACK, 0)).unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        thread::spawn(move || {
+            for (number, stream) in listener.incoming().flatten().enumerate() {
+                thread::spawn(move || serve(&stream, number));
+            }
+        });
+        url.into()
+    }
+
+    fn serve(mut stream: &TcpStream, number: usize) -> std::io::Result<()> {
+        let response = format!("HTTP/1.1 200 OK\r\ncontent-length: 8\r\n\r\n{number:8}");
+        for line in BufReader::new(stream).lines() {
+            if line?.is_empty() {
+                stream.write_all(response.as_bytes())?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn connection_number(pool: &ConnectionPool, url: &str) -> Result<usize, NodeRequestError> {
+        http::send_for_json(pool.client().get(url)).await
+    }
+
+    #[tokio::test]
+    async fn waiting_call_continues_on_a_new_connection_after_an_address_change() {
+        let url = start_server();
+        let settings = Arc::new(ClientSettings::new(vec![url.parse().unwrap()], 1));
+        let rules = RetryRules::new(&settings, |_| Recovery::Fail);
+        let driver = Driver::start(settings, Handle::current()).unwrap();
+        let pool = &driver.pool;
+        // A probe takes one of the idle connections, so there must be several.
+        let requests = (0..4).map(|_| connection_number(pool, &url));
+        let old_connections = futures::future::try_join_all(requests).await.unwrap();
+
+        pool.routes.lock().insert(Route { url: url.clone(), local: LOOPBACK, remote: LOOPBACK });
+        assert!(pool.renew_if_moved(&url).is_empty(), "the address has not changed yet");
+        pool.routes.lock().insert(Route { url: url.clone(), local: LOST_ADDRESS, remote: LOOPBACK });
+        let is_half_open = &AtomicBool::new(true);
+        let send = |url: NodeUrl| async move {
+            if is_half_open.swap(false, Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
+            connection_number(pool, &url).await
+        };
+        let (_, connection) = driver.request(rules, None, send).await.unwrap();
+        assert!(!old_connections.contains(&connection), "connection {connection} was reused");
+        assert!(pool.renew_if_moved(&url).is_empty(), "one change should cause one reconnection");
+    }
+}

@@ -19,6 +19,8 @@ mod plan;
 mod record;
 mod runner;
 mod scan;
+#[cfg(test)]
+mod tests;
 
 pub use copies::PermissionChange;
 pub use error::BatchError;

@@ -222,5 +222,6 @@ mod tests {
         key_ring::retire(&directory, first).unwrap();
         assert_eq!(respond(second, false), (false, Some("node 2".to_owned())));
         assert_eq!(respond(second, true), (true, None));
+        assert_eq!(respond(first, true), (true, None), "a peer whose key is retired here should get the ring");
     }
 }

@@ -14,6 +14,11 @@ fn merge_rings(to: &Path, from: &Path) {
     import_directory(to, from).unwrap();
 }
 
+/// The way of bundles and join codes, whose target may have no keys yet.
+fn install_ring(to: &Path, from: &Path) {
+    copy_or_import(from, &SecretDirectory::open(to).unwrap()).unwrap();
+}
+
 /// Key sync before release 0.6.0.
 fn replace_if_newer(to: &Path, from: &Path) {
     if let Some((current, old)) = export_if_newer(from, keys(to).current.id()).unwrap() {
@@ -80,9 +85,22 @@ fn check_sequence(seed: u64, import: Import) -> Result<(), String> {
 #[test]
 fn rings_keep_every_unretired_key_and_converge() {
     for seed in 0..12 {
-        assert_eq!(check_sequence(seed, merge_rings), Ok(()), "seed {seed}");
+        let import: Import = if seed < 6 { merge_rings } else { install_ring };
+        assert_eq!(check_sequence(seed, import), Ok(()), "seed {seed}");
     }
     assert!((0..12).any(|seed| check_sequence(seed, replace_if_newer).is_err()), "the check should be able to fail");
+}
+
+#[test]
+fn keys_are_newer_only_for_a_peer_whose_key_is_old_or_retired() {
+    let root = tempfile::tempdir().unwrap();
+    let node = create_nodes(root.path(), 1).remove(0);
+    let [retired, old, current] = [(); 3].map(|()| rotate(&node).unwrap());
+    retire(&node, retired).unwrap();
+    let unknown = KeyId([7; 8]);
+    let exported = [retired, old, current, unknown].map(|peer_key| export_if_newer(&node, peer_key).unwrap());
+    let files = Some(export(&node).unwrap());
+    assert_eq!(exported, [files.clone(), files, None, None]);
 }
 
 /// An older release has rotated with an arbitrary clock, and the second node has missed the last rotation.
