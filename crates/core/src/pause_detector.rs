@@ -117,7 +117,8 @@ impl PauseDetector {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 
@@ -147,35 +148,36 @@ mod tests {
         }
     }
 
-    proptest! {
-        #![proptest_config(ProptestConfig { cases: 64, rng_seed: prop::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    /// Holds even if the wall clock is set back during the pause, and if a short pause follows immediately.
+    #[test]
+    fn only_connections_from_before_the_drain_ends_are_stale() {
+        for seed in 0..64 {
+            println!("seed {seed}");
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let pause_ms = if rng.random() { PAUSE_MS } else { rng.random_range(PAUSE_MS..7 * DAY_MS) };
+            let setback_ms = rng.random_range(0..14 * DAY_MS);
+            let short_gaps_ms: Vec<u64> =
+                (0..rng.random_range(4..20)).map(|_| rng.random_range(250..PAUSE_MS)).collect();
 
-        /// Holds even if the wall clock is set back during the pause, and if a short pause follows immediately.
-        #[test]
-        fn only_connections_from_before_the_drain_ends_are_stale(
-            pause_ms in prop_oneof![Just(PAUSE_MS), PAUSE_MS..7 * DAY_MS],
-            setback_ms in 0..14 * DAY_MS,
-            short_gaps_ms in prop::collection::vec(250..PAUSE_MS, 4..20),
-        ) {
             let mut process = Process::start();
             let old = process.detector.connection_arrival();
             for gap_ms in &short_gaps_ms {
-                prop_assert_eq!(process.observe_after(*gap_ms), None);
+                assert_eq!(process.observe_after(*gap_ms), None);
             }
             let held_request = process.detector.request_arrival(old);
-            prop_assert!(!process.detector.is_stale(held_request));
+            assert!(!process.detector.is_stale(held_request));
 
             process.wall_ms -= setback_ms;
-            prop_assert_eq!(process.observe_after(pause_ms), Some(PauseEvent::Resumed(Duration::from_millis(pause_ms))));
+            assert_eq!(process.observe_after(pause_ms), Some(PauseEvent::Resumed(Duration::from_millis(pause_ms))));
             process.observe_after(short_gaps_ms[0]);
             let queued = process.detector.connection_arrival();
             let events: Vec<_> = short_gaps_ms.iter().filter_map(|gap_ms| process.observe_after(*gap_ms)).collect();
-            prop_assert_eq!(events, [PauseEvent::Drained]);
+            assert_eq!(events, [PauseEvent::Drained]);
 
-            prop_assert!(process.detector.is_stale(held_request));
-            prop_assert!(process.is_new_request_stale(old));
-            prop_assert!(process.is_new_request_stale(queued));
-            prop_assert!(!process.is_new_request_stale(process.detector.connection_arrival()));
+            assert!(process.detector.is_stale(held_request));
+            assert!(process.is_new_request_stale(old));
+            assert!(process.is_new_request_stale(queued));
+            assert!(!process.is_new_request_stale(process.detector.connection_arrival()));
         }
     }
 

@@ -378,6 +378,10 @@ pub mod route {
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::SmallRng;
+    use rand::seq::IndexedRandom;
+    use rand::{RngExt, SeedableRng};
+
     use super::*;
 
     fn parse(text: &str) -> Result<KvOperation, String> {
@@ -460,9 +464,15 @@ mod tests {
             assert!(round_trips(key), "{key:?}");
         }
         assert_eq!(route::key_to_path("user/7.name").unwrap(), "/api/v1/kv/user/7.name");
-        proptest::proptest!(|(key in "[a./%2eE?#\\\\ \t~]{1,12}|\\PC{1,20}")| {
-            proptest::prop_assert!(round_trips(&key), "{key:?}");
-        });
+        let mut rng = SmallRng::seed_from_u64(1);
+        let url_syntax: Vec<char> = "a./%2eE?#\\ \t~".chars().collect();
+        let any_text: Vec<char> = (' '..='~').chain((0..100).map(|_| rng.random::<char>())).collect();
+        for alphabet in [url_syntax, any_text] {
+            for _ in 0..256 {
+                let key: String = (0..rng.random_range(1..=20)).map(|_| alphabet.choose(&mut rng).unwrap()).collect();
+                assert!(round_trips(&key), "{key:?}");
+            }
+        }
     }
 
     /// A control character expands to six bytes in JSON. As text, such a value would exceed the size limits of list and

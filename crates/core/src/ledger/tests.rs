@@ -8,7 +8,9 @@ use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::{
     KvOperation, KvOperationResult, KvPrecondition, LedgerCommandResult, LedgerError, LedgerWriteCommand,
 };
-use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 
 use super::capacity::KEY_OVERHEAD_BYTES;
 use super::kv::MAX_KEY_EXPIRIES_PER_ENTRY;
@@ -330,17 +332,16 @@ fn lists_are_sorted_and_paginated() {
 }
 
 /// An arbitrary operation on one of only three keys, so that operations often conflict.
-fn operation() -> impl Strategy<Value = KvOperation> {
-    let key = prop::sample::select(vec!["a", "b", "c"]);
-    let number = -3i64..4;
-    prop_oneof![
-        (key.clone(), number.clone()).prop_map(|(key, value)| put(key, &value.to_string())),
-        key.clone().prop_map(delete),
-        (key.clone(), number.clone())
-            .prop_map(|(key, value)| require(key, KvPrecondition::Value(bytes(&value.to_string())))),
-        key.clone().prop_map(|key| require(key, KvPrecondition::Absent)),
-        (key, number, prop::option::of(-1i64..2)).prop_map(|(key, delta, floor)| add(key, delta, floor)),
-    ]
+fn random_operation(rng: &mut SmallRng) -> KvOperation {
+    let key = *["a", "b", "c"].choose(rng).unwrap();
+    let number = rng.random_range(-3..4_i64);
+    match rng.random_range(0..5) {
+        0 => put(key, &number.to_string()),
+        1 => delete(key),
+        2 => require(key, KvPrecondition::Value(bytes(&number.to_string()))),
+        3 => require(key, KvPrecondition::Absent),
+        _ => add(key, number, rng.random_bool(0.5).then(|| rng.random_range(-1..2))),
+    }
 }
 
 /// A reference model of the key-value table, without revisions or expiry. Returns `None` if the command is rejected.
@@ -365,21 +366,29 @@ fn model(store: &BTreeMap<Bytes, i64>, operations: &[KvOperation]) -> Option<BTr
     Some(store)
 }
 
-proptest! {
-    #[test]
-    fn table_matches_reference_model(commands in prop::collection::vec(prop::collection::vec(operation(), 1..5), 1..60)) {
+#[test]
+fn table_matches_reference_model() {
+    for seed in 0..256 {
+        println!("seed {seed}");
+        let mut rng = SmallRng::seed_from_u64(seed);
         let mut harness = LedgerTestHarness::default();
         let mut store = BTreeMap::new();
-        for operations in commands {
+        for _ in 0..rng.random_range(1..60) {
+            let operations: Vec<_> = (0..rng.random_range(1..5)).map(|_| random_operation(&mut rng)).collect();
             let expected = model(&store, &operations);
             let result = harness.write(operations);
-            prop_assert_eq!(result.outcome.is_ok(), expected.is_some());
+            assert_eq!(result.outcome.is_ok(), expected.is_some());
             store = expected.unwrap_or(store);
-            let actual: BTreeMap<Bytes, i64> = harness.ledger.list(b"", None, 100).items.into_iter()
-                .map(|item| (item.key, std::str::from_utf8(&item.value).unwrap().parse().unwrap())).collect();
-            prop_assert_eq!(&actual, &store);
+            let actual: BTreeMap<Bytes, i64> = harness
+                .ledger
+                .list(b"", None, 100)
+                .items
+                .into_iter()
+                .map(|item| (item.key, std::str::from_utf8(&item.value).unwrap().parse().unwrap()))
+                .collect();
+            assert_eq!(&actual, &store);
             let size: usize = store.iter().map(|(key, value)| key.len() + value.to_string().len()).sum();
-            prop_assert_eq!(harness.ledger.size_bytes(), size as u64);
+            assert_eq!(harness.ledger.size_bytes(), size as u64);
         }
     }
 }

@@ -228,8 +228,8 @@ mod tests {
     use std::ops::Range;
 
     use image_cloud_base::protocol::codec;
-    use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 
@@ -291,29 +291,30 @@ mod tests {
         assert_eq!(table, UploadTable::default());
     }
 
-    proptest! {
-        #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
-        /// Models a disk from which discarded blobs are deleted as late as possible.
-        #[test]
-        fn disk_usage_is_bounded_and_shared_blobs_are_never_discarded(
-            steps in prop::collection::vec((0_u16..40, prop_oneof![9 => 0_u64..1_000, 1 => 0_u64..900_000]), 1..150),
-        ) {
-            let (mut table, mut now) = (UploadTable::default(), 0);
+    /// Models a disk from which discarded blobs are deleted as late as possible.
+    #[test]
+    fn disk_usage_is_bounded_and_shared_blobs_are_never_discarded() {
+        for seed in 0..64 {
+            println!("seed {seed}");
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let mut table = UploadTable::default();
+            let mut now = 0;
             let mut deleted_at: BTreeMap<BlobRef, u64> = BTreeMap::new();
             let is_shared = |blob: BlobRef| blob.bytes < 100;
-            for (number, elapsed) in steps {
-                now += elapsed;
+            for _ in 0..rng.random_range(1..150) {
+                let number = rng.random_range(0..40_u16);
+                let max_pause_ms: u64 = if rng.random_bool(0.1) { 900_000 } else { 1_000 };
+                now += rng.random_range(0..max_pause_ms);
                 table.expire(LedgerTime(now));
                 let upload = blob(number, 20 * u64::from(number));
                 let decision = table.reserve(LedgerTime(now), ALICE, upload, QUOTA, is_shared);
-                prop_assert!(!decision.discarded.iter().copied().any(is_shared));
+                assert!(!decision.discarded.iter().copied().any(is_shared));
                 deleted_at.extend(decision.discarded.iter().map(|blob| (*blob, now + DISCARDED_TTL_MS)));
                 deleted_at.extend(decision.result.is_ok().then_some((upload, u64::MAX)));
                 deleted_at.retain(|_, at| *at > now);
-                prop_assert!(deleted_at.keys().map(|blob| blob.bytes).sum::<u64>() <= 3 * QUOTA);
+                assert!(deleted_at.keys().map(|blob| blob.bytes).sum::<u64>() <= 3 * QUOTA);
             }
-            prop_assert_eq!(codec::decode::<UploadTable>(&codec::encode(&table).unwrap()).unwrap(), table);
+            assert_eq!(codec::decode::<UploadTable>(&codec::encode(&table).unwrap()).unwrap(), table);
         }
     }
 }

@@ -407,65 +407,93 @@ fn oversized_and_missing_labels_have_distinct_errors() {
     assert_eq!(read_label(&black, &ImageSizeLimits::default()), Err(ImageError::NoLabel));
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(48) })]
+/// Returns Unicode text with many characters that are special in paths, JSON or terminals.
+fn random_text(rng: &mut SmallRng, max_length: usize) -> String {
+    const SPECIAL: [char; 10] = ['/', '\\', '.', '"', '\0', '\r', '\x1b', 'é', '\u{202e}', '\u{feff}'];
+    let length = rng.random_range(0..=max_length);
+    let character = |_| match rng.random_range(0..3) {
+        0 => *SPECIAL.choose(rng).unwrap(),
+        1 => rng.random_range(' '..='~'),
+        _ => rng.random(),
+    };
+    (0..length).map(character).collect()
+}
 
-    #[test]
-    fn label_round_trips_if_it_fits(
-        (width, height, seed) in (1u32..200, 1u32..60, any::<u64>()),
-        usernames in proptest::collection::vec(".{0,12}", 0..6),
-        quota: u64,
-        kind in 0usize..4,
-        stored: bool,
-    ) {
-        use png::ColorType::*;
-        let color = [Grayscale, Rgb, Indexed, Rgba][kind];
+#[test]
+fn label_round_trips_if_it_fits() {
+    use png::ColorType::*;
+    for seed in 0..48 {
+        println!("seed {seed}");
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let (width, height) = (rng.random_range(1..200), rng.random_range(1..60));
+        let usernames = (0..rng.random_range(0..6)).map(|_| random_text(&mut rng, 12)).collect();
+        let color = *[Grayscale, Rgb, Indexed, Rgba].choose(&mut rng).unwrap();
         let file = random_png(width, height, color, png::BitDepth::Eight, seed);
-        let test_label = ImageLabel { usernames, quota };
-        let form = FORMS[usize::from(stored)];
+        let test_label = ImageLabel { usernames, quota: rng.random() };
+        let form = *FORMS.choose(&mut rng).unwrap();
         let required = serde_json::to_vec(&test_label).unwrap().len() as u64;
         let available = capacity(&file, &ImageSizeLimits::default()).unwrap().label_bytes;
         match label(&file, &test_label, &ImageSizeLimits::default(), form, &mut BufferPool::default()) {
             Ok(output) => {
-                prop_assert!(required <= available);
-                prop_assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(test_label));
+                assert!(required <= available);
+                assert_eq!(read_label(&output, &ImageSizeLimits::default()), Ok(test_label));
             }
             Err(ImageError::CarrierTooSmall { need_bytes, .. }) => {
-                prop_assert_eq!(need_bytes, required);
-                prop_assert!(required > available);
+                assert_eq!(need_bytes, required);
+                assert!(required > available);
             }
-            Err(other) => prop_assert!(false, "{}", other),
+            Err(other) => panic!("{other}"),
         }
     }
+}
 
-    #[test]
-    fn seal_round_trips_any_file(length in 0usize..200_000, seed: u64, stored: bool, name in ".{0,40}") {
+#[test]
+fn seal_round_trips_any_file() {
+    for seed in 0..48 {
+        println!("seed {seed}");
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let length = rng.random_range(0..200_000);
+        let form = *FORMS.choose(&mut rng).unwrap();
+        let name = random_text(&mut rng, 40);
         // Trailing data after the image is part of the file.
         let original = [rgb_png(3, 3, seed), noise(length, seed)].concat();
-        let options = SealOptions { form: FORMS[usize::from(stored)], ..SealOptions::default() };
+        let options = SealOptions { form, ..SealOptions::default() };
         let limits = ImageSizeLimits::default();
         let file = seal(&original, &name, &seal_keys(2), &options, &limits, &mut BufferPool::default()).unwrap();
         let decrypted = unseal_image(&file).unwrap();
-        prop_assert!(decrypted.original == original);
-        prop_assert!(!decrypted.name.contains(['/', '\\', '\0']) && !decrypted.name.is_empty());
-        prop_assert_eq!(&decrypted.media_type, "image/png");
-        if !stored {
-            prop_assert!(file.len() <= original.len() * 11 / 10 + (16 << 10), "{} of {}", file.len(), original.len());
+        assert!(decrypted.original == original);
+        assert!(!decrypted.name.contains(['/', '\\', '\0']) && !decrypted.name.is_empty());
+        assert_eq!(&decrypted.media_type, "image/png");
+        if form == SealedImageEncoding::Compact {
+            assert!(file.len() <= original.len() * 11 / 10 + (16 << 10), "{} of {}", file.len(), original.len());
         }
     }
+}
 
-    #[test]
-    fn truncation_and_bit_flips_do_not_panic(cut_fraction in 0.0f64..1.0, flip_fraction in 0.0f64..1.0, bit in 0u8..8) {
-        for file in [rgb_png(70, 50, 1), seal_image(&rgb_png(70, 50, 1), SealedImageEncoding::Compact),
-            seal_image(&rgb_png(70, 50, 1), SealedImageEncoding::Stored), encode(&DynamicImage::new_rgb8(70, 50), ImageFormat::Jpeg),
-            encode(&DynamicImage::new_rgb8(70, 50), ImageFormat::WebP)]
-        {
-            let truncated = &file[..(file.len() as f64 * cut_fraction) as usize];
-            prop_assert!(add_label(truncated).is_err());
-            prop_assert!(unseal_image(truncated).is_err() && inspect(truncated, &ImageSizeLimits::default()).is_err());
+#[test]
+fn truncation_and_bit_flips_do_not_panic() {
+    let files = [
+        rgb_png(70, 50, 1),
+        seal_image(&rgb_png(70, 50, 1), SealedImageEncoding::Compact),
+        seal_image(&rgb_png(70, 50, 1), SealedImageEncoding::Stored),
+        encode(&DynamicImage::new_rgb8(70, 50), ImageFormat::Jpeg),
+        encode(&DynamicImage::new_rgb8(70, 50), ImageFormat::WebP),
+    ];
+    for seed in 0..48 {
+        println!("seed {seed}");
+        let mut rng = SmallRng::seed_from_u64(seed);
+        for file in &files {
+            let truncated = &file[..rng.random_range(0..file.len())];
+            assert!(add_label(truncated).is_err());
+            assert!(unseal_image(truncated).is_err() && inspect(truncated, &ImageSizeLimits::default()).is_err());
             let mut flipped = file.clone();
-            flipped[(file.len() as f64 * flip_fraction) as usize] ^= 1 << bit;
-            let _ = (add_label(&flipped), unseal_image(&flipped), inspect(&flipped, &ImageSizeLimits::default()), read_label(&flipped, &ImageSizeLimits::default()));
+            flipped[rng.random_range(0..file.len())] ^= 1_u8 << rng.random_range(0..8_u8);
+            let _ = (
+                add_label(&flipped),
+                unseal_image(&flipped),
+                inspect(&flipped, &ImageSizeLimits::default()),
+                read_label(&flipped, &ImageSizeLimits::default()),
+            );
         }
     }
 }

@@ -8,7 +8,9 @@ use image::{DynamicImage, ExtendedColorType, ImageEncoder, ImageFormat};
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_image::*;
-use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 
 mod bad_input;
 mod lsb_labels;

@@ -1,7 +1,5 @@
 //! Tests that removing metadata removes the location and preserves the image.
 
-use proptest::test_runner::RngSeed;
-
 use super::*;
 
 /// Stands for a position, wherever a file can store one.
@@ -188,21 +186,21 @@ fn converter_sees_only_the_primary_image() {
     assert!(!contains(&isolated, b"cdsc"));
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 2000, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
-    #[test]
-    fn corrupt_files_do_not_panic(
-        sample in 0..7_usize,
-        edits in prop::collection::vec((any::<usize>(), prop_oneof![0..3_u8, Just(255), any::<u8>()]), 1..4),
-        length in prop::option::weighted(0.2, 0..1000_usize),
-    ) {
-        static SAMPLES: std::sync::LazyLock<[Vec<u8>; 7]> = std::sync::LazyLock::new(samples);
-        let mut file = SAMPLES[sample].clone();
-        for (position, byte) in edits {
-            file[position % SAMPLES[sample].len()] = byte;
+#[test]
+fn corrupt_files_do_not_panic() {
+    let samples = samples();
+    for seed in 0..2000 {
+        println!("seed {seed}");
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut file = samples.choose(&mut rng).unwrap().clone();
+        for _ in 0..rng.random_range(1..4) {
+            let position = rng.random_range(0..file.len());
+            let bytes = [rng.random_range(0..3), u8::MAX, rng.random()];
+            file[position] = *bytes.choose(&mut rng).unwrap();
         }
-        file.truncate(length.unwrap_or(usize::MAX));
+        if rng.random_bool(0.2) {
+            file.truncate(rng.random_range(0..1000));
+        }
         let _ = strip_metadata(&file);
         let _ = HeifFile::parse(&file).map(|heif| (heif.max_dimensions(), heif.isolate_primary_image()));
     }

@@ -1,7 +1,9 @@
 //! Checks the explanations of an election against the real ranking: without the stated reason, the order would differ.
 
 use image_cloud_base::protocol::election_reasons::{explain_rank, explain_win};
-use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::election::candidate_ranking::{candidates, is_electable, preference_rank, sort_by_rank};
@@ -13,21 +15,19 @@ fn voters() -> Vec<MemberId> {
 }
 
 /// The responses of a majority, with few distinct values, so that ties are common.
-fn responses() -> impl Strategy<Value = Vec<CandidateStatus>> {
-    let states = vec![NodeState::Active, NodeState::Active, NodeState::Recovering, NodeState::Stopping];
-    let response = (0..3u32, 1..3u64, 5..7u64, prop::sample::select(states));
-    prop::collection::vec(response, 3..=usize::from(VOTERS)).prop_map(|responses| {
-        let to_standing = |(id, (load, term, length, state))| CandidateStatus {
-            last_log: LogPosition { term: Term(term), length },
-            state,
-            ..standing(id, load, GONE)
-        };
-        (1..).zip(responses).map(to_standing).collect()
-    })
+fn random_responses(rng: &mut SmallRng) -> Vec<CandidateStatus> {
+    let states = [NodeState::Active, NodeState::Active, NodeState::Recovering, NodeState::Stopping];
+    let count = rng.random_range(3..=VOTERS);
+    let response = |id| CandidateStatus {
+        last_log: LogPosition { term: Term(rng.random_range(1..3)), length: rng.random_range(5..7) },
+        state: *states.choose(rng).unwrap(),
+        ..standing(id, rng.random_range(0..3), GONE)
+    };
+    (1..=count).map(response).collect()
 }
 
-fn preferences() -> impl Strategy<Value = Vec<NodeId>> {
-    prop::collection::vec((1..=VOTERS).prop_map(node), 0..3)
+fn random_preferences(rng: &mut SmallRng) -> Vec<NodeId> {
+    (0..rng.random_range(0..3)).map(|_| node(rng.random_range(1..=VOTERS))).collect()
 }
 
 fn nominees(standings: &[CandidateStatus], prefer: &[NodeId]) -> Vec<NodeId> {
@@ -50,13 +50,15 @@ fn record(standings: &[CandidateStatus], prefer: &[NodeId], winner: NodeId) -> E
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
-
-    #[test]
-    fn e1_stated_reason_decided_the_election(standings in responses(), prefer in preferences()) {
+#[test]
+fn e1_stated_reason_decided_the_election() {
+    for seed in 0..2000 {
+        println!("seed {seed}");
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let standings = random_responses(&mut rng);
+        let prefer = random_preferences(&mut rng);
         let ranked = nominees(&standings, &prefer);
-        let Some(&winner) = ranked.first() else { return Ok(()) };
+        let Some(&winner) = ranked.first() else { continue };
         let mut equal_logs = standings.clone();
         for standing in &mut equal_logs {
             standing.last_log = LogPosition::default();
@@ -78,14 +80,20 @@ proptest! {
         } else {
             "lowest eligible load"
         };
-        prop_assert_eq!(explain_win(&record(&standings, &prefer, winner)).unwrap().0, expected);
+        assert_eq!(explain_win(&record(&standings, &prefer, winner)).unwrap().0, expected);
         for fallback in &ranked[1..] {
-            prop_assert_eq!(explain_win(&record(&standings, &prefer, *fallback)).unwrap().0, "next in rank");
+            assert_eq!(explain_win(&record(&standings, &prefer, *fallback)).unwrap().0, "next in rank");
         }
     }
+}
 
-    #[test]
-    fn e1_rank_that_load_does_not_explain_has_a_true_note(standings in responses(), prefer in preferences()) {
+#[test]
+fn e1_rank_that_load_does_not_explain_has_a_true_note() {
+    for seed in 0..2000 {
+        println!("seed {seed}");
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let standings = random_responses(&mut rng);
+        let prefer = random_preferences(&mut rng);
         let result = record(&standings, &prefer, node(1));
         let preference = |standing: &CandidateStatus| preference_rank(&prefer, standing.member.node);
         for (rank, candidate) in result.standings.iter().enumerate() {
@@ -94,14 +102,16 @@ proptest! {
             let note = explain_rank(&result, candidate);
             let is_true = match note {
                 None => above.next().is_none(),
-                Some("shorter log") => is_lagging && above.any(|other| other.last_log.length > candidate.last_log.length),
+                Some("shorter log") => {
+                    is_lagging && above.any(|other| other.last_log.length > candidate.last_log.length)
+                }
                 Some("older log") => is_lagging && above.any(|other| other.last_log.term > candidate.last_log.term),
                 Some("not active") => candidate.state != NodeState::Active,
                 Some("less preferred") => above.any(|other| preference(other) < preference(candidate)),
                 Some("higher ID") => above.all(|other| other.load == candidate.load && other.member < candidate.member),
                 Some(_) => false,
             };
-            prop_assert!(is_true, "{note:?} at rank {rank} of {:?}", result.standings);
+            assert!(is_true, "{note:?} at rank {rank} of {:?}", result.standings);
         }
     }
 }

@@ -4,7 +4,8 @@
 use std::collections::HashMap;
 
 use image_cloud_base::protocol::codec;
-use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 
@@ -19,13 +20,12 @@ enum DedupTestOperation {
     Restore,
 }
 
-fn events() -> impl Strategy<Value = Vec<DedupTestOperation>> {
-    let event = prop_oneof![
-        2 => (0..9_000u64).prop_map(DedupTestOperation::Advance),
-        12 => (0..3u8, 0..60u8, 0..2 as RequestFingerprint).prop_map(|(caller, id, fingerprint)| DedupTestOperation::Request(caller, id, fingerprint)),
-        1 => Just(DedupTestOperation::Restore),
-    ];
-    proptest::collection::vec(event, 1..400)
+fn random_operation(rng: &mut SmallRng) -> DedupTestOperation {
+    match rng.random_range(0..15) {
+        0..2 => DedupTestOperation::Advance(rng.random_range(0..9_000)),
+        2 => DedupTestOperation::Restore,
+        _ => DedupTestOperation::Request(rng.random_range(0..3), rng.random_range(0..60), rng.random_range(0..2)),
+    }
 }
 
 fn caller(number: u8) -> CommandCaller {
@@ -42,18 +42,18 @@ fn result_for(commit: u64) -> LedgerCommandResult {
     LedgerCommandResult { commit, revision: commit, outcome: Ok(LedgerCommandOutput::Kv(results)) }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
-
-    #[test]
-    fn results_are_retained_for_ttl_and_replicas_agree(events in events()) {
+#[test]
+fn results_are_retained_for_ttl_and_replicas_agree() {
+    for seed in 0..64 {
+        println!("seed {seed}");
+        let mut rng = SmallRng::seed_from_u64(seed);
         let mut dedup = DedupTable::default();
         // A replica that is never restored from a snapshot.
         let mut reference = DedupTable::default();
         let mut model: HashMap<(u8, u8), (u64, RequestFingerprint, u64)> = HashMap::new();
         let mut now = 0;
-        for (event, commit) in events.into_iter().zip(1..) {
-            match event {
+        for commit in 1..=rng.random_range(1..400) {
+            match random_operation(&mut rng) {
                 DedupTestOperation::Advance(milliseconds) => {
                     now += milliseconds;
                     for replica in [&mut dedup, &mut reference] {
@@ -65,27 +65,35 @@ proptest! {
                     let previous = model.get(&(caller_index, number)).copied();
                     match dedup.lookup(sender, id, fingerprint) {
                         DedupLookup::Miss => {
-                            prop_assert!(previous.is_none_or(|(inserted_at, ..)| now > inserted_at + DEDUP_TTL_MS), "result expired too early");
+                            assert!(
+                                previous.is_none_or(|(inserted_at, ..)| now > inserted_at + DEDUP_TTL_MS),
+                                "result expired too early"
+                            );
                             for replica in [&mut dedup, &mut reference] {
                                 replica.insert(LedgerTime(now), sender, id, fingerprint, &result_for(commit));
                             }
                             model.insert((caller_index, number), (now, fingerprint, commit));
                         }
                         DedupLookup::Hit(cached) => {
-                            prop_assert_eq!(previous.map(|(_, fingerprint, first_commit)| (fingerprint, result_for(first_commit))), Some((fingerprint, cached)));
+                            assert_eq!(
+                                previous.map(|(_, fingerprint, first_commit)| (fingerprint, result_for(first_commit))),
+                                Some((fingerprint, cached))
+                            );
                         }
-                        DedupLookup::IdReused => prop_assert!(previous.is_some_and(|(_, original, _)| original != fingerprint)),
+                        DedupLookup::IdReused => {
+                            assert!(previous.is_some_and(|(_, original, _)| original != fingerprint))
+                        }
                     }
                 }
                 DedupTestOperation::Restore => dedup = codec::decode(&codec::encode(&dedup).unwrap()).unwrap(),
             }
-            prop_assert_eq!(dedup.size_bytes(), reference.size_bytes());
-            prop_assert_eq!(dedup.len(), reference.len());
+            assert_eq!(dedup.size_bytes(), reference.size_bytes());
+            assert_eq!(dedup.len(), reference.len());
         }
-        prop_assert!(dedup == reference, "replicas differ");
-        prop_assert_eq!(codec::encode(&dedup).unwrap(), codec::encode(&reference).unwrap());
+        assert!(dedup == reference, "replicas differ");
+        assert_eq!(codec::encode(&dedup).unwrap(), codec::encode(&reference).unwrap());
         dedup.expire(LedgerTime(now + 2 * DEDUP_TTL_MS), DEDUP_TTL_MS);
-        prop_assert_eq!((dedup.len(), dedup.size_bytes()), (0, 0));
+        assert_eq!((dedup.len(), dedup.size_bytes()), (0, 0));
     }
 }
 

@@ -1,5 +1,7 @@
 use image_cloud_base::id::{Incarnation, NodeId};
-use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 
@@ -193,41 +195,46 @@ enum ClockTestEvent {
     Write { node: usize, has_all_heartbeats: bool },
 }
 
-fn event() -> impl Strategy<Value = ClockTestEvent> {
-    let advance = prop_oneof![0..2_000_u64, 0..3 * DAY as u64].prop_map(ClockTestEvent::Advance);
-    let skew = prop_oneof![-2_000..2_000_i64, -120 * SECOND..120 * SECOND, -90 * DAY..90 * DAY];
-    let node = 0..7_usize;
-    prop_oneof![
-        2 => advance,
-        8 => (node.clone(), node.clone(), 0..100_u64).prop_map(|(node, sender, delay_ms)| ClockTestEvent::Heartbeat { node, sender, delay_ms }),
-        2 => (node.clone(), skew).prop_map(|(faulty, skew)| ClockTestEvent::SetClock { faulty, skew }),
-        1 => node.clone().prop_map(ClockTestEvent::Restart),
-        4 => (node, any::<bool>()).prop_map(|(node, has_all_heartbeats)| ClockTestEvent::Write { node, has_all_heartbeats }),
-    ]
+fn random_event(rng: &mut SmallRng) -> ClockTestEvent {
+    let node = rng.random_range(0..7);
+    match rng.random_range(0..17) {
+        0 => ClockTestEvent::Advance(rng.random_range(0..2_000)),
+        1 => ClockTestEvent::Advance(rng.random_range(0..3 * DAY as u64)),
+        2..10 => ClockTestEvent::Heartbeat { node, sender: rng.random_range(0..7), delay_ms: rng.random_range(0..100) },
+        10..12 => {
+            let limit = *[2 * SECOND, 120 * SECOND, 90 * DAY].choose(rng).unwrap();
+            ClockTestEvent::SetClock { faulty: node, skew: rng.random_range(-limit..limit) }
+        }
+        12 => ClockTestEvent::Restart(node),
+        _ => ClockTestEvent::Write { node, has_all_heartbeats: rng.random() },
+    }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
-
-    /// Correct clocks are within half a second of true time, so cluster time is never further ahead than that and no
-    /// right expires earlier. For a leader with readings from all nodes, cluster time must not lag either, or valid
-    /// signatures would be rejected. It never decreases, even across leaders.
-    #[test]
-    fn skewed_minority_cannot_cause_early_expiry(
-        nodes in 1..=7_usize,
-        initial_skews in proptest::collection::vec(0..500_i64, 7),
-        events in proptest::collection::vec(event(), 1..200),
-    ) {
-        const MAX_DELAY_MS: u64 = 100;
+/// Correct clocks are within half a second of true time, so cluster time is never further ahead than that and no
+/// right expires earlier. For a leader with readings from all nodes, cluster time must not lag either, or valid
+/// signatures would be rejected. It never decreases, even across leaders.
+#[test]
+fn skewed_minority_cannot_cause_early_expiry() {
+    const MAX_DELAY_MS: u64 = 100;
+    for seed in 0..512 {
+        println!("seed {seed}");
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let nodes = rng.random_range(1..=7_usize);
         let faulty_nodes = (nodes - 1) / 2;
-        let (mut skew, mut clocks) = (initial_skews, vec![MajorityClock::default(); nodes]);
-        let (mut now, mut last_applied) = (MAX_DELAY_MS, UnixMillis(0));
-        for event in events {
-            match event {
+        let mut skew: Vec<i64> = (0..nodes).map(|_| rng.random_range(0..500)).collect();
+        let mut clocks = vec![MajorityClock::default(); nodes];
+        let mut now = MAX_DELAY_MS;
+        let mut last_applied = UnixMillis(0);
+        for _ in 0..rng.random_range(1..200) {
+            match random_event(&mut rng) {
                 ClockTestEvent::Advance(milliseconds) => now += milliseconds,
                 ClockTestEvent::Heartbeat { node, sender, delay_ms } => {
                     let sender = sender % nodes;
-                    clocks[node % nodes].observe(member(sender as u16 + 1), clock_reading(now - delay_ms, skew[sender]), at(now));
+                    clocks[node % nodes].observe(
+                        member(sender as u16 + 1),
+                        clock_reading(now - delay_ms, skew[sender]),
+                        at(now),
+                    );
                 }
                 ClockTestEvent::SetClock { faulty, skew: new_skew } if faulty < faulty_nodes => skew[faulty] = new_skew,
                 ClockTestEvent::SetClock { .. } => {}
@@ -235,13 +242,20 @@ proptest! {
                 ClockTestEvent::Write { node, has_all_heartbeats } => {
                     let clock = &mut clocks[node % nodes];
                     for sender in (0..nodes).filter(|sender| has_all_heartbeats || *sender == node % nodes) {
-                        clock.observe(member(sender as u16 + 1), clock_reading(now - MAX_DELAY_MS, skew[sender]), at(now));
+                        clock.observe(
+                            member(sender as u16 + 1),
+                            clock_reading(now - MAX_DELAY_MS, skew[sender]),
+                            at(now),
+                        );
                     }
                     let time = clock.cluster_time(at(now), &voters(nodes as u16), last_applied);
-                    prop_assert!(!has_all_heartbeats || time.is_some_and(|time| time >= clock_reading(now - MAX_DELAY_MS, 0)), "cluster time is lagging: {time:?}");
+                    assert!(
+                        !has_all_heartbeats || time.is_some_and(|time| time >= clock_reading(now - MAX_DELAY_MS, 0)),
+                        "cluster time is lagging: {time:?}"
+                    );
                     if let Some(time) = time {
-                        prop_assert!(time <= clock_reading(now, 500), "{time:?} is ahead of {:?}", clock_reading(now, 500));
-                        prop_assert!(time >= last_applied, "{time:?} is behind {last_applied:?}");
+                        assert!(time <= clock_reading(now, 500), "{time:?} is ahead of {:?}", clock_reading(now, 500));
+                        assert!(time >= last_applied, "{time:?} is behind {last_applied:?}");
                         last_applied = time;
                     }
                 }
