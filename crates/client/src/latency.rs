@@ -4,6 +4,7 @@
 //! of that sample's bucket, less than 0.1% above the true value. The minimum, mean and maximum are exact. Percentiles
 //! are never averaged: to combine groups, merge their samples first.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
@@ -23,9 +24,12 @@ pub struct LatencyDistribution {
 
 impl Default for LatencyDistribution {
     fn default() -> Self {
-        let histogram = Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
-            .expect("1 µs to 1 h with three significant digits is a valid histogram range");
-        LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
+        // In a debug build, copying the 23,000 buckets is much faster than zeroing each of them.
+        static EMPTY: LazyLock<Histogram<u64>> = LazyLock::new(|| {
+            Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
+                .expect("1 µs to 1 h with three significant digits is a valid histogram range")
+        });
+        LatencyDistribution { histogram: EMPTY.clone(), sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
     }
 }
 
@@ -57,28 +61,36 @@ impl LatencyDistribution {
 
     /// Returns the latency in microseconds at quantile `per_100_000` / 100,000, or `None` if there are no samples.
     pub fn percentile_micros(&self, per_100_000: u64) -> Option<u64> {
+        self.percentiles_micros(&[per_100_000]).pop()
+    }
+
+    /// Looks up ascending quantiles in one pass over the buckets. The result is empty if there are no samples.
+    fn percentiles_micros(&self, per_100_000: &[u64]) -> Vec<u64> {
         let count = self.count();
         if count == 0 {
-            return None;
+            return Vec::new();
         }
-        let rank = (u128::from(count) * u128::from(per_100_000)).div_ceil(100_000).max(1);
-        // Query the midpoint of the rank so that floating-point rounding cannot select the next one.
-        let quantile = (rank as f64 - 0.5) / count as f64;
-        Some(self.histogram.value_at_quantile(quantile).clamp(self.min_micros, self.max_micros))
+        let quantiles = per_100_000.iter().map(|share| {
+            let rank = (u128::from(count) * u128::from(*share)).div_ceil(100_000).max(1);
+            // Query the midpoint of the rank so that floating-point rounding cannot select the next one.
+            (rank as f64 - 0.5) / count as f64
+        });
+        let values = self.histogram.value_at_quantiles(quantiles);
+        values.map(|micros| micros.clamp(self.min_micros, self.max_micros)).collect()
     }
 
     /// Returns the summary statistics, or `None` if there are no samples.
     pub fn summary(&self) -> Option<LatencyPercentilesMs> {
-        let count = self.count();
-        let percentile = |per_100_000| self.percentile_micros(per_100_000).map(micros_to_millis);
+        let percentiles = self.percentiles_micros(&[50_000, 90_000, 95_000, 99_000, 99_900]);
+        let [p50, p90, p95, p99, p999] = percentiles[..] else { return None };
         Some(LatencyPercentilesMs {
             min: micros_to_millis(self.min_micros),
-            mean: if count == 0 { return None } else { self.sum_micros as f64 / count as f64 / 1000.0 },
-            p50: percentile(50_000)?,
-            p90: percentile(90_000)?,
-            p95: percentile(95_000)?,
-            p99: percentile(99_000)?,
-            p999: percentile(99_900)?,
+            mean: self.sum_micros as f64 / self.count() as f64 / 1000.0,
+            p50: micros_to_millis(p50),
+            p90: micros_to_millis(p90),
+            p95: micros_to_millis(p95),
+            p99: micros_to_millis(p99),
+            p999: micros_to_millis(p999),
             max: micros_to_millis(self.max_micros),
         })
     }

@@ -62,7 +62,11 @@ pub(super) fn student_t(probability: f64, freedom: f64) -> f64 {
     let areas = (0..STEPS).map(|index| ((f64::from(index) + 0.5) * step).sin().powf(freedom - 1.0));
     let (mut rest, mut angle) = (probability * areas.clone().sum::<f64>(), 0.0);
     for area in areas {
-        angle += if rest >= area { step } else { step * (rest / area).max(0.0) };
+        if rest < area {
+            angle += step * (rest / area);
+            break;
+        }
+        angle += step;
         rest -= area;
     }
     freedom.sqrt() / angle.tan()
