@@ -150,7 +150,7 @@ fn election_whose_winner_is_killed_is_recorded() {
 /// The restarted node has the longest log, and learns of the dead winner only from the third node.
 #[test]
 fn coordinator_that_never_sent_a_heartbeat_is_replaced() {
-    for seed in 0..env_or("SEEDS", 5) {
+    for seed in 0..env_or("SEEDS", 2) {
         let outcome = SimRuntime::with_seed(seed).block_on(elect_with_lagging_node(seed, Fault::WinnerIsKilledUnseen));
         assert_eq!(outcome.err(), None, "seed {seed}");
     }

@@ -4,11 +4,19 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::test_effort::is_thorough;
 use openraft::AsyncRuntime;
 use sim::runtime::SimRuntime;
 use sim::script::{SEED, ScriptedNodes};
 
 const SEPARATOR: &str = "---";
+
+/// These watch seven nodes for at least 20 s, which costs more than all other scripts together. They need `THOROUGH=1`.
+const SLOW_SCRIPTS: [&str; 3] = [
+    "e4_equally_slow_quorums_transfer_once.txt",
+    "e4_lost_disk_stall_transfers_back_off.txt",
+    "e4_slow_disk_does_not_get_the_role_back.txt",
+];
 
 fn path(relative: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(relative)
@@ -40,19 +48,23 @@ fn run(script: &str) -> String {
 #[test]
 fn scripts_produce_their_recorded_output() {
     let files = fs::read_dir(path("tests/elections")).unwrap().map(|entry| entry.unwrap().path());
-    let scripts: Vec<PathBuf> =
+    let mut scripts: Vec<PathBuf> =
         files.filter(|file| file.extension().is_some_and(|extension| extension == "txt")).collect();
     for rule in 0..=9 {
         let is_for_rule =
             |script: &PathBuf| script.file_name().unwrap().to_string_lossy().starts_with(&format!("e{rule}_"));
         assert!(scripts.iter().any(is_for_rule), "rule E{rule} has no script");
     }
+    let is_update = std::env::var_os("UPDATE_SCRIPTS").is_some();
+    if !is_update && !is_thorough() {
+        scripts.retain(|script| !SLOW_SCRIPTS.iter().any(|name| script.ends_with(name)));
+    }
     let mut differences = Vec::new();
     for script in scripts {
         println!("running {}", script.display());
         let expected = read(&script);
         let actual = run(&expected);
-        if std::env::var_os("UPDATE_SCRIPTS").is_some() {
+        if is_update {
             fs::write(&script, actual).unwrap();
         } else if actual != expected {
             let line = 1 + actual.lines().zip(expected.lines()).take_while(|(left, right)| left == right).count();

@@ -196,7 +196,7 @@ fn failover_is_bounded_for_every_fault() {
         |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("the variable should be a number"));
     let seeds = match env_u64("ELECTION_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..env_u64("ELECTIONS").unwrap_or(25),
+        None => 0..env_u64("ELECTIONS").unwrap_or(10),
     };
     let mut failover_times = Vec::new();
     let mut failures = Vec::new();

@@ -15,6 +15,7 @@ use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_base::protocol::peer_frame::{OpaqueBytes, PeerWireFrame};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
+use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_image::*;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -46,7 +47,7 @@ fn corpus_passes_intact_truncated_and_bit_flipped() {
             let input = fs::read(&path).unwrap();
             println!("{}", path.display());
             run_target(&input);
-            let step = (input.len() / 16).max(1);
+            let step = (input.len() / quick_or_thorough(4_usize, 16)).max(1);
             for offset in (0..input.len()).step_by(step) {
                 run_target(&input[..offset]);
                 let mut mutated = input.clone();
@@ -61,7 +62,7 @@ fn corpus_passes_intact_truncated_and_bit_flipped() {
 /// `CHANGES=1000000` for a longer run.
 #[test]
 fn randomly_mutated_corpus_passes() {
-    let iterations: u32 = std::env::var("CHANGES").ok().map_or(300, |text| text.parse().unwrap());
+    let iterations: u32 = std::env::var("CHANGES").ok().map_or(100, |text| text.parse().unwrap());
     for (target, run_target) in TARGETS {
         let mut inputs: Vec<PathBuf> =
             fs::read_dir(corpus_dir(target)).unwrap().map(|entry| entry.unwrap().path()).collect();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 /// The source directory of each crate and binary that the rules cover.
 const SOURCE_ROOTS: &[(&str, &str)] = &[
@@ -31,7 +32,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "base",
         &[
             "platform",
-            "buffers id time fs logging task thread_scheduling terminal units",
+            "buffers id time fs logging task test_effort thread_scheduling terminal units",
             "output",
             "cli signals timer protocol",
             "completion_time dns identity config",
@@ -140,6 +141,7 @@ const IMPURE: &[&str] = &[
     "tokio",
     "actix",
     "std::env",
+    "test_effort",
     "std::fs",
     "std::net",
     "std::process",
@@ -201,6 +203,8 @@ fn find_rust_files(directory: &Path) -> Vec<PathBuf> {
     files.sort();
     files
 }
+
+static MODULES: LazyLock<Vec<SourceModule>> = LazyLock::new(load_modules);
 
 /// Loads every module below [`SOURCE_ROOTS`], except tests and the forwarders in `deprecated.rs`.
 fn load_modules() -> Vec<SourceModule> {
@@ -316,7 +320,7 @@ fn crates_depend_only_on_lower_crates() {
 #[test]
 fn modules_import_only_lower_layers() {
     let mut violations = Vec::new();
-    for module in load_modules() {
+    for module in MODULES.iter() {
         let [crate_name, top_level, ..] = &module.path[..] else { continue };
         let Some((_, layers)) = LAYERS.iter().find(|(name, _)| name == crate_name) else { continue };
         let layer_of = |name: &str| layers.iter().position(|layer| layer.split(' ').any(|member| member == name));
@@ -332,14 +336,13 @@ fn modules_import_only_lower_layers() {
 
 #[test]
 fn no_directory_has_an_import_cycle() {
-    let cycles = find_cycles(&load_modules());
+    let cycles = find_cycles(&MODULES);
     assert!(cycles.is_empty(), "import cycles:\n{}", cycles.join("\n"));
 }
 
 #[test]
 fn cores_do_not_import_each_other() {
-    let modules = load_modules();
-    let cores = || modules.iter().filter(|module| module.path[0] == "core" && module.path.len() > 1);
+    let cores = || MODULES.iter().filter(|module| module.path[0] == "core" && module.path.len() > 1);
     assert!(cores().any(|module| module.path[1] == "election"));
     for module in cores() {
         for import in module.imports() {
@@ -351,7 +354,7 @@ fn cores_do_not_import_each_other() {
 #[test]
 fn frameworks_and_clocks_are_confined() {
     let mut violations = Vec::new();
-    for module in load_modules().iter().filter(|module| !module.path[0].starts_with("bin-")) {
+    for module in MODULES.iter().filter(|module| !module.path[0].starts_with("bin-")) {
         for (word, places) in CONFINED {
             if !module.is_within(places) && contains_word(&module.code, word) {
                 violations.push(format!("{} uses {word}, which belongs in {}", module.name(), places.join(", ")));
@@ -364,7 +367,7 @@ fn frameworks_and_clocks_are_confined() {
 #[test]
 fn operating_system_code_is_confined() {
     let mut violations = Vec::new();
-    for module in load_modules().iter().filter(|module| !module.is_within(&["base/platform"])) {
+    for module in MODULES.iter().filter(|module| !module.is_within(&["base/platform"])) {
         let uses = OS_SPECIFIC.iter().filter(|text| module.code.contains(*text));
         violations.extend(uses.map(|text| format!("{} uses {text}, which belongs in base/platform", module.name())));
     }
@@ -374,7 +377,7 @@ fn operating_system_code_is_confined() {
 #[test]
 fn pure_modules_have_no_clock_or_io() {
     let mut violations = Vec::new();
-    for module in load_modules().iter().filter(|module| module.is_within(PURE_MODULES)) {
+    for module in MODULES.iter().filter(|module| module.is_within(PURE_MODULES)) {
         let impure_words = IMPURE.iter().filter(|word| contains_word(&module.code, word));
         violations.extend(impure_words.map(|word| format!("{} uses {word}", module.name())));
     }

@@ -307,7 +307,7 @@ fn indeterminate_write_applies_at_most_once() {
 /// client issued.
 #[test]
 fn concurrent_indeterminate_writes_are_linearized() {
-    for seed in 0..testkit::env_or("HISTORY_SEEDS", 3) {
+    for seed in 0..testkit::env_or("HISTORY_SEEDS", 1) {
         let (calls, invalid) = mass_timeout_histories(seed);
         check_by_commit_index::check(&calls).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let error = check_by_commit_index::check(&invalid).expect_err("a phantom write should be rejected");

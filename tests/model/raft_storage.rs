@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use image_cloud_base::id::{MemberId, NodeId, RequestId, Term};
 use image_cloud_base::protocol::ledger::{KvOperation, LedgerWriteCommand};
+use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_node::data_dir::DataDir;
 use image_cloud_node::raft::replicated_state::MAX_ELECTION_HISTORY;
 use image_cloud_node::raft::{RaftConfig, RaftError, RaftNode};
@@ -182,8 +183,9 @@ fn disk_usage_is_bounded_by_log_limit() {
         // Eight keys make the state 8 MiB, which is then also the log limit. On top of that come up to two snapshots
         // and any data written during a snapshot.
         let large_peak = write_values(&raft, &data.raft(), 150, MIB as usize, 1).await;
-        // The state also holds deduplication entries for these 60,000 requests.
-        let small_peak = write_values(&raft, &data.raft(), 60_000, 200, 200).await;
+        // The state also holds deduplication entries for these requests, which write 12 MB either way.
+        let (count, value_bytes) = quick_or_thorough((6_000, 2_000), (60_000, 200));
+        let small_peak = write_values(&raft, &data.raft(), count, value_bytes, 200).await;
         println!(
             "peak disk usage: {} KiB with 1 MiB values, {} KiB with small values",
             large_peak >> 10,

@@ -51,6 +51,8 @@ pub mod protocol;
 pub mod signals;
 pub mod task;
 pub mod terminal;
+#[doc(hidden)]
+pub mod test_effort;
 pub mod thread_scheduling;
 pub mod time;
 pub mod timer;

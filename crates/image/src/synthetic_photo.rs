@@ -41,6 +41,13 @@ const FORMATS_AND_SIZES: [(ImageFileFormat, u32, u32); 8] = [
 
 /// Generates eight images from a seed.
 pub fn generate_photos(seed: u64) -> Result<Vec<SyntheticPhoto>, EncodingError> {
+    generate_in_formats(seed, &FORMATS_AND_SIZES)
+}
+
+fn generate_in_formats(
+    seed: u64,
+    formats_and_sizes: &[(ImageFileFormat, u32, u32)],
+) -> Result<Vec<SyntheticPhoto>, EncodingError> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let generate = |(format, width, height)| {
         let canvas = render(width, height, &mut rng);
@@ -51,7 +58,7 @@ pub fn generate_photos(seed: u64) -> Result<Vec<SyntheticPhoto>, EncodingError> 
         }
         Ok(SyntheticPhoto { format, size: (width, height), bytes: file.into_inner() })
     };
-    FORMATS_AND_SIZES.into_iter().map(generate).collect()
+    formats_and_sizes.iter().copied().map(generate).collect()
 }
 
 /// A soft-edged disc, standing in for a hill, a sun or a face.
@@ -103,6 +110,9 @@ fn render(width: u32, height: u32, rng: &mut Xoshiro256PlusPlus) -> RgbImage {
             *value = top * (1.0 - v) + bottom * v + texture;
         }
         for disc in &discs {
+            if (y - disc.y).abs() > disc.radius || (x - disc.x).abs() > disc.radius {
+                continue;
+            }
             let distance = ((x - disc.x).powi(2) + (y - disc.y).powi(2)).sqrt();
             // A disc is solid inside, and its edge fades over 2% of the image height.
             let opacity = ((disc.radius - distance) / (height_f / 50.0)).clamp(0.0, 1.0) * 0.85;
@@ -117,4 +127,18 @@ fn render(width: u32, height: u32, rng: &mut Xoshiro256PlusPlus) -> RgbImage {
         pixels.extend(pixel.map(|value| (value + sensor_noise).round().clamp(0.0, 255.0) as u8));
     }
     RgbImage::from_raw(width, height, pixels).expect("buffer has three samples per pixel")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn photos_depend_only_on_the_seed() {
+        for format in [ImageFileFormat::Jpeg, ImageFileFormat::Png] {
+            let file = |seed| generate_in_formats(seed, &[(format, 64, 48)]).unwrap().remove(0).bytes;
+            assert!(file(42) == file(42), "{format:?}");
+            assert!(file(42) != file(43), "{format:?}");
+        }
+    }
 }

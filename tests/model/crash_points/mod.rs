@@ -21,6 +21,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use image_cloud_base::test_effort::quick_or_thorough;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -368,7 +369,9 @@ fn omitted_fsync_is_detected() {
 /// observed.
 #[test]
 fn recovery_syncs_inherited_writes_before_use() {
-    let points = env_u64("CRASH_POINTS", DEFAULT_POINTS) as usize / 3;
+    // A quick run checks only the start of the second process, as densely as a thorough one.
+    let divisor: usize = quick_or_thorough(4, 1);
+    let points = env_u64("CRASH_POINTS", DEFAULT_POINTS) as usize / 3 / divisor;
     let first =
         RecordedFsTrace::record(SimFileSystem::default(), ExpectedDiskState::Log(AllowedRecoveryStates::initial()), 13);
     // Matches frames that contain an entry. Excludes commit positions (safe to lose), the file header at offset 0, and
@@ -383,7 +386,9 @@ fn recovery_syncs_inherited_writes_before_use() {
     let cases: [FsEventFilter<'_>; 2] = [("the log", &is_entry_write), ("the snapshot", &is_snapshot_rename)];
     for (description, is_unsynced) in cases {
         let killed_after = first.events.iter().rposition(is_unsynced).unwrap() + 1;
-        let second = RecordedFsTrace::record(first.disk_after(killed_after), first.expected_after(killed_after), 14);
+        let mut second =
+            RecordedFsTrace::record(first.disk_after(killed_after), first.expected_after(killed_after), 14);
+        second.events.truncate(second.events.len() / divisor);
         let mut rng = SmallRng::seed_from_u64(1);
         check_crash_points(&second, points, &mut rng, &mut CrashCoverageStats::default()).unwrap();
 

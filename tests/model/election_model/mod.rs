@@ -11,6 +11,7 @@ mod world;
 
 use std::time::{Duration, Instant};
 
+use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_core::election::ElectionRule;
 use stateright::{Checker, HasDiscoveries, Model};
 
@@ -259,7 +260,9 @@ fn every_rule_mutation_is_detected() {
             },
         ),
     ];
-    for (rule, invariant, scenario) in mutants {
+    // This tests the checker rather than the core, so one mutant is enough for a quick run.
+    let count = quick_or_thorough(1, mutants.len());
+    for (rule, invariant, scenario) in mutants.into_iter().take(count) {
         let stop_condition = HasDiscoveries::AnyOf([invariant.description()].into());
         let checker =
             scenario.checker().threads(2).timeout(SEARCH_TIMEOUT).finish_when(stop_condition).spawn_bfs().join();

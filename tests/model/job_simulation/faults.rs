@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use image_cloud_base::test_effort::quick_or_thorough;
 use rand::RngExt;
 use sim::jobs::faults::{FaultyJobs, JobFault};
 use sim::jobs::hosts::FixedCoordinator;
@@ -13,7 +14,7 @@ use super::{START, for_each_seed};
 
 #[test]
 fn jobs_finish_promptly_at_any_usable_node_and_recovered_nodes_get_their_share() {
-    for_each_seed(16, 0.0, |rng| {
+    for_each_seed(quick_or_thorough(6, 16), 0.0, |rng| {
         let (nodes, hosts) = (Vec::from_iter(0..rng.random_range(1..=4)), &mut FixedCoordinator::default());
         let mut jobs = FaultyJobs::random(START, rng, nodes.len());
         let mut history =
@@ -74,7 +75,7 @@ fn jobs_leave_dead_connections_without_budget() {
 /// A job loses its time so far, waits for a worker that has a lost job, and runs again.
 #[test]
 fn change_of_address_costs_at_most_two_job_times_and_a_second() {
-    for_each_seed(8, 0.0, |rng| {
+    for_each_seed(quick_or_thorough(3, 8), 0.0, |rng| {
         let (count, job_time) = (rng.random_range(1..=4), rng.random_range(1.0..8.0));
         let workload = Workload { clients: rng.random_range(1..=8 * count), ..Workload::ONE_CLIENT };
         let (mut world, mut hosts) = equal_nodes(count, job_time, workload);

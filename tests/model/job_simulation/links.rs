@@ -1,5 +1,6 @@
 //! The upload window on generated networks. Rates are in bytes per second, and times in seconds.
 
+use image_cloud_base::test_effort::quick_or_thorough;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -140,7 +141,7 @@ impl Scenario {
 
 #[test]
 fn throughput_is_close_to_that_of_the_best_number_of_clients() {
-    for_each_seed(10, 0.01, |rng| {
+    for_each_seed(quick_or_thorough(3, 10), 0.01, |rng| {
         let scenario @ Scenario { workload, .. } = Scenario::random(rng);
         let (throughput, capacity, alone) = (scenario.run(workload).0, scenario.capacity(), scenario.time_alone());
         let (has_loss, target) = if scenario.link.loss > 0.0 { (true, 0.8) } else { (false, 0.9) };
@@ -185,7 +186,7 @@ fn check_extra_uploads(rng: &mut SmallRng) -> Result<(), String> {
 
 #[test]
 fn busy_links_cause_few_extra_uploads() {
-    for_each_seed(6, 0.0, check_extra_uploads);
+    for_each_seed(quick_or_thorough(2, 6), 0.0, check_extra_uploads);
 }
 
 /// On this network, 196 clients share 1.6 Mbit/s, so that a TLS record takes seconds.
@@ -196,7 +197,7 @@ fn crowded_link_is_no_failed_node() {
 
 #[test]
 fn batch_finishes_within_the_upload_limit_on_any_link_that_moves() {
-    for_each_seed(6, 0.0, |rng| {
+    for_each_seed(quick_or_thorough(2, 6), 0.0, |rng| {
         let scenario = Scenario::random(rng);
         let (node_rates, link) = ([scenario.node_rates[2]; 3], NodeLink { loss: 0.0, ..scenario.link });
         let scenario = Scenario { node_rates, link, fault: None, ..scenario };

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use image_cloud_base::test_effort::quick_or_thorough;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use sim::jobs::hosts::FixedCoordinator;
@@ -137,8 +138,10 @@ fn equal_nodes_share_a_short_run() {
 
 #[test]
 fn equal_nodes_keep_sharing_once_they_are_measured() {
+    // At the tolerated rate, both of two runs are uneven 1 time in 100.
+    let (seeds, tolerated) = quick_or_thorough((2, 0.5), (10, UNEVEN_RUNS));
     for noise in Noise::ALL {
-        for_each_seed(10, UNEVEN_RUNS, |rng| {
+        for_each_seed(seeds, tolerated, |rng| {
             let pause = if rng.random_bool(0.5) { 0.0 } else { 1.0 };
             let world = noise.cluster(rng, Workload { pause, ..photos(1) });
             check_shares(noise, &first_jobs(world, 350)[200..])

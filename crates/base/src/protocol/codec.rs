@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn oversized_message_is_rejected_by_encode_and_decode() {
-        let oversized = vec![1u8; MAX_MESSAGE_BYTES + 1];
+        let oversized = bytes::Bytes::from(vec![1u8; MAX_MESSAGE_BYTES + 1]);
         assert!(matches!(encode(&oversized), Err(CodecError::TooLong { .. })));
         assert!(matches!(decode::<Vec<u8>>(&oversized), Err(CodecError::TooLong { .. })));
     }

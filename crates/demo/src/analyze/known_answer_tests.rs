@@ -7,6 +7,7 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_client::JobTimes;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -121,7 +122,7 @@ fn generate(rng: &mut SmallRng, limit: Bottleneck) -> (RunManifest, Vec<LoadRequ
 
 #[test]
 fn reports_match_queueing_theory() {
-    for seed in 0..std::env::var("RUNS").map_or(60, |count| count.parse().unwrap()) {
+    for seed in 0..std::env::var("RUNS").map_or(quick_or_thorough(18, 60), |count| count.parse().unwrap()) {
         let limit = [Nodes, Link, LoadGenerator, OtherPrograms, Clients, TargetRate][seed % 6];
         let (mut manifest, records, throughput, capacity) = generate(&mut SmallRng::seed_from_u64(seed as u64), limit);
         let report = analyze(&manifest, &[], &records);
@@ -197,8 +198,8 @@ fn judge_queue(rng: &mut SmallRng, load: f64, length: f64) -> Option<bool> {
 
 #[test]
 fn rate_verdict_is_rarely_wrong() {
-    let (mut rng, runs) =
-        (SmallRng::seed_from_u64(1), std::env::var("RUNS").map_or(400, |count| count.parse().unwrap()));
+    let mut rng = SmallRng::seed_from_u64(1);
+    let runs = std::env::var("RUNS").map_or(quick_or_thorough(100, 400), |count| count.parse().unwrap());
     let overloads =
         (0..runs).map(|run| judge_queue(&mut rng, [1.05, 1.05, 1.2][run % 3], [0.02, 0.1, 0.3, 1.0][run % 4]));
     let accepted = overloads.filter(|verdict| *verdict == Some(true)).count();

@@ -154,6 +154,8 @@ fn read_image(
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::test_effort::is_thorough;
+
     use super::*;
 
     fn small_jpeg() -> Vec<u8> {
@@ -164,15 +166,20 @@ mod tests {
     fn generated_images_are_deterministic_with_realistic_sizes() {
         let images = generate(42).unwrap();
         assert_eq!(images.len(), 8);
-        for (input, regenerated) in images.iter().zip(generate(42).unwrap()) {
-            assert!(input.bytes == regenerated.bytes, "{} differs between two runs with the same seed", input.name);
+        for input in &images {
             let decoded = image::load_from_memory(&input.bytes).unwrap();
             assert_eq!((decoded.width(), decoded.height()), input.size);
             let kib = input.bytes.len() >> 10;
             let expected = if input.format == "jpeg" { 60..=420 } else { 200..=1536 };
             assert!(expected.contains(&kib), "{} {}: {kib} KiB", input.name, input.format);
         }
-        assert!(generate(43).unwrap()[0].bytes != images[0].bytes);
+        // `synthetic_photo` checks this with small images.
+        if is_thorough() {
+            for (input, regenerated) in images.iter().zip(generate(42).unwrap()) {
+                assert!(input.bytes == regenerated.bytes, "{} differs between two runs with the same seed", input.name);
+            }
+            assert!(generate(43).unwrap()[0].bytes != images[0].bytes);
+        }
     }
 
     #[test]

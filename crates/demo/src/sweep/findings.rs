@@ -162,6 +162,7 @@ fn failure_cost(group: &[&CombinationSummary]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::test_effort::quick_or_thorough;
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
 
@@ -181,19 +182,28 @@ mod tests {
             let run = RunMeasurements { figures, sustained: Some(planned.combination > 0), ..Default::default() };
             RunOutcome { planned: planned.clone(), exit_code: 0, measurements: Some(run), was_stopped: false }
         };
-        findings(&SweepResults { outcomes: plan.runs.iter().map(outcome).collect(), plan, ..sample_results() })
-            .join(" ")
+        let results = SweepResults {
+            id: String::new(),
+            started_unix_ms: 0,
+            command: String::new(),
+            notes: Vec::new(),
+            outcomes: plan.runs.iter().map(outcome).collect(),
+            plan,
+        };
+        findings(&results).join(" ")
     }
 
     #[test]
     fn equal_distributions_rarely_get_a_winner_and_unequal_ones_do() {
         let mut rng = SmallRng::seed_from_u64(1);
+        // The promised rate is 5%. The small sample allows for chance: that rate exceeds its limit 1 time in 100.
+        let (sweeps, max_winners) = quick_or_thorough((60, 7), (300, 15));
         let lists = [(Axis::CLIENTS, "1,2,3"), (Axis::PLACEMENT, "a,b")];
         for (lists, repeats) in [(&lists[1..], 2), (&lists[1..], 3), (&lists[..], 5), (&lists[..1], 3)] {
             let mut normal = |_| (0..12).map(|_| rng.random::<f64>()).sum();
             let claims_a_difference = |text: String| text.contains("Highest") || text.contains("is higher");
-            let winners = (0..300).filter(|_| claims_a_difference(conclude(lists, repeats, &mut normal))).count();
-            assert!(winners <= 15, "{winners} of 300 sweeps with {repeats} repeats");
+            let winners = (0..sweeps).filter(|_| claims_a_difference(conclude(lists, repeats, &mut normal))).count();
+            assert!(winners <= max_winners, "{winners} of {sweeps} sweeps with {repeats} repeats");
         }
         let mut with_gain =
             |repeats, gain| conclude(&lists[1..], repeats, |index| 100.0 + gain * index as f64 + rng.random::<f64>());
@@ -205,14 +215,16 @@ mod tests {
     #[test]
     fn equality_needs_evidence_and_gets_it_from_five_quiet_repeats() {
         let mut rng = SmallRng::seed_from_u64(1);
+        let sweeps: usize = quick_or_thorough(100, 200);
         let mut count = |gain: f64, noise: f64, repeats, text: &str| {
             let mut value = |index| {
                 gain.powi(index as i32) * (noise * (0..12).map(|_| rng.random_range(-0.5..0.5)).sum::<f64>()).exp()
             };
-            (0..200).filter(|_| conclude(&[(Axis::PLACEMENT, "a,b")], repeats, &mut value).contains(text)).count()
+            (0..sweeps).filter(|_| conclude(&[(Axis::PLACEMENT, "a,b")], repeats, &mut value).contains(text)).count()
         };
         const EQUAL: &str = "does not change the throughput";
-        assert!(count(1.0, 0.02, 5, EQUAL) >= 180 && count(1.3, 0.02, 5, "Highest throughput: b") >= 180);
+        assert!(count(1.0, 0.02, 5, EQUAL) >= sweeps * 9 / 10);
+        assert!(count(1.3, 0.02, 5, "Highest throughput: b") >= sweeps * 9 / 10);
         for (gain, noise, repeats) in [(1.3, 0.05, 2), (1.3, 0.15, 2), (1.3, 0.2, 3), (1.3, 0.5, 9), (3.0, 0.3, 2)] {
             assert!(count(gain, noise, repeats, EQUAL) <= 2, "{gain}, {noise}, {repeats}");
         }

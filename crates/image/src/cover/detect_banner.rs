@@ -126,8 +126,9 @@ fn luma(pixel: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use image::codecs::jpeg::JpegEncoder;
-    use image::imageops::FilterType;
+    use image::imageops::{self, FilterType};
     use image::{DynamicImage, Rgb, RgbImage};
+    use image_cloud_base::test_effort::quick_or_thorough;
 
     use super::*;
     use crate::cover::draw_banner::BACKGROUND;
@@ -154,12 +155,15 @@ mod tests {
     #[test]
     fn threshold_separates_degraded_copies_from_lookalikes() {
         let mut worst_match = 1f64;
+        let max_side = quick_or_thorough(512, 1080);
         for width in [512, 720, 1440] {
+            let sealed = sealed_image(width).into_rgb8();
             // Upscaling behaves the same at every width, so skip the slow large cases.
-            for quarters in [1, 2, 3, 4, 6, 8].into_iter().filter(|quarters| width * quarters / 4 <= 1080) {
+            for quarters in [1, 2, 3, 4, 6, 8].into_iter().filter(|quarters| width * quarters / 4 <= max_side) {
                 let side = width * quarters / 4;
-                let similarity =
-                    similarity_as_jpeg(&sealed_image(width).resize_exact(side, side, FilterType::Nearest), 30);
+                // Unlike `resize_exact`, this function is generic, so it is optimized with this crate.
+                let scaled = imageops::resize(&sealed, side, side, FilterType::Nearest);
+                let similarity = similarity_as_jpeg(&scaled.into(), 30);
                 println!("{width} x {quarters}/4: {similarity:?}");
                 worst_match = worst_match.min(similarity.correlation);
                 assert!(similarity.difference < MAX_DIFFERENCE / 2.0, "{similarity:?}");

@@ -1,5 +1,7 @@
 //! Tests for sealing and unsealing: accepted formats, the cover and integrity checks.
 
+use image_cloud_base::test_effort::quick_or_thorough;
+
 use super::*;
 
 #[test]
@@ -163,7 +165,7 @@ fn encode_indexed_png(image: &DynamicImage) -> Vec<u8> {
 fn modified_copy_is_recognized_by_banner() {
     use image::imageops::FilterType::{Lanczos3, Nearest, Triangle};
     // Sealed images 512 and 720 pixels wide, with a small and a large payload. `cover::detect_banner` tests wider ones.
-    for bytes in [100, 700_000] {
+    for bytes in quick_or_thorough(vec![100], vec![100, 700_000]) {
         let original = [rgb_png(3, 3, 1), noise(bytes, 4)].concat();
         let image = decode(&seal_image(&original, SealedImageEncoding::Stored));
         let mut copies = vec![
@@ -181,7 +183,7 @@ fn modified_copy_is_recognized_by_banner() {
             if quarters > 4 && image.width() > 512 {
                 continue;
             }
-            let scaled = image.resize_exact(width, height, filter);
+            let scaled = DynamicImage::from(image::imageops::resize(&image.to_rgb8(), width, height, filter));
             copies.push((format!("{quarters}/4 with {filter:?}"), encode(&scaled, ImageFormat::Png)));
             if quarters == 3 {
                 copies.push((format!("{quarters}/4 in WebP"), encode(&scaled, ImageFormat::WebP)));

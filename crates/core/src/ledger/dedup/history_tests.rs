@@ -9,6 +9,7 @@ use image_cloud_base::protocol::ledger::{
     CommandCaller, KvOperation, LedgerCommandResult, LedgerError, LedgerTime, LedgerWriteCommand,
 };
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::test_effort::quick_or_thorough;
 use rand::prelude::*;
 
 use super::history::{MAX_SEGMENT_WRITES, MIN_WRITES, RESULT_BUDGET_BYTES};
@@ -140,7 +141,7 @@ fn check_seed(seed: u64) -> BTreeSet<Verdict> {
 
 #[test]
 fn late_copies_match_the_model_on_all_replicas() {
-    let verdicts: BTreeSet<Verdict> = (0..48).flat_map(check_seed).collect();
+    let verdicts: BTreeSet<Verdict> = (0..quick_or_thorough(16, 48)).flat_map(check_seed).collect();
     assert_eq!(verdicts.len(), 3, "every verdict should occur");
 }
 

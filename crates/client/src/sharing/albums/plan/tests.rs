@@ -6,6 +6,7 @@ mod rules;
 mod world;
 
 use image_cloud_base::protocol::rights::MAX_VIEWS;
+use image_cloud_base::test_effort::quick_or_thorough;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -133,7 +134,7 @@ fn run_seed(seed: u64) {
 
 #[test]
 fn random_edits_follow_the_rules() {
-    for seed in 0..150 {
+    for seed in 0..quick_or_thorough(40, 150) {
         println!("seed {seed}");
         run_seed(seed);
     }
