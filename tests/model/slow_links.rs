@@ -82,7 +82,7 @@ fn leader_keeps_writing_and_reading_at_round_trips_up_to_one_second() {
     });
 }
 
-/// Invariant 13. A slow link and a slow disk keep one follower behind the majority.
+/// Invariant 13. A slow link, a slow disk and lost entries keep one follower behind the majority.
 #[test]
 fn read_on_any_node_sees_the_last_acknowledged_write() {
     for_each_seed(2, async |cluster, coordinator| {
@@ -91,10 +91,14 @@ fn read_on_any_node_sees_the_last_acknowledged_write() {
         let slow = (leader + 1) % world.size;
         world.disk(slow).set_sync_latency(Some(Duration::from_millis(1)..=Duration::from_millis(40)));
         let nodes: Vec<_> = (0..world.size).map(|index| world.ledger(index).unwrap()).collect();
-        for number in 0..20 {
+        for number in 0..10 {
             world.set_delay(leader, slow, Duration::from_millis(world.random(|rng| rng.random_range(0..20))));
-            let writer = world.random(|rng| rng.random_range(0..world.size));
+            // Without the entry, the follower is certain to lag when the read index arrives.
+            let loses_entry = number % 5 == 0;
+            let writer = if loses_entry { leader } else { world.random(|rng| rng.random_range(0..world.size)) };
+            world.set_cut(leader, slow, loses_entry);
             let commit = nodes[writer].write(test_write(number)).await.unwrap().commit;
+            world.set_cut(leader, slow, false);
             for applied in join_all(nodes.iter().map(|node| node.read_barrier())).await {
                 let applied = applied.unwrap();
                 assert!(applied >= commit, "write {number} is commit {commit}, but a later read saw only {applied}");

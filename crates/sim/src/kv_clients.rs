@@ -104,7 +104,7 @@ impl SimClients {
     /// only milliseconds, so reads at random times hardly ever depend on its read barrier.
     async fn read_back(&self, client: usize, key: Bytes) {
         let Some(index) = self.choose_lagging_follower() else { return };
-        let start = now();
+        let start = start_call().await;
         let request = KvRequest::Get(key);
         let attempt = SimRuntime::timeout(ATTEMPT_TIMEOUT, self.attempt(index, 0, &request)).await;
         if let Ok(Some(response)) = attempt {
@@ -150,7 +150,9 @@ impl SimClients {
         let number = self.cluster.world.random(|rng| rng.random_range(1 << 62..u64::MAX));
         let put = KvOperation::Put { key: "probe".into(), value: format!("v{number}").into(), expires_in_ms: None };
         for request in [KvRequest::Write(vec![put]), KvRequest::List] {
-            let (start, mut attempts, mut targets) = (now(), FuturesUnordered::new(), nodes.iter().cycle());
+            let start = start_call().await;
+            let mut attempts = FuturesUnordered::new();
+            let mut targets = nodes.iter().cycle();
             let response = loop {
                 let attempt = self.attempt(*targets.next().unwrap(), number, &request);
                 attempts.push(SimRuntime::timeout(PATIENT_ATTEMPT_TIMEOUT, attempt));
@@ -240,6 +242,13 @@ pub(crate) fn write_command(id: u64, operations: Vec<KvOperation>) -> LedgerWrit
 pub(crate) fn write_response(result: &LedgerCommandResult) -> KvResponse {
     let outcome = result.kv().map(<[_]>::to_vec).map_err(|rejection| rejection.why);
     KvResponse { commit: result.commit, revision: result.revision, payload: KvResponsePayload::from_write(outcome) }
+}
+
+/// Returns the start time of a call that follows another. The checkers treat calls that share an instant as concurrent,
+/// which would allow a read to miss the write before it.
+async fn start_call() -> MonotonicTime {
+    SimRuntime::sleep(Duration::from_micros(1)).await;
+    now()
 }
 
 async fn network_delay(world: &SimWorld) {
