@@ -37,6 +37,11 @@ async fn path_variants_do_not_bypass_authentication() {
                 assert_eq!(raw_status(&host, &method, &path, "").await, 401, "{method} {path}");
             }
         }
+        // A method that the path does not support reaches a fallback, which needs the same protection.
+        let path = path.replace(['{', '}'], "");
+        for method in ["GET", "HEAD", "OPTIONS", "PATCH"] {
+            assert_eq!(raw_status(&host, method, &path, "").await, 401, "{method} {path}");
+        }
     }
 
     cluster.run_client_ok("shutdown 1 --yes").await;

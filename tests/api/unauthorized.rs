@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::ClusterId;
-use image_cloud_base::identity::{self, HpkeBinding, UserPrivateKeys};
+use image_cloud_base::identity::{self, HpkeBinding, ShareLinkSecret, UserPrivateKeys};
+use image_cloud_base::protocol::ledger::LedgerError;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::sharing_api::{
@@ -16,6 +19,7 @@ use image_cloud_image::{
     BufferPool, ClusterKey, DataKey, ImageAccessTerms, ImageError, ImageKeyWrap, ImageNonce, ImageSizeLimits,
     SealOptions, SealedImageHeader,
 };
+use testkit::share_link::ShareLinkClient;
 use testkit::users::{TestUser, cluster_identity, read_header, rights_request, unique_request_id};
 use testkit::{TestCluster, test_png};
 
@@ -197,10 +201,47 @@ async fn old_key_is_rejected_after_rotation() {
     assert!(bob.extract_key(&replayed, id).is_none(), "the old key must not unseal the response");
 }
 
+/// Invariant 28. Each kind of request is sent several times, because the node may append one entry of its own.
 #[tokio::test(flavor = "multi_thread")]
-async fn tampered_header_is_rejected() {
+async fn rejected_requests_add_nothing_to_the_log() {
     let fixture = AuthorizationFixture::new().await;
     let commit_before = fixture.commit_index().await;
+    assert_tampered_headers_are_rejected(&fixture).await;
+    assert_forged_headers_are_rejected(&fixture).await;
+    for seed in 10..13 {
+        assert_invalid_credentials_are_rejected(&fixture, seed).await;
+    }
+    assert_eq!(fixture.remaining_views().await, 2);
+    assert!(fixture.commit_index().await <= commit_before + 1, "rejected requests must not be appended to the log");
+}
+
+/// The ledger would reject these requests with the same errors, so only the log shows whether the node checked them.
+async fn assert_invalid_credentials_are_rejected(fixture: &AuthorizationFixture, seed: u8) {
+    let AuthorizationFixture { cluster, bob, header, .. } = fixture;
+    let wrong_keys = TestUser { secret: UserPrivateKeys::from_bytes(&[seed; 64]), ..bob.clone() };
+    assert_rejected(fixture.view(&wrong_keys, header).await, ProblemCode::SignatureRefused, "replaced");
+
+    let keys = wrong_keys.secret.public();
+    let stranger = TestUser { user: keys.user(), ..wrong_keys };
+    assert_rejected(fixture.view(&stranger, header).await, ProblemCode::SignatureRefused, "client register");
+
+    let registration = RegisterUserRequest { name: "eve".into(), keys, invitation: Some(format!("guess{seed}")) };
+    let request = stranger.sign_json_request(route::USERS, &registration, unique_request_id());
+    let problem = stranger.send_for_bytes(&fixture.url(), &request).await.unwrap_err();
+    assert_eq!(problem.detail, LedgerError::NotInvited.problem(request.id).detail);
+
+    let view = serde_json::to_vec(&rights_request(header, ImageRightsAction::View)).unwrap();
+    let an_hour_ago = time::unix_millis() - 3_600_000;
+    let request = bob.sign_request_at("POST", route::RIGHTS, view, unique_request_id(), an_hour_ago);
+    assert_rejected(bob.send_for_bytes(&fixture.url(), &request).await, ProblemCode::SignatureRefused, "clock");
+
+    let link_port = cluster.http_address(1).port() + 2000;
+    let url = format!("http://127.0.0.1:{link_port}/#{}", ShareLinkSecret([seed; 16]).encode());
+    let unknown_link = ShareLinkClient::with_client(bob.http.clone(), &url);
+    assert_rejected(unknown_link.view(&BASE64_STANDARD.encode(header), 1).await, ProblemCode::NotFound, "link");
+}
+
+async fn assert_tampered_headers_are_rejected(fixture: &AuthorizationFixture) {
     for byte in 0..fixture.header.len() {
         let mut corrupted = fixture.header.clone();
         corrupted[byte] ^= 1;
@@ -219,16 +260,11 @@ async fn tampered_header_is_rejected() {
         let spliced = [&public[..PUBLIC_HEADER_LEN], &wrap[PUBLIC_HEADER_LEN..]].concat();
         assert_rejected(fixture.view(&fixture.mallory, &spliced).await, ProblemCode::BadImage, "header");
     }
-    assert_eq!(fixture.remaining_views().await, 2);
-    assert!(fixture.commit_index().await <= commit_before + 1, "rejected requests must not be appended to the log");
 }
 
 /// Anyone can forge any number of headers without the cluster key, so they must not create ledger state.
-#[tokio::test(flavor = "multi_thread")]
-async fn forged_header_does_not_reach_ledger() {
-    let fixture = AuthorizationFixture::new().await;
+async fn assert_forged_headers_are_rejected(fixture: &AuthorizationFixture) {
     let identity = cluster_identity(&fixture.cluster).await;
-    let commit_before = fixture.commit_index().await;
     for seed in 0..50 {
         let terms = ImageAccessTerms {
             owner: Some(fixture.mallory.user),
@@ -244,7 +280,6 @@ async fn forged_header_does_not_reach_ledger() {
         forged[KEY_ID_RANGE].copy_from_slice(&fixture.header[KEY_ID_RANGE]);
         assert_rejected(fixture.view(&fixture.mallory, &forged).await, ProblemCode::BadImage, "header");
     }
-    assert!(fixture.commit_index().await <= commit_before + 1, "rejected requests must not be appended to the log");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -254,6 +289,31 @@ async fn foreign_and_ownerless_images_cannot_be_viewed() {
     let unowned = testkit::http::client().post(format!("{}/api/v1/images/seal", fixture.url())).body(test_png(1));
     let unowned = unowned.send().await.unwrap().bytes().await.unwrap();
     assert_rejected(fixture.view(&fixture.bob, &read_header(&unowned)).await, ProblemCode::Denied, "no owner");
+}
+
+/// Invariant 26, for every action.
+#[tokio::test(flavor = "multi_thread")]
+async fn key_is_released_only_in_exchange_for_views() {
+    let fixture = AuthorizationFixture::new().await;
+    let AuthorizationFixture { cluster, alice, bob, header, .. } = &fixture;
+    let lease = unique_request_id();
+    for (user, action) in [
+        (alice, ImageRightsAction::AllowReturns { allowed: true }),
+        (bob, ImageRightsAction::Lease { views: 2, for_ms: 3_600_000 }),
+        (bob, ImageRightsAction::Return { lease, views: 2 }),
+        (bob, ImageRightsAction::View),
+        (bob, ImageRightsAction::Burn),
+        (alice, ImageRightsAction::Grant { user: bob.user, views: 1 }),
+        (alice, ImageRightsAction::SetQuota { user: bob.user, left: 2 }),
+        (alice, ImageRightsAction::Expire { at: None }),
+        (alice, ImageRightsAction::Revoke { user: bob.user }),
+        (bob, ImageRightsAction::Burn),
+    ] {
+        let is_lease = matches!(action, ImageRightsAction::Lease { .. });
+        let id = if is_lease { lease } else { unique_request_id() };
+        let response = user.send_action(cluster, header, action, id).await.unwrap();
+        assert_eq!(response.key.is_some(), is_lease || action == ImageRightsAction::View, "{action:?}");
+    }
 }
 
 /// The key released to Bob unseals only the image it was released for.
@@ -331,7 +391,7 @@ async fn invalid_rights_and_user_names_are_rejected() {
     );
 }
 
-/// When a client seals locally, the node generates the header's nonce. The client cannot supply one.
+/// Invariant 9: when a client seals locally, the node generates the header's nonce. The client cannot supply one.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_cannot_choose_nonce_when_sealing_locally() {
     let fixture = AuthorizationFixture::new().await;
@@ -340,7 +400,7 @@ async fn client_cannot_choose_nonce_when_sealing_locally() {
     let id = unique_request_id();
     let purpose = HpkeBinding::LocalSeal { cluster: alice.cluster, user: alice.user, id };
     let data_key = identity::seal(&[8; 32], &identity.public_key, &purpose).unwrap();
-    let data_key = base64::Engine::encode(&base64::prelude::BASE64_STANDARD, data_key);
+    let data_key = BASE64_STANDARD.encode(data_key);
     let (media_type, name) = ("image/png".to_owned(), "local.png".to_owned());
     let rights = BTreeMap::from([(fixture.bob.user, 1)]);
     let original = test_png(2);
@@ -367,7 +427,7 @@ async fn client_cannot_choose_nonce_when_sealing_locally() {
     let request_header = async || {
         let response: SealedImageHeaderResponse =
             alice.send(&fixture.url(), &alice.sign_json_request(route::HEADER, &body, id)).await.unwrap();
-        base64::Engine::decode(&base64::prelude::BASE64_STANDARD, response.header).unwrap()
+        BASE64_STANDARD.decode(response.header).unwrap()
     };
     let (header, second_header) = (request_header().await, request_header().await);
     let limits = ImageSizeLimits::default();

@@ -1,6 +1,6 @@
 //! User and image table tests: exactly the granted views can be spent, and no image can be opened without a right.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId, UserKeyId};
 use image_cloud_base::protocol::codec;
@@ -15,8 +15,8 @@ use image_cloud_base::protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand,
     UserPublicKeys,
 };
-use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 
@@ -429,22 +429,26 @@ fn key_reset_revokes_the_lost_keys_from_version_9() {
     assert_eq!(harness.user_command(bob, Some(harness.signed(8)), rotate), Ok(()));
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
-    /// Invariant 27, with the upgrade to tombstones at any point.
-    #[test]
-    fn no_sequence_of_clock_jumps_restores_a_view(days in prop::collection::vec(0_u64..14, 1..30), upgrade_at in 0_usize..10) {
+/// Invariant 27, with the upgrade to tombstones at any point, and an owner who moves the expiry in both directions.
+#[test]
+fn no_sequence_of_clock_jumps_restores_a_view() {
+    for seed in 0..64 {
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut harness = RightsTestHarness::new(Some(NOW + 10 * DAY_MS));
+        let upgrade_at = rng.random_range(0..10);
         let mut views = 0;
-        for (step, day) in days.into_iter().enumerate() {
+        for step in 0..30 {
             if step == upgrade_at {
                 harness.ledger.upgrade(ClusterVersion::IMAGE_TOMBSTONES);
             }
-            harness.now = NOW + day * DAY_MS;
+            harness.now = NOW + rng.random_range(0..14_u64) * DAY_MS;
+            if rng.random_bool(0.3) {
+                let at = Some(UnixMillis(NOW + rng.random_range(8..14_u64) * DAY_MS));
+                let _ = harness.submit(ALICE, ImageRightsAction::Expire { at });
+            }
             views += u64::from(harness.submit(BOB, ImageRightsAction::View).is_ok());
         }
-        prop_assert!(views <= 3);
+        assert!(views <= 3, "seed {seed}: {views} views");
     }
 }
 
@@ -697,41 +701,54 @@ fn tampering_breaks_audit_chain() {
     assert_eq!(harness.ledger.audit(IMAGE, 1, 10), entries[1..]);
 }
 
-fn action() -> impl Strategy<Value = ImageRightsAction> {
-    let any_user = || prop_oneof![Just(BOB), Just(CAROL), Just(MALLORY)].prop_map(user);
-    prop_oneof![
-        4 => Just(ImageRightsAction::View),
-        1 => (any_user(), 0_u64..4).prop_map(|(user, views)| ImageRightsAction::Grant { user, views }),
-        1 => (any_user(), 0_u64..4).prop_map(|(user, left)| ImageRightsAction::SetQuota { user, left }),
-        1 => any_user().prop_map(|user| ImageRightsAction::Revoke { user }),
-        1 => Just(ImageRightsAction::Burn),
-        1 => (0_u64..3, 0_u64..50).prop_map(|(views, for_ms)| ImageRightsAction::Lease { views, for_ms }),
-        1 => (0_u128..20, 0_u64..3).prop_map(|(id, views)| ImageRightsAction::Return { lease: RequestId(id.to_be_bytes()), views }),
-        1 => any::<bool>().prop_map(|allowed| ImageRightsAction::AllowReturns { allowed }),
-        1 => prop::option::of(NOW..NOW + 100).prop_map(|at| ImageRightsAction::Expire { at: at.map(UnixMillis) }),
-    ]
+/// Few enough that IDs repeat, and that a return sometimes names a lease.
+const REQUEST_IDS: u128 = 20;
+
+fn random_action(rng: &mut StdRng) -> ImageRightsAction {
+    let user = user(rng.random_range(BOB..=MALLORY));
+    let views = rng.random_range(0..4);
+    match rng.random_range(0..12) {
+        0 => ImageRightsAction::Grant { user, views },
+        1 => ImageRightsAction::SetQuota { user, left: views },
+        2 => ImageRightsAction::Revoke { user },
+        3 => ImageRightsAction::Burn,
+        4 => ImageRightsAction::Lease { views, for_ms: rng.random_range(0..50) },
+        5 => ImageRightsAction::Return { lease: RequestId(rng.random_range(0..REQUEST_IDS).to_be_bytes()), views },
+        6 => ImageRightsAction::AllowReturns { allowed: rng.random() },
+        7 => {
+            let at = UnixMillis(rng.random_range(NOW..NOW + 100));
+            ImageRightsAction::Expire { at: rng.random_bool(0.5).then_some(at) }
+        }
+        _ => ImageRightsAction::View,
+    }
 }
 
-proptest! {
-    /// For any sequence of commands, including duplicate IDs, views are conserved, the audit chain is intact, and
-    /// exactly the successful views are recorded as spent.
-    #[test]
-    fn views_are_conserved(commands in prop::collection::vec((ALICE..=MALLORY, 0_u128..20, action(), 0_u64..5), 1..80)) {
+/// Invariant 25: for any sequence of commands, including duplicate IDs, views are conserved, the audit chain is intact,
+/// and exactly the successful views are recorded as spent.
+#[test]
+fn views_are_conserved() {
+    for seed in 0..256 {
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut harness = RightsTestHarness::new(Some(NOW + 150));
-        let mut opened = std::collections::BTreeSet::new();
-        for (caller, id, action, elapsed) in commands {
-            harness.now += elapsed;
+        let mut opened = BTreeSet::new();
+        for _ in 0..rng.random_range(1..80) {
+            harness.now += rng.random_range(0..5_u64);
+            let action = random_action(&mut rng);
+            // With uniform callers, few sequences would change the same right twice.
+            let prefers_owner = action.is_owner_only() && rng.random_bool(0.8);
+            let caller = if prefers_owner { ALICE } else { rng.random_range(ALICE..=MALLORY) };
+            let id = rng.random_range(0..REQUEST_IDS);
             let result = harness.submit_with_id(caller, id, action);
             harness.assert_invariants();
             if result.is_ok() && action == ImageRightsAction::View && caller != ALICE {
                 opened.insert((caller, id));
             }
         }
-        if let Some(record) = harness.ledger.image(IMAGE) {
-            for user_number in [BOB, CAROL, MALLORY] {
-                let spent = record.rights.get(&user(user_number)).map_or(0, |right: &ViewBalance| right.spent);
-                prop_assert_eq!(spent, opened.iter().filter(|(caller, _)| *caller == user_number).count() as u64);
-            }
+        let Some(record) = harness.ledger.image(IMAGE) else { continue };
+        for user_number in [BOB, CAROL, MALLORY] {
+            let spent = record.rights.get(&user(user_number)).map_or(0, |right: &ViewBalance| right.spent);
+            let views = opened.iter().filter(|(caller, _)| *caller == user_number).count();
+            assert_eq!(spent, views as u64, "seed {seed}");
         }
     }
 }
