@@ -11,7 +11,7 @@ use image_cloud_base::timer::Ticker;
 use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 
 use crate::jobs::LoadSample;
-use crate::panic_injection::panic_if_requested;
+use crate::panic_injection::{panic_if_requested, take_failure_request};
 use crate::services::Node;
 
 /// Sends a heartbeat once per `period` to the peers that need one, until Raft stops.
@@ -24,6 +24,9 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
     for sequence in 1.. {
         interval.tick().await;
         panic_if_requested("heartbeats");
+        if take_failure_request("heartbeats-exit") {
+            return;
+        }
         // Raft has stopped, e.g. because the local data is stale. Peers must not consider this node available.
         if views.has_changed().is_err() {
             return;
