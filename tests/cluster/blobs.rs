@@ -1,14 +1,16 @@
 //! Blob storage tests: recipients can fetch shared images while the owner is offline, and no one else can read them.
 
 use std::fs;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
+use image_cloud_base::protocol::backup_archive;
 use image_cloud_base::protocol::blobs::{BlobStatus, route};
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::users::{TestUser, unique_request_id};
-use testkit::{SharingFixture, TestCluster, test_png, wait_for};
+use testkit::{RELAXED_TIMINGS, SharingFixture, TestCluster, test_png, wait_for};
 
 fn list_blobs(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -197,6 +199,74 @@ async fn unmounted_blob_disk_is_neither_refilled_nor_taken_for_loss() {
     fs::write(disk.join("kept/cluster.id"), "").unwrap();
     wait_for_blob_status(&fixture, |status| status.lost == 1 && status.problem.is_none()).await;
     fixture.run_ok("share @photo.png --link Grandma --user alice").await;
+}
+
+/// Invariants 33 and 34, as node 1 sees the faults of node 3.
+#[tokio::test(flavor = "multi_thread")]
+async fn faulty_peer_causes_neither_corrupt_downloads_nor_lost_blobs() {
+    let mut cluster = TestCluster::configure_with_blob_disks(3, RELAXED_TIMINGS);
+    for node in 1..=3 {
+        cluster.spawn(node);
+    }
+    let mut fixture = SharingFixture::with_cluster(cluster, &["alice"]).await;
+    fs::write(fixture.path("hill.png"), test_png(8)).unwrap();
+    fs::write(fixture.path("lake.png"), test_png(9)).unwrap();
+    fixture.run_ok("share @photo.png @hill.png @lake.png --link Grandma --original --user alice").await;
+    let has_all_blobs = |node| list_blobs(&fixture.cluster.blob_disk(node)).len() == 4;
+    wait_for("every node has the images and their list", async || (1..=3).all(has_all_blobs).then_some(())).await;
+    let faulty_disk = fixture.cluster.blob_disk(3);
+    let [unreadable, unmounted, offline, repairable]: [PathBuf; 4] = list_blobs(&faulty_disk).try_into().unwrap();
+
+    assert_corruption_aborts_download(&fixture.cluster, &faulty_disk).await;
+
+    // Unlike a file without permissions, a directory is also unreadable for root.
+    wait_for("a directory has replaced the blob", async || {
+        let _ = fs::remove_file(&unreadable);
+        fs::create_dir(&unreadable).ok()
+    })
+    .await;
+    assert_eq!(lost_without_other_copies(&fixture, &unreadable, &repairable).await, 0, "the last copy is unreadable");
+    unmount(&faulty_disk).await;
+    assert_eq!(lost_without_other_copies(&fixture, &unmounted, &repairable).await, 0, "its disk is not mounted");
+    fixture.cluster.stop(3).await;
+    assert_eq!(lost_without_other_copies(&fixture, &offline, &repairable).await, 0, "its node is offline");
+}
+
+/// Downloads a blob through node 1, and corrupts the only copy after the peer has verified it.
+async fn assert_corruption_aborts_download(cluster: &TestCluster, peer_disk: &Path) {
+    // Larger than the socket buffers, so that the peer reads the end only once the client reads the body.
+    const BYTES: usize = 8 << 20;
+    let contents = vec![0; BYTES];
+    let hash = blake3::hash(&contents).to_string();
+    let path = peer_disk.join(&hash);
+    for offset in [0, 1] {
+        fs::write(&path, &contents).unwrap();
+        let url = format!("{}{}?hash={hash}&bytes={BYTES}&from={offset}", cluster.url(1), backup_archive::route::BLOB);
+        let request = testkit::http::client().get(url).bearer_auth(cluster.admin_token().secret());
+        let response = request.send().await.unwrap();
+        assert_eq!(response.status(), 200);
+        let mut file = fs::File::options().write(true).open(&path).unwrap();
+        file.seek(SeekFrom::End(-1)).unwrap();
+        file.write_all(&[1]).unwrap();
+        if let Ok(body) = response.bytes().await {
+            assert!(body == contents[offset..], "a corrupt blob was served to completion from offset {offset}");
+        }
+    }
+}
+
+/// Deletes `blob` on nodes 1 and 2, lets node 1 search for it, and returns how many blobs that node considers lost.
+async fn lost_without_other_copies(fixture: &SharingFixture, blob: &Path, repairable: &Path) -> u64 {
+    for node in [2, 1] {
+        fs::remove_file(fixture.cluster.blob_disk(node).join(blob.file_name().unwrap())).unwrap();
+    }
+    // A failed repair leaves no trace, so wait for successful ones: one that starts with it, and one after that.
+    let disk = fixture.cluster.blob_disk(1);
+    let copy = disk.join(repairable.file_name().unwrap());
+    for _ in 0..2 {
+        fs::remove_file(&copy).unwrap();
+        wait_for_blob_status(fixture, |status| copy.exists() && status.stored == list_blobs(&disk).len() as u64).await;
+    }
+    wait_for_blob_status(fixture, |_| true).await.lost
 }
 
 /// Backdates the blobs so that the upload grace period no longer protects them.

@@ -3,11 +3,13 @@
 
 use std::fs;
 use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::protocol::inbox::UserPresence;
 use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
+use image_cloud_client::sharing::UserSession;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use testkit::files::with_forward_slashes;
@@ -203,33 +205,64 @@ async fn blob_fetch_resumes() {
     assert!(fs::read(file).unwrap() == fixture.read("locked_large.png"), "the fetched file differs");
 }
 
+/// Fetches an offer into `directory`, and cancels the download once `limit` bytes have arrived.
+async fn fetch_up_to(
+    session: &UserSession,
+    offer: &IncomingOffer,
+    directory: &Path,
+    limit: u64,
+) -> Result<PathBuf, P2pTransferError> {
+    fs::create_dir_all(directory).unwrap();
+    let progress = |received| if received < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
+    fetch(session, &P2pHttpClients::default(), offer, directory, &progress).await
+}
+
+/// Alice's file changes after she has offered it. Bob saves nothing, whether or not he resumes an earlier download.
+async fn assert_changed_file_is_discarded(fixture: &SharingFixture, bob: &UserSession, offer: &IncomingOffer) {
+    let offered = fixture.read("locked_photo.png");
+    let mut changed = offered.clone();
+    changed[offered.len() / 2] ^= 1;
+    fs::write(fixture.path("locked_photo.png"), changed).unwrap();
+    let directory = fixture.path("changed");
+    for interruption in [None, Some(1), Some(offer.bytes)] {
+        if let Some(limit) = interruption {
+            let result = fetch_up_to(bob, offer, &directory, limit).await;
+            assert!(matches!(result, Err(P2pTransferError::Stopped { .. })), "{result:?}");
+        }
+        let result = fetch_up_to(bob, offer, &directory, u64::MAX).await;
+        assert!(matches!(result, Err(P2pTransferError::Wrong { .. })), "interrupted at {interruption:?}: {result:?}");
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
+    }
+    fs::write(fixture.path("locked_photo.png"), offered).unwrap();
+}
+
+/// Invariant 29.
 #[tokio::test(flavor = "multi_thread")]
-async fn peers_accept_only_current_keys() {
+async fn peers_accept_only_the_offered_file_and_current_keys() {
     let fixture = SharingFixture::start(&["alice", "bob", "carol"]).await;
     fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
     let _alice = serve(&fixture, "alice").await;
+    let bob = open_session(&fixture, "bob").await;
+    let inbox_item = bob.inbox_item(1).await.unwrap();
+    let offer = IncomingOffer::from_inbox_item(&inbox_item, bob.identity.user()).unwrap();
+    assert_changed_file_is_discarded(&fixture, &bob, &offer).await;
 
     // Carol forges an inbox item addressed to herself. Alice's server checks it with the cluster.
-    let (bob, carol) = (open_session(&fixture, "bob").await, open_session(&fixture, "carol").await);
-    let inbox_item = bob.inbox_item(1).await.unwrap();
-    let mut forged_item = inbox_item.clone();
+    let carol = open_session(&fixture, "carol").await;
+    let mut forged_item = inbox_item;
     forged_item.letter.to =
         carol.cluster.user(Some(carol.signer()), testkit::users::unique_request_id(), "carol").await.unwrap();
-    fs::create_dir(fixture.path("bob")).unwrap();
-    let offer = IncomingOffer::from_inbox_item(&forged_item, carol.identity.user()).unwrap();
-    let error = fetch(&carol, &P2pHttpClients::default(), &offer, &fixture.path("bob"), &|_| ControlFlow::Continue(()))
-        .await
-        .unwrap_err();
-    assert!(matches!(error, P2pTransferError::Denied { .. }), "{error}");
+    let forged_offer = IncomingOffer::from_inbox_item(&forged_item, carol.identity.user()).unwrap();
 
     // Bob's key rotation takes effect immediately: the old keys are rejected and the new ones accepted.
     fixture.run_ok("keys rotate --user bob").await;
-    let offer = IncomingOffer::from_inbox_item(&inbox_item, bob.identity.user()).unwrap();
-    let error = fetch(&bob, &P2pHttpClients::default(), &offer, &fixture.path("bob"), &|_| ControlFlow::Continue(()))
-        .await
-        .unwrap_err();
-    assert!(matches!(error, P2pTransferError::Denied { .. }), "{error}");
-    fixture.run_ok("fetch 1 --user bob -o @bob/").await;
+    for state in ["open", "fetched"] {
+        for (session, offer) in [(&carol, &forged_offer), (&bob, &offer)] {
+            let result = fetch_up_to(session, offer, &fixture.path("denied"), u64::MAX).await;
+            assert!(matches!(result, Err(P2pTransferError::Denied { .. })), "{state} offer: {result:?}");
+        }
+        fixture.run_ok(&format!("fetch 1 --user bob -o @{state}/")).await;
+    }
 
     // Alice's running server still uses her old keys, so it no longer authenticates as Alice.
     fixture.run_ok("keys rotate --user alice").await;
