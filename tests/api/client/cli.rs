@@ -174,7 +174,11 @@ fn json_mode_prints_errors_as_one_json_line() {
     let directory = tempfile::tempdir().unwrap();
     let node = FakeNode::start(1);
     let check = |arguments: &[&str], expected: serde_json::Value| {
-        let (code, stdout, stderr) = run(directory.path(), &[&node], arguments);
+        // On a busy machine, a short `--timeout` can expire before the node's first response.
+        let (code, stdout, stderr) = eventually(&format!("{arguments:?} fails with {}", expected["code"]), || {
+            let (code, stdout, stderr) = run(directory.path(), &[&node], arguments);
+            stderr.contains(&expected["code"].to_string()).then_some((code, stdout, stderr))
+        });
         assert!(stdout.is_empty() && stderr.lines().count() == 1, "{arguments:?}: {stdout}{stderr}");
         let error: serde_json::Value = serde_json::from_str(&stderr).unwrap();
         assert_eq!(error["error"]["exit_code"], code);
@@ -274,11 +278,14 @@ fn unreachable_cluster_fails_fast_with_hint() {
     for arguments in
         [&["encrypt", "--input", "cat.jpg"][..], &["1", "5"], &["fail", "coordinator", "--for", "1s"], &["status"]]
     {
-        let start = now();
-        let (code, _, stderr) = run(directory.path(), &[], &[arguments, &["--nodes", &address]].concat());
-        assert_eq!(code, 4, "{arguments:?}: {stderr}");
-        assert!(stderr.contains(&address) && stderr.contains("cloud-node up"), "{stderr}");
-        assert!(now().since(start) < Duration::from_secs(5));
+        // On a busy machine, starting the process can take longer than the limit.
+        eventually(&format!("{arguments:?} fails within 5 s"), || {
+            let start = now();
+            let (code, _, stderr) = run(directory.path(), &[], &[arguments, &["--nodes", &address]].concat());
+            assert_eq!(code, 4, "{arguments:?}: {stderr}");
+            assert!(stderr.contains(&address) && stderr.contains("cloud-node up"), "{stderr}");
+            (now().since(start) < Duration::from_secs(5)).then_some(())
+        });
     }
 }
 

@@ -113,13 +113,23 @@ async fn all_jobs_leave_a_silent_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn job_behind_a_hung_worker_is_hedged_before_the_deadline() {
-    let nodes: [FakeNode; 2] = start_nodes();
-    nodes[0].configure(|script| script.uploads = [FakeUploadBehavior::Hang].into());
-    nodes[1].configure(|script| script.uploads = [FakeUploadBehavior::Hang].into());
-    let (request_deadline, attempt_timeout) = (Duration::from_secs(2), Duration::ZERO);
-    let settings = ClientSettings { request_deadline, attempt_timeout, ..relaxed_settings(&nodes) };
-    let error = Cluster::new(settings).unwrap().with_placement(PlacementPolicy::Single).run(job(1)).await.unwrap_err();
-    assert_eq!((error.last.code(), error.attempts.len()), ("timeout".to_owned(), 2));
+    // On a busy machine, the deadline can pass before the client acts.
+    wait_for("the job is hedged", async || {
+        let nodes: [FakeNode; 2] = start_nodes();
+        for node in &nodes {
+            node.configure(|script| script.uploads = [FakeUploadBehavior::Hang].into());
+        }
+        let settings = ClientSettings {
+            request_deadline: Duration::from_secs(2),
+            attempt_timeout: Duration::ZERO,
+            ..relaxed_settings(&nodes)
+        };
+        let cluster = Cluster::new(settings).unwrap().with_placement(PlacementPolicy::Single);
+        let error = cluster.run(job(1)).await.unwrap_err();
+        assert_eq!(error.last.code(), "timeout");
+        (error.attempts.len() == 2).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

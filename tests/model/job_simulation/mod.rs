@@ -3,6 +3,7 @@
 mod faults;
 mod links;
 mod noise;
+mod overload;
 mod placement;
 
 use image_cloud_base::time::MonotonicTime;
