@@ -1,6 +1,9 @@
 //! Tests for check-quorum (E8): a coordinator that loses contact with a quorum mutes itself.
 
+use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
+
 use super::*;
+use crate::election::check_quorum::Missing;
 
 /// Node 1, the coordinator of term 1.
 fn coordinator() -> Election {
@@ -75,5 +78,48 @@ fn e8_followers_and_coordinators_with_quorum_stay_unmuted() {
     follower.step(ms(100), suspected(3));
     for now in 101..1_000 {
         assert!(!follower.step(ms(now), ElectionInput::Tick).contains(&ElectionEffect::FallSilent));
+    }
+}
+
+/// Returns a coordinator that lacks `missing` from both peers, which still reach each other.
+fn coordinator_without(missing: Missing) -> Election {
+    let mut election = coordinator();
+    election.record_quorum_ack_age(None);
+    for (peer, other) in [(2, 3), (3, 2)] {
+        let mut acks = vec![PeerAck::new(member(other), None, true)];
+        if missing == Missing::RaftAcks {
+            acks.push(PeerAck::new(member(1), None, true));
+        }
+        election.record_acks(ms(0), member(peer), Some(&HeartbeatAcks::new(ms(0), acks)));
+        if missing == Missing::Heartbeats {
+            election.step(ms(0), suspected(peer));
+        }
+    }
+    election
+}
+
+/// E8: whatever a muted leader lacks, it keeps retrying. Each retry ends within a lease, and is followed by a silence
+/// in which its peers can elect another node.
+#[test]
+fn e8_muted_leader_falls_silent_after_each_failed_retry() {
+    let lease = settings(1).lease;
+    for missing in [Missing::Heartbeats, Missing::HeartbeatAcks, Missing::RaftAcks] {
+        let mut election = coordinator_without(missing);
+        let mut changed_at = ms(0);
+        let mut silences = 0;
+        for now in (0..5_000).step_by(10).map(ms) {
+            let effects = election.step(now, ElectionInput::Tick);
+            if effects.contains(&ElectionEffect::FallSilent) {
+                assert!(now.since(changed_at) <= lease, "{missing:?}: sent until {now:?}");
+                changed_at = now;
+                silences += 1;
+            }
+            if effects.contains(&ElectionEffect::SpeakAgain) {
+                assert!(now.since(changed_at) >= 4 * lease, "{missing:?}: retried at {now:?}");
+                changed_at = now;
+            }
+            assert_eq!(election.coordinator().is_some(), silences == 0, "{missing:?} at {now:?}");
+        }
+        assert_eq!(silences, 4, "{missing:?}");
     }
 }
