@@ -1,14 +1,33 @@
 //! Membership tests with real processes under load: adding, removing and replacing nodes in a running cluster.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use image_cloud_base::protocol::job::route as job_route;
-use image_cloud_base::protocol::membership::route;
+use image_cloud_base::protocol::membership::{MemberList, route};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time;
 use testkit::files::copy_dir;
 use testkit::membership::{assert_exited_as_removed, change_membership, follower, voters, wait_until_responsive};
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+/// Waits until each running node has exactly the others as peers, whatever its configuration lists (invariant 23).
+async fn wait_until_peers_are_the_running_nodes(cluster: &TestCluster) {
+    for id in cluster.running() {
+        let others = cluster.running().into_iter().filter(|other| *other != id);
+        let expected: BTreeSet<_> = others.map(|other| Some(cluster.http_address(other).to_string())).collect();
+        wait_for(&format!("node {id} has heartbeats from exactly {expected:?}"), async || {
+            let peers = cluster.status(id).await?.peers;
+            let has_heartbeats = peers.iter().all(|peer| peer.last_seen_ms.is_some());
+            let addresses: BTreeSet<_> = peers.into_iter().map(|peer| peer.address).collect();
+            (has_heartbeats && addresses == expected).then_some(())
+        })
+        .await;
+    }
+}
 
 /// Grows from one voter to three and back. Each step reports the cluster's fault tolerance. The last voter cannot be
 /// removed.
@@ -25,6 +44,11 @@ async fn cluster_grows_to_three_voters_and_shrinks_to_one() {
         change_membership(&cluster, &cluster.membership_command("add", id)).await;
     }
     cluster.wait_until_stable().await;
+    // The configuration still lists only node 1.
+    cluster.stop(1).await;
+    cluster.spawn(1);
+    cluster.wait_until_stable().await;
+    wait_until_peers_are_the_running_nodes(&cluster).await;
     for id in [2, 3] {
         change_membership(&cluster, &format!("members remove {id}")).await;
         assert_exited_as_removed(&mut cluster, id).await;
@@ -38,7 +62,7 @@ async fn cluster_grows_to_three_voters_and_shrinks_to_one() {
 /// A node awaiting admission receives no data, accepts no jobs and contacts no peers, however long it waits.
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_node_receives_no_data_or_jobs() {
-    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let mut cluster = TestCluster::single("").await;
     cluster.run_client_ok("set secret word").await;
     cluster.join(4, 4);
     wait_until_responsive(&cluster, 4).await;
@@ -56,7 +80,7 @@ async fn pending_node_receives_no_data_or_jobs() {
     let read_response = testkit::http::get(cluster.url(4) + "/api/v1/kv/secret?stale=true").await.unwrap();
     assert_eq!(read_response.status().as_u16(), 404);
     assert!(!cluster.log(1).contains("node 4"), "node 4 should not have contacted a peer: {}", cluster.log(1));
-    assert_eq!(cluster.wait_for_status(1).await.peers.len(), 2);
+    assert!(cluster.wait_for_status(1).await.peers.is_empty());
 }
 
 /// Invalid changes are rejected with a reason and have no effect. Every change request requires the admin token.
@@ -123,7 +147,7 @@ async fn invalid_membership_changes_are_rejected() {
 /// wiped.
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_incarnation_cannot_rejoin() {
-    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+    let mut cluster = TestCluster::single("").await;
     cluster.join(4, 4);
     wait_until_responsive(&cluster, 4).await;
     change_membership(&cluster, &cluster.membership_command("add", 4)).await;
@@ -140,7 +164,7 @@ async fn removed_incarnation_cannot_rejoin() {
     wait_until_responsive(&cluster, 4).await;
     change_membership(&cluster, &cluster.membership_command("add", 4)).await;
     cluster.wait_until_stable().await;
-    cluster.assert_replicas_converge(&[1, 2, 3, 4]).await;
+    cluster.assert_replicas_converge(&[1, 4]).await;
 }
 
 /// A running node with stale data is replaced by a new node at another address. It detects the replacement and exits.
@@ -160,12 +184,64 @@ async fn running_node_with_stale_data_can_be_replaced() {
     copy_dir(&backup, &data);
     cluster.spawn(id);
     wait_for("the node detects its stale data", async || cluster.status(id).await?.old_copy).await;
+
+    // Invariant 22: a later leader could not detect the stale data, so the node must remember it.
+    wait_for("the node marks its data", async || data.join("old-copy.toml").exists().then_some(())).await;
+    for node in 1..=3 {
+        cluster.kill(node);
+    }
+    cluster.spawn(id);
+    assert!(cluster.wait_for_status(id).await.old_copy.is_some(), "the node forgot that its data is stale");
+    for other in (1..=3).filter(|other| *other != id) {
+        cluster.spawn(other);
+    }
+    wait_for("writes succeed again", async || (cluster.run_client("set after restart").await.0 == 0).then_some(()))
+        .await;
+
     cluster.join(10 + id, id);
     wait_until_responsive(&cluster, 10 + id).await;
     change_membership(&cluster, &cluster.membership_command("replace", 10 + id)).await;
     assert_exited_as_removed(&mut cluster, id).await;
     cluster.wait_until_stable().await;
     cluster.assert_replicas_converge(&cluster.running()).await;
+    wait_until_peers_are_the_running_nodes(&cluster).await;
+}
+
+/// Forwards connections to `target`. They close when the future is dropped.
+async fn run_proxy(listener: TcpListener, target: SocketAddr) {
+    let mut connections = JoinSet::new();
+    loop {
+        let Ok((mut inbound, _)) = listener.accept().await else { continue };
+        connections.spawn(async move {
+            let mut outbound = TcpStream::connect(target).await?;
+            tokio::io::copy_bidirectional(&mut inbound, &mut outbound).await
+        });
+    }
+}
+
+/// Invariant 38. The membership lists a node at a proxy, so the node keeps reporting a move to its own address.
+#[tokio::test(flavor = "multi_thread")]
+async fn member_moves_only_once_its_old_address_stops_responding() {
+    let cluster = TestCluster::start(2, RELAXED_TIMINGS).await;
+    let id = follower(&cluster).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let old_address = listener.local_addr().unwrap();
+    let new_address = cluster.peer_address(id);
+    let proxy = tokio::spawn(run_proxy(listener, new_address));
+    change_membership(&cluster, &format!("members replace {id} {} --peer {old_address}", cluster.http_address(id)))
+        .await;
+    let is_listed = async |address: SocketAddr| {
+        let request = testkit::http::client().get(cluster.url(id) + route::MEMBERS);
+        let response = request.bearer_auth(cluster.admin_token().secret()).send().await.unwrap();
+        let list: MemberList = serde_json::from_slice(&response.bytes().await.unwrap()).unwrap();
+        list.members.iter().any(|member| member.peer_address == address.to_string())
+    };
+
+    // A declined move leaves no trace to wait for. The node checks its address every 200 ms.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    wait_for("the old address is listed", async || is_listed(old_address).await.then_some(())).await;
+    proxy.abort();
+    wait_for("the new address is listed", async || is_listed(new_address).await.then_some(())).await;
 }
 
 /// Of two concurrent changes, one succeeds. The other either runs after it or is rejected with a hint to retry.

@@ -206,6 +206,15 @@ async fn sealing_continues_without_quorum() {
     })
     .await;
     assert_can_seal(&cluster, survivor).await;
+
+    // Invariant 41: a node that starts without a quorum cannot sync, but also accepts jobs.
+    cluster.kill(survivor);
+    cluster.spawn(survivor);
+    wait_for("the restarted node is Active", async || {
+        (cluster.status(survivor).await?.state == NodeState::Active).then_some(())
+    })
+    .await;
+    assert_can_seal(&cluster, survivor).await;
     assert_eq!(cluster.wait_for_status(survivor).await.coordinator, None);
     cluster.spawn(first.node.0);
     cluster.wait_until_stable_after(first.term.0).await;

@@ -47,6 +47,20 @@ async fn heal_and_verify(cluster: &TestCluster) -> ElectedCoordinator {
     coordinator
 }
 
+/// Waits until `receiver` gets two heartbeats from `sender` at a shorter interval than a muted node's one second.
+async fn wait_until_unmuted(cluster: &TestCluster, sender: u16, receiver: u16) {
+    let mut previous_ms = None;
+    wait_for("heartbeats arrive at the full rate", async || {
+        let status = cluster.status(receiver).await?;
+        let peer = status.peers.iter().find(|peer| peer.node.0 == sender)?;
+        let arrival_ms = status.uptime_ms.checked_sub(peer.last_seen_ms?)?;
+        let interval_ms = arrival_ms.abs_diff(previous_ms.replace(arrival_ms)?);
+        // Rounding makes two readings of one arrival differ slightly.
+        (10..600).contains(&interval_ms).then_some(())
+    })
+    .await;
+}
+
 /// E2: the majority confirms a new coordinator, while the isolated one commits nothing but
 /// still seals images. After healing, all nodes agree on one coordinator.
 #[tokio::test(flavor = "multi_thread")]
@@ -81,8 +95,14 @@ async fn minority_coordinator_is_replaced_and_rejoins_as_follower() {
     let (_, table, _) = cluster.run_client("status").await;
     assert!(table.contains(&format!("coordinator: node {} since term {}", second.node, second.term)), "{table}");
     assert!(table.contains(&format!("node {a}: link to node {old_coordinator}: cut in both directions")), "{table}");
+    wait_for("the isolated node mutes itself", async || {
+        cluster.log(old_coordinator).contains("pausing heartbeats").then_some(())
+    })
+    .await;
 
     assert_eq!(heal_and_verify(&cluster).await, second, "the rejoining node must not depose the coordinator");
+    // Invariant 42: with the default timings, a node that stays muted is suspected after each heartbeat.
+    wait_until_unmuted(&cluster, old_coordinator, second.node.0).await;
     wait_for("the rejoined node is ready for writes", async || {
         (probe_status(route::READYZ_FOR_STORE).await == 200).then_some(())
     })
@@ -90,16 +110,30 @@ async fn minority_coordinator_is_replaced_and_rejoins_as_follower() {
 }
 
 /// A coordinator whose outbound messages are dropped is replaced. It still receives messages, so it follows the new
-/// coordinator immediately.
+/// coordinator immediately. A follower whose inbound messages are dropped still sends heartbeats, but is not a transfer
+/// target (invariant 40).
 #[tokio::test(flavor = "multi_thread")]
-async fn one_way_partition_replaces_coordinator() {
-    let cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
+async fn node_behind_one_way_partition_neither_keeps_nor_gets_leadership() {
+    let cluster = TestCluster::start(3, &format!("{RELAXED_TIMINGS}hand_over_hold_s = 600\n")).await;
     let first = cluster.wait_until_stable().await;
     let (old_coordinator, [a, b]) = split_roles(&cluster, first);
     cluster.run_client_ok(&format!("partition --one-way {old_coordinator}/{a},{b}")).await;
     let second = cluster.wait_until_stable_after(first.term.0).await;
     assert_ne!(second.node, first.node);
     assert_eq!(heal_and_verify(&cluster).await, second);
+
+    let (coordinator, [target, other]) = split_roles(&cluster, second);
+    cluster.run_client_ok(&format!("load {coordinator} --add 1000 --for 10m")).await;
+    cluster.run_client_ok(&format!("load {other} --add 1000 --for 10m")).await;
+    wait_for("a transfer to the idle node is planned", async || {
+        cluster.status(coordinator).await?.planned_transfer.filter(|transfer| transfer.to.0 == target)
+    })
+    .await;
+    cluster.run_client_ok(&format!("partition --one-way {coordinator},{other}/{target}")).await;
+    wait_for("the transfer is canceled", async || {
+        cluster.status(coordinator).await?.planned_transfer.is_none().then_some(())
+    })
+    .await;
 }
 
 /// Elections retransmit lost messages, so a killed coordinator is replaced even with 10% loss on every network link.
