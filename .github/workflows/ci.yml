@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, test, docs, msrv, library, smoke, containers, stress, s3, package]
+        stage: [lint, test, docs, smoke, containers, stress, s3, package, msrv, library]
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
