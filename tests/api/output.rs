@@ -116,7 +116,7 @@ fn nodes_accept_latin_1_paths() {
     fs::write(home.join("cover.png"), testkit::test_png(1)).unwrap();
     for line in [
         "cloud-node config --data ~/data",
-        "demo --nodes 1 --clients 1 --requests 1 --failures none --no-page --out ~/run",
+        "demo --nodes 1 --clients 1 --requests 1 --failures none --no-page --images . --out ~/run",
     ] {
         let mut command = command(line, &home);
         command.env("TMPDIR", &home).env("CLOUD_COVER", "~/cover.png");

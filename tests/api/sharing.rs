@@ -293,7 +293,7 @@ async fn client_killed_mid_request_does_not_spend_second_view() {
         let deadline = now() + WAIT_TIMEOUT;
         while !has_pending_entry() && client.try_wait().unwrap().is_none() {
             assert!(now() < deadline, "view {index}: the client neither sent its request nor exited");
-            tokio::task::yield_now().await;
+            std::thread::sleep(Duration::from_micros(500));
         }
         tokio::time::sleep(Duration::from_millis(index)).await;
         client.kill().await.unwrap();

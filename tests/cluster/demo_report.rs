@@ -216,9 +216,8 @@ fn emulated_links_count_as_transfer_time() {
 #[test]
 fn failed_threshold_exits_99_and_writes_report() {
     let sandbox = DemoSandbox::new();
-    let args =
-        ["--clients", "2", "--requests", "3", "--failures", "none", "--verify", "2", "--threshold", "max<0.001ms"];
-    let output = sandbox.demo_command(&args).output().unwrap();
+    let args = "--nodes 1 --clients 2 --requests 3 --failures none --verify 2 --threshold max<0.001ms".split(' ');
+    let output = sandbox.demo_command(&args.collect::<Vec<_>>()).output().unwrap();
     assert_eq!(output.status.code(), Some(99), "{}", combined_output(&output));
     let report = sandbox.report();
     assert_eq!((&report["thresholds"][0]["ok"], &report["verification"]["checked"]), (&false.into(), &2.into()));
@@ -327,8 +326,8 @@ fn demo_attaches_to_running_cluster() {
         for file in fs::read_dir(out).unwrap() {
             let path = file.unwrap().path();
             let bytes = fs::read(&path).unwrap();
-            let has_secret =
-                secrets.iter().any(|secret| bytes.windows(secret.len()).any(|window| window == secret.as_bytes()));
+            let text = String::from_utf8_lossy(&bytes);
+            let has_secret = secrets.iter().any(|secret| text.contains(secret));
             assert!(!has_secret, "secret leaked into {}", path.display());
         }
     }

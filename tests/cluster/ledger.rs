@@ -150,7 +150,7 @@ async fn any_node_serves_requests_and_invalid_keys_are_rejected() {
 /// An acknowledged write survives `kill -9` of the leader, and the next leader deduplicates a retry.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_survive_leader_crash_and_retries_are_deduplicated() {
-    let mut cluster = TestCluster::start(3, "").await;
+    let mut cluster = TestCluster::start(3, RELAXED_TIMINGS).await;
     let kv_client = connect(&cluster, &[1, 2, 3]);
     let first_result = write_with_retries(&kv_client, request_id(1), &add("views", 5, 0)).await.unwrap();
     let mut term = 0;

@@ -54,7 +54,8 @@ async fn wait_until_unmuted(cluster: &TestCluster, sender: u16, receiver: u16) {
         let status = cluster.status(receiver).await?;
         let peer = status.peers.iter().find(|peer| peer.node.0 == sender)?;
         let arrival_ms = status.uptime_ms.checked_sub(peer.last_seen_ms?)?;
-        let interval_ms = arrival_ms.abs_diff(previous_ms.replace(arrival_ms)?);
+        let earlier_ms = previous_ms.replace(arrival_ms);
+        let interval_ms = arrival_ms.abs_diff(earlier_ms?);
         // Rounding makes two readings of one arrival differ slightly.
         (10..600).contains(&interval_ms).then_some(())
     })

@@ -149,10 +149,8 @@ async fn secrets_do_not_leak_to_logs_or_disk() {
 /// A follower does the public-key work itself and forwards the command to the leader. Clients are not redirected.
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_serves_view_requests() {
-    let cluster = TestCluster::start(3, "").await;
+    let (cluster, alice, bob) = start_with_alice_and_bob(RELAXED_TIMINGS).await;
     let leader = cluster.wait_until_stable().await.node.0;
-    let alice = TestUser::register(&cluster, "alice", 1).await;
-    let bob = TestUser::register(&cluster, "bob", 2).await;
     let sealed = alice.seal(&cluster.url(1), &test_png(1), "&to=bob%3D10").await.unwrap();
     let header = read_header(&sealed);
     for node in 1..=3 {

@@ -177,7 +177,11 @@ fn json_mode_prints_errors_as_one_json_line() {
         // On a busy machine, a short `--timeout` can expire before the node's first response.
         let (code, stdout, stderr) = eventually(&format!("{arguments:?} fails with {}", expected["code"]), || {
             let (code, stdout, stderr) = run(directory.path(), &[&node], arguments);
-            stderr.contains(&expected["code"].to_string()).then_some((code, stdout, stderr))
+            if arguments.contains(&"--timeout") && !stderr.contains(&expected["code"].to_string()) {
+                println!("retrying after {stderr}");
+                return None;
+            }
+            Some((code, stdout, stderr))
         });
         assert!(stdout.is_empty() && stderr.lines().count() == 1, "{arguments:?}: {stdout}{stderr}");
         let error: serde_json::Value = serde_json::from_str(&stderr).unwrap();

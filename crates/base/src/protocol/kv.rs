@@ -466,7 +466,10 @@ mod tests {
         assert_eq!(route::key_to_path("user/7.name").unwrap(), "/api/v1/kv/user/7.name");
         let mut rng = SmallRng::seed_from_u64(1);
         let url_syntax: Vec<char> = "a./%2eE?#\\ \t~".chars().collect();
-        let any_text: Vec<char> = (' '..='~').chain((0..100).map(|_| rng.random::<char>())).collect();
+        let mut any_text: Vec<char> = (' '..='~').collect();
+        for same_utf8_length in ['\u{80}'..'\u{800}', '\u{800}'..'\u{10000}', '\u{10000}'..char::MAX] {
+            any_text.extend((0..30).map(|_| rng.random_range(same_utf8_length.clone())));
+        }
         for alphabet in [url_syntax, any_text] {
             for _ in 0..256 {
                 let key: String = (0..rng.random_range(1..=20)).map(|_| alphabet.choose(&mut rng).unwrap()).collect();

@@ -279,7 +279,7 @@ mod tests {
                             }
                             AdmissionOutcome::InProgress => {}
                             AdmissionOutcome::Repeated(result) => {
-                                assert_eq!(results.get(&id), Some(&result), "seed {seed}")
+                                assert_eq!(results.get(&id), Some(&result), "seed {seed}");
                             }
                             AdmissionOutcome::Rejected(error) => panic!("seed {seed}: {error}"),
                         }

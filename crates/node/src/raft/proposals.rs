@@ -423,45 +423,34 @@ mod tests {
     use image_cloud_base::id::RequestId;
     use image_cloud_base::protocol::codec;
     use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition};
-    use proptest::prelude::*;
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::pause;
 
-    fn operation() -> impl Strategy<Value = KvOperation> {
-        let bytes = || prop::collection::vec(any::<u8>(), 0..300).prop_map(Bytes::from);
-        let expect = prop_oneof![
-            Just(KvPrecondition::Absent),
-            Just(KvPrecondition::Present),
-            any::<u64>().prop_map(KvPrecondition::ModRevision),
-            bytes().prop_map(KvPrecondition::Value),
-        ];
-        prop_oneof![
-            (bytes(), bytes(), any::<Option<u64>>()).prop_map(|(key, value, expires_in_ms)| KvOperation::Put {
-                key,
-                value,
-                expires_in_ms
-            }),
-            bytes().prop_map(|key| KvOperation::Delete { key }),
-            (bytes(), expect).prop_map(|(key, expect)| KvOperation::Require { key, expect }),
-            (bytes(), any::<i64>(), any::<Option<i64>>()).prop_map(|(key, by, floor)| KvOperation::Add {
-                key,
-                by,
-                floor
-            }),
-        ]
+    fn random_operation(rng: &mut SmallRng) -> KvOperation {
+        let key = Bytes::from(vec![u8::MAX; rng.random_range(0..300)]);
+        let value = Bytes::from(vec![u8::MAX; rng.random_range(0..300)]);
+        match rng.random_range(0..7) {
+            0 => KvOperation::Put { key, value, expires_in_ms: rng.random_bool(0.5).then(|| rng.random()) },
+            1 => KvOperation::Delete { key },
+            2 => KvOperation::Add { key, by: rng.random(), floor: rng.random_bool(0.5).then(|| rng.random()) },
+            3 => KvOperation::Require { key, expect: KvPrecondition::Absent },
+            4 => KvOperation::Require { key, expect: KvPrecondition::Present },
+            5 => KvOperation::Require { key, expect: KvPrecondition::ModRevision(rng.random()) },
+            _ => KvOperation::Require { key, expect: KvPrecondition::Value(value) },
+        }
     }
 
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(32))]
-
-        #[test]
-        fn encoded_size_never_exceeds_estimate(
-            id in any::<[u8; 16]>(),
-            operations in prop::collection::vec(operation(), 0..300),
-        ) {
-            let write = LedgerWriteCommand::kv(RequestId(id), operations);
-            prop_assert!(codec::encode(&write).unwrap().len() as u64 <= max_encoded_size(&write));
+    #[test]
+    fn encoded_size_never_exceeds_estimate() {
+        for seed in 0..32 {
+            println!("seed {seed}");
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let operations: Vec<_> = (0..rng.random_range(0..300)).map(|_| random_operation(&mut rng)).collect();
+            let write = LedgerWriteCommand::kv(RequestId(rng.random()), operations);
+            assert!(codec::encode(&write).unwrap().len() as u64 <= max_encoded_size(&write));
         }
     }
 

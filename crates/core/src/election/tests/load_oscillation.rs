@@ -2,6 +2,8 @@
 //! Leadership may move only after a large, sustained imbalance. Mutation tests disable individual rules to verify that
 //! the violation is detected.
 
+use image_cloud_base::test_effort::quick_or_thorough;
+
 use super::*;
 use crate::election::jitter::JitterRng;
 use crate::external_load::ExternalLoad;
@@ -10,6 +12,11 @@ const STEP_MS: u64 = 250;
 const HOUR_MS: u64 = 3_600_000;
 /// How long constant and quickly repeating patterns run: ten cooldowns, and at least three full periods.
 const PERIODIC_MS: u64 = 600_000;
+
+/// How long random patterns run.
+fn random_pattern_ms() -> u64 {
+    quick_or_thorough(PERIODIC_MS, HOUR_MS)
+}
 
 /// A leadership transfer: time in milliseconds and target node.
 type LeaderTransferRecord = (u64, NodeId);
@@ -156,13 +163,13 @@ fn shortest_interval(transfers: &[LeaderTransferRecord]) -> Option<u64> {
 /// E4: leadership does not move if loads are even or oscillate faster than the hold time.
 #[test]
 fn e4_even_or_oscillating_loads_cause_no_transfer() {
-    assert_eq!(simulate(None, HOUR_MS, even_loads(1)), []);
+    assert_eq!(simulate(None, random_pattern_ms(), even_loads(1)), []);
     assert_eq!(simulate(None, PERIODIC_MS, slightly_uneven_loads), []);
     for busy_s in [1, 5, 20, 29] {
         assert_eq!(simulate(None, PERIODIC_MS, rotating_spikes(busy_s * 1000)), [], "{busy_s} s each");
     }
     for seed in 0..4 {
-        assert_eq!(simulate(None, HOUR_MS, random_bursts(seed)), [], "seed {seed}");
+        assert_eq!(simulate(None, random_pattern_ms(), random_bursts(seed)), [], "seed {seed}");
     }
 }
 
@@ -170,14 +177,14 @@ fn e4_even_or_oscillating_loads_cause_no_transfer() {
 #[test]
 fn e4_equal_cpu_starvation_causes_no_transfer() {
     for (seed, max_delay_ms) in (0..).zip([[40; 3], [1500; 3], [240, 120, 120]]) {
-        assert_eq!(simulate(None, HOUR_MS, starvation(seed, max_delay_ms)), [], "{max_delay_ms:?}");
+        assert_eq!(simulate(None, random_pattern_ms(), starvation(seed, max_delay_ms)), [], "{max_delay_ms:?}");
     }
 }
 
 /// E4: a coordinator that runs for a fifth of the time is replaced as soon as the cooldown ends.
 #[test]
 fn e4_starved_coordinator_transfers_leadership_once() {
-    assert_eq!(simulate(None, HOUR_MS, starvation(0, [160, 5, 5])), [(60_000, node(2))]);
+    assert_eq!(simulate(None, random_pattern_ms(), starvation(0, [160, 5, 5])), [(60_000, node(2))]);
 }
 
 /// E4: the countdown covers both the cooldown and the hold time, and ends with the transfer.
@@ -223,6 +230,6 @@ fn e4_leadership_flaps_without_margin_hold_or_cooldown() {
     );
     let transfers = simulate(Some(ElectionRule::Hold), PERIODIC_MS, rotating_spikes(5000));
     assert!(!transfers.is_empty(), "disabling the hold time went undetected");
-    let transfers = simulate(Some(ElectionRule::CoolDown), HOUR_MS, alternating_spikes);
+    let transfers = simulate(Some(ElectionRule::CoolDown), PERIODIC_MS, alternating_spikes);
     assert!(shortest_interval(&transfers) < Some(60_000), "disabling the cooldown went undetected: {transfers:?}");
 }

@@ -73,7 +73,7 @@ fn e1_stated_reason_decided_the_election() {
             "more recent log"
         } else if runner_up.is_none() {
             "only candidate"
-        } else if runner_up.unwrap().load == status(winner).load {
+        } else if runner_up.is_some_and(|next| next.load == status(winner).load) {
             "equal load, lowest ID"
         } else if standings.iter().min_by_key(|standing| standing.load) == Some(status(winner)) {
             "lowest load"

@@ -81,7 +81,7 @@ fn results_are_retained_for_ttl_and_replicas_agree() {
                             );
                         }
                         DedupLookup::IdReused => {
-                            assert!(previous.is_some_and(|(_, original, _)| original != fingerprint))
+                            assert!(previous.is_some_and(|(_, original, _)| original != fingerprint));
                         }
                     }
                 }

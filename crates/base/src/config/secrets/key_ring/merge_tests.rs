@@ -84,9 +84,9 @@ fn check_sequence(seed: u64, import: Import) -> Result<(), String> {
 
 #[test]
 fn rings_keep_every_unretired_key_and_converge() {
-    for seed in 0..12 {
-        let import: Import = if seed < 6 { merge_rings } else { install_ring };
-        assert_eq!(check_sequence(seed, import), Ok(()), "seed {seed}");
+    for seed in 0..crate::test_effort::quick_or_thorough(6, 12) {
+        assert_eq!(check_sequence(seed, merge_rings), Ok(()), "seed {seed}");
+        assert_eq!(check_sequence(seed, install_ring), Ok(()), "seed {seed}");
     }
     assert!((0..12).any(|seed| check_sequence(seed, replace_if_newer).is_err()), "the check should be able to fail");
 }
