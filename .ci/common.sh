@@ -69,6 +69,11 @@ install_from_conda() {
     PATH=$directory/bin:$PATH
 }
 
+# Prints the target directory of `.ci/portable`.
+portable_directory() { realpath -m "${CARGO_TARGET_DIR:-target}/msrv"; }
+
+install_venv() { python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv; }
+
 # Runs a command until it succeeds, for up to two minutes.
 retry() {
     local deadline=$((SECONDS + 120))

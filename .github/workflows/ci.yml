@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, test, docs, smoke, containers, stress, s3, package, msrv, library]
+        stage: [lint, test, docs, smoke, stress, msrv, containers, s3, package, library]
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
@@ -31,7 +31,7 @@ jobs:
           cache-on-failure: true
       # Installs actionlint, SeaweedFS and the oldest supported Rust from conda-forge.
       - uses: mamba-org/setup-micromamba@v3
-        if: contains(fromJSON('["lint", "msrv", "s3"]'), matrix.stage)
+        if: contains(fromJSON('["lint", "msrv", "containers", "s3", "package"]'), matrix.stage)
         with:
           init-shell: none
       # Network namespaces and debootstrap need root.

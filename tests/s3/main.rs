@@ -1,6 +1,7 @@
-//! Blob storage in a real SeaweedFS. Requires `weed` and curl; `.ci/s3` installs SeaweedFS and runs these tests.
+//! Blob storage in a real SeaweedFS. Requires `weed`, curl, and binaries with the `s3` feature. `.ci/s3` provides them
+//! and runs these tests.
 
-#![cfg(all(feature = "s3", target_os = "linux"))]
+#![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod faults;

@@ -7,10 +7,17 @@ fn profile_directory() -> PathBuf {
     std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned()
 }
 
-/// Returns the path of the `client`, `cloud-node` or `demo` binary.
+/// Returns the path of the `client`, `cloud-node` or `demo` binary. `TEST_PROGRAMS` names a directory of binaries to test
+/// instead of those that Cargo built.
 pub fn binary(name: &str) -> PathBuf {
-    let in_profile = || profile_directory().join(name).with_extension(std::env::consts::EXE_EXTENSION);
-    std::env::var_os(format!("CARGO_BIN_EXE_{name}")).map_or_else(in_profile, PathBuf::from)
+    let file_name = format!("{name}{}", std::env::consts::EXE_SUFFIX);
+    if let Some(directory) = std::env::var_os("TEST_PROGRAMS") {
+        return PathBuf::from(directory).join(file_name);
+    }
+    match std::env::var_os(format!("CARGO_BIN_EXE_{name}")) {
+        Some(path) => PathBuf::from(path),
+        None => profile_directory().join(file_name),
+    }
 }
 
 /// Returns a path in `target/tmp`, which outlives the test run.

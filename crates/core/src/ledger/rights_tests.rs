@@ -432,7 +432,7 @@ fn key_reset_revokes_the_lost_keys_from_version_9() {
 /// Invariant 27, with the upgrade to tombstones at any point, and an owner who moves the expiry in both directions.
 #[test]
 fn no_sequence_of_clock_jumps_restores_a_view() {
-    let mut most_views = 0;
+    let mut max_views = 0;
     for seed in 0..64 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut harness = RightsTestHarness::new(Some(NOW + 10 * DAY_MS));
@@ -450,9 +450,9 @@ fn no_sequence_of_clock_jumps_restores_a_view() {
             views += u64::from(harness.submit(BOB, ImageRightsAction::View).is_ok());
         }
         assert!(views <= 3, "seed {seed}: {views} views");
-        most_views = most_views.max(views);
+        max_views = max_views.max(views);
     }
-    assert_eq!(most_views, 3, "some sequence should spend every view");
+    assert_eq!(max_views, 3, "some sequence should spend every view");
 }
 
 #[test]
