@@ -16,10 +16,11 @@ use image_cloud_core::failure_detector::{FailureDetectorEffect, FailureDetectorI
 use image_cloud_core::failure_injection::FailureInjectorEffect;
 use image_cloud_core::node_lifecycle::{NodeRecoveryEffect, NodeRecoveryInput};
 
-use super::node_core::{NodeCoreEffect, NodeCoreInput, RaftTimings};
+use super::node_core::{NodeCore, NodeCoreEffect, NodeCoreInput, RaftTimings};
 use crate::raft::RaftCommand;
 use crate::raft::handle::RaftGroup;
 use crate::raft::types::AsyncRuntime;
+use crate::state::NodeLeadershipView;
 
 /// The runtime, Raft instance and network of one node.
 pub trait NodeHost {
@@ -135,6 +136,11 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
         | ElectionEffect::Alarm(_)
         | ElectionEffect::Waiting { .. } => {}
     }
+}
+
+/// Returns what the node reports about itself, to clients and in its heartbeats.
+pub fn leadership_view(core: &NodeCore) -> NodeLeadershipView {
+    NodeLeadershipView { state: core.recovery.state(), term: core.raft.term, coordinator: core.election.coordinator() }
 }
 
 /// Reads what a tick needs to know about Raft. `disk_wait` is the duration of the fsync in progress.

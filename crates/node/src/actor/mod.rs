@@ -26,7 +26,7 @@ use crate::console::{self, detail};
 use crate::jobs::{JobQueue, WorkerContext};
 use crate::panic_injection::panic_if_requested;
 use crate::raft::{RaftCommand, RaftNode};
-use crate::state::{NodeLeadershipView, SharedNodeState};
+use crate::state::SharedNodeState;
 use crate::supervisor::Supervisor;
 use crate::transport::{FailureGate, OwnMembershipStatus, PeerPool};
 
@@ -35,6 +35,7 @@ pub mod executor;
 mod host;
 mod narrator;
 pub mod node_core;
+pub mod outgoing_heartbeat;
 pub mod process_stats;
 mod queries;
 mod report;
@@ -166,11 +167,9 @@ impl NodeActor {
     }
 
     fn publish_view(&self) {
-        let NodeCore { recovery, raft, election, .. } = &self.core;
-        let view = NodeLeadershipView { state: recovery.state(), term: raft.term, coordinator: election.coordinator() };
-        let is_syncing = recovery.state_for_elections() == NodeState::Recovering;
+        let is_syncing = self.core.recovery.state_for_elections() == NodeState::Recovering;
         self.shared.is_syncing.store(is_syncing, Ordering::Relaxed);
-        self.shared.publish(view);
+        self.shared.publish(executor::leadership_view(&self.core));
     }
 
     fn role(&self) -> RaftRole {

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::time;
 use image_cloud_base::timer::Ticker;
 use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 
-use crate::jobs::LoadSample;
+use crate::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_heartbeat};
 use crate::panic_injection::{panic_if_requested, take_failure_request};
 use crate::services::Node;
 
@@ -31,41 +30,38 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
         if views.has_changed().is_err() {
             return;
         }
-        let LoadSample { load, pressure, counters, report, .. } = node.desk.sample_load();
-        let view = node.shared.view();
-        let last_log = views.borrow().last_log;
-        let heartbeat = Heartbeat {
-            member: node.shared.member,
-            unix_ms: time::unix_millis(),
-            sequence,
-            state: view.state,
-            load,
-            pressure,
-            workers,
-            jobs_accepted: counters.accepted,
-            disk_waits_ms: u32::try_from(raft.disk_wait_time().as_millis()).unwrap_or(u32::MAX),
-            last_log,
-            coordinator: view.coordinator,
-        };
         // The cluster version never decreases, so the replicated state need not be locked again once it is reached.
         if version < ClusterVersion::SPARSE_HEARTBEATS {
             version = raft.cluster_version();
         }
+        let sample = node.desk.sample_load();
+        let view = node.shared.view();
+        let last_log = views.borrow().last_log;
         let acks = node.shared.heartbeat_acks.lock().delayed_until(time::now());
-        let followers =
-            (version >= ClusterVersion::SPARSE_HEARTBEATS).then(|| node.shared.agreeing_peers.lock().clone());
-        let plan = filter.plan(&heartbeat, &acks, followers.unwrap_or_default());
-        if plan.is_empty() {
+        let agreeing_peers = node.shared.agreeing_peers.lock().clone();
+        let inputs = HeartbeatInputs {
+            member: node.shared.member,
+            unix_ms: time::unix_millis(),
+            sequence,
+            version,
+            view,
+            workers,
+            sample,
+            disk_wait: raft.disk_wait_time(),
+            last_log,
+            acks,
+            agreeing_peers,
+        };
+        let Some(OutgoingHeartbeat { heartbeat, report, acks, plan }) = next_heartbeat(&mut filter, inputs) else {
             continue;
-        }
-        let (links, report) =
-            (&node.membership.links, LoadReport { disk_headroom_bytes: Some(raft.disk_headroom()), ..report });
-        if version >= ClusterVersion::HEARTBEAT_ACKS {
-            links.heartbeat_with_acks(heartbeat, report, acks, &plan);
-        } else if version >= ClusterVersion::LOAD_REPORTS {
-            links.heartbeat_with_load(heartbeat, report);
-        } else {
-            links.heartbeat(heartbeat);
+        };
+        let disk_headroom_bytes = Some(raft.disk_headroom());
+        let report = report.map(|report| LoadReport { disk_headroom_bytes, ..report });
+        let links = &node.membership.links;
+        match (report, acks) {
+            (Some(report), Some(acks)) => links.heartbeat_with_acks(heartbeat, report, acks, &plan),
+            (Some(report), None) => links.heartbeat_with_load(heartbeat, report),
+            (None, _) => links.heartbeat(heartbeat),
         }
     }
 }

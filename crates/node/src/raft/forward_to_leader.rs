@@ -19,7 +19,7 @@ use crate::raft::error::ProposeError;
 use crate::raft::forward_response::{AppliedWrite, ForwardError};
 use crate::raft::handle::{REQUEST_TIMEOUT, RaftGroup};
 use crate::raft::messages::{RaftRpcRequest, RaftRpcResponse};
-use crate::raft::network::{self, RaftRpcError};
+use crate::raft::network::{self, RaftRpcError, RaftTransport};
 use crate::raft::types::Tokio;
 
 /// What forwarding needs from a node.
@@ -27,6 +27,11 @@ pub trait ForwardingHost: Clone + Send + Sync + 'static {
     type Runtime: AsyncRuntime;
 
     fn raft(&self) -> &RaftGroup<Self::Runtime>;
+
+    /// Returns the connections that carry forwarded requests.
+    fn transport(&self) -> &dyn RaftTransport {
+        self.raft().transport()
+    }
 
     /// Commits and applies a write on this node, which must be the leader.
     fn commit(&self, write: LedgerWriteCommand) -> BoxFuture<'_, Result<LedgerCommandResult, ProposeError>>;
@@ -111,8 +116,7 @@ async fn call_leader(
 ) -> Result<Result<RaftRpcResponse, RaftRpcError>, ProposeError> {
     node.count_forwarded_call();
     let group = node.raft();
-    let call =
-        network::call(group.transport(), group.me(), leader, RaftConnectionKind::Write, request, REQUEST_TIMEOUT);
+    let call = network::call(node.transport(), group.me(), leader, RaftConnectionKind::Write, request, REQUEST_TIMEOUT);
     tokio::select! {
         // A response is worth more than an unknown outcome. The fixed order also keeps simulations deterministic.
         biased;

@@ -20,6 +20,7 @@ use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, KvPage};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::hold_backoff::HoldBackoff;
 use crate::raft::handle::{REQUEST_TIMEOUT, request_timeout_error};
 use crate::raft::{AppliedWrite, ProposeError, RaftNode};
 use crate::state::SharedNodeState;
@@ -37,23 +38,12 @@ const ELECTION_RETRY_AFTER_MS: u64 = 20;
 /// `Retry-After` value before the cluster is bootstrapped, in milliseconds.
 const BOOTSTRAP_RETRY_AFTER_MS: u64 = 200;
 
-/// How long a request is held and retried during a leader change. This exceeds a leadership transfer and most
-/// elections. A held request completes as soon as there is a leader, sooner than a rejected client would retry.
-const HOLD_TIMEOUT: Duration = Duration::from_millis(200);
-
 /// Permits shared by all held requests. Each takes one, plus one per 16 KiB written, so at most 1,024 requests and 16
 /// MiB are held.
 pub const HELD_REQUEST_PERMITS: usize = 1024;
 
 /// Bytes of write payload per permit.
 const BYTES_PER_PERMIT: usize = 16 << 10;
-
-/// Initial backoff for a held request. View changes also trigger a retry, but no view change signals that a new leader
-/// has started accepting writes or that the old one is reachable again.
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
-
-/// Cap of the exponential backoff.
-const MAX_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Concurrency limit when the writes of a bulk request are retried individually.
 const MAX_CONCURRENT_FALLBACK_WRITES: usize = 16;
@@ -215,8 +205,8 @@ impl LedgerService {
         timeout(REQUEST_TIMEOUT, future).await.unwrap_or_else(|_| Err(self.problem(timeout_error)))
     }
 
-    /// Runs an operation that requires a leader. During a leader change, holds the request and retries for up to
-    /// [`HOLD_TIMEOUT`]. `bytes` is the memory that the held request occupies.
+    /// Runs an operation that requires a leader. During a leader change, holds the request and retries with a
+    /// [`HoldBackoff`]. `bytes` is the memory that the held request occupies.
     async fn retry_during_leader_change<T, F>(
         &self,
         bytes: usize,
@@ -240,17 +230,13 @@ impl LedgerService {
         }
         let permits = 1 + bytes / BYTES_PER_PERMIT;
         let Ok(_permits) = self.kept.try_acquire_many(permits as u32) else { return Err(problem) };
-        let (deadline, mut delay) = (time::now() + HOLD_TIMEOUT, MIN_RETRY_DELAY);
+        let mut backoff = HoldBackoff::new(time::now());
         let mut views = self.shared.views();
         // All held requests reach the new leader together and can briefly overload it, so retry on overload too.
         while is_transient(&problem) || problem.code == ProblemCode::Overloaded {
-            let remaining = deadline.since(time::now());
-            if remaining.is_zero() {
-                break;
-            }
+            let Some(delay) = backoff.next_delay(time::now()) else { break };
             // Retry on a view change or after the backoff. The channel cannot close, because `shared` holds the sender.
-            let _ = timeout(delay.min(remaining), views.changed()).await;
-            delay = MAX_RETRY_DELAY.min(2 * delay);
+            let _ = timeout(delay, views.changed()).await;
             problem = match attempt().await {
                 Ok(value) => return Ok(value),
                 Err(error) => self.problem(error),

@@ -1,4 +1,5 @@
-//! Executes membership changes on the leader. `core::membership` decides which changes are allowed.
+//! Takes membership changes to the leader. `core::membership` decides which changes are allowed, and
+//! `member_changes.rs` executes them.
 //!
 //! # Replacing a node
 //!
@@ -55,7 +56,7 @@
 //! also applies to a node that never joined, and to a removed node on members that have not applied the removal. Delete
 //! the secrets of removed nodes, and do not issue certificates before they are needed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,21 +64,20 @@ use actix::Addr;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::{
-    HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeKind,
-    MembershipChangeRequest, MembershipChangeResponse, cluster_size_warning,
+    HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeRequest,
+    MembershipChangeResponse, cluster_size_warning,
 };
 use image_cloud_base::protocol::peer_frame;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::ClusterUpgradeResponse;
 use image_cloud_base::time;
 use image_cloud_core::election;
-use image_cloud_core::membership::{
-    self, Membership, MembershipChangePlan, MembershipChangeRejectedError, MembershipContext, ValidatedMembershipChange,
-};
+use image_cloud_core::membership::{Membership, MembershipChangeRejectedError, ValidatedMembershipChange};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::ledger::LedgerService;
+use super::member_changes::{self, ABSTAIN_WINDOW, ChangeError};
 use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetLastContact, NodeActor};
 use crate::cluster_upgrade::handshake_timeout;
@@ -96,10 +96,6 @@ const MAX_FORWARD_ATTEMPTS: usize = 3;
 
 /// Timeout for a forwarded change, in addition to the learner's catch-up time.
 pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a departing leader abstains from leadership after the transfer, so that its successor can complete the
-/// change.
-const ABSTAIN_WINDOW: Duration = Duration::from_secs(5);
 
 /// The HTTP status for a failed precondition, as in the key-value store.
 const PRECONDITION_FAILED: u16 = 412;
@@ -272,11 +268,15 @@ impl MembershipService {
         let _guard = self.try_lock()?;
         let membership = self.ledger.raft.group().membership();
         check_precondition(if_membership, &membership)?;
-        let summary = match request {
-            ValidatedMembershipChange::Remove { node } => self.remove(membership, node).await?,
-            ValidatedMembershipChange::Admit { change, node, place: addresses, wait } => {
-                self.admit(membership, change, node, addresses, wait).await?
-            }
+        let raft = &self.ledger.raft;
+        let identify = |node, addresses| async move { self.identify_peer(node, &addresses).await };
+        let result =
+            member_changes::execute(raft.group(), &membership, request, identify, || raft.cluster_time()).await;
+        let summary = match result {
+            Ok(summary) => summary,
+            Err(ChangeError::LeaderIsLeaving) => return Err(self.transfer_leadership().await),
+            Err(ChangeError::Rejected(problem)) => return Err(problem),
+            Err(ChangeError::Raft(error)) => return Err(self.problem(error)),
         };
         self.log_change(&summary);
         let members = self.list().await?;
@@ -317,84 +317,6 @@ impl MembershipService {
     /// Takes the membership lock, or fails if another change is in progress.
     pub(super) fn try_lock(&self) -> Result<OwnedMutexGuard<()>, ProblemDetails> {
         self.changing.clone().try_lock_owned().map_err(|_| MembershipChangeRejectedError::Unfinished.problem())
-    }
-
-    async fn remove(&self, membership: Membership, node: NodeId) -> Result<String, ProblemDetails> {
-        let plan = membership::plan_removal(self.context(&membership, &self.live_voters(&membership).await), node);
-        match plan.map_err(|error| error.problem())? {
-            MembershipChangePlan::Remove { leaves: leaving } => {
-                self.ledger
-                    .raft
-                    .group()
-                    .change_voters(&membership, None, &leaving)
-                    .await
-                    .map_err(|error| self.problem(error))?;
-                Ok(format!("node {node} removed"))
-            }
-            _ => Err(self.transfer_leadership().await),
-        }
-    }
-
-    async fn admit(
-        &self,
-        membership: Membership,
-        change: MembershipChangeKind,
-        node: NodeId,
-        addresses: MemberAddresses,
-        wait: Duration,
-    ) -> Result<String, ProblemDetails> {
-        let raft = &self.ledger.raft;
-        let live = self.live_voters(&membership).await;
-        membership::precheck(self.context(&membership, &live), change, node, Some(&addresses))
-            .map_err(|error| error.problem())?;
-        let peer_info = self.identify_peer(node, &addresses).await?;
-        let plan = membership::plan_admission(self.context(&membership, &live), change, node, addresses, &peer_info);
-        match plan.map_err(|error| error.problem())? {
-            MembershipChangePlan::TakeIn { member, place: addresses, leaves: leaving } => {
-                let addresses = membership.with_timestamp(member, addresses, raft.cluster_time().0);
-                raft.group()
-                    .add_learner(&membership, member, addresses.clone())
-                    .await
-                    .map_err(|error| self.problem(error))?;
-                detail!(Info, "node {}: added {member} at {} as a learner", self.ledger.shared.node(), addresses.http);
-                raft.group().wait_until_caught_up(member, wait).await.map_err(|error| self.problem(error))?;
-                self.promote(change, node, addresses.clone(), &peer_info, &leaving).await?;
-                let verb = if change == MembershipChangeKind::Add { "added" } else { "replaced" };
-                Ok(format!("node {node} {verb}: {member} at {} is now a voter", addresses.http))
-            }
-            MembershipChangePlan::Move { member, place: addresses } => {
-                raft.group()
-                    .add_learner(&membership, member, addresses.clone())
-                    .await
-                    .map_err(|error| self.problem(error))?;
-                Ok(format!("node {node} ({member}) moved to {}", addresses.http))
-            }
-            MembershipChangePlan::HandOverFirst | MembershipChangePlan::Remove { .. } => {
-                Err(self.transfer_leadership().await)
-            }
-        }
-    }
-
-    /// Promotes the learner to a voter. Revalidates the plan first, because the membership may have changed during
-    /// catch-up.
-    async fn promote(
-        &self,
-        change: MembershipChangeKind,
-        node: NodeId,
-        addresses: MemberAddresses,
-        peer_info: &HandshakeNodeStatus,
-        leaving: &BTreeSet<MemberId>,
-    ) -> Result<(), ProblemDetails> {
-        let membership = self.ledger.raft.group().membership();
-        let live = self.live_voters(&membership).await;
-        let plan = membership::plan_admission(self.context(&membership, &live), change, node, addresses, peer_info);
-        match plan.map_err(|error| error.problem())? {
-            MembershipChangePlan::TakeIn { member, leaves: now_leaving, .. } if now_leaving == *leaving => {
-                let result = self.ledger.raft.group().change_voters(&membership, Some(member), leaving).await;
-                result.map_err(|error| self.problem(error))
-            }
-            _ => Err(self.problem(MembershipError::Changed)),
-        }
     }
 
     /// Handshakes with the node at `addresses` to learn its identity.
@@ -461,20 +383,11 @@ impl MembershipService {
         }
     }
 
-    fn context<'a>(&self, membership: &'a Membership, live: &'a BTreeSet<MemberId>) -> MembershipContext<'a> {
-        MembershipContext { membership, me: self.ledger.shared.member, live }
-    }
-
     /// Returns the time since each member's last heartbeat.
     async fn heartbeat_ages(&self) -> Result<BTreeMap<MemberId, Duration>, ProblemDetails> {
         let stopping_error =
             |error| ProblemDetails::new(ProblemCode::Internal, format!("the node is stopping: {error}"));
         self.node.send(GetLastContact).await.map_err(stopping_error)
-    }
-
-    /// Returns the currently reachable voters, including this node.
-    async fn live_voters(&self, membership: &Membership) -> BTreeSet<MemberId> {
-        self.ledger.raft.group().reachable_members(&membership.voters).await
     }
 
     /// Converts a Raft error to an API problem.

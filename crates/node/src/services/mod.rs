@@ -3,9 +3,11 @@
 pub mod backup;
 mod blobs;
 mod health_warnings;
+pub mod hold_backoff;
 mod inbox;
 mod join;
 mod ledger;
+pub mod member_changes;
 mod member_moves;
 mod members;
 mod node_handle;

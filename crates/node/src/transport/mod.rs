@@ -22,6 +22,7 @@ mod heartbeat_throttle;
 pub mod listener;
 mod locator;
 mod peer_addresses;
+mod routes;
 mod rpc;
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,7 @@ pub use self::failure_gate::FailureGate;
 pub use self::faults::NetworkFaults;
 pub use self::handshake_state::OwnMembershipStatus;
 pub use self::heartbeat_throttle::HeartbeatThrottle;
+pub use self::routes::{PeerIncarnationKey, PeerRoutes};
 pub use self::rpc::RpcError;
 pub use self::tls::NodeTlsConfig;
 
@@ -121,16 +123,12 @@ struct PeerPoolState {
     next_id: AtomicU64,
 }
 
-/// Connections by member. While a node is being replaced, both of its incarnations are present.
+/// The connections to each peer in `routes`.
 #[derive(Debug, Default)]
 struct PeerConnectionTable {
-    /// Keys have no incarnation until the first membership exists.
     connections: BTreeMap<PeerIncarnationKey, PeerConnections>,
-    /// The incarnation that receives messages addressed only by node ID.
-    by_node: BTreeMap<NodeId, PeerIncarnationKey>,
+    routes: PeerRoutes,
 }
-
-type PeerIncarnationKey = (NodeId, Option<Incarnation>);
 
 /// The connections to one peer, which close on drop.
 #[derive(Debug)]
@@ -191,10 +189,10 @@ impl PeerPool {
         let peers = RwLock::default();
         let configured_addresses = config.peers.clone();
         let shared = PeerPoolState { gate, faults, dialer, configured_addresses, throttle, peers, next_id };
-        let keys = config.peers.keys().map(|node| (*node, (*node, None)));
+        let routes = PeerRoutes::configured(config.peers.keys().copied());
         let connections =
             config.peers.iter().map(|(node, address)| ((*node, None), shared.connect(*node, None, address)));
-        let peers = PeerConnectionTable { by_node: keys.collect(), connections: connections.collect() };
+        let peers = PeerConnectionTable { routes, connections: connections.collect() };
         *shared.peers.write() = peers;
         PeerPool { shared: Arc::new(shared) }
     }
@@ -202,15 +200,16 @@ impl PeerPool {
     /// Applies a membership, whose members and addresses take precedence over the configured ones. Members with an
     /// unchanged address keep their connections. Spawns tasks on the current tokio runtime.
     pub fn update_membership(&self, membership: &Membership) {
-        if membership.is_empty() {
-            return;
-        }
         let shared = &self.shared;
         let local_id = shared.dialer.local_id;
+        let Some(routes) = PeerRoutes::from_membership(local_id, membership) else { return };
         let mut peers = shared.peers.write();
         let mut previous = std::mem::take(&mut peers.connections);
-        for (member, addresses) in membership.places.iter().filter(|(member, _)| **member != local_id) {
+        for (member, addresses) in &membership.places {
             let key = (member.node, Some(member.incarnation));
+            if !routes.contains(key) {
+                continue;
+            }
             let has_same_address = |entry: &PeerConnections| entry.peer.addresses.current() == addresses.peer;
             let entry = match previous.remove(&key) {
                 Some(entry) => entry,
@@ -233,9 +232,7 @@ impl PeerPool {
             peers.connections.insert(key, entry);
         }
         shared.dialer.limits.set_peer_count(peers.connections.len());
-        let index_entry =
-            |node: NodeId| membership.resolve_member(node).map(|member| (node, (node, Some(member.incarnation))));
-        peers.by_node = membership.nodes().into_iter().filter_map(index_entry).collect();
+        peers.routes = routes;
         shared.faults.set_peers(membership.nodes().into_iter().filter(|node| *node != local_id.node));
     }
 
@@ -578,11 +575,8 @@ impl PeerConnectionTable {
     /// Returns the connection key for a destination. It has no incarnation until the first membership exists.
     fn key(&self, to: MessageDestination) -> PeerIncarnationKey {
         match to {
-            MessageDestination::Node(node) => self.by_node.get(&node).copied().unwrap_or((node, None)),
-            MessageDestination::Member(member) => {
-                let key = (member.node, Some(member.incarnation));
-                if self.connections.contains_key(&key) { key } else { (member.node, None) }
-            }
+            MessageDestination::Node(node) => self.routes.to_node(node),
+            MessageDestination::Member(member) => self.routes.to_member(member),
         }
     }
 }

@@ -1,20 +1,25 @@
-//! The way of a write through the nodes, with each place where it can wait. The product's `PauseDetector` decides.
+//! The way of a write through the nodes, with each place where it can wait. The product's forwarding, backoff
+//! and `PauseDetector` decide.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use image_cloud_base::protocol::ledger::KvOperation;
+use futures::future::BoxFuture;
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::ledger::{KvOperation, LedgerCommandResult, LedgerWriteCommand};
+use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_core::pause_detector::{Arrival, OBSERVATION_INTERVAL, PauseDetector};
-use image_cloud_node::raft::ProposeError;
-use image_cloud_node::raft::forward_to_leader::ForwardingHost;
-use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
+use image_cloud_node::raft::forward_to_leader::{self, ForwardingHost, handle_forwarded_write};
+use image_cloud_node::raft::handle::{REQUEST_TIMEOUT, RaftGroup};
+use image_cloud_node::raft::{ProposeError, RaftTransport, TransportError};
+use image_cloud_node::services::hold_backoff::HoldBackoff;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 
 use super::process::SimProcess;
 use crate::history::KvResponse;
 use crate::kv_clients::{write_command, write_response};
-use crate::raft_cluster::{SimMessageBody, SimWorld, index_of};
+use crate::raft_cluster::{SimLedger, SimMessageBody, SimWorld, index_of};
 use crate::runtime::SimRuntime;
 
 /// The share of lost requests and responses. It is high, so that most pauses find a write in every state.
@@ -25,9 +30,6 @@ const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
 
 /// How long a follower takes to give up on the leader's response. A real one waits for a broken connection.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(400);
-
-/// A real node's longest backoff between two attempts to forward.
-const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Clone)]
 pub(super) struct Write {
@@ -97,6 +99,7 @@ impl SimNodes {
         let connection = connection.unwrap_or_else(|| self.observe(node, node).connection_arrival());
         let arrival = self.observe(node, node).request_arrival(connection);
         let attempts = async {
+            let mut backoff = None;
             loop {
                 if self.checks_pauses && self.observe(node, node).is_stale(arrival) {
                     return None;
@@ -104,22 +107,18 @@ impl SimNodes {
                 if let Some(response) = self.write_or_forward(node, write.clone()).await {
                     return Some(response);
                 }
-                process.sleep(RETRY_DELAY).await;
+                let now = process.monotonic_now();
+                let backoff = backoff.get_or_insert_with(|| HoldBackoff::new(now));
+                process.sleep(backoff.next_delay(now)?).await;
             }
         };
         process.timeout(REQUEST_TIMEOUT, attempts).await?
     }
 
     async fn write_or_forward(self: &Arc<Self>, node: usize, write: Write) -> Option<KvResponse> {
-        let (group, _) = self.world.running_group(node)?;
-        let leader = match group.ensure_leader() {
-            Ok(()) => return self.commit(node, write).await,
-            Err(ProposeError::NotLeader { leader }) => index_of(leader?.node),
-            Err(_) => return None,
-        };
-        let connection = self.open_connection(leader, node);
-        let exchange = SimRuntime::spawn(self.clone().forward(node, leader, connection, write));
-        self.processes[node].timeout(FORWARD_TIMEOUT, exchange).await?.unwrap()
+        let host = PausableHost { nodes: self.clone(), node, ledger: self.world.ledger(node)? };
+        let applied = forward_to_leader::write(&host, write_command(write.id, write.operations)).await.ok()?;
+        Some(write_response(&applied.answer))
     }
 
     /// Carries a write that the follower has handed to its kernel, and can no longer take back.
@@ -128,8 +127,8 @@ impl SimNodes {
         node: usize,
         leader: usize,
         connection: Arrival,
-        write: Write,
-    ) -> Option<KvResponse> {
+        request: Vec<u8>,
+    ) -> Option<Vec<u8>> {
         if self.is_lost() {
             let sender = &self.processes[node];
             sender.run(sender.sleep(RETRANSMISSION_DELAY)).await;
@@ -138,13 +137,59 @@ impl SimNodes {
         if !has_arrived || (self.checks_pauses && self.observe(leader, node).is_stale(connection)) {
             return None;
         }
-        let response = self.processes[leader].run(self.commit(leader, write)).await;
+        let handling = async {
+            let ledger = self.world.ledger(leader)?;
+            let handle_write = |write| handle_forwarded_write(&ledger, write);
+            Some(ledger.raft().receive(self.world.member(node), request, handle_write).await)
+        };
+        let response = self.processes[leader].run(handling).await;
         if self.is_lost() { std::future::pending().await } else { response }
     }
+}
 
-    async fn commit(&self, leader: usize, write: Write) -> Option<KvResponse> {
-        let ledger = self.world.ledger(leader)?;
-        let result = ledger.commit(write_command(write.id, write.operations)).await.ok()?;
-        Some(write_response(&result))
+/// A node whose forwarded writes can wait in a socket, and time out on the clock of its process.
+#[derive(Clone)]
+struct PausableHost {
+    nodes: Arc<SimNodes>,
+    node: usize,
+    ledger: SimLedger,
+}
+
+impl ForwardingHost for PausableHost {
+    type Runtime = SimRuntime;
+
+    fn raft(&self) -> &RaftGroup<SimRuntime> {
+        self.ledger.raft()
+    }
+
+    fn transport(&self) -> &dyn RaftTransport {
+        self
+    }
+
+    fn commit(&self, write: LedgerWriteCommand) -> BoxFuture<'_, Result<LedgerCommandResult, ProposeError>> {
+        self.ledger.commit(write)
+    }
+
+    fn wait_for_other_leader(&self, leader: NodeId) -> BoxFuture<'_, bool> {
+        self.ledger.wait_for_other_leader(leader)
+    }
+}
+
+impl RaftTransport for PausableHost {
+    fn call(
+        &self,
+        to: MemberId,
+        _: RaftConnectionKind,
+        request: Vec<u8>,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
+        let leader = index_of(to.node);
+        let connection = self.nodes.open_connection(leader, self.node);
+        let exchange = SimRuntime::spawn(self.nodes.clone().forward(self.node, leader, connection, request));
+        let process = self.nodes.processes[self.node].clone();
+        Box::pin(async move {
+            let outcome = process.timeout(FORWARD_TIMEOUT, exchange).await.ok_or(TransportError::Timeout)?;
+            outcome.unwrap().ok_or_else(|| TransportError::Unreachable("the connection was closed".to_owned()))
+        })
     }
 }

@@ -63,7 +63,7 @@ impl SimProcess {
         ClockReading::new(uptime, 0)
     }
 
-    fn monotonic_now(&self) -> MonotonicTime {
+    pub fn monotonic_now(&self) -> MonotonicTime {
         let state = self.0.lock().unwrap();
         now() + state.skipped - state.slept
     }

@@ -6,7 +6,7 @@ use image_cloud_core::election::ElectionInput;
 use image_cloud_core::membership::connection_policy::{AckedLogPositions, AdmissionContext};
 
 use super::SimCluster;
-use crate::raft_cluster::{SimMessageBody, index_of, member};
+use crate::raft_cluster::{SimMessageBody, index_of};
 
 impl SimCluster {
     /// Sends a message, unless the sender does not know the receiver. Returns whether it arrives and is admitted.
@@ -42,15 +42,15 @@ impl SimCluster {
 
     fn handshake(&self, sender: MemberId, to: usize, purpose: PeerTrafficClass) -> Option<PeerHandshakeRequest> {
         let (listener, node) = (self.world.member(to), &self.nodes.lock().unwrap()[index_of(sender.node)]);
-        let (membership, to) = (node.core.as_ref()?.peers.membership(), member(to).node);
-        let incarnation = if membership.is_empty() {
-            node.configured.contains(&to).then_some(None)?
-        } else if purpose == PeerTrafficClass::Heartbeat && membership.places.contains_key(&listener) {
-            // Heartbeats go to both incarnations of a node that is being replaced.
-            Some(listener.incarnation)
-        } else {
-            Some(membership.resolve_member(to)?.incarnation)
-        };
+        // Heartbeats use every connection, but only one incarnation listens in a slot.
+        let mut key = node.routes.to_member(listener);
+        if purpose != PeerTrafficClass::Heartbeat || !node.routes.contains(key) {
+            key = node.routes.to_node(listener.node);
+        }
+        if node.core.is_none() || !node.routes.contains(key) {
+            return None;
+        }
+        let (to, incarnation) = key;
         // The simulator has no stale copies of disks, which are all that the term and the log position reveal.
         let (term, last_log) = (Term::default(), LogPosition::default());
         Some(PeerHandshakeRequest { member: sender, to, incarnation, purpose, term, last_log })

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::runtime::SimRuntime;
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, Heartbeat};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionResult};
 use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_core::election::{BootstrapMode, ElectionSettings};
@@ -21,9 +21,10 @@ use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatRate};
 use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
 use image_cloud_node::actor::executor;
 use image_cloud_node::actor::node_core::{HeartbeatDetails, NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings};
+use image_cloud_node::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_heartbeat};
 use image_cloud_node::jobs::LoadSample;
 use image_cloud_node::raft::RaftCommand;
-use image_cloud_node::transport::HeartbeatThrottle;
+use image_cloud_node::transport::{HeartbeatThrottle, PeerRoutes};
 use openraft::AsyncRuntime;
 use rand::RngExt;
 
@@ -71,6 +72,7 @@ struct SimNode {
     /// The process to which the job queue belongs.
     job_epoch: Option<u64>,
     throttle: HeartbeatThrottle,
+    routes: PeerRoutes,
     /// The leadership that the node last announced for itself.
     announced: Option<ElectedCoordinator>,
 }
@@ -122,7 +124,9 @@ impl SimCluster {
             let _ = group.log_end().await;
         }
         let (local_id, nodes) = (group.me(), self.nodes.lock().unwrap()[index].configured.clone());
-        let peers = nodes.iter().copied().filter(|node| *node != local_id.node).collect();
+        let peers = nodes.iter().copied().filter(|node| *node != local_id.node);
+        let routes = PeerRoutes::configured(peers.clone());
+        let peers = peers.collect();
         let configured = nodes.iter().map(|node| (*node, addresses_of(index_of(*node)).http)).collect();
         let first_start = if nodes.is_empty() { BootstrapMode::Never } else { BootstrapMode::Everybody };
         let seed = self.world.random(|rng| rng.random());
@@ -144,6 +148,7 @@ impl SimCluster {
         };
         {
             let node = &mut self.nodes.lock().unwrap()[index];
+            node.routes = routes;
             (node.core, node.membership_positions) =
                 (Some(NodeCore::new(now(), seed, settings).with_heartbeat_timer(HEARTBEAT_INTERVAL, phase)), [0; 3]);
         }
@@ -350,32 +355,29 @@ impl SimCluster {
     }
 
     fn broadcast_heartbeat(&self, index: usize, sequence: u64, filter: &mut HeartbeatFilter) {
-        let (workers, LoadSample { load, pressure, counters, report, .. }) = self.sample_load(index);
-        if !self.nodes.lock().unwrap()[index].throttle.admit(now()) {
-            return;
-        }
-        let disk_waits_ms = self.world.disk(index).pending_sync_time().as_millis() as u32;
-        let member = self.world.member(index);
-        let heartbeat = self.inspect(index, |core| Heartbeat {
+        let (workers, sample) = self.sample_load(index);
+        let Some((group, _)) = self.world.running_group(index) else { return };
+        let member = group.me();
+        let version = self.version.max(group.machine().applied().state.cluster_version());
+        let disk_wait = self.world.disk(index).pending_sync_time();
+        let inputs = self.inspect(index, |core| HeartbeatInputs {
             member,
             unix_ms: now().0 / 1000,
             sequence,
-            state: core.recovery.state(),
-            load,
-            pressure,
+            version,
+            view: executor::leadership_view(core),
             workers,
-            jobs_accepted: counters.accepted,
-            disk_waits_ms,
+            sample,
+            disk_wait,
             last_log: core.raft.last_log,
-            coordinator: core.election.coordinator(),
+            acks: core.election.heartbeat_acks(now()),
+            agreeing_peers: core.agreeing_peers(),
         });
-        let Some((heartbeat, (group, _))) = heartbeat.zip(self.world.running_group(index)) else { return };
-        let version = self.version.max(group.machine().applied().state.cluster_version());
-        let peer_state = |core: &NodeCore| (core.election.heartbeat_acks(now()), core.agreeing_peers());
-        let Some((acks, mut followers)) = self.inspect(index, peer_state) else { return };
-        followers.retain(|_| version >= ClusterVersion::SPARSE_HEARTBEATS);
-        let plan = filter.plan(&heartbeat, &acks, followers);
-        let acks = Some(acks).filter(|_| version >= ClusterVersion::HEARTBEAT_ACKS);
+        let Some(inputs) = inputs else { return };
+        let Some(OutgoingHeartbeat { heartbeat, report, acks, plan }) = next_heartbeat(filter, inputs) else { return };
+        if !self.nodes.lock().unwrap()[index].throttle.admit(now()) {
+            return;
+        }
         for to in self.world.slots().filter(|to| *to != index) {
             let Some(rate) = plan.rate(self.world.member(to).node) else { continue };
             let (cluster, heartbeat, acks) = (self.clone(), heartbeat.clone(), acks.clone());
@@ -384,7 +386,7 @@ impl SimCluster {
                 let body = SimMessageBody::Heartbeat(Box::new(heartbeat.clone()));
                 if cluster.deliver(member, to, PeerTrafficClass::Heartbeat, body).await {
                     cluster.nodes.lock().unwrap()[to].heard.insert(member, heartbeat.state);
-                    let details = HeartbeatDetails { report: Some(report), acks, sparse_interval };
+                    let details = HeartbeatDetails { report, acks, sparse_interval };
                     cluster.drive(to, |core| core.on_detailed_heartbeat(now(), heartbeat, details));
                 }
             });
@@ -395,7 +397,11 @@ impl SimCluster {
         let Some((group, _)) = self.world.running_group(index).filter(|(_, current)| *current == epoch) else { return };
         let (view, positions) = (group.view(), group.membership_positions());
         if std::mem::replace(&mut self.nodes.lock().unwrap()[index].membership_positions, positions) != positions {
-            self.drive(index, |core| core.on_membership_change(now(), group.membership()));
+            let membership = group.membership();
+            if let Some(routes) = PeerRoutes::from_membership(group.me(), &membership) {
+                self.nodes.lock().unwrap()[index].routes = routes;
+            }
+            self.drive(index, |core| core.on_membership_change(now(), membership));
         }
         if self.inspect(index, |core| core.raft != view) == Some(true) {
             self.drive(index, |core| core.on_raft_state(now(), view, group.overwritten_entries()));

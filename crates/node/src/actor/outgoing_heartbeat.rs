@@ -1,0 +1,65 @@
+//! Decides what a heartbeat contains at each cluster version, for the heartbeat task and for the simulator.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use image_cloud_base::id::{LogPosition, MemberId, NodeId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::election::Heartbeat;
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
+use image_cloud_base::protocol::load::LoadReport;
+use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatPlan};
+
+use crate::jobs::LoadSample;
+use crate::state::NodeLeadershipView;
+
+/// The state of a node when its heartbeat is due.
+pub struct HeartbeatInputs {
+    pub member: MemberId,
+    pub unix_ms: u64,
+    pub sequence: u64,
+    pub version: ClusterVersion,
+    pub view: NodeLeadershipView,
+    pub workers: u32,
+    pub sample: LoadSample,
+    /// The duration of the fsync in progress.
+    pub disk_wait: Duration,
+    pub last_log: LogPosition,
+    pub acks: HeartbeatAcks,
+    /// The peers that report this node's coordinator.
+    pub agreeing_peers: BTreeSet<NodeId>,
+}
+
+/// A heartbeat, the additions that every member understands, and its recipients.
+pub struct OutgoingHeartbeat {
+    pub heartbeat: Heartbeat,
+    pub report: Option<LoadReport>,
+    pub acks: Option<HeartbeatAcks>,
+    pub plan: HeartbeatPlan,
+}
+
+/// Returns the heartbeat that is due, or `None` if no peer needs it.
+pub fn next_heartbeat(filter: &mut HeartbeatFilter, inputs: HeartbeatInputs) -> Option<OutgoingHeartbeat> {
+    let heartbeat = Heartbeat {
+        member: inputs.member,
+        unix_ms: inputs.unix_ms,
+        sequence: inputs.sequence,
+        state: inputs.view.state,
+        load: inputs.sample.load,
+        pressure: inputs.sample.pressure,
+        workers: inputs.workers,
+        jobs_accepted: inputs.sample.counters.accepted,
+        disk_waits_ms: u32::try_from(inputs.disk_wait.as_millis()).unwrap_or(u32::MAX),
+        last_log: inputs.last_log,
+        coordinator: inputs.view.coordinator,
+    };
+    let version = inputs.version;
+    let followers = if version >= ClusterVersion::SPARSE_HEARTBEATS { inputs.agreeing_peers } else { BTreeSet::new() };
+    let plan = filter.plan(&heartbeat, &inputs.acks, followers);
+    if plan.is_empty() {
+        return None;
+    }
+    let report = (version >= ClusterVersion::LOAD_REPORTS).then_some(inputs.sample.report);
+    let acks = (version >= ClusterVersion::HEARTBEAT_ACKS).then_some(inputs.acks);
+    Some(OutgoingHeartbeat { heartbeat, report, acks, plan })
+}

@@ -1,0 +1,40 @@
+//! Decides when a request that is held during a leader change is retried, on a real node and in the simulator.
+
+use std::time::Duration;
+
+use image_cloud_base::time::MonotonicTime;
+
+/// How long a request is held and retried during a leader change. This exceeds a leadership transfer and most
+/// elections. A held request completes as soon as there is a leader, sooner than a rejected client would retry.
+const HOLD_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Initial backoff for a held request. View changes also trigger a retry, but no view change signals that a new leader
+/// has started accepting writes or that the old one is reachable again.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
+
+/// Cap of the exponential backoff.
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+pub struct HoldBackoff {
+    deadline: MonotonicTime,
+    delay: Duration,
+}
+
+impl HoldBackoff {
+    /// Starts to hold a request whose first attempt has just failed.
+    pub fn new(now: MonotonicTime) -> HoldBackoff {
+        HoldBackoff { deadline: now + HOLD_TIMEOUT, delay: MIN_RETRY_DELAY }
+    }
+
+    /// Advances the backoff. Returns the longest wait before the next attempt, or `None` to give up.
+    pub fn next_delay(&mut self, now: MonotonicTime) -> Option<Duration> {
+        let remaining = self.deadline.since(now);
+        if remaining.is_zero() {
+            return None;
+        }
+        let delay = self.delay.min(remaining);
+        self.delay = MAX_RETRY_DELAY.min(2 * self.delay);
+        Some(delay)
+    }
+}

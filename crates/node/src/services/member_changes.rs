@@ -1,0 +1,112 @@
+//! The leader's steps of one membership change, which `members.rs` illustrates. The simulator runs them too.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses, MembershipChangeKind};
+use image_cloud_base::protocol::problem_details::ProblemDetails;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_core::membership::{
+    Membership, MembershipChangePlan, MembershipChangeRejectedError, MembershipContext, ValidatedMembershipChange,
+    plan_admission, plan_removal, precheck,
+};
+
+use crate::console::detail;
+use crate::raft::MembershipError;
+use crate::raft::handle::RaftGroup;
+use crate::raft::types::AsyncRuntime;
+
+/// How long a departing leader abstains from leadership after the transfer, so that its successor can complete the
+/// change.
+pub const ABSTAIN_WINDOW: Duration = Duration::from_secs(5);
+
+/// Why the leader has not completed a change.
+#[derive(Debug)]
+pub enum ChangeError {
+    /// The leader itself is leaving. It must transfer leadership, and its successor makes the change.
+    LeaderIsLeaving,
+    Rejected(ProblemDetails),
+    Raft(MembershipError),
+}
+
+impl From<MembershipChangeRejectedError> for ChangeError {
+    fn from(error: MembershipChangeRejectedError) -> Self {
+        ChangeError::Rejected(error.problem())
+    }
+}
+
+impl From<MembershipError> for ChangeError {
+    fn from(error: MembershipError) -> Self {
+        ChangeError::Raft(error)
+    }
+}
+
+/// Plans and executes a change to `membership`, and returns its summary. `identify` handshakes with a joining node.
+pub async fn execute<F>(
+    group: &RaftGroup<impl AsyncRuntime>,
+    membership: &Membership,
+    request: ValidatedMembershipChange,
+    identify: impl FnOnce(NodeId, MemberAddresses) -> F,
+    cluster_time: impl FnOnce() -> UnixMillis,
+) -> Result<String, ChangeError>
+where
+    F: Future<Output = Result<HandshakeNodeStatus, ProblemDetails>>,
+{
+    let live = group.reachable_members(&membership.voters).await;
+    let context = MembershipContext { membership, me: group.me(), live: &live };
+    let (change, node, addresses, wait) = match request {
+        ValidatedMembershipChange::Remove { node } => return remove(group, context, node).await,
+        ValidatedMembershipChange::Admit { change, node, place, wait } => (change, node, place, wait),
+    };
+    precheck(context, change, node, Some(&addresses))?;
+    let peer = identify(node, addresses.clone()).await.map_err(ChangeError::Rejected)?;
+    match plan_admission(context, change, node, addresses, &peer)? {
+        MembershipChangePlan::TakeIn { member, place: addresses, leaves: leaving } => {
+            let addresses = membership.with_timestamp(member, addresses, cluster_time().0);
+            group.add_learner(membership, member, addresses.clone()).await?;
+            detail!(Info, "node {}: added {member} at {} as a learner", group.me().node, addresses.http);
+            group.wait_until_caught_up(member, wait).await?;
+            promote(group, change, addresses.clone(), &peer, &leaving).await?;
+            let verb = if change == MembershipChangeKind::Add { "added" } else { "replaced" };
+            Ok(format!("node {node} {verb}: {member} at {} is now a voter", addresses.http))
+        }
+        MembershipChangePlan::Move { member, place: addresses } => {
+            group.add_learner(membership, member, addresses.clone()).await?;
+            Ok(format!("node {node} ({member}) moved to {}", addresses.http))
+        }
+        MembershipChangePlan::HandOverFirst | MembershipChangePlan::Remove { .. } => Err(ChangeError::LeaderIsLeaving),
+    }
+}
+
+async fn remove(
+    group: &RaftGroup<impl AsyncRuntime>,
+    context: MembershipContext<'_>,
+    node: NodeId,
+) -> Result<String, ChangeError> {
+    let MembershipChangePlan::Remove { leaves: leaving } = plan_removal(context, node)? else {
+        return Err(ChangeError::LeaderIsLeaving);
+    };
+    group.change_voters(context.membership, None, &leaving).await?;
+    Ok(format!("node {node} removed"))
+}
+
+/// Promotes the learner to a voter. Revalidates the plan first, because the membership may have changed during
+/// catch-up.
+async fn promote(
+    group: &RaftGroup<impl AsyncRuntime>,
+    change: MembershipChangeKind,
+    addresses: MemberAddresses,
+    peer: &HandshakeNodeStatus,
+    leaving: &BTreeSet<MemberId>,
+) -> Result<(), ChangeError> {
+    let membership = group.membership();
+    let live = group.reachable_members(&membership.voters).await;
+    let context = MembershipContext { membership: &membership, me: group.me(), live: &live };
+    match plan_admission(context, change, peer.member.node, addresses, peer)? {
+        MembershipChangePlan::TakeIn { member, leaves: now_leaving, .. } if now_leaving == *leaving => {
+            Ok(group.change_voters(&membership, Some(member), leaving).await?)
+        }
+        _ => Err(MembershipError::Changed.into()),
+    }
+}

@@ -1,0 +1,53 @@
+//! Decides which incarnations a node dials, and which one gets a message, on the real network and in the simulator.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use image_cloud_base::id::{Incarnation, MemberId, NodeId};
+use image_cloud_core::membership::Membership;
+
+/// Identifies the connections to one peer. It has no incarnation until the first membership exists.
+pub type PeerIncarnationKey = (NodeId, Option<Incarnation>);
+
+#[derive(Debug, Default)]
+pub struct PeerRoutes {
+    /// While a node is being replaced, both of its incarnations are present.
+    dialed: BTreeSet<PeerIncarnationKey>,
+    /// The incarnation that receives messages addressed only by node ID.
+    by_node: BTreeMap<NodeId, Incarnation>,
+}
+
+impl PeerRoutes {
+    /// Returns the routes before the first membership, which lead to any incarnation of the configured peers.
+    pub fn configured(peers: impl Iterator<Item = NodeId>) -> PeerRoutes {
+        PeerRoutes { dialed: peers.map(|node| (node, None)).collect(), by_node: BTreeMap::new() }
+    }
+
+    /// Returns the routes to the other members, or `None` if no membership is known.
+    pub fn from_membership(me: MemberId, membership: &Membership) -> Option<PeerRoutes> {
+        if membership.is_empty() {
+            return None;
+        }
+        let others = membership.places.keys().filter(|member| **member != me);
+        let current = membership.nodes().into_iter().filter_map(|node| membership.resolve_member(node));
+        Some(PeerRoutes {
+            dialed: others.map(|member| (member.node, Some(member.incarnation))).collect(),
+            by_node: current.map(|member| (member.node, member.incarnation)).collect(),
+        })
+    }
+
+    /// Whether this node dials the peer. A message to any other peer cannot be sent.
+    pub fn contains(&self, key: PeerIncarnationKey) -> bool {
+        self.dialed.contains(&key)
+    }
+
+    /// Routes a message to the node's current incarnation.
+    pub fn to_node(&self, node: NodeId) -> PeerIncarnationKey {
+        (node, self.by_node.get(&node).copied())
+    }
+
+    /// Routes a message to a specific incarnation.
+    pub fn to_member(&self, member: MemberId) -> PeerIncarnationKey {
+        let key = (member.node, Some(member.incarnation));
+        if self.contains(key) { key } else { (member.node, None) }
+    }
+}
