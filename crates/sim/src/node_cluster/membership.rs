@@ -5,16 +5,15 @@ use std::time::Duration;
 use crate::runtime::SimRuntime;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MembershipChangeKind};
 use image_cloud_core::election::ElectionInput;
-use image_cloud_core::membership::{MembershipChangePlan, MembershipContext, plan_admission, plan_removal};
+use image_cloud_core::membership::ValidatedMembershipChange;
+use image_cloud_node::raft::proposals::ProposalClocks;
+use image_cloud_node::services::member_changes::{self, ABSTAIN_WINDOW, ChangeError};
 use openraft::AsyncRuntime;
 
 use super::{SimCluster, now};
 use crate::raft_cluster::{NODES, addresses_of};
 
-/// How long a leader that is being removed tries to step down.
-const STEP_DOWN_WINDOW: Duration = Duration::from_secs(5);
-
-/// Time for that leader's successor to be elected.
+/// Time for a departing leader's successor to be elected.
 const STEP_DOWN_DELAY: Duration = Duration::from_millis(100);
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -68,32 +67,24 @@ impl SimCluster {
             let (leader, _) = world.leader()?;
             let (group, _) = world.running_group(leader)?;
             let membership = group.membership();
-            let live = group.reachable_members(&membership.voters).await;
-            let context = MembershipContext { membership: &membership, me: group.me(), live: &live };
-            let plan = if is_addition {
-                let place = addresses_of(index);
-                let status =
-                    HandshakeNodeStatus { member: joining, place: place.clone(), last_log: world.last_log(index) };
-                let is_known = membership.nodes().contains(&joining.node);
-                let kind = if is_known { MembershipChangeKind::Replace } else { MembershipChangeKind::Add };
-                plan_admission(context, kind, joining.node, place, &status)
+            let node = joining.node;
+            let request = if is_addition {
+                let is_known = membership.nodes().contains(&node);
+                let change = if is_known { MembershipChangeKind::Replace } else { MembershipChangeKind::Add };
+                ValidatedMembershipChange::Admit { change, node, place: addresses_of(index), wait: CATCH_UP_TIMEOUT }
             } else {
-                plan_removal(context, joining.node)
+                ValidatedMembershipChange::Remove { node }
             };
-            match plan.ok()? {
-                MembershipChangePlan::HandOverFirst => {
-                    self.send_input(leader, ElectionInput::GiveUpLead { until: now() + STEP_DOWN_WINDOW });
+            let identify = |_, place| async move {
+                Ok(HandshakeNodeStatus { member: joining, place, last_log: world.last_log(index) })
+            };
+            match member_changes::execute(&group, &membership, request, identify, || world.wall_time()).await {
+                Ok(_) => return Some(()),
+                Err(ChangeError::LeaderIsLeaving) => {
+                    self.send_input(leader, ElectionInput::GiveUpLead { until: now() + ABSTAIN_WINDOW });
                     SimRuntime::sleep(STEP_DOWN_DELAY).await;
                 }
-                MembershipChangePlan::Remove { leaves } => {
-                    return group.change_voters(&membership, None, &leaves).await.ok();
-                }
-                MembershipChangePlan::TakeIn { member, place, leaves } => {
-                    group.add_learner(&membership, member, place).await.ok()?;
-                    group.wait_until_caught_up(member, CATCH_UP_TIMEOUT).await.ok()?;
-                    return group.change_voters(&group.membership(), Some(member), &leaves).await.ok();
-                }
-                MembershipChangePlan::Move { .. } => return None,
+                Err(_) => return None,
             }
         }
         None
