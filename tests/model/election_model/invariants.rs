@@ -11,6 +11,7 @@ use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_core::election::{Election, ElectionEffect, ElectionInput};
 
 use super::abstract_raft::{AbstractRaft, leader_for_term};
+use super::quorum_contact::QuorumLoss;
 use super::world::{BACKOFF_STEPS, NODES, ROUND_STEPS, index_of, node_id};
 
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +25,7 @@ pub enum ElectionInvariant {
     NomineeHasLowestFrozenLoad,
     CampaignsRespectBackoff,
     TransferTargetIsCaughtUp,
+    MutedOnlyWithoutQuorum,
 }
 
 impl ElectionInvariant {
@@ -52,6 +54,9 @@ impl ElectionInvariant {
             ElectionInvariant::TransferTargetIsCaughtUp => {
                 "leadership is transferred only to a node that has all committed entries"
             }
+            ElectionInvariant::MutedOnlyWithoutQuorum => {
+                "a node is muted only while it lacks heartbeats or acknowledgments from a quorum"
+            }
         }
     }
 }
@@ -63,6 +68,9 @@ pub enum ModelCoverageGoal {
     LeastLoadedElected,
     LeadershipTransferred,
     HeartbeatsResumed,
+    MutedWithoutHeartbeats,
+    MutedWithoutHeartbeatAcks,
+    MutedWithoutRaftAcks,
 }
 
 impl ModelCoverageGoal {
@@ -73,6 +81,11 @@ impl ModelCoverageGoal {
             ModelCoverageGoal::LeastLoadedElected => "the least loaded node was elected",
             ModelCoverageGoal::LeadershipTransferred => "a live coordinator transferred leadership",
             ModelCoverageGoal::HeartbeatsResumed => "a coordinator resumed heartbeats after suspending them",
+            ModelCoverageGoal::MutedWithoutHeartbeats => "a coordinator muted itself for missing heartbeats",
+            ModelCoverageGoal::MutedWithoutHeartbeatAcks => {
+                "a coordinator muted itself for missing heartbeat acknowledgments"
+            }
+            ModelCoverageGoal::MutedWithoutRaftAcks => "a coordinator muted itself for missing Raft acknowledgments",
         }
     }
 }
@@ -128,6 +141,20 @@ impl ElectionHistory {
         self.reached_goals |= 1 << goal as u8;
     }
 
+    pub fn clear_goals(&mut self) {
+        self.reached_goals = 0;
+    }
+
+    /// Records the trigger for which a coordinator has just muted itself.
+    pub fn record_muting(&mut self, loss: QuorumLoss) {
+        let goal = match loss {
+            QuorumLoss::Heartbeats => ModelCoverageGoal::MutedWithoutHeartbeats,
+            QuorumLoss::HeartbeatAcks => ModelCoverageGoal::MutedWithoutHeartbeatAcks,
+            QuorumLoss::RaftAcks => ModelCoverageGoal::MutedWithoutRaftAcks,
+        };
+        self.record_goal(goal);
+    }
+
     fn require(&mut self, invariant: ElectionInvariant, holds: bool) {
         if !holds {
             self.record_violation(invariant);
@@ -141,10 +168,11 @@ impl ElectionHistory {
         self.highest_terms[node_index] = 0;
         self.lagging_nominees[node_index] = None;
         self.was_rejected[node_index] = false;
-        self.rounds
-            .values_mut()
-            .filter_map(|round| round.frozen_loads.get_mut(&node_index))
-            .for_each(|frozen| frozen.frozen_at = None);
+        for round in self.rounds.values_mut() {
+            if let Some(frozen) = round.frozen_loads.get_mut(&node_index) {
+                frozen.frozen_at = None;
+            }
+        }
     }
 
     /// Returns the load that a node must report for `vacancy`. It stays the same for all callers for the duration of a

@@ -1,12 +1,33 @@
-//! Model check of the election core: three real cores on top of an abstract Raft. Covers rules E0 to E8 of
-//! `core::election`, including leadership transfer (E4). A search passes only if it is exhaustive.
+//! Model check of the election core: three real cores on top of an abstract Raft. Each scenario starts with node 1 as
+//! coordinator and a budget of faults and clock steps. The search tries every order of events within that budget, and
+//! passes only if it is exhaustive.
 //!
-//! `cargo test` runs reduced versions of the smaller scenarios, and `MODEL=medium` adds the slower ones. `MODEL=full
-//! cargo test --profile optimized --test model election_model` runs all of them at full size.
+//! Every state must satisfy each [`ElectionInvariant`], and some state must reach each [`ModelCoverageGoal`] of the
+//! scenario. This checks safety. It does not show that an election always completes, or how soon.
+//!
+//! | Rule | Covered | Not covered |
+//! |---|---|---|
+//! | E1 | Frozen loads; ranking by log, load and ID | `election.prefer`; the final transfer to a lagging node |
+//! | E2 | Announcements, stale terms, backoff | Jitter; learning of a coordinator from heartbeats |
+//! | E3 | The evidence for an agreed death | Slow or inconclusive probes; Raft's timeouts and lease expiry |
+//! | E4 | Transfers for load or unacknowledged entries; lost transfers | Other causes; hold time and cooldown |
+//! | E8 | Muting and resuming for each of its three triggers; retrying | Long round trips; having no successor |
+//!
+//! E0 (bootstrap), E5 (eligibility), E6 (dead-man switch), E7 (history) and E9 (slow disks) are not covered: the
+//! membership is fixed, running nodes are Active, Raft never campaigns by itself, and syncs take no time.
+//!
+//! E8's triggers are missing heartbeats, missing heartbeat acknowledgments and missing Raft acknowledgments.
+//! Acknowledgments multiply the states, so only the scenarios built on [`coordinator_lacks_acks`] deliver them, and
+//! only to node 1. They are never stale, and at most one follower suspects the coordinator.
+//!
+//! `cargo test` runs [`ack_scenarios`] and reduced versions of the smaller scenarios. `MODEL=medium` adds the slower
+//! ones, which include those for E4 and for missing heartbeats. `MODEL=full cargo test --profile optimized --test model
+//! election_model` runs all of them at full size. `SCENARIO` selects one by name.
 
 mod abstract_raft;
 mod invariants;
 mod prehashed;
+mod quorum_contact;
 mod world;
 
 use std::time::{Duration, Instant};
@@ -16,7 +37,7 @@ use image_cloud_core::election::ElectionRule;
 use stateright::{Checker, HasDiscoveries, Model};
 
 use invariants::{ElectionInvariant, ModelCoverageGoal};
-use world::{CoordinatorLiveness, ModelCheckScenario, RaftUpdateDelivery};
+use world::{CoordinatorLiveness, ModelCheckScenario, NODES, RaftUpdateDelivery};
 
 /// Time limit per search. `is_done` is also true after a timeout, so the test checks the elapsed time instead.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -37,6 +58,8 @@ fn coordinator_dead(name: &'static str, steps: [u8; 2]) -> ModelCheckScenario {
         loads: [10, 20, 30],
         logs: [5, 5, 5],
         coordinator: CoordinatorLiveness::Dead,
+        may_suspect: [true; NODES],
+        may_heal: true,
         steps: [0, steps[0], steps[1]],
         crashes: 0,
         restarts: 0,
@@ -45,6 +68,7 @@ fn coordinator_dead(name: &'static str, steps: [u8; 2]) -> ModelCheckScenario {
         false_suspicions: 0,
         campaigns: 2,
         appends: 1,
+        acks: 0,
         transfers: 0,
         view_delivery: RaftUpdateDelivery::Immediate,
         disabled_rule: None,
@@ -61,6 +85,20 @@ fn coordinator_overloaded(name: &'static str) -> ModelCheckScenario {
         transfers: 2,
         goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::LeadershipTransferred],
         ..coordinator_dead(name, [1, 1])
+    }
+}
+
+/// A scenario in which the coordinator (node 1) lacks acknowledgments. It has one clock step in which to mute itself,
+/// and receives one more acknowledgment at any time. Only node 2 may suspect it.
+fn coordinator_lacks_acks(name: &'static str, coordinator: CoordinatorLiveness) -> ModelCheckScenario {
+    ModelCheckScenario {
+        coordinator,
+        may_suspect: [false, true, false],
+        steps: [1, 0, 0],
+        campaigns: 1,
+        appends: 0,
+        acks: 1,
+        ..coordinator_dead(name, [0, 0])
     }
 }
 
@@ -133,7 +171,11 @@ fn full_scenarios() -> Vec<ModelCheckScenario> {
             steps: [1, 1, 0],
             campaigns: 1,
             appends: 0,
-            goals: &[ModelCoverageGoal::Confirmed, ModelCoverageGoal::HeartbeatsResumed],
+            goals: &[
+                ModelCoverageGoal::Confirmed,
+                ModelCoverageGoal::MutedWithoutHeartbeats,
+                ModelCoverageGoal::HeartbeatsResumed,
+            ],
             ..coordinator_dead("coordinator can send but not receive", [0, 0])
         },
         ModelCheckScenario { crashes: 1, restarts: 1, ..coordinator_dead("any node crashes and restarts", [0, 0]) },
@@ -159,7 +201,40 @@ fn full_scenarios() -> Vec<ModelCheckScenario> {
     ]
 }
 
-/// Scenarios that take minutes to check.
+/// Scenarios for the two triggers of E8 that need acknowledgments. They are small enough for every test run.
+fn ack_scenarios() -> Vec<ModelCheckScenario> {
+    use CoordinatorLiveness::{LeaseExpired, ReceiveOnly};
+    use ModelCoverageGoal::{Confirmed, HeartbeatsResumed, MutedWithoutHeartbeatAcks, MutedWithoutRaftAcks};
+
+    vec![
+        ModelCheckScenario {
+            may_heal: false,
+            acks: 0,
+            goals: &[MutedWithoutHeartbeatAcks, Confirmed],
+            ..coordinator_lacks_acks("coordinator cannot send, and is replaced", ReceiveOnly)
+        },
+        ModelCheckScenario {
+            may_suspect: [false; NODES],
+            acks: 2,
+            goals: &[MutedWithoutHeartbeatAcks, HeartbeatsResumed],
+            ..coordinator_lacks_acks("coordinator cannot send, and its links heal", ReceiveOnly)
+        },
+        ModelCheckScenario {
+            goals: &[MutedWithoutRaftAcks, HeartbeatsResumed, Confirmed],
+            ..coordinator_lacks_acks("coordinator's lease expires", LeaseExpired)
+        },
+        // Muting takes one step, and the retry four more. Nothing else can make the coordinator resume here.
+        ModelCheckScenario {
+            may_suspect: [false; NODES],
+            steps: [5, 0, 0],
+            acks: 0,
+            goals: &[MutedWithoutRaftAcks, HeartbeatsResumed],
+            ..coordinator_lacks_acks("coordinator's lease expires, and it retries", LeaseExpired)
+        },
+    ]
+}
+
+/// Scenarios that only `MODEL=full` checks, most of which take minutes.
 fn large_scenarios() -> Vec<ModelCheckScenario> {
     vec![
         ModelCheckScenario { goals: ELECTION_GOALS, ..coordinator_dead("more clock steps", [3, 3]) },
@@ -175,6 +250,17 @@ fn large_scenarios() -> Vec<ModelCheckScenario> {
             restarts: 1,
             ..coordinator_dead("any node crashes and restarts, more clock steps", [1, 0])
         },
+        ModelCheckScenario {
+            goals: &[
+                ModelCoverageGoal::MutedWithoutHeartbeatAcks,
+                ModelCoverageGoal::HeartbeatsResumed,
+                ModelCoverageGoal::Confirmed,
+            ],
+            ..coordinator_lacks_acks(
+                "coordinator cannot send, and its links heal during an election",
+                CoordinatorLiveness::ReceiveOnly,
+            )
+        },
     ]
 }
 
@@ -184,7 +270,8 @@ fn check_scenario(scenario: ModelCheckScenario) -> usize {
     let started = Instant::now();
     // Use DFS: BFS finds the same states but queues millions of them, using gigabytes of memory.
     let checker = scenario.checker().threads(2).timeout(SEARCH_TIMEOUT).spawn_dfs().join();
-    let (elapsed, states) = (started.elapsed(), checker.unique_state_count());
+    let elapsed = started.elapsed();
+    let states = checker.unique_state_count();
     println!("{name}: {states} states, depth {}, {:.1} s", checker.max_depth(), elapsed.as_secs_f64());
     assert!(elapsed < SEARCH_TIMEOUT, "{name}: the search timed out after {states} states");
     checker.assert_properties();
@@ -197,6 +284,7 @@ fn election_invariants_hold() {
     let name_filter = std::env::var("SCENARIO").ok();
     let is_full = std::env::var("MODEL").is_ok_and(|model| model == "full");
     let mut scenarios = if is_full { [full_scenarios(), large_scenarios()].concat() } else { short_scenarios() };
+    scenarios.extend(ack_scenarios());
     if name_filter.is_none() && std::env::var("MODEL").is_err() {
         scenarios.retain(|scenario| !SLOW_SCENARIOS.contains(&scenario.name));
     }

@@ -14,11 +14,18 @@ use stateright::{Model, Property};
 use super::abstract_raft::{AbstractRaft, CampaignOutcome};
 use super::invariants::{ElectionHistory, ElectionInvariant, ModelCoverageGoal};
 use super::prehashed::PrehashedArc;
+use super::quorum_contact::MissingAcks;
 
 pub const NODES: usize = 3;
 
+/// The index of the node that is coordinator when a search starts.
+const FIRST_COORDINATOR: usize = 0;
+
 /// Amount by which one step advances a node's clock.
 const STEP_MS: u64 = 10;
+
+/// Raft's leader lease, which lasts one step.
+const LEASE: Duration = Duration::from_millis(STEP_MS);
 
 /// Round timeout, in steps.
 pub const ROUND_STEPS: u8 = 1;
@@ -34,6 +41,10 @@ pub struct ModelCheckScenario {
     pub logs: [u64; NODES],
     /// Initial state of the coordinator (node 1).
     pub coordinator: CoordinatorLiveness,
+    /// Whether each node may come to suspect its coordinator, and so start a round. The others still probe and vote.
+    pub may_suspect: [bool; NODES],
+    /// Whether cut network links may be restored.
+    pub may_heal: bool,
     pub steps: [u8; NODES],
     pub crashes: u8,
     pub restarts: u8,
@@ -42,6 +53,8 @@ pub struct ModelCheckScenario {
     pub false_suspicions: u8,
     pub campaigns: u8,
     pub appends: u8,
+    /// Maximum number of heartbeat and Raft acknowledgments that the first coordinator receives during the search.
+    pub acks: u8,
     /// Maximum number of leadership transfer attempts. 0 disables load-based transfers.
     pub transfers: u8,
     pub view_delivery: RaftUpdateDelivery,
@@ -56,6 +69,10 @@ pub enum CoordinatorLiveness {
     Dead,
     /// Running and able to send, but unable to receive.
     SendOnly,
+    /// Running and able to receive, but unable to send, so no node acknowledges its heartbeats.
+    ReceiveOnly,
+    /// Running, and its heartbeats are acknowledged, but its Raft messages have not been for longer than the lease.
+    LeaseExpired,
     /// Running and reachable, but no node acknowledges its last entry.
     Unacknowledged,
 }
@@ -104,6 +121,7 @@ pub struct TransitionBudget {
     false_suspicions: u8,
     campaigns: u8,
     appends: u8,
+    acks: u8,
     transfers: u8,
 }
 
@@ -124,6 +142,7 @@ pub struct ElectionModelState {
     drops_on_cut: bool,
     /// Whether each node has suspended the messages that assert its leadership.
     is_muted: [bool; NODES],
+    missing_acks: [MissingAcks; NODES],
     budget: TransitionBudget,
     pub history: ElectionHistory,
 }
@@ -142,6 +161,12 @@ pub enum ModelTransition {
         observer: usize,
         node: usize,
     },
+    /// The first coordinator receives the acknowledgments in a peer's heartbeat.
+    DeliverHeartbeatAcks {
+        from: usize,
+    },
+    /// A quorum acknowledges a Raft message of the first coordinator, which renews its lease.
+    DeliverRaftAcks,
     RunCampaign {
         candidate: usize,
         reachable: Vec<usize>,
@@ -201,7 +226,7 @@ impl ModelCheckScenario {
             suspicion: steps(1),
             round_timeout: steps(u64::from(ROUND_STEPS)),
             nominee_timeout: steps(1),
-            lease: steps(1),
+            lease: LEASE,
             back_off: steps(u64::from(BACKOFF_STEPS)),
             jitter: Duration::ZERO,
             quick_retry: steps(1),
@@ -287,6 +312,7 @@ impl ElectionModelState {
         let core = PrehashedArc::new(core);
         self.cores[node_index] = Some(core.clone());
         self.history.check_nomination(node_index, before.get(), core.get(), &self.raft);
+        let was_muted = self.is_muted[node_index];
         for effect in effects {
             let loads = self.live_loads();
             self.history.check_effect(node_index, core.get(), &effect, &self.raft, self.clocks[node_index], &loads);
@@ -318,6 +344,41 @@ impl ElectionModelState {
                 _ => {}
             }
         }
+        if self.is_muted[node_index] {
+            match self.missing_acks[node_index].quorum_loss(node_index, core.get()) {
+                None => self.history.record_violation(ElectionInvariant::MutedOnlyWithoutQuorum),
+                Some(loss) if !was_muted => self.history.record_muting(loss),
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// Delivers the current heartbeat acknowledgments of `from` to the first coordinator.
+    fn deliver_heartbeat_acks(&mut self, from: usize) {
+        let Some(sender) = &self.cores[from] else { return };
+        let mut acks = sender.get().heartbeat_acks(self.now(from));
+        // A cut link ends the acknowledgments even before the sender's core suspects anyone. Otherwise both followers
+        // would have to start a round first, which greatly enlarges the state space.
+        acks.peers.retain(|ack| !self.cut_links.contains(&(from, index_of(ack.member.node))));
+        let is_acknowledged = acks.peers.iter().any(|ack| ack.member == member(FIRST_COORDINATOR));
+        self.missing_acks[FIRST_COORDINATOR].heartbeat[from] = !is_acknowledged;
+        let now = self.now(FIRST_COORDINATOR);
+        self.update_and_tick(FIRST_COORDINATOR, |core| core.record_acks(now, member(from), Some(&acks)));
+    }
+
+    /// Reports to the first coordinator the age of the latest Raft message that a quorum has acknowledged.
+    fn report_raft_ack_age(&mut self, age: Duration) {
+        self.missing_acks[FIRST_COORDINATOR].raft = age > LEASE;
+        self.update_and_tick(FIRST_COORDINATOR, |core| core.record_quorum_ack_age(Some(age)));
+    }
+
+    /// Applies an input that is a method instead of an [`ElectionInput`]. The core acts on it at the following tick.
+    fn update_and_tick(&mut self, node_index: usize, update: impl FnOnce(&mut Election)) {
+        let Some(before) = &self.cores[node_index] else { return };
+        let mut core = before.get().clone();
+        update(&mut core);
+        self.cores[node_index] = Some(PrehashedArc::new(core));
+        self.feed(node_index, ElectionInput::Tick);
     }
 
     /// Notifies a core that its Raft state has changed.
@@ -397,6 +458,7 @@ impl ElectionModelState {
         self.pending_campaigns[node_index] = None;
         self.pending_transfers[node_index] = None;
         self.is_muted[node_index] = false;
+        self.missing_acks[node_index] = MissingAcks::default();
         self.raft.clear_leader(node_index);
         self.network.retain(|envelope| envelope.get().recipient() != node_index);
         self.cut_links.retain(|(observer, other)| *observer != node_index && *other != node_index);
@@ -437,8 +499,9 @@ impl Model for ModelCheckScenario {
             pending_transfers: [None; NODES],
             network: BTreeSet::new(),
             cut_links: BTreeSet::new(),
-            drops_on_cut: self.coordinator == CoordinatorLiveness::SendOnly,
+            drops_on_cut: matches!(self.coordinator, CoordinatorLiveness::SendOnly | CoordinatorLiveness::ReceiveOnly),
             is_muted: [false; NODES],
+            missing_acks: [MissingAcks::default(); NODES],
             budget: TransitionBudget {
                 steps: self.steps,
                 crashes: self.crashes,
@@ -448,6 +511,7 @@ impl Model for ModelCheckScenario {
                 false_suspicions: self.false_suspicions,
                 campaigns: self.campaigns,
                 appends: self.appends,
+                acks: self.acks,
                 transfers: self.transfers,
             },
             history: ElectionHistory::default(),
@@ -456,17 +520,35 @@ impl Model for ModelCheckScenario {
             state.start(self, node_index, 0);
         }
         state.network.clear();
+        // The first coordinator has announced itself, which must not count as an election.
+        state.history.clear_goals();
         match self.coordinator {
             CoordinatorLiveness::Alive => {}
-            CoordinatorLiveness::Dead => state.crash(0),
+            CoordinatorLiveness::Dead => state.crash(FIRST_COORDINATOR),
             CoordinatorLiveness::Unacknowledged => {
-                state.feed(0, ElectionInput::Entries { unconfirmed: Duration::from_secs(10) });
+                state.feed(FIRST_COORDINATOR, ElectionInput::Entries { unconfirmed: Duration::from_secs(10) });
             }
             CoordinatorLiveness::SendOnly => {
                 for other in 1..NODES {
-                    state.cut_links.insert((0, other));
-                    state.feed(0, ElectionInput::Suspected { node: node_id(other), cause: ElectionCause::Silence });
+                    state.cut_links.insert((FIRST_COORDINATOR, other));
+                    state.feed(
+                        FIRST_COORDINATOR,
+                        ElectionInput::Suspected { node: node_id(other), cause: ElectionCause::Silence },
+                    );
                 }
+            }
+            CoordinatorLiveness::ReceiveOnly => {
+                for other in 1..NODES {
+                    state.cut_links.insert((other, FIRST_COORDINATOR));
+                    state.deliver_heartbeat_acks(other);
+                }
+            }
+            CoordinatorLiveness::LeaseExpired => {
+                // These acknowledgments show that the followers reach each other, so one of them could take over.
+                for other in 1..NODES {
+                    state.deliver_heartbeat_acks(other);
+                }
+                state.report_raft_ack_age(2 * LEASE);
             }
         }
         vec![state]
@@ -476,6 +558,16 @@ impl Model for ModelCheckScenario {
         actions.extend(state.network.iter().cloned().map(ModelTransition::Deliver));
         if state.budget.duplicates > 0 {
             actions.extend(state.network.iter().cloned().map(ModelTransition::DeliverTwice));
+        }
+        if state.budget.acks > 0 && state.raft.is_leader(FIRST_COORDINATOR) {
+            for from in 1..NODES {
+                if state.receives_heartbeats(FIRST_COORDINATOR, from) {
+                    actions.push(ModelTransition::DeliverHeartbeatAcks { from });
+                }
+            }
+            if state.missing_acks[FIRST_COORDINATOR].raft {
+                actions.push(ModelTransition::DeliverRaftAcks);
+            }
         }
         for node_index in 0..NODES {
             let Some(core) = &state.cores[node_index] else {
@@ -495,12 +587,15 @@ impl Model for ModelCheckScenario {
             }
             if let Some(coordinator) = core.get().coordinator().map(|leadership| index_of(leadership.node))
                 && coordinator != node_index
+                && self.may_suspect[node_index]
                 && (state.budget.false_suspicions > 0 || !state.receives_heartbeats(node_index, coordinator))
             {
                 actions.push(ModelTransition::Suspect { observer: node_index, node: coordinator });
             }
-            for (_, other) in state.cut_links.range((node_index, 0)..(node_index + 1, 0)) {
-                actions.push(ModelTransition::Trust { observer: node_index, node: *other });
+            if self.may_heal {
+                for (_, other) in state.cut_links.range((node_index, 0)..(node_index + 1, 0)) {
+                    actions.push(ModelTransition::Trust { observer: node_index, node: *other });
+                }
             }
             if state.pending_campaigns[node_index].is_some() && state.budget.campaigns > 0 {
                 let others: Vec<usize> =
@@ -554,6 +649,14 @@ impl Model for ModelCheckScenario {
             ModelTransition::Trust { observer, node: other } => {
                 state.cut_links.remove(&(observer, other));
                 state.feed(observer, ElectionInput::Trusted { node: node_id(other) });
+            }
+            ModelTransition::DeliverHeartbeatAcks { from } => {
+                state.budget.acks -= 1;
+                state.deliver_heartbeat_acks(from);
+            }
+            ModelTransition::DeliverRaftAcks => {
+                state.budget.acks -= 1;
+                state.report_raft_ack_age(Duration::ZERO);
             }
             ModelTransition::RunCampaign { candidate, reachable } => {
                 state.budget.campaigns -= 1;
@@ -612,7 +715,8 @@ impl Model for ModelCheckScenario {
             NominationRequiresQuorum,
             NomineeHasLowestFrozenLoad,
             CampaignsRespectBackoff,
-            TransferTargetIsCaughtUp
+            TransferTargetIsCaughtUp,
+            MutedOnlyWithoutQuorum
         ];
         properties.extend(self.goals.iter().map(|goal| {
             let is_reached: fn(&Self, &ElectionModelState) -> bool = match goal {
@@ -628,6 +732,15 @@ impl Model for ModelCheckScenario {
                 }
                 ModelCoverageGoal::HeartbeatsResumed => {
                     |_, state| state.history.has_reached(ModelCoverageGoal::HeartbeatsResumed)
+                }
+                ModelCoverageGoal::MutedWithoutHeartbeats => {
+                    |_, state| state.history.has_reached(ModelCoverageGoal::MutedWithoutHeartbeats)
+                }
+                ModelCoverageGoal::MutedWithoutHeartbeatAcks => {
+                    |_, state| state.history.has_reached(ModelCoverageGoal::MutedWithoutHeartbeatAcks)
+                }
+                ModelCoverageGoal::MutedWithoutRaftAcks => {
+                    |_, state| state.history.has_reached(ModelCoverageGoal::MutedWithoutRaftAcks)
                 }
             };
             Property::sometimes(goal.description(), is_reached)
