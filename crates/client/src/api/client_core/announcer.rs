@@ -13,7 +13,6 @@ use image_cloud_base::time::MonotonicTime;
 use super::call::Call;
 use super::contact::Health;
 use super::health::TICK_INTERVAL;
-use super::link::MEMORY;
 use super::messages::{AnnouncedJob, Announcement, CallId, ClientEffect, ExchangeId};
 use super::nodes::NodeIndex;
 use super::{ClientCore, earliest};
@@ -22,6 +21,9 @@ use crate::api::error::NodeRequestError;
 /// Minimum interval between announcements while they carry several jobs. Those jobs would queue anyway, and a worker
 /// takes jobs for twice this time in advance.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
+
+/// An announcement to a live node is given up after the nodes' own request timeout.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The coordinator counts no more pending placements per node than this, so further jobs are not announced to a node.
 const MAX_QUEUED: usize = 4096;
@@ -63,9 +65,13 @@ pub(super) struct Announcer {
 impl Announcer {
     fn due_at(&self, now: MonotonicTime, purpose: Purpose, probe_interval: Duration) -> MonotonicTime {
         let next_poll = self.sent_at + probe_interval.max(TICK_INTERVAL);
+        if self.has_failed {
+            return next_poll;
+        }
+        if self.queue.len() >= JobAnnouncementBatch::MAX_REQUESTS {
+            return now;
+        }
         match purpose {
-            _ if self.has_failed => next_poll,
-            _ if self.queue.len() >= JobAnnouncementBatch::MAX_REQUESTS => now,
             // No job waits for it, so it should not compete with the upload.
             Purpose::Choice(_) => now + 2 * BATCH_INTERVAL,
             Purpose::Placement { is_urgent: false } if self.was_batch => self.sent_at + BATCH_INTERVAL,
@@ -78,13 +84,35 @@ impl Announcer {
 impl ClientCore {
     /// Announces a job to all nodes, and returns those whose queues had room for it.
     pub(super) fn announce(&mut self, now: MonotonicTime, call: &Call, purpose: Purpose) -> Vec<NodeIndex> {
-        (0..self.nodes.all.len())
-            .filter(|node| self.nodes[*node].is_listed && self.enqueue(now, call, *node, purpose))
-            .collect()
+        let mut asked = Vec::new();
+        for node in 0..self.nodes.all.len() {
+            let has_room = self.announcers.get(&node).is_none_or(|announcer| announcer.queue.len() < MAX_QUEUED);
+            if self.nodes[node].is_listed && has_room {
+                self.enqueue(now, call, node, purpose);
+                asked.push(node);
+            }
+        }
+        asked
     }
 
-    /// Advances the call again once the node has sent a report.
-    pub(super) fn request_report(&mut self, now: MonotonicTime, call: &Call, node: NodeIndex) {
+    /// Whether the node's report is at most one probe interval old.
+    pub(super) fn has_fresh_report(&self, now: MonotonicTime, node: NodeIndex) -> bool {
+        let max_age = self.settings.probe_interval.max(TICK_INTERVAL);
+        self.nodes[node].reported_at.is_some_and(|time| now.since(time) <= max_age)
+    }
+
+    /// Asks each node without a fresh report for one, and advances the call again when it arrives.
+    pub(super) fn renew_reports(&mut self, now: MonotonicTime, call: &Call) {
+        for index in 0..self.nodes.all.len() {
+            let node = &self.nodes[index];
+            let runs_older_release = node.report.is_active && node.reported_at.is_none();
+            if node.is_listed && !runs_older_release && !self.has_fresh_report(now, index) {
+                self.request_report(now, call, index);
+            }
+        }
+    }
+
+    fn request_report(&mut self, now: MonotonicTime, call: &Call, node: NodeIndex) {
         let announcer = self.announcers.entry(node).or_default();
         announcer.listeners.insert(call.id);
         if announcer.in_flight.is_none() && announcer.queue.is_empty() {
@@ -92,16 +120,15 @@ impl ClientCore {
         }
     }
 
-    fn enqueue(&mut self, now: MonotonicTime, call: &Call, node: NodeIndex, purpose: Purpose) -> bool {
+    fn enqueue(&mut self, now: MonotonicTime, call: &Call, node: NodeIndex, purpose: Purpose) {
         let announcer = self.announcers.entry(node).or_default();
-        let Some((job, _)) = call.balanced_job().filter(|_| announcer.queue.len() < MAX_QUEUED) else { return false };
+        let Some((job, _)) = call.balanced_job() else { return };
         announcer.queue.push_back(Item { call: call.id, attempt: call.next, job: job.clone(), purpose });
         if announcer.in_flight.is_none() {
             announcer.due_at =
                 earliest(announcer.due_at, Some(announcer.due_at(now, purpose, self.settings.probe_interval)));
             self.announce_at = earliest(self.announce_at, announcer.due_at);
         }
-        true
     }
 
     pub(super) fn is_announcing(&self) -> bool {
@@ -118,7 +145,8 @@ impl ClientCore {
         }
         let mut announcers = std::mem::take(&mut self.announcers);
         for (node, announcer) in &mut announcers {
-            if announcer.due_at.take_if(|time| *time <= now).is_some() {
+            if announcer.due_at.is_some_and(|time| time <= now) {
+                announcer.due_at = None;
                 self.send_batch(now, *node, announcer);
             }
         }
@@ -127,6 +155,7 @@ impl ClientCore {
     }
 
     fn send_batch(&mut self, now: MonotonicTime, node: NodeIndex, announcer: &mut Announcer) {
+        debug_assert!(announcer.in_flight.is_none(), "a node has at most one announcement in flight");
         let Some(any_job) = announcer.queue.front().map(|item| item.job.clone()) else { return };
         let is_waiting = |item: &Item| self.calls.get(&item.call).is_some_and(|call| call.next == item.attempt);
         announcer.queue.retain(|item| match item.purpose {
@@ -141,8 +170,10 @@ impl ClientCore {
         let count = announcer.queue.iter().take_while(|item| user(&item.job) == user(&signed_as)).count();
         announcer.batch = announcer.queue.drain(..count.min(JobAnnouncementBatch::MAX_REQUESTS)).collect();
         let id = self.next_id();
-        (announcer.in_flight, announcer.sent_at, announcer.was_batch, announcer.is_late) =
-            (Some(id), now, count > 1, false);
+        announcer.in_flight = Some(id);
+        announcer.sent_at = now;
+        announcer.was_batch = count > 1;
+        announcer.is_late = false;
         self.nodes[node].contact.asked_at = Some(now);
 
         let choice = |item: &Item| if let Purpose::Choice(node) = item.purpose { Some(node) } else { None };
@@ -156,19 +187,25 @@ impl ClientCore {
             hints.runs_trials = self.nodes.is_current(now) && self.budget.allows_trial();
         }
         let requests = announcer.batch.iter().map(|item| item.job.request.clone()).collect();
-        let (url, timeout) = (self.nodes[node].url.clone(), self.settings.announce_hang.max(MEMORY));
+        let url = self.nodes[node].url.clone();
+        let timeout = self.settings.announce_hang.max(RESPONSE_TIMEOUT);
         self.effects.push(ClientEffect::Announce(Announcement { id, url, requests, hints, signed_as, timeout }));
     }
 
     /// Has the node of a late announcement probed, and gives up on a silent one.
     pub(super) fn check_announcements(&mut self, now: MonotonicTime) {
         let mut hung = Vec::new();
-        for (node, announcer) in self.announcers.iter_mut().filter(|(_, announcer)| announcer.in_flight.is_some()) {
-            let (age, contact) = (now.since(announcer.sent_at), &mut self.nodes[*node].contact);
-            if age >= self.settings.announce_timeout && !std::mem::replace(&mut announcer.is_late, true) {
-                contact.watchers += 1;
+        for (node, announcer) in &mut self.announcers {
+            let Some(id) = announcer.in_flight else { continue };
+            let age = now.since(announcer.sent_at);
+            let contact = &mut self.nodes[*node].contact;
+            if age >= self.settings.announce_timeout {
+                announcer.is_late = true;
+                contact.watch(id);
             }
-            hung.extend((age >= self.settings.announce_hang && contact.is_silent()).then_some(*node));
+            if age >= self.settings.announce_hang && contact.is_silent() {
+                hung.push(*node);
+            }
         }
         for node in hung {
             self.cancel_announcement(now, node, NodeRequestError::Timeout(self.settings.announce_hang));
@@ -195,16 +232,22 @@ impl ClientCore {
         };
         let verdict = self.nodes.record_result(now, index, &result);
         let node = &mut self.nodes[index];
-        node.contact.watchers -= usize::from(announcer.is_late);
-        (node.contact.asked_at, announcer.in_flight, announcer.has_failed) =
-            (None, None, verdict != Some(Health::Live));
+        node.contact.unwatch(id);
+        node.contact.asked_at = None;
+        announcer.in_flight = None;
+        announcer.has_failed = verdict != Some(Health::Live);
         match &result {
             Ok((responses, report)) => {
                 node.link.record_round_trip(now, now.since(announcer.sent_at));
-                responses.first().into_iter().for_each(|response| self.nodes.record_response(index, response));
-                report.iter().for_each(|report| self.nodes.record_report(now, index, *report));
+                if let Some(response) = responses.first() {
+                    self.nodes.record_response(index, response);
+                }
+                if let Some(report) = report {
+                    self.nodes.record_report(now, index, *report);
+                }
             }
-            Err(error) => node.report.is_active &= !error.is_retryable(),
+            Err(error) if error.is_retryable() => node.report.is_active = false,
+            Err(_) => {}
         }
         for (position, item) in announcer.batch.drain(..).enumerate() {
             let call = self.calls.get_mut(&item.call).filter(|call| call.next == item.attempt);

@@ -28,6 +28,7 @@ impl RetryBudget {
     }
 
     pub fn spend(&mut self) {
+        debug_assert!(self.allows_hedge(), "the budget is never overdrawn");
         self.debt += CALLS_PER_ATTEMPT;
     }
 }

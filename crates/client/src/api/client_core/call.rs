@@ -13,12 +13,10 @@ use image_cloud_base::time::MonotonicTime;
 use rand::RngExt;
 
 use super::ClientCore;
-use super::contact::Health;
-use super::link::MEMORY;
+use super::attempt::OpenAttempt;
 use super::messages::{AnnouncedJob, CallId, CallKind, CallSpec, ClientEffect, ExchangeId, JobPlacementSource};
 use super::nodes::{NodeIndex, NodeTable};
-use super::rules::{Recovery, RetryRules};
-use super::samples::RECENT;
+use super::rules::{Hedging, Recovery, RetryRules};
 use crate::api::error::NodeRequestError;
 use crate::api::placement_policy::PlacementPolicy;
 
@@ -32,25 +30,17 @@ const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(250);
 /// A call whose progress has extended its deadline gives up after one interrupted transfer per node of a usual cluster.
 const MAX_INTERRUPTIONS: u32 = 3;
 
+/// While a call waits at another node, it retries an excluded one after this time, in which a node can restart.
+const EXCLUSION_TTL: Duration = Duration::from_secs(1);
+
+/// A rejection explains a timeout for this long, which is how long a node may hold the next attempt.
+const REJECTION_TTL: Duration = Duration::from_secs(5);
+
+/// Limits the delay that a node can request, so that a call with the default deadline still gets six attempts.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
+
 /// An error, and the node that caused it unless it concerns all nodes.
 pub(super) type Failure = (Option<NodeIndex>, NodeRequestError);
-
-/// An attempt has no timeout of its own. A call has at most one open attempt per node.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct OpenAttempt {
-    pub id: ExchangeId,
-    pub node: NodeIndex,
-    pub sent_at: MonotonicTime,
-    pub is_watched: bool,
-    /// The number of the client's jobs at the node when it was sent.
-    pub concurrency: usize,
-    /// Whether it has taken longer than a healthy node would.
-    pub is_overdue: bool,
-    /// Its place in the node's queue, which is 0 on a worker, and when it last advanced.
-    pub place: (u32, MonotonicTime),
-    /// Its position in the call's log.
-    pub entry: usize,
-}
 
 #[derive(Debug)]
 pub(super) struct LogEntry {
@@ -141,12 +131,31 @@ impl Call {
         (if self.rules.has_stall_timeout { self.active_at } else { self.started_at }) + self.rules.deadline
     }
 
-    /// Returns whether `time` has passed. Otherwise, the call is advanced again then.
-    pub fn has_reached(&mut self, now: MonotonicTime, time: MonotonicTime) -> bool {
-        if now < time {
-            self.wake_at = self.wake_at.min(time);
-        }
-        now >= time
+    /// The deadline, unless progress postpones it.
+    pub fn fixed_deadline(&self) -> Option<MonotonicTime> {
+        if self.rules.has_stall_timeout { None } else { Some(self.deadline()) }
+    }
+
+    /// Has the call advanced again at `time`, or earlier.
+    pub fn wake_by(&mut self, time: MonotonicTime) {
+        self.wake_at = self.wake_at.min(time);
+    }
+
+    pub fn is_trial(&self) -> bool {
+        matches!(self.kind, CallKind::Trial(_))
+    }
+
+    /// Whether the call has an open attempt, and its rules allow another one now.
+    pub fn may_hedge(&self, now: MonotonicTime) -> bool {
+        !self.open.is_empty() && !self.is_trial() && self.rules.hedging != Hedging::Never && now >= self.not_before
+    }
+
+    pub fn is_overdue(&self) -> bool {
+        self.open.iter().all(|attempt| attempt.assessment.is_overdue)
+    }
+
+    pub fn attempt_at(&self, node: NodeIndex) -> Option<OpenAttempt> {
+        self.open.iter().copied().find(|attempt| attempt.node == node)
     }
 
     pub fn job_size(&self) -> Option<JobSize> {
@@ -167,7 +176,7 @@ impl Call {
     }
 
     /// Returns the nodes that could take an attempt, in order of preference.
-    fn eligible(&self, nodes: &NodeTable) -> impl Iterator<Item = NodeIndex> {
+    pub fn eligible(&self, nodes: &NodeTable) -> impl Iterator<Item = NodeIndex> {
         let rotation =
             nodes.listed_from(self.cursor).map(|(index, _)| index).filter(|index| Some(*index) != self.preferred);
         let is_unused = |index: &NodeIndex| self.open.iter().all(|attempt| attempt.node != *index);
@@ -178,12 +187,19 @@ impl Call {
             .filter(|index| !self.exclusions.contains_key(index))
     }
 
-    /// Returns the eligible nodes that are not silent.
-    pub fn candidates(&mut self, now: MonotonicTime, nodes: &NodeTable) -> Vec<NodeIndex> {
-        if self.rules.outlasts_outages && !self.open.is_empty() && self.interruptions < MAX_INTERRUPTIONS {
-            // The open attempt may never end, and a node that failed before it may be back.
-            self.exclusions.retain(|_, (time, _)| now.since(*time) < RECENT);
+    pub fn excluded(&self) -> impl Iterator<Item = NodeIndex> {
+        self.exclusions.keys().copied()
+    }
+
+    /// An open attempt may never end, and a node that failed before it may be back.
+    pub fn expire_exclusions(&mut self, now: MonotonicTime) {
+        if self.rules.outlasts_outages && self.interruptions < MAX_INTERRUPTIONS {
+            self.exclusions.retain(|_, (time, _)| now.since(*time) < EXCLUSION_TTL);
         }
+    }
+
+    /// Returns the eligible nodes that are not silent.
+    pub fn candidates(&self, nodes: &NodeTable) -> Vec<NodeIndex> {
         let mut candidates: Vec<_> = self.eligible(nodes).filter(|index| !nodes[*index].contact.is_silent()).collect();
         // A node that is out of memory can look idle.
         if let Some(LogEntry { node: Some(busy), failure: Some((_, error)), .. }) = self.log.last()
@@ -199,29 +215,35 @@ impl Call {
     /// Returns the error for a call that has reached its deadline. A recent rejection says more than a timeout.
     pub fn timeout(&self, now: MonotonicTime) -> Failure {
         let waits_for_link = self.next.is_some() && self.round.is_none();
-        let is_cause = |(time, (_, error)): &(MonotonicTime, Failure)| match self.open.is_empty() {
-            true => !waits_for_link,
-            false => error.is_diagnostic() && !is_not_found(error) && now.since(*time) <= MEMORY,
-        };
-        let timeout = (self.open.first().map(|attempt| attempt.node), NodeRequestError::Timeout(self.rules.deadline));
-        self.last_failure.clone().filter(is_cause).map_or(timeout, |(_, failure)| failure)
+        if let Some((failed_at, (node, error))) = &self.last_failure {
+            let is_recent_rejection =
+                error.is_diagnostic() && !is_not_found(error) && now.since(*failed_at) <= REJECTION_TTL;
+            let is_cause = if self.open.is_empty() { !waits_for_link } else { is_recent_rejection };
+            if is_cause {
+                return (*node, error.clone());
+            }
+        }
+        (self.open.first().map(|attempt| attempt.node), NodeRequestError::Timeout(self.rules.deadline))
     }
 
     /// Returns the error for a call that has no node left to try, unless its open attempts are worth waiting for.
-    fn final_failure(&self, are_attempts_lost: bool) -> Option<Failure> {
+    pub fn final_failure(&self, are_attempts_lost: bool) -> Option<Failure> {
         if self.final_rejection.is_some() {
-            return self.final_rejection.clone().filter(|_| are_attempts_lost);
+            return if are_attempts_lost { self.final_rejection.clone() } else { None };
         }
         let errors = || self.exclusions.iter().map(|(index, (_, error))| (Some(*index), error.clone()));
         // The node that has not responded may be the only one that has the resource.
         if self.rules.outlasts_outages || (!self.open.is_empty() && errors().any(|(_, error)| is_not_found(&error))) {
             return None;
         }
-        let last =
-            errors().next_back().map(|(_, error)| error).or(self.open.is_empty().then_some(NodeRequestError::NoNode));
-        errors()
-            .find(|(_, error)| error.is_diagnostic())
-            .or(last.filter(|_| are_attempts_lost).map(|error| (None, error)))
+        if let Some(rejection) = errors().find(|(_, error)| error.is_diagnostic()) {
+            return Some(rejection);
+        }
+        match errors().next_back() {
+            Some((_, error)) if are_attempts_lost => Some((None, error)),
+            None if self.open.is_empty() => Some((None, NodeRequestError::NoNode)),
+            _ => None,
+        }
     }
 
     /// A tenth of the call's age, so that polling adds at most that share to it.
@@ -231,26 +253,19 @@ impl Call {
 }
 
 impl ClientCore {
-    /// Continues a call that has no candidate, and no attempt at a responsive node. Returns the silent nodes to try.
-    pub(super) fn last_resort(&mut self, now: MonotonicTime, call: &mut Call) -> Result<Vec<NodeIndex>, Failure> {
-        let mut silent: Vec<NodeIndex> = call.eligible(&self.nodes).filter(|_| call.open.is_empty()).collect();
-        let is_better = |excluded: &NodeIndex| silent.is_empty() || !self.nodes[*excluded].contact.is_silent();
-        if call.rules.outlasts_outages && call.exclusions.keys().any(is_better) {
-            call.exclusions.clear();
-            silent.clear();
-            self.back_off(now, call, None);
-        }
-        let are_lost = call.open.iter().all(|attempt| self.nodes.health(now, attempt.node) == Health::Lost);
-        call.final_failure(are_lost).filter(|_| silent.is_empty()).map_or(Ok(silent), Err)
+    pub(super) fn start_over(&mut self, now: MonotonicTime, call: &mut Call) {
+        call.exclusions.clear();
+        self.back_off(now, call, None);
     }
 
     /// Continues a call after a node has failed its attempt, or after no node could be chosen.
     pub(super) fn recover(&mut self, now: MonotonicTime, call: &mut Call, failure: Failure) -> Result<(), Failure> {
         let (node, error) = failure.clone();
         call.last_failure = Some((now, failure.clone()));
+        if call.is_trial() || (call.interruptions >= MAX_INTERRUPTIONS && call.open.is_empty()) {
+            return Err(failure);
+        }
         let recovery = match (node, &call.final_rejection) {
-            _ if matches!(call.kind, CallKind::Trial(_)) => Recovery::Fail,
-            _ if call.interruptions >= MAX_INTERRUPTIONS && call.open.is_empty() => Recovery::Fail,
             (Some(_), _) => (call.rules.recovery)(&error),
             (None, Some(rejection)) if call.open.is_empty() => return Err(rejection.clone()),
             (None, _) => {
@@ -273,8 +288,11 @@ impl ClientCore {
                     .retain(|index, (_, error)| Some(*index) != call.preferred || error.problem_code().is_some());
                 let rejection = call.preferred.and_then(|leader| call.exclusions.get(&leader).cloned());
                 // A node keeps redirecting to a failed leader until it detects the failure.
-                if rejection.is_none() && std::mem::replace(&mut call.has_redirected, true) {
-                    call.not_before = now + call.default_delay(now);
+                if rejection.is_none() {
+                    if call.has_redirected {
+                        call.not_before = now + call.default_delay(now);
+                    }
+                    call.has_redirected = true;
                 }
                 rejection
             }
@@ -290,17 +308,21 @@ impl ClientCore {
                 None
             }
         };
-        call.exclusions.extend(node.zip(exclusion));
+        if let Some(node) = node
+            && let Some(exclusion) = exclusion
+        {
+            call.exclusions.insert(node, exclusion);
+        }
         Ok(())
     }
 
     fn back_off(&mut self, now: MonotonicTime, call: &mut Call, retry_after: Option<Duration>) {
         let max_jitter =
             self.settings.back_off_base.saturating_mul(1 << call.backoffs.min(20)).min(call.rules.backoff_cap);
-        let delay = retry_after.map_or_else(|| call.default_delay(now), |delay| delay.min(MEMORY));
+        let delay = retry_after.map_or_else(|| call.default_delay(now), |delay| delay.min(MAX_RETRY_AFTER));
         call.backoffs = call.backoffs.saturating_add(1);
         call.not_before = now + delay + max_jitter.mul_f64(self.rng.random());
-        call.wake_at = call.wake_at.min(call.not_before);
+        call.wake_by(call.not_before);
     }
 }
 

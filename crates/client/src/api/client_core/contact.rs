@@ -1,5 +1,6 @@
 //! The signs of life of one node, from which `health.rs` derives its [`Health`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use image_cloud_base::protocol::load::JobWork;
@@ -31,8 +32,8 @@ pub(super) struct Silence {
 
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    /// The number of requests that have waited for the node for a probe interval.
-    pub watchers: usize,
+    /// The IDs of the attempts, announcements and watches that wait for the node. It is probed while there are any.
+    watchers: BTreeSet<u64>,
     /// What probes and connections have shown: `Live`, `Silent` or `Lost`.
     pub verdict: Health,
     pub heard_at: Option<MonotonicTime>,
@@ -50,6 +51,19 @@ pub(super) struct Contact {
 }
 
 impl Contact {
+    /// Has the node probed until [`unwatch`](Self::unwatch) is called with the same ID. Both may be repeated.
+    pub fn watch(&mut self, id: u64) {
+        self.watchers.insert(id);
+    }
+
+    pub fn unwatch(&mut self, id: u64) {
+        self.watchers.remove(&id);
+    }
+
+    pub fn is_watched(&self) -> bool {
+        !self.watchers.is_empty()
+    }
+
     pub fn is_silent(&self) -> bool {
         matches!(self.verdict, Health::Silent | Health::Lost)
     }
@@ -58,12 +72,18 @@ impl Contact {
         self.asked_at.map_or(Duration::ZERO, |asked_at| now.since(asked_at))
     }
 
-    /// Returns whether a probe was due.
-    pub fn start_probe(&mut self, now: MonotonicTime, interval: Duration) -> bool {
-        let is_due = !self.is_probe_open && self.probed_at.is_none_or(|sent_at| now.since(sent_at) >= interval);
-        if is_due {
-            (self.probed_at, self.is_probe_open) = (Some(now), true);
-        }
-        is_due
+    /// Whether the node has shown no sign of life for this long.
+    pub fn is_quiet(&self, now: MonotonicTime, interval: Duration) -> bool {
+        self.heard_at.is_none_or(|time| now.since(time) >= interval)
+    }
+
+    pub fn is_probe_due(&self, now: MonotonicTime, interval: Duration) -> bool {
+        !self.is_probe_open && self.probed_at.is_none_or(|sent_at| now.since(sent_at) >= interval)
+    }
+
+    pub fn start_probe(&mut self, now: MonotonicTime) {
+        debug_assert!(!self.is_probe_open, "a node has at most one open probe");
+        self.probed_at = Some(now);
+        self.is_probe_open = true;
     }
 }

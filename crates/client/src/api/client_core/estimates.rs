@@ -15,9 +15,16 @@ use image_cloud_base::time::MonotonicTime;
 
 use super::budget::CALLS_PER_ATTEMPT;
 use super::contact::Health;
-use super::link::MEMORY;
 use super::nodes::{Node, NodeIndex, NodeTable};
-use super::samples::RECENT;
+
+/// A report describes the present for this long, because nodes average their speed over the same time.
+const REPORT_TTL: Duration = Duration::from_secs(1);
+
+/// Other clients count as present for this long after a report of their jobs, which spans the pauses between them.
+const OTHER_CLIENTS_TTL: Duration = Duration::from_secs(10);
+
+/// A node needs no trial while its last job still shows in its reports.
+const MIN_TRIAL_INTERVAL: Duration = REPORT_TTL;
 
 impl NodeTable {
     fn candidate(&self, now: MonotonicTime, node: &Node) -> Candidate {
@@ -46,7 +53,7 @@ impl NodeTable {
     }
 
     fn has_other_clients(&self, now: MonotonicTime) -> bool {
-        self.shared_at.is_some_and(|time| now.since(time) < 2 * MEMORY)
+        self.shared_at.is_some_and(|time| now.since(time) < OTHER_CLIENTS_TTL)
     }
 
     /// What the coordinator needs to know to place this client's jobs.
@@ -69,7 +76,7 @@ impl NodeTable {
     /// Whether the reports suffice to place a job.
     pub fn is_current(&self, now: MonotonicTime) -> bool {
         let mut times = self.active().map(|(_, node)| node.reported_at);
-        times.clone().all(|time| time.is_some()) && times.any(|time| time >= Some(now - RECENT))
+        times.clone().all(|time| time.is_some()) && times.any(|time| time >= Some(now - REPORT_TTL))
     }
 
     /// Returns the node among `allowed` that gets a new job.
@@ -110,13 +117,17 @@ impl NodeTable {
     /// are zero if it has a worker.
     pub fn queue_place(&self, now: MonotonicTime, index: NodeIndex, id: u64, job: JobSize) -> (u32, f64) {
         let node = &self[index];
-        let (others, mut ahead) = (node.report.others, self.candidate(now, node));
+        let others = node.report.others;
         let mut jobs = node.report.jobs_ahead;
         let mut work = (others.work.0 / u64::from(others.jobs.max(1))).saturating_mul(jobs.into());
         for (_, earlier) in node.open_jobs.range(..id) {
-            (jobs, work) = (jobs.saturating_add(1), work.saturating_add(earlier.0));
+            jobs = jobs.saturating_add(1);
+            work = work.saturating_add(earlier.0);
         }
-        (ahead.backlog.jobs, ahead.backlog.work, ahead.extra_load) = (jobs, JobWork(work), NodeLoad::default());
+        let mut ahead = self.candidate(now, node);
+        ahead.backlog.jobs = jobs;
+        ahead.backlog.work = JobWork(work);
+        ahead.extra_load = NodeLoad::default();
         // The upload is over, and moving the job is no cure for one slow measurement.
         ahead.link.micros_per_mb = ahead.link.micros_per_mb.min(node.link.assumed_micros_per_mb);
         let place = jobs.saturating_add(1).saturating_sub(ahead.workers);
@@ -131,23 +142,21 @@ impl NodeTable {
         // On a busy computer, every node is short of CPU time.
         let shared_load = self.active().map(|(_, node)| node.report.extra_load.hundredths()).min()?;
         let is_due = |(index, node): &(NodeIndex, &Node)| {
-            let (unused, is_outdated) = (
-                now.since(node.last_job_at),
-                node.last_job_at.max(node.link.slowed_at) < slowed_at && !self.is_congested(now),
-            );
+            let unused = now.since(node.last_job_at);
+            let is_outdated = node.last_job_at.max(node.link.slowed_at) < slowed_at && !self.is_congested(now);
             let is_idle = node.open_jobs.is_empty() && node.report.extra_load.hundredths() - shared_load < 100;
             let is_usable = || node.reported_at.is_some() && self.health_for(now, *index, job.work) == Health::Live;
-            if !is_idle || (unused < RECENT && !is_outdated) || !is_usable() {
+            if !is_idle || (unused < MIN_TRIAL_INTERVAL && !is_outdated) || !is_usable() {
                 return false;
             }
             let model = self.model();
             let predict = |node: &Node| model.predict(&self.candidate(now, node), job);
-            let (own, best) =
-                (predict(node), self.active().map(|(_, node)| predict(node).alone).fold(f64::MAX, f64::min));
+            let own = predict(node);
+            let best = self.active().map(|(_, node)| predict(node).alone).fold(f64::MAX, f64::min);
             // Routine trials take half of the budget, and half of the node's time.
             let is_routine = self.jobs_since_trial >= 2 * CALLS_PER_ATTEMPT && unused >= seconds(2.0 * own.alone);
-            own.is_slower_than(best)
-                && ((has_room && (is_routine || is_outdated)) || unused >= seconds(model.expiry().max(10.0 * best)))
+            let has_expired = unused >= seconds(model.expiry().max(10.0 * best));
+            own.is_slower_than(best) && (has_expired || (has_room && (is_routine || is_outdated)))
         };
         self.active().filter(is_due).min_by_key(|(_, node)| node.last_job_at).map(|(index, _)| index)
     }

@@ -1,67 +1,73 @@
-//! The way of a call through the client, from its first attempt to its result.
+//! Takes a call from its start to the sending of each attempt. Other modules assess and decide, and this one acts.
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::MonotonicTime;
 
 use super::ClientCore;
-use super::call::{Call, Failure, LogEntry, OpenAttempt};
-use super::hedge::NextAttempt;
-use super::messages::{
-    Attempt, CallFailure, CallId, CallKind, CallOutcome, ClientEffect, ExchangeId, JobAttempt, JobPlacementSource,
-};
+use super::announcer::Purpose;
+use super::attempt::{Assessment, OpenAttempt};
+use super::call::{Call, Failure, LogEntry, Round};
+use super::hedge::{Action, NextAttempt};
+use super::messages::{Attempt, CallKind, ClientEffect, ExchangeId, JobPlacementSource};
 use super::nodes::NodeIndex;
 use super::placement::Placement;
-use super::rules::Hedging;
-use super::samples::MAX_SAMPLES;
 use super::transfers::Phase;
 use super::window::Demand;
 use crate::api::error::NodeRequestError;
+use crate::api::placement_policy::PlacementPolicy;
 
 impl ClientCore {
     /// Takes a call as far as it can go now. It runs again whenever something happens that the call may wait for.
     fn advance_call(&mut self, now: MonotonicTime, call: &mut Call) -> Result<(), Failure> {
-        self.follow_attempts(now, call);
-        if call.has_reached(now, call.deadline()) {
+        self.record_activity(now, call);
+        if now >= call.deadline() {
             return Err(call.timeout(now));
         }
-        // 1. A call needs an attempt if it has none, or if another one would finish much sooner.
-        let Some(next) = self.next_attempt(now, call)? else {
-            self.abandon_next_attempt(call);
-            return Ok(());
-        };
-        // 2. An upload waits until the link has room for it.
-        let Some(id) = self.reserve_link(now, call, &next) else { return Ok(()) };
-        // 3. A job is announced to all nodes, and may wait for the coordinator's placement.
-        let started_at = call.round.as_ref().map_or(now, |round| round.started_at);
-        let entry = |node, placed_by, failure| LogEntry { node, placed_by, started_at, sent_at: now, failure };
-        match self.place(now, call, &next) {
-            Placement::Pending => Ok(()),
-            // 4. The request is sent. `on_ended` continues with its result.
-            Placement::Node(node, placed_by) => {
-                call.log.push(entry(Some(node), placed_by, None));
-                self.send(now, call, id, node, &next);
-                Ok(())
-            }
-            Placement::Failed(error) => {
-                call.log.push(entry(None, JobPlacementSource::Client, Some((now, error.clone()))));
-                self.abandon_next_attempt(call);
-                self.recover(now, call, (None, error))
-            }
+        call.wake_at = call.deadline();
+        self.watch_nodes(now, call);
+
+        // 1. Assess the open attempts.
+        if call.may_hedge(now) {
+            call.expire_exclusions(now);
+            self.update_assessments(now, call);
         }
+
+        // 2. Decide whether the call needs an attempt.
+        let decision = self.decide(now, call);
+
+        // 3. Act.
+        if let Some(time) = decision.look_again_at {
+            call.wake_by(time);
+        }
+        match decision.action {
+            Action::Wait => self.abandon_next_attempt(call),
+            Action::Start(next) => {
+                if let Some(id) = self.reserve_link(now, call, &next) {
+                    self.place_and_send(now, call, id, &next)?;
+                }
+            }
+            Action::StartOver => {
+                self.abandon_next_attempt(call);
+                self.start_over(now, call);
+            }
+            Action::GiveUp(failure) => return Err(failure),
+        }
+        Ok(())
     }
 
     pub(super) fn advance_ready_calls(&mut self, now: MonotonicTime) {
-        if std::mem::take(&mut self.nodes.has_changed) {
+        if self.nodes.has_changed {
+            self.nodes.has_changed = false;
             self.ready.extend(self.calls.keys());
         }
         while let Some(id) = self.ready.pop_first().or_else(|| self.transfers.admit(now)) {
             let Some(mut call) = self.calls.remove(&id) else { continue };
-            self.timers.remove(&(std::mem::replace(&mut call.wake_at, MonotonicTime(u64::MAX)), id));
+            self.timers.remove(&(call.wake_at, id));
             match self.advance_call(now, &mut call) {
                 Ok(()) => {
+                    debug_assert!(call.wake_at <= call.deadline(), "a call never sleeps past its deadline");
+                    debug_assert!(call.round.is_none() || call.next.is_some(), "a round places the next attempt");
                     self.timers.insert((call.wake_at, id));
                     self.calls.insert(id, call);
                 }
@@ -70,240 +76,182 @@ impl ClientCore {
         }
     }
 
-    /// Has the nodes of slow attempts probed, and postpones a stall timeout while bytes move.
-    fn follow_attempts(&mut self, now: MonotonicTime, call: &mut Call) {
-        for position in 0..call.open.len() {
-            let OpenAttempt { id, node, sent_at, is_watched, .. } = call.open[position];
-            if !is_watched && call.has_reached(now, sent_at + self.settings.probe_interval) {
-                call.open[position].is_watched = true;
-                self.nodes[node].contact.watchers += 1;
-            }
-            call.active_at = call.active_at.max(self.transfers.active_at(now, id));
-        }
-        if let Some(id) = call.next {
+    /// Postpones a stall timeout while bytes move.
+    fn record_activity(&self, now: MonotonicTime, call: &mut Call) {
+        for id in call.open.iter().map(|attempt| attempt.id).chain(call.next) {
             call.active_at = call.active_at.max(self.transfers.active_at(now, id));
         }
     }
 
-    /// Returns the ID of the next attempt, once it has room.
+    /// Has each node probed once its attempt has waited for a probe interval.
+    fn watch_nodes(&mut self, now: MonotonicTime, call: &mut Call) {
+        for position in 0..call.open.len() {
+            let attempt = &call.open[position];
+            let watch_at = attempt.sent_at + self.settings.probe_interval;
+            if now >= watch_at {
+                self.nodes[attempt.node].contact.watch(attempt.id);
+            } else {
+                call.wake_by(watch_at);
+            }
+        }
+    }
+
+    fn update_assessments(&mut self, now: MonotonicTime, call: &mut Call) {
+        let job = call.balanced_job().map(|(_, size)| size);
+        for position in 0..call.open.len() {
+            let assessment = self.assess(now, &call.open[position], call.rules.hedging, job);
+            call.open[position].assessment = assessment;
+            if let Some(time) = assessment.look_again_at {
+                call.wake_by(time);
+            }
+            if assessment.needs_reports {
+                self.renew_reports(now, call);
+            }
+        }
+    }
+
+    /// Returns the ID of the next attempt, once the link has room for it.
     fn reserve_link(&mut self, now: MonotonicTime, call: &mut Call, next: &NextAttempt) -> Option<ExchangeId> {
-        let (bytes, processing_time, has_download) = match &call.kind {
+        // A call must not wait for the room that its own stalled attempts hold.
+        if call.is_overdue() {
+            for attempt in &call.open {
+                if self.is_halted(now, attempt) {
+                    self.transfers.suspend(attempt.id);
+                }
+            }
+        }
+        let (bytes, processing_time) = match &call.kind {
             CallKind::Request => return Some(self.next_id()),
-            CallKind::Upload { bytes, processing_time } => (*bytes, *processing_time, false),
-            CallKind::Job(job, _) | CallKind::Trial(job) => (job.request.size_bytes, Duration::ZERO, true),
+            CallKind::Upload { bytes, processing_time } => (*bytes, *processing_time),
+            CallKind::Job(job, _) | CallKind::Trial(job) => (job.request.size_bytes, Duration::ZERO),
         };
         if call.next.is_none() {
-            let deadline = (!call.rules.has_stall_timeout).then(|| call.deadline());
-            let (id, demand) = (
-                self.next_id(),
-                Demand {
-                    bytes,
-                    has_download,
-                    is_hedge: next.is_speculative && next.is_chosen,
-                    since: call.started_at,
-                    deadline,
-                },
-            );
+            let id = self.next_id();
+            let demand = Demand {
+                bytes,
+                has_download: call.job_size().is_some(),
+                is_hedge: next.is_speculative && next.is_chosen,
+                since: call.started_at,
+                deadline: call.fixed_deadline(),
+            };
             self.transfers.request(now, call.id, id, demand, processing_time);
             call.next = Some(id);
-            self.ready.extend(self.transfers.admit(now).filter(|admitted| *admitted != call.id));
+            if let Some(admitted) = self.transfers.admit(now)
+                && admitted != call.id
+            {
+                self.ready.insert(admitted);
+            }
         }
         call.next.filter(|id| self.transfers.get(*id).is_some_and(|transfer| transfer.phase != Phase::Waiting))
     }
 
-    fn abandon_next_attempt(&mut self, call: &mut Call) {
+    pub(super) fn abandon_next_attempt(&mut self, call: &mut Call) {
         call.round = None;
         if let Some(id) = call.next.take() {
             self.transfers.end(id);
         }
     }
 
-    fn send(&mut self, now: MonotonicTime, call: &mut Call, id: ExchangeId, node: NodeIndex, next: &NextAttempt) {
+    /// Sends the attempt, unless it must wait for the coordinator's placement.
+    fn place_and_send(
+        &mut self,
+        now: MonotonicTime,
+        call: &mut Call,
+        id: ExchangeId,
+        next: &NextAttempt,
+    ) -> Result<(), Failure> {
+        let needs_announcement = call.balanced_job().is_some() && call.round.is_none();
+        if needs_announcement && !next.is_chosen {
+            self.transfers.update_link_queues(now, &mut self.nodes);
+        }
+        let started_at = call.round.as_ref().map_or(now, |round| round.started_at);
+        let entry = |node, placed_by, failure| LogEntry { node, placed_by, started_at, sent_at: now, failure };
+        match self.place(now, call, next) {
+            Placement::Ask { awaited, is_urgent } => {
+                let pending = self.announce(now, call, Purpose::Placement { is_urgent });
+                call.round = Some(Round { started_at, awaited, pending, responses: Vec::new(), rejection: None });
+                // The new round may have no response worth waiting for.
+                self.place_and_send(now, call, id, next)?;
+            }
+            Placement::Pending { look_again_at: Some(time) } => call.wake_by(time),
+            Placement::Pending { look_again_at: None } => {}
+            Placement::Node(node, placed_by) => {
+                if needs_announcement && let Some(node_id) = self.nodes[node].id {
+                    self.announce(now, call, Purpose::Choice(node_id));
+                }
+                call.log.push(entry(Some(node), placed_by, None));
+                self.record_hedge(now, call, id, node, next);
+                self.send(now, call, id, node);
+            }
+            Placement::Failed(error) => {
+                call.log.push(entry(None, JobPlacementSource::Client, Some((now, error.clone()))));
+                self.abandon_next_attempt(call);
+                self.recover(now, call, (None, error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Pays for a hedge, and cancels the stuck attempt that it replaces, if any.
+    fn record_hedge(
+        &mut self,
+        now: MonotonicTime,
+        call: &mut Call,
+        id: ExchangeId,
+        node: NodeIndex,
+        next: &NextAttempt,
+    ) {
         if next.is_speculative {
+            debug_assert!(!call.open.is_empty(), "a call's only attempt is free");
             self.budget.spend();
             call.granted_hedges = call.open.len();
         }
-        call.hedged.extend(call.open.iter().filter(|attempt| attempt.is_overdue).map(|attempt| (attempt.node, id)));
-        if let Some(stuck) = call.open.iter().copied().find(|attempt| attempt.node == node) {
+        for attempt in &call.open {
+            if attempt.assessment.is_overdue {
+                call.hedged.push((attempt.node, id));
+            }
+        }
+        if let Some(stuck) = call.attempt_at(node) {
             self.effects.push(ClientEffect::Cancel(Some(call.id), stuck.id));
             self.fail_attempt(now, call, &stuck, NodeRequestError::Timeout(now.since(stuck.sent_at)));
             call.granted_hedges = call.granted_hedges.min(call.open.len());
         }
-        (call.next, call.round, call.preferred) = (None, None, None);
-        call.cursor = if self.nodes[node].is_listed { node + 1 } else { call.cursor };
+    }
+
+    /// Opens an attempt. `on_ended` continues with its result.
+    fn send(&mut self, now: MonotonicTime, call: &mut Call, id: ExchangeId, node: NodeIndex) {
+        debug_assert!(call.attempt_at(node).is_none(), "a call has at most one open attempt per node");
+        debug_assert!(call.open.is_empty() || call.may_hedge(now), "only idempotent calls are hedged");
+        call.next = None;
+        call.round = None;
+        call.preferred = None;
+        if self.nodes[node].is_listed {
+            call.cursor = node + 1;
+        }
+        if matches!(call.kind, CallKind::Job(_, PlacementPolicy::RoundRobin)) {
+            self.round_robin_turn = self.round_robin_turn.wrapping_add(1);
+        }
         call.link_wait += self.transfers.start(now, id, node, &self.nodes);
-        let mut time_limit = None;
         if let Some(size) = call.job_size() {
             self.nodes.open_job(now, node, id, size.work);
-            let left = (!call.rules.has_stall_timeout).then(|| call.deadline().since(now));
-            time_limit = left.map(|left| left - self.transfers.window.download_time(size.bytes).min(left / 2));
         }
-        let (concurrency, entry) = (self.nodes[node].open_jobs.len(), call.log.len() - 1);
         call.open.push(OpenAttempt {
             id,
             node,
             sent_at: now,
-            is_watched: false,
-            concurrency,
-            is_overdue: false,
-            place: (0, now),
-            entry,
+            concurrency: self.nodes[node].open_jobs.len(),
+            entry: call.log.len() - 1,
+            assessment: Assessment::new(now),
         });
-        call.wake_at = call.wake_at.min(now + self.settings.probe_interval / 2);
-        self.effects.push(ClientEffect::Send(call.id, Attempt { id, url: self.nodes[node].url.clone(), time_limit }));
+        call.wake_by(now + self.settings.probe_interval / 2);
+        let attempt = Attempt { id, url: self.nodes[node].url.clone(), time_limit: self.time_limit(now, call) };
+        self.effects.push(ClientEffect::Send(call.id, attempt));
     }
 
-    pub(super) fn on_ended(
-        &mut self,
-        now: MonotonicTime,
-        call: CallId,
-        id: ExchangeId,
-        result: Result<(), NodeRequestError>,
-    ) {
-        let find = |call: &Call| call.open.iter().copied().find(|attempt| attempt.id == id);
-        let Some(attempt) = self.calls.get(&call).and_then(|call| find(call)) else { return };
-        let Some(mut call) = self.calls.remove(&call) else { return };
-        self.timers.remove(&(call.wake_at, call.id));
-        self.nodes.record_result(now, attempt.node, &result);
-        let Err(error) = result else {
-            self.learn_from_success(now, &call, &attempt);
-            return self.finish(now, &mut call, Ok(attempt));
-        };
-        let error = self.explain(now, id, error);
-        let is_down = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Broken(_))
-            || error.problem_code() == Some(ProblemCode::NotActive);
-        // That holds until the node's next report.
-        self.nodes[attempt.node].report.is_active &= !(is_down && call.job_size().is_some());
-        self.fail_attempt(now, &mut call, &attempt, error.clone());
-        match self.recover(now, &mut call, (Some(attempt.node), error)) {
-            Ok(()) => {
-                self.ready.insert(call.id);
-                self.calls.insert(call.id, call);
-            }
-            Err(failure) => self.finish(now, &mut call, Err(failure)),
-        }
-    }
-
-    /// Replaces the attempts at a node, which is not at fault. Some may be on newer connections that still work, so a
-    /// call that is not idempotent keeps waiting.
-    pub(super) fn on_disconnected(&mut self, now: MonotonicTime, url: &str) {
-        let Some(node) = self.nodes.find(url) else { return };
-        let error = NodeRequestError::Broken("this computer's address has changed".to_owned());
-        let mut calls = std::mem::take(&mut self.calls);
-        for call in calls.values_mut().filter(|call| call.rules.hedging != Hedging::Never) {
-            let Some(attempt) = call.open.iter().copied().find(|attempt| attempt.node == node) else { continue };
-            self.effects.push(ClientEffect::Cancel(Some(call.id), attempt.id));
-            self.fail_attempt(now, call, &attempt, error.clone());
-            self.ready.insert(call.id);
-        }
-        self.calls = calls;
-        self.cancel_announcement(now, node, error);
-    }
-
-    fn fail_attempt(&mut self, now: MonotonicTime, call: &mut Call, attempt: &OpenAttempt, error: NodeRequestError) {
-        let moved_at = self.transfers.active_at(now, attempt.id);
-        call.active_at = call.active_at.max(moved_at);
-        call.interruptions += u32::from(moved_at > attempt.sent_at && now > call.started_at + call.rules.deadline);
-        call.outcome_unknown |= error.is_outcome_unknown();
-        call.log[attempt.entry].failure = Some((now, error));
-        call.open.retain(|open| open.id != attempt.id);
-        self.close(attempt);
-    }
-
-    /// Only a success shows that an earlier error or delay was the fault of its node, and not of the request.
-    fn learn_from_success(&mut self, now: MonotonicTime, call: &Call, winner: &OpenAttempt) {
-        if !matches!(call.kind, CallKind::Trial(_)) {
-            self.budget.record_success();
-        }
-        for (node, _) in call.hedged.iter().filter(|(_, hedge)| *hedge == winner.id) {
-            self.nodes[*node].contact.overtaken_at = Some(now);
-        }
-        let Some(size) = call.job_size() else { return };
-        if let Some(at_node) = self.transfers.get(winner.id).and_then(|transfer| transfer.time_at_node) {
-            let concurrency = (winner.concurrency + self.nodes[winner.node].open_jobs.len()) as f64 / 2.0;
-            self.nodes.measure_link(now, winner.node, |link| {
-                link.record_job(now, winner.sent_at, at_node, size.bytes, concurrency);
-            });
-            self.nodes.freed = Some(winner.node);
-            if call.balanced_job().is_some() {
-                self.precedents.truncate(MAX_SAMPLES - 1);
-                self.precedents.push_front((size.work, now.since(winner.sent_at)));
-            }
-        }
-        for (node, (_, error)) in call.log.iter().filter_map(|entry| entry.node.zip(entry.failure.as_ref())) {
-            // A full queue, a missed deadline or an outage says nothing about later jobs.
-            match (error, error.problem_code()) {
-                _ if node == winner.node => {}
-                (_, Some(ProblemCode::TooLarge)) => self.nodes.record_failure(now, node, size.work),
-                (NodeRequestError::Status(_), _) | (_, Some(ProblemCode::Internal)) => {
-                    self.nodes.record_failure(now, node, JobWork(0));
-                }
-                _ => {}
-            }
-        }
-    }
-
-    fn finish(&mut self, now: MonotonicTime, call: &mut Call, result: Result<OpenAttempt, Failure>) {
-        let may_try = result.is_ok() && self.budget.allows_trial();
-        let trial = call
-            .balanced_job()
-            .filter(|_| may_try)
-            .and_then(|(_, size)| self.nodes.due_trial(now, size, self.transfers.has_room()));
-        if let Some(node) = trial {
-            self.budget.spend();
-            (self.nodes.jobs_since_trial, self.nodes[node].last_job_at) = (0, now);
-        }
-        let url = |node: NodeIndex| self.nodes[node].url.clone();
-        let outcome_unknown = call.outcome_unknown || !call.open.is_empty();
-        let failure = |(node, error): Failure| CallFailure { url: node.map(url), error, outcome_unknown };
-        let outcome = CallOutcome {
-            attempts: self.attempt_records(now, call, result.as_ref().ok().map(|winner| winner.entry)),
-            result: result.map(|winner| url(winner.node)).map_err(failure),
-            link_wait: call.link_wait,
-            trial: trial.map(url),
-        };
-        self.effects.push(ClientEffect::Finish(call.id, Box::new(outcome)));
-        self.release(call);
-    }
-
-    fn attempt_records(&self, now: MonotonicTime, call: &Call, winner: Option<usize>) -> Vec<JobAttempt> {
-        if call.job_size().is_none() {
-            return Vec::new();
-        }
-        let record = |(position, entry): (usize, &LogEntry)| {
-            let was_on_time = || call.open.iter().any(|open| open.entry == position && !open.is_overdue);
-            let (ended_at, failure) = match (&entry.failure, winner) {
-                (Some((time, error)), _) => (*time, Some(error.code())),
-                (None, Some(winner)) if position == winner => (now, None),
-                (None, Some(winner)) if position > winner || was_on_time() => (now, Some("cancelled".to_owned())),
-                (None, _) => (now, Some("timeout".to_owned())),
-            };
-            let (took, announce) = (ended_at.since(entry.started_at), entry.sent_at.since(entry.started_at));
-            JobAttempt {
-                node: entry.node.and_then(|node| self.nodes[node].id),
-                placed_by: entry.placed_by,
-                took,
-                announce,
-                failure,
-            }
-        };
-        let mut attempts: Vec<JobAttempt> = call.log.iter().enumerate().map(record).collect();
-        if let Some(winner) = winner {
-            attempts[winner..].rotate_left(1);
-        }
-        attempts
-    }
-
-    /// Frees everything that a call holds.
-    pub(super) fn release(&mut self, call: &mut Call) {
-        self.timers.remove(&(call.wake_at, call.id));
-        self.abandon_next_attempt(call);
-        call.open.iter().for_each(|attempt| self.close(attempt));
-    }
-
-    fn close(&mut self, attempt: &OpenAttempt) {
-        self.nodes[attempt.node].contact.watchers -= usize::from(attempt.is_watched);
-        self.nodes.close_job(attempt.node, attempt.id);
-        self.transfers.end(attempt.id);
+    /// The time that a node has for a job, so that its result can be downloaded before the deadline.
+    fn time_limit(&self, now: MonotonicTime, call: &Call) -> Option<Duration> {
+        let download_time = self.transfers.window.download_time(call.job_size()?.bytes);
+        let left = call.fixed_deadline()?.since(now);
+        Some(left - download_time.min(left / 2))
     }
 }

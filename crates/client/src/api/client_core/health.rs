@@ -17,7 +17,7 @@ use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::time::MonotonicTime;
 
 use super::contact::{Health, Silence};
-use super::link::{HANDSHAKE_ROUND_TRIPS, MEMORY};
+use super::link::HANDSHAKE_ROUND_TRIPS;
 use super::nodes::{Node, NodeIndex, NodeTable};
 use crate::api::error::NodeRequestError;
 
@@ -33,6 +33,15 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The same on a congested link, which loses packets: TCP's third retransmission after 1.4 s, plus [`JITTER`].
 const CONGESTED_SILENCE_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// How long a probe is unanswered before the node is lost, which leaves a node on a congested link one more chance.
+const LOSS_TIMEOUT: Duration = CONGESTED_SILENCE_TIMEOUT.saturating_add(SILENCE_TIMEOUT);
+
+/// How long evidence against a node or the link counts: half of the 10 s within which a node gets its share again.
+pub(super) const EVIDENCE_TTL: Duration = Duration::from_secs(5);
+
+/// A client that is unused for twice the [`EVIDENCE_TTL`] stops probing, and forgets its verdicts.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
 impl Node {
     /// The time without a response or any other sign of life, beyond what a busy link explains.
     pub fn lateness(&self, now: MonotonicTime) -> Duration {
@@ -43,7 +52,21 @@ impl Node {
 
     /// The size from which the node is [`Health::Failing`].
     pub fn failing_from(&self, now: MonotonicTime) -> Option<JobWork> {
-        self.contact.failure.filter(|(time, _)| now.since(*time) < MEMORY).map(|(_, work)| work)
+        self.contact.failure.filter(|(time, _)| now.since(*time) < EVIDENCE_TTL).map(|(_, work)| work)
+    }
+
+    /// Returns the silence that begins now, if any.
+    fn new_silence(&self, now: MonotonicTime, probe_interval: Duration) -> Option<Silence> {
+        let contact = &self.contact;
+        if !self.needs_probes() || !contact.is_quiet(now, probe_interval) {
+            return None;
+        }
+        // A probe for an upload's progress may already be unanswered.
+        let observed = match contact.probed_at {
+            Some(sent_at) if contact.is_probe_open && Some(sent_at) > contact.heard_at => now.since(sent_at),
+            _ => Duration::ZERO,
+        };
+        Some(Silence { since: now, observed: observed.min(JITTER) })
     }
 
     fn needs_probes(&self) -> bool {
@@ -51,7 +74,7 @@ impl Node {
         // A second probe tells a distant node from one that was paused.
         let has_slowed =
             self.contact.last_probe.is_some() && self.link.last_round_trip > self.link.current_round_trip + JITTER;
-        self.contact.watchers > 0 || (self.is_listed && (is_in_doubt || has_slowed))
+        self.contact.is_watched() || (self.is_listed && (is_in_doubt || has_slowed))
     }
 }
 
@@ -72,7 +95,7 @@ impl NodeTable {
     }
 
     pub fn is_congested(&self, now: MonotonicTime) -> bool {
-        self.congested_at.is_some_and(|time| now.since(time) < MEMORY)
+        self.congested_at.is_some_and(|time| now.since(time) < EVIDENCE_TTL)
     }
 
     pub fn needs_ticks(&self) -> bool {
@@ -92,13 +115,15 @@ impl NodeTable {
             _ => Health::Live,
         };
         let contact = &mut self.all[index].contact;
-        (contact.heard_at, contact.silence) = (Some(now), None);
-        self.has_changed |= std::mem::replace(&mut contact.verdict, verdict) != verdict;
+        contact.heard_at = Some(now);
+        contact.silence = None;
+        self.set_verdict(index, verdict);
         Some(verdict)
     }
 
     pub fn record_probe<T>(&mut self, now: MonotonicTime, index: NodeIndex, result: &Result<T, NodeRequestError>) {
-        let (verdict, node) = (self.record_result(now, index, result), &mut self[index]);
+        let verdict = self.record_result(now, index, result);
+        let node = &mut self[index];
         node.contact.is_probe_open = false;
         let Some((verdict, sent_at)) = verdict.zip(node.contact.probed_at) else { return };
         node.contact.last_probe = Some((sent_at, now.since(sent_at)));
@@ -116,47 +141,72 @@ impl NodeTable {
     /// Updates the verdicts, and returns the nodes to probe.
     pub fn tick(&mut self, now: MonotonicTime) -> Vec<NodeIndex> {
         // After a longer gap, the client itself was starved or suspended.
-        let elapsed = now.since(std::mem::replace(&mut self.ticked_at, now)).min(JITTER);
-        let is_idle = now.since(self.used_at) >= 2 * MEMORY && self.all.iter().all(|node| node.contact.watchers == 0);
-        let timeout = if self.is_congested(now) { CONGESTED_SILENCE_TIMEOUT } else { SILENCE_TIMEOUT };
-        let is_quiet = |node: &Node| node.contact.heard_at.is_none_or(|time| now.since(time) >= self.probe_interval);
-        let witnesses: Vec<_> = self.all.iter().filter_map(|node| node.contact.last_probe).collect();
+        let elapsed = now.since(self.ticked_at).min(JITTER);
+        self.ticked_at = now;
+        let is_idle = now.since(self.used_at) >= IDLE_TIMEOUT && !self.all.iter().any(|node| node.contact.is_watched());
+        let last_probes: Vec<_> = self.all.iter().filter_map(|node| node.contact.last_probe).collect();
         let mut needs_witness = false;
-        for node in &mut self.all {
+        for index in 0..self.all.len() {
+            let node = &mut self.all[index];
             // Without probes, a verdict could not be corrected.
             if is_idle || !(node.is_listed || node.needs_probes()) {
-                (node.contact.verdict, node.contact.silence, node.contact.last_probe) = (Health::Live, None, None);
+                node.contact.verdict = Health::Live;
+                node.contact.silence = None;
+                node.contact.last_probe = None;
             }
-            let (starts_silence, contact) = (node.needs_probes() && is_quiet(node), &mut node.contact);
-            let Some(Silence { since, observed }) = &mut contact.silence else {
-                // A probe for an upload's progress may already be unanswered.
-                let open_since =
-                    contact.probed_at.filter(|time| contact.is_probe_open && Some(*time) > contact.heard_at);
-                let observed = now.since(open_since.unwrap_or(now)).min(JITTER);
-                contact.silence = starts_silence.then_some(Silence { since: now, observed });
+            let Some(mut silence) = node.contact.silence else {
+                node.contact.silence = node.new_silence(now, self.probe_interval);
                 continue;
             };
-            *observed += elapsed;
-            // The node's own last probe is never a witness, because it ended before this silence began.
-            let witness = witnesses.iter().filter(|(sent_at, _)| sent_at >= since).map(|(_, took)| *took).min();
-            let exceeds = |limit: Duration, other| {
-                *observed >= limit + HANDSHAKE_ROUND_TRIPS * node.link.current_round_trip.max(other)
-            };
-            let verdict = match contact.verdict {
-                Health::Live if witness.is_some_and(|took| exceeds(timeout, took)) => Health::Silent,
-                Health::Silent if exceeds(SILENCE_TIMEOUT + CONGESTED_SILENCE_TIMEOUT, Duration::ZERO) => Health::Lost,
-                unchanged => unchanged,
-            };
-            self.has_changed |= std::mem::replace(&mut contact.verdict, verdict) != verdict;
-            needs_witness |= verdict == Health::Live && *observed >= JITTER;
+            silence.observed += elapsed;
+            node.contact.silence = Some(silence);
+            let verdict = self.judge(now, &self[index], silence, &last_probes);
+            self.set_verdict(index, verdict);
+            if verdict == Health::Live && silence.observed >= JITTER {
+                needs_witness = true;
+            }
         }
+        self.start_probes(now, needs_witness)
+    }
+
+    /// Returns the verdict on a node without signs of life, given the start and the duration of each node's last probe.
+    fn judge(
+        &self,
+        now: MonotonicTime,
+        node: &Node,
+        silence: Silence,
+        last_probes: &[(MonotonicTime, Duration)],
+    ) -> Health {
+        // The node's own last probe is never a witness, because it ended before this silence began.
+        let witness = last_probes.iter().filter(|(sent_at, _)| *sent_at >= silence.since).map(|(_, took)| *took).min();
+        let timeout = if self.is_congested(now) { CONGESTED_SILENCE_TIMEOUT } else { SILENCE_TIMEOUT };
+        let round_trip = node.link.current_round_trip;
+        let exceeds = |limit: Duration, round_trip| silence.observed >= limit + HANDSHAKE_ROUND_TRIPS * round_trip;
+        match node.contact.verdict {
+            Health::Live if witness.is_some_and(|took| exceeds(timeout, round_trip.max(took))) => Health::Silent,
+            Health::Silent if exceeds(LOSS_TIMEOUT, round_trip) => Health::Lost,
+            unchanged => unchanged,
+        }
+    }
+
+    fn set_verdict(&mut self, index: NodeIndex, verdict: Health) {
+        debug_assert!(!matches!(verdict, Health::Late | Health::Failing), "these verdicts are derived, not stored");
+        if self[index].contact.verdict != verdict {
+            self[index].contact.verdict = verdict;
+            self.has_changed = true;
+        }
+    }
+
+    fn start_probes(&mut self, now: MonotonicTime, needs_witness: bool) -> Vec<NodeIndex> {
         let mut probed = Vec::new();
         for (index, node) in self.all.iter_mut().enumerate() {
             let is_witness = needs_witness && (node.is_listed || node.needs_probes());
-            if (is_witness || node.contact.silence.is_some()) && node.contact.start_probe(now, self.probe_interval) {
+            let contact = &mut node.contact;
+            if (is_witness || contact.silence.is_some()) && contact.is_probe_due(now, self.probe_interval) {
+                contact.start_probe(now);
                 probed.push(index);
-                if is_quiet(node) {
-                    node.contact.silence.get_or_insert(Silence { since: now, observed: Duration::ZERO });
+                if contact.silence.is_none() && contact.is_quiet(now, self.probe_interval) {
+                    contact.silence = Some(Silence { since: now, observed: Duration::ZERO });
                 }
             }
         }

@@ -11,18 +11,40 @@ use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::time::MonotonicTime;
 
 use super::ClientCore;
-use super::call::{Call, Failure, OpenAttempt};
+use super::attempt::OpenAttempt;
+use super::call::{Call, Failure};
 use super::contact::Health;
 use super::estimates::seconds;
-use super::health::{JITTER, TICK_INTERVAL};
+use super::health::JITTER;
 use super::link::STALL_TIMEOUT;
 use super::messages::CallKind;
 use super::nodes::NodeIndex;
-use super::rules::Hedging;
-use super::samples::RECENT;
 
 /// A second attempt doubles the cost of a call, so it must be this many times as fast.
 const MIN_SPEEDUP: f64 = 2.0;
+
+/// An open call is assessed at least this often, which is the time of a failover.
+const MAX_ASSESSMENT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What a job is assumed to take before any has finished: the default `attempt_timeout`.
+const UNMEASURED_JOB_TIME: Duration = Duration::from_secs(1);
+
+/// A trial runs for at least this long, which measures even a very slow link once.
+const MIN_TRIAL_TIME: Duration = Duration::from_secs(1);
+
+pub(super) struct Decision {
+    pub action: Action,
+    /// When to decide again, unless something happens earlier.
+    pub look_again_at: Option<MonotonicTime>,
+}
+
+pub(super) enum Action {
+    Wait,
+    Start(NextAttempt),
+    /// Try all nodes again after a backoff.
+    StartOver,
+    GiveUp(Failure),
+}
 
 pub(super) struct NextAttempt {
     /// In order of preference.
@@ -34,91 +56,63 @@ pub(super) struct NextAttempt {
 }
 
 impl ClientCore {
-    pub(super) fn next_attempt(&mut self, now: MonotonicTime, call: &mut Call) -> Result<Option<NextAttempt>, Failure> {
-        if let (CallKind::Trial(_), &[attempt]) = (&call.kind, &call.open[..]) {
-            return self.check_trial(now, call, attempt).map(|()| None);
+    pub(super) fn decide(&self, now: MonotonicTime, call: &Call) -> Decision {
+        if call.is_trial()
+            && let Some(attempt) = call.open.first()
+        {
+            return Decision {
+                action: self.review_trial(now, call, attempt),
+                look_again_at: Some(now + MIN_TRIAL_TIME),
+            };
         }
-        let may_hedge = call.rules.hedging != Hedging::Never;
-        if !call.has_reached(now, call.not_before) || !(call.open.is_empty() || may_hedge) {
-            return Ok(None);
+        if now < call.not_before {
+            return Decision { action: Action::Wait, look_again_at: Some(call.not_before) };
         }
-        let mut candidates = call.candidates(now, &self.nodes);
-        if matches!(call.kind, CallKind::Trial(_)) && candidates.first() != call.preferred.as_ref() {
-            return Err(call.timeout(now));
+        if call.open.is_empty() {
+            return Decision { action: self.choose_action(now, call), look_again_at: None };
         }
-        if candidates.is_empty() && call.open.iter().all(|attempt| self.health_of(now, attempt) >= Health::Silent) {
-            candidates = self.last_resort(now, call)?;
+        if !call.may_hedge(now) {
+            return Decision { action: Action::Wait, look_again_at: None };
         }
-        let next = match call.open.is_empty() {
-            true => Some(NextAttempt { candidates, is_chosen: false, is_speculative: false }),
-            false => self.hedge(now, call, candidates),
-        };
-        Ok(next.filter(|next| !next.candidates.is_empty()))
+        // The wait for the next decision adds about a quarter to the call's age.
+        let interval = (now.since(call.started_at) / 4).clamp(JITTER, MAX_ASSESSMENT_INTERVAL);
+        Decision { action: self.choose_action(now, call), look_again_at: Some(now + interval) }
     }
 
-    fn hedge(&mut self, now: MonotonicTime, call: &mut Call, mut candidates: Vec<NodeIndex>) -> Option<NextAttempt> {
-        // Asking again adds about a quarter to the call's age.
-        call.has_reached(now, now + (now.since(call.started_at) / 4).clamp(JITTER, RECENT / 2));
-        let times = (0..call.open.len()).map(|position| self.remaining_time(now, call, position));
-        let remaining = times.fold(f64::INFINITY, f64::min);
-        let is_stuck =
-            |attempt: &&OpenAttempt| attempt.is_overdue && self.transfers.is_stuck(now, attempt.id, &self.nodes);
-        candidates.extend(call.open.iter().filter(is_stuck).map(|attempt| attempt.node));
-        let is_overdue = call.open.iter().all(|attempt| attempt.is_overdue);
-        let is_chosen = remaining.is_finite();
-        if is_chosen {
+    fn choose_action(&self, now: MonotonicTime, call: &Call) -> Action {
+        let candidates = call.candidates(&self.nodes);
+        if call.is_trial() && candidates.first() != call.preferred.as_ref() {
+            return Action::GiveUp(call.timeout(now));
+        }
+        if candidates.is_empty() && call.open.iter().all(|attempt| self.health_of(now, attempt) >= Health::Silent) {
+            return self.last_resort(now, call);
+        }
+        if call.open.is_empty() {
+            return Action::Start(NextAttempt { candidates, is_chosen: false, is_speculative: false });
+        }
+        self.hedge(now, call, candidates).map_or(Action::Wait, Action::Start)
+    }
+
+    fn hedge(&self, now: MonotonicTime, call: &Call, mut candidates: Vec<NodeIndex>) -> Option<NextAttempt> {
+        for attempt in &call.open {
+            if attempt.assessment.is_overdue && self.transfers.is_stuck(now, attempt.id, &self.nodes) {
+                candidates.push(attempt.node);
+            }
+        }
+        let remaining = call.open.iter().filter_map(|attempt| attempt.assessment.remaining).reduce(f64::min);
+        if let Some(remaining) = remaining {
             candidates = vec![self.much_faster_node(now, call, remaining, candidates)?];
         }
         let is_speculative =
             (call.open.len() > call.granted_hedges || call.is_repeating()) && !self.have_nodes_failed(now, call);
-        // A job that only waits in a queue is not worth delaying others on a full link.
-        if (is_speculative && !self.budget.allows_hedge()) || !(is_overdue || self.transfers.has_room()) {
+        if candidates.is_empty() || (is_speculative && !self.budget.allows_hedge()) {
             return None;
         }
-        if is_overdue && !candidates.is_empty() {
-            for attempt in &call.open {
-                if self.is_halted(now, attempt) {
-                    self.transfers.suspend(attempt.id);
-                }
-            }
+        // A job that only waits in a queue is not worth delaying others on a full link.
+        if !call.is_overdue() && !self.transfers.has_room() {
+            return None;
         }
-        Some(NextAttempt { candidates, is_chosen, is_speculative })
-    }
-
-    /// Estimates the seconds that an open attempt still needs, or returns zero if nothing suggests a long time.
-    fn remaining_time(&mut self, now: MonotonicTime, call: &mut Call, position: usize) -> f64 {
-        let (attempt @ OpenAttempt { id, node, sent_at, .. }, hedging) = (call.open[position], call.rules.hedging);
-        let (health, moved_at) = (self.health_of(now, &attempt), sent_at.max(self.transfers.active_at(now, id)));
-        let is_too_late =
-            matches!(hedging, Hedging::OnSilenceOrAfter(limit) if call.has_reached(now, moved_at + limit));
-        call.open[position].is_overdue = is_too_late || health >= Health::Silent;
-        if call.open[position].is_overdue {
-            return f64::INFINITY;
-        }
-        let Some((_, size)) = call.balanced_job().filter(|_| self.nodes[node].reported_at.is_some()) else {
-            return 0.0;
-        };
-        let (place, mut queued) = self.nodes.queue_place(now, node, id, size);
-        let advanced_at = if place < attempt.place.0 { now } else { attempt.place.1 };
-        let mut overdue = Duration::ZERO;
-        if now.since(sent_at) >= self.settings.attempt_timeout {
-            overdue = self.transfers.expected_delay(now, id, advanced_at, &self.nodes);
-        }
-        let may_be_moving = self.transfers.may_be_moving(now, id, &self.nodes);
-        if !may_be_moving || !overdue.is_zero() {
-            self.renew_reports(now, call);
-            overdue = overdue.max(self.nodes[node].lateness(now));
-        }
-        if may_be_moving || (health == Health::Live && !self.has_fresh_report(now, node)) {
-            queued = 0.0;
-        }
-        if health == Health::Late && self.nodes[node].lateness(now) < RECENT {
-            // The estimate grows quickly, and soon justifies a hedge.
-            call.has_reached(now, now + TICK_INTERVAL);
-        }
-        call.open[position].place = (place, advanced_at);
-        call.open[position].is_overdue = overdue > 2 * JITTER;
-        queued.max(overdue.as_secs_f64())
+        Some(NextAttempt { candidates, is_chosen: remaining.is_some(), is_speculative })
     }
 
     fn much_faster_node(
@@ -136,14 +130,21 @@ impl ClientCore {
         });
         let (node, prediction) = self.nodes.earliest(now, size, &candidates)?;
         let (target, usual) = (&self.nodes[node], self.usual_time(size));
-        let time = if last.is_overdue && !self.is_halted(now, last) {
+        let time = if last.assessment.is_overdue && !self.is_halted(now, last) {
             // The slow link may be the client's own. The latest job and the other link's measurement would both show that.
             let on_link = 2.0 * target.link.measured(now).transfer_time(size.bytes);
             usual?.max(on_link.min(self.precedents.front()?.1.as_secs_f64())) + prediction.worker_wait
-        } else if last.is_overdue && now.since(last.sent_at) >= STALL_TIMEOUT && prediction.worker_wait == 0.0 {
+        } else if last.assessment.is_overdue
+            && now.since(last.sent_at) >= STALL_TIMEOUT
+            && prediction.worker_wait == 0.0
+        {
             // An idle node's measurements may be missing, or date from a fault. After a long wait, it is worth a try.
             let is_new = target.report.others.service_time.is_none() && !self.nodes.is_congested(now);
-            prediction.completion.min(usual.unwrap_or(if is_new { RECENT.as_secs_f64() } else { f64::MAX }))
+            prediction.completion.min(usual.unwrap_or(if is_new {
+                UNMEASURED_JOB_TIME.as_secs_f64()
+            } else {
+                f64::MAX
+            }))
         } else {
             prediction.completion.max(self.transfers.get(last.id)?.upload_time.as_secs_f64())
         };
@@ -161,12 +162,11 @@ impl ClientCore {
     }
 
     /// Ends a trial whose link is still slow or stuck, because it takes room and prevents the next one.
-    fn check_trial(&self, now: MonotonicTime, call: &mut Call, attempt: OpenAttempt) -> Result<(), Failure> {
-        let usual = call.job_size().and_then(|size| self.usual_time(size));
-        let is_slow = usual.is_some_and(|usual| now.since(attempt.sent_at) >= seconds(MIN_SPEEDUP * usual).max(RECENT));
-        call.has_reached(now, now + RECENT);
+    fn review_trial(&self, now: MonotonicTime, call: &Call, attempt: &OpenAttempt) -> Action {
+        let Some(usual) = call.job_size().and_then(|size| self.usual_time(size)) else { return Action::Wait };
+        let is_slow = now.since(attempt.sent_at) >= seconds(MIN_SPEEDUP * usual).max(MIN_TRIAL_TIME);
         let is_on_link = self.transfers.get(attempt.id).is_some_and(|transfer| self.transfers.is_on_link(transfer));
-        if is_slow && is_on_link { Err(call.timeout(now)) } else { Ok(()) }
+        if is_slow && is_on_link { Action::GiveUp(call.timeout(now)) } else { Action::Wait }
     }
 
     /// Leaving failed nodes is free. A congested link makes healthy nodes seem late or silent.
@@ -188,33 +188,19 @@ impl ClientCore {
         call.open.iter().all(has_failed)
     }
 
-    /// Whether an attempt is overdue, and not merely on a slow link.
-    fn is_halted(&self, now: MonotonicTime, attempt: &OpenAttempt) -> bool {
-        attempt.is_overdue && !(self.nodes.is_congested(now) && self.transfers.has_just_moved(now, attempt.id))
-    }
-
-    /// A node that was tried as the last resort gets a probe interval to respond.
-    fn health_of(&self, now: MonotonicTime, attempt: &OpenAttempt) -> Health {
-        self.nodes.health(now, attempt.node).min(if attempt.is_watched { Health::Lost } else { Health::Late })
-    }
-
-    /// With older reports, all waiting processes would move their jobs to the same node.
-    fn has_fresh_report(&self, now: MonotonicTime, node: NodeIndex) -> bool {
-        self.nodes[node]
-            .reported_at
-            .is_some_and(|time| now.since(time) <= self.settings.probe_interval.max(TICK_INTERVAL))
-    }
-
-    fn renew_reports(&mut self, now: MonotonicTime, call: &Call) {
-        for index in 0..self.nodes.all.len() {
-            let node = &self.nodes[index];
-            // An Active node without a report runs an older release.
-            if node.is_listed
-                && !self.has_fresh_report(now, index)
-                && (node.reported_at.is_some() || !node.report.is_active)
-            {
-                self.request_report(now, call, index);
-            }
+    /// Decides for a call whose nodes have all failed it or are silent.
+    fn last_resort(&self, now: MonotonicTime, call: &Call) -> Action {
+        // A call waits at only one silent node.
+        let untried = if call.open.is_empty() { call.eligible(&self.nodes).collect() } else { Vec::new() };
+        // A node that has rejected the call is more promising than a silent one.
+        let is_worth_retrying = |node: NodeIndex| untried.is_empty() || !self.nodes[node].contact.is_silent();
+        if call.rules.outlasts_outages && call.excluded().any(is_worth_retrying) {
+            return Action::StartOver;
         }
+        if !untried.is_empty() {
+            return Action::Start(NextAttempt { candidates: untried, is_chosen: false, is_speculative: false });
+        }
+        let are_lost = call.open.iter().all(|attempt| self.nodes.health(now, attempt.node) == Health::Lost);
+        call.final_failure(are_lost).map_or(Action::Wait, Action::GiveUp)
     }
 }

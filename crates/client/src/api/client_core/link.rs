@@ -5,7 +5,7 @@ use std::time::Duration;
 use image_cloud_base::protocol::placement::LinkEstimate;
 use image_cloud_base::time::MonotonicTime;
 
-use super::samples::{RECENT, Sample, Samples, seconds_per_unit};
+use super::samples::{Sample, Samples, seconds_per_unit};
 
 /// A request on a new connection needs three round trips: TCP, TLS and HTTP.
 pub(super) const HANDSHAKE_ROUND_TRIPS: u32 = 3;
@@ -13,8 +13,11 @@ pub(super) const HANDSHAKE_ROUND_TRIPS: u32 = 3;
 /// A connection that has not moved for this long has stalled: TCP has retransmitted after 0.2, 0.6, 1.4 and 3 s.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long evidence against a node or the link counts: half of the 10 s within which a node gets its share again.
-pub(super) const MEMORY: Duration = Duration::from_secs(5);
+/// A link counts as lossy for this long after a lost packet. At 2% loss, one of the 50 probes in this time is affected.
+const LOSS_TTL: Duration = Duration::from_secs(10);
+
+/// A sudden change of the rate needs no further proof for this long, which is the time over which samples are averaged.
+const CHANGE_WINDOW: Duration = Duration::from_secs(1);
 
 /// A shorter delay is common on an idle Wi-Fi network. A retransmission takes at least four times as long.
 const MIN_QUEUE_DELAY: Duration = Duration::from_millis(25);
@@ -61,7 +64,8 @@ impl Link {
         if is_prompt(self.current_round_trip) && is_prompt(time) && self.last_round_trip >= time + 4 * MIN_QUEUE_DELAY {
             self.lost_at = Some(now);
         }
-        self.current_round_trip = std::mem::replace(&mut self.last_round_trip, time).min(time);
+        self.current_round_trip = self.last_round_trip.min(time);
+        self.last_round_trip = time;
         self.round_trips.push(Sample { at: now, time, units: 1 });
         let recent_times = || self.round_trips.recent().map(|sample| sample.time);
         self.shortest_round_trip = recent_times().fold(time, Duration::min);
@@ -69,7 +73,7 @@ impl Link {
     }
 
     pub fn has_loss(&self, now: MonotonicTime) -> bool {
-        self.lost_at.is_some_and(|time| now.since(time) < 2 * MEMORY)
+        self.lost_at.is_some_and(|time| now.since(time) < LOSS_TTL)
     }
 
     /// Whether a queue has delayed all recent round trips.
@@ -99,7 +103,8 @@ impl Link {
     pub fn record_progress(&mut self, now: MonotonicTime, bytes: u64, time: Duration) {
         let bytes = bytes.max(RECORD_BYTES);
         if self.transfers.is_known(now) && self.slowdown(now, time, bytes) > CHANGE_FACTOR {
-            (self.transfers, self.slowed_at) = (Samples::default(), now);
+            self.transfers = Samples::default();
+            self.slowed_at = now;
         }
         self.record(now, time, bytes);
         self.progress_at = now;
@@ -110,7 +115,7 @@ impl Link {
     }
 
     fn record(&mut self, now: MonotonicTime, time: Duration, bytes: u64) {
-        if now < self.progress_at + RECENT && self.slowdown(now, time, bytes) < 1.0 / CHANGE_FACTOR {
+        if now < self.progress_at + CHANGE_WINDOW && self.slowdown(now, time, bytes) < 1.0 / CHANGE_FACTOR {
             self.transfers = Samples::default();
         }
         self.transfers.push(Sample { at: now, time, units: bytes });
@@ -121,7 +126,7 @@ impl Link {
         self.transfers.is_known(now).then_some(self.micros_per_mb)
     }
 
-    /// The latest measurements, however noisy.
+    /// The latest measurements, however noisy. They predict how long a transfer on this link takes.
     pub fn measured(&self, now: MonotonicTime) -> LinkEstimate {
         LinkEstimate {
             round_trip_micros: micros(self.shortest_round_trip),
@@ -129,10 +134,11 @@ impl Link {
         }
     }
 
-    /// The measurements without noise: this link is as good as the best of `all`, unless it is proven worse than one.
+    /// The estimate for comparing links: that of the best of `all`, until this link is proven worse than one of them.
+    /// Only then does its own [`measured`](Self::measured) value count.
     pub fn proven<'a>(&self, now: MonotonicTime, all: impl Iterator<Item = &'a Link>) -> LinkEstimate {
         let mut is_farther = false;
-        let mut is_slower = now < self.slowed_at + RECENT;
+        let mut is_slower = now < self.slowed_at + CHANGE_WINDOW;
         let mut nearest = self.shortest_round_trip;
         for other in all {
             is_farther |= self.round_trips.is_slower_than(now, &other.round_trips);

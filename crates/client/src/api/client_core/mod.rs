@@ -1,18 +1,23 @@
 //! Every decision about a client's calls, as one pure state machine. `api/driver/` executes its effects over HTTP, and
 //! the simulator executes them in virtual time.
 //!
-//! Start with `advance_call` in `flow.rs`, which takes a call through these questions:
+//! Start with `advance_call` in `flow.rs`. It asks the questions below, and acts on the answers. The functions that
+//! answer them take `&self` and return a value, which includes when to ask again.
 //!
 //! | Question | Module |
 //! |---|---|
-//! | Does the call need an attempt, and which nodes may get it? | `call` after an error, `hedge` and `budget` while one is open |
+//! | How is each open attempt doing? | `attempt` |
+//! | Does the call start an attempt, and does that spend the `budget`? | `hedge` |
 //! | Does the link have room? | `window`, fed by `transfers` |
 //! | Which node gets a job? | `placement`, with an `announcer` per node and the predictions of `estimates` |
+//!
+//! When an attempt ends, `outcome` finishes the call, or `call` recovers from the error.
 //!
 //! All of them read one table of `nodes`, which holds each node's `health` and `link`. A write also has a
 //! `retry_window`, which runs on another clock, and is asked at the moment of sending.
 
 mod announcer;
+mod attempt;
 mod budget;
 mod call;
 mod contact;
@@ -24,6 +29,7 @@ mod link;
 mod link_status;
 mod messages;
 mod nodes;
+mod outcome;
 mod placement;
 mod retry_window;
 mod rules;
@@ -87,7 +93,9 @@ impl ClientCore {
         // Separate processes start at different nodes.
         let first_node = (settings.seed % settings.nodes.len().max(1) as u64) as usize;
         let mut nodes = NodeTable::new(first_node, settings.probe_interval);
-        settings.nodes.iter().for_each(|address| nodes.add(&address.url, address.node));
+        for address in &settings.nodes {
+            nodes.add(&address.url, address.node);
+        }
         ClientCore {
             nodes,
             announcers: BTreeMap::new(),
@@ -117,12 +125,18 @@ impl ClientCore {
 
     /// Adds a node. If its ID is known, this replaces its earlier address.
     pub fn add_node(&mut self, NodeAddress { node: id, url }: &NodeAddress) {
-        self.nodes.all.iter_mut().for_each(|node| node.is_listed &= id.is_none() || node.id != *id);
+        for node in &mut self.nodes.all {
+            if id.is_some() && node.id == *id {
+                node.is_listed = false;
+            }
+        }
         self.nodes.add(url, *id);
     }
 
     pub fn set_id(&mut self, url: &str, id: NodeId) {
-        self.nodes.find(url).into_iter().for_each(|index| self.nodes[index].id = Some(id));
+        if let Some(index) = self.nodes.find(url) {
+            self.nodes[index].id = Some(id);
+        }
     }
 
     pub fn addresses(&self) -> Vec<NodeAddress> {
@@ -152,7 +166,7 @@ impl ClientCore {
             }
             ClientInput::Watch(id, url, health) => {
                 let node = self.nodes.track(&url);
-                self.nodes[node].contact.watchers += 1;
+                self.nodes[node].contact.watch(id);
                 self.watches.insert(id, (node, health));
             }
             ClientInput::Download(id, url, bytes) => {
@@ -168,7 +182,11 @@ impl ClientCore {
             ClientInput::Probed(url, result) => self.on_probed(now, &url, result),
             ClientInput::Progress(id, progress) => self.transfers.on_progress(now, id, progress, &mut self.nodes),
             ClientInput::Ended(call, id, result) => self.on_ended(now, call, id, result),
-            ClientInput::Disconnected(urls) => urls.iter().for_each(|url| self.on_disconnected(now, url)),
+            ClientInput::Disconnected(urls) => {
+                for url in &urls {
+                    self.on_disconnected(now, url);
+                }
+            }
             ClientInput::Time => self.on_time(now),
         }
         self.advance_ready_calls(now);
@@ -179,6 +197,7 @@ impl ClientCore {
         if self.tick_at.is_none() && (self.transfers.is_active() || self.nodes.needs_ticks() || self.is_announcing()) {
             self.tick_at = Some(now + TICK_INTERVAL);
         }
+        debug_assert_eq!(self.timers.len(), self.calls.len(), "each call has exactly one timer");
         std::mem::take(&mut self.effects)
     }
 
@@ -196,10 +215,15 @@ impl ClientCore {
         let mut probed = self.nodes.tick(now);
         probed.extend(self.transfers.tick(now, &mut self.nodes));
         for index in probed {
-            let (uploads, timeout) = (self.transfers.query(index), self.transfers.probe_timeout(now, &self.nodes));
+            let uploads = self.transfers.query(index);
+            let timeout = self.transfers.probe_timeout(now, &self.nodes);
             self.effects.push(ClientEffect::Probe(Probe { url: self.nodes[index].url.clone(), uploads, timeout }));
         }
         self.check_announcements(now);
+        self.finish_watches(now);
+    }
+
+    fn finish_watches(&mut self, now: MonotonicTime) {
         while let Some((&id, &(node, _))) =
             self.watches.iter().find(|(_, (node, health))| self.nodes.health(now, *node) >= *health)
         {
@@ -222,7 +246,7 @@ impl ClientCore {
         if let Some(mut call) = self.calls.remove(&id) {
             self.release(&mut call);
         } else if let Some((node, _)) = self.watches.remove(&id) {
-            self.nodes[node].contact.watchers -= 1;
+            self.nodes[node].contact.unwatch(id);
         } else {
             self.transfers.end(id);
         }

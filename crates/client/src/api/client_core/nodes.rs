@@ -89,7 +89,8 @@ impl NodeTable {
 
     pub fn add(&mut self, url: &str, id: Option<NodeId>) {
         let index = self.track(url);
-        (self[index].is_listed, self[index].id) = (true, id.or(self[index].id));
+        self[index].is_listed = true;
+        self[index].id = id.or(self[index].id);
     }
 
     pub fn listed(&self) -> impl Iterator<Item = (NodeIndex, &Node)> + Clone {
@@ -116,11 +117,13 @@ impl NodeTable {
         let extra_load = NodeLoad::from_hundredths(response.load.hundredths().saturating_sub(own_load));
         let is_active = response.state == NodeState::Active;
         node.report = NodeReport { is_active, workers: 1, extra_load, ..NodeReport::default() };
-        (node.id, node.reported_at) = (Some(response.node), None);
+        node.id = Some(response.node);
+        node.reported_at = None;
     }
 
     pub fn record_report(&mut self, now: MonotonicTime, index: NodeIndex, report: NodeReport) {
-        (self[index].report, self[index].reported_at) = (report, Some(now));
+        self[index].report = report;
+        self[index].reported_at = Some(now);
         if report.others.jobs > 0 {
             self.shared_at = Some(now);
         }
@@ -132,12 +135,16 @@ impl NodeTable {
         self.freed.take_if(|freed| *freed == index);
         let node = &mut self[index];
         node.open_jobs.insert(id, work);
-        (node.open_work, node.last_job_at) = (node.open_work + work.0, now.max(MonotonicTime(1)));
+        node.open_work += work.0;
+        node.last_job_at = now.max(MonotonicTime(1));
     }
 
     pub fn close_job(&mut self, index: NodeIndex, id: u64) {
         let node = &mut self[index];
-        node.open_work -= node.open_jobs.remove(&id).map_or(0, |work| work.0);
+        if let Some(work) = node.open_jobs.remove(&id) {
+            node.open_work -= work.0;
+        }
+        debug_assert!(!node.open_jobs.is_empty() || node.open_work == 0, "only open jobs count as work");
     }
 
     /// Changes a link's measurements. The slowest link is the last to be measured, and until then it must not seem
@@ -145,7 +152,9 @@ impl NodeTable {
     pub fn measure_link(&mut self, now: MonotonicTime, index: NodeIndex, measure: impl FnOnce(&mut Link)) {
         measure(&mut self[index].link);
         let fastest = self.all.iter().filter_map(|node| node.link.measured_micros_per_mb(now)).min().unwrap_or(0);
-        self.all.iter_mut().for_each(|node| node.link.assumed_micros_per_mb = fastest);
+        for node in &mut self.all {
+            node.link.assumed_micros_per_mb = fastest;
+        }
     }
 }
 

@@ -18,6 +18,15 @@ pub enum Hedging {
     OnSilenceOrAfter(Duration),
 }
 
+impl Hedging {
+    pub(super) fn progress_timeout(self) -> Option<Duration> {
+        match self {
+            Hedging::OnSilenceOrAfter(timeout) => Some(timeout),
+            Hedging::Never | Hedging::OnSilence => None,
+        }
+    }
+}
+
 /// How a call continues after a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Recovery {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use image_cloud_base::time::MonotonicTime;
 
 /// Measurements of at most this age describe the present. Nodes average their speed over the same time.
-pub(super) const RECENT: Duration = Duration::from_secs(1);
+const AVERAGING_WINDOW: Duration = Duration::from_secs(1);
 
 /// Averaging this many samples leaves an eighth of their noise, which is about the precision of placement.
 pub(super) const MAX_SAMPLES: usize = 64;
@@ -56,10 +56,10 @@ impl Samples {
         self.lower_bound = SPANS.iter().map(|count| self.lower_bound_of(*count)).fold(0.0, f64::max);
     }
 
-    /// The [`RECENT`] samples as of the latest one, so one trial proves that a link has recovered.
+    /// The samples in the [`AVERAGING_WINDOW`] before the latest one, so one trial proves that a link has recovered.
     pub fn recent(&self) -> impl Iterator<Item = &Sample> {
         let latest = self.all.back().map(|sample| sample.at).unwrap_or_default();
-        self.all.iter().rev().take_while(move |sample| latest.since(sample.at) <= RECENT)
+        self.all.iter().rev().take_while(move |sample| latest.since(sample.at) <= AVERAGING_WINDOW)
     }
 
     pub fn is_known(&self, now: MonotonicTime) -> bool {

@@ -20,7 +20,6 @@ use super::health::{JITTER, TICK_INTERVAL};
 use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
 use super::messages::{CallId, ExchangeId, Progress, ResponseHead};
 use super::nodes::{NodeIndex, NodeTable};
-use super::samples::RECENT;
 use super::window::{Demand, Mark, Running, Window};
 use crate::api::settings::ClientSettings;
 
@@ -33,6 +32,12 @@ const FREQUENT_RESPONSES: usize = 45;
 
 /// While the window is full, a probe is sent whenever the link has carried this much. Its 400 bytes cost 1% of that.
 const BYTES_PER_PROBE: f64 = 40_000.0;
+
+/// How often a node is asked whether it still has a job. That shows a lost response well within the [`STALL_TIMEOUT`].
+const AT_NODE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A link that has not carried a whole TLS record in this time is measured anyway. It has under 130 kbit/s.
+const MAX_SAMPLE_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -87,13 +92,16 @@ impl Transfer {
         if self.is_suspended || self.phase == Phase::Waiting {
             return;
         }
-        let (transfers, backlog) = match self.phase {
-            Phase::Admitted => (&mut window.reserved_uploads, &mut window.reserved_bytes),
-            Phase::Uploading => (&mut window.up.transfers, &mut window.up.backlog),
-            Phase::Downloading => (&mut window.down.transfers, &mut window.down.backlog),
-            Phase::Waiting | Phase::AtNode => (&mut 0, &mut 0),
-        };
-        (*transfers, *backlog) = (*transfers + sign, *backlog + sign * (self.total - self.arrived) as i64);
+        let bytes = sign * (self.total - self.arrived) as i64;
+        match self.phase {
+            Phase::Admitted => {
+                window.reserved_uploads += sign;
+                window.reserved_bytes += bytes;
+            }
+            Phase::Uploading => window.up.add(sign, bytes),
+            Phase::Downloading => window.down.add(sign, bytes),
+            Phase::Waiting | Phase::AtNode => {}
+        }
         if self.demand.has_download && self.phase != Phase::Downloading {
             window.awaited_jobs += sign;
             window.awaited_bytes += sign * self.demand.bytes as i64;
@@ -121,7 +129,10 @@ impl Transfer {
     }
 
     fn enter(&mut self, now: MonotonicTime, phase: Phase, mark: Mark, nodes: &NodeTable) {
-        (self.phase, self.phase_started_at, self.mark, self.outage) = (phase, now, mark, Duration::ZERO);
+        self.phase = phase;
+        self.phase_started_at = now;
+        self.mark = mark;
+        self.outage = Duration::ZERO;
         self.sample_start = (now, nodes[self.node].link.carried[self.direction()]);
     }
 }
@@ -179,7 +190,9 @@ impl Transfers {
 
     /// Tells each link with how many bytes another job would share it. Fast transfers are not followed that closely.
     pub fn update_link_queues(&self, now: MonotonicTime, nodes: &mut NodeTable) {
-        nodes.all.iter_mut().for_each(|node| node.link.queue = 0);
+        for node in &mut nodes.all {
+            node.link.queue = 0;
+        }
         if !nodes.is_congested(now) {
             return;
         }
@@ -218,20 +231,30 @@ impl Transfers {
 
     /// Gives room to one waiting upload, if the window has any, and returns its call.
     pub fn admit(&mut self, now: MonotonicTime) -> Option<CallId> {
-        if self.waiting.is_empty() || std::mem::replace(&mut self.is_full, true) {
+        if self.waiting.is_empty() || self.is_full {
             return None;
         }
         let waiting = self.waiting.iter().map(|(key, demand)| (*key, *demand));
         let running = self.open.values().filter_map(Transfer::remaining);
         // A caller's next job arrives within this time, and is preferred to one that would be late.
         let has_been_idle = self.window.is_idle() && now.since(self.busy_at) >= 2 * TICK_INTERVAL;
-        let key @ (_, id) = self.window.choose(now, waiting, running, has_been_idle)?;
-        self.waiting.remove(&key);
-        self.is_full = false;
+        let admission = self.window.choose(now, waiting, running, has_been_idle);
+        if admission.is_link_full {
+            self.window.record_saturation(now);
+        }
+        let Some((order, id)) = admission.upload else {
+            self.is_full = true;
+            return None;
+        };
+        self.waiting.remove(&(order, id));
         let link_moved_at = self.moved_at;
         let admitted = self.update(id, |transfer| {
-            (transfer.phase, transfer.link_wait) = (Phase::Admitted, now.since(transfer.started_at));
-            transfer.moved_at = if transfer.started_at < now { link_moved_at } else { transfer.moved_at };
+            transfer.phase = Phase::Admitted;
+            transfer.link_wait = now.since(transfer.started_at);
+            // The wait behind moving transfers was no stall.
+            if !transfer.link_wait.is_zero() {
+                transfer.moved_at = link_moved_at;
+            }
             transfer.started_at = now;
         });
         admitted.map(|transfer| transfer.call)
@@ -241,7 +264,9 @@ impl Transfers {
     pub fn start(&mut self, now: MonotonicTime, id: ExchangeId, node: NodeIndex, nodes: &NodeTable) -> Duration {
         let mark = self.window.up.mark;
         let started = self.update(id, |transfer| {
-            (transfer.node, transfer.started_at) = (node, now);
+            debug_assert_eq!(transfer.phase, Phase::Admitted, "no upload bypasses the window");
+            transfer.node = node;
+            transfer.started_at = now;
             transfer.enter(now, Phase::Uploading, mark, nodes);
         });
         started.map_or(Duration::ZERO, |transfer| transfer.link_wait)
@@ -253,16 +278,21 @@ impl Transfers {
         self.open.entry(id).or_insert(Transfer { node, started_at: now, ..Transfer::default() });
         self.update(id, |transfer| {
             // A node can claim any size, and sums must not overflow.
-            (transfer.total, transfer.arrived) = (bytes.min(u32::MAX.into()), 0);
-            (transfer.moved_at, transfer.is_suspended, transfer.was_suspended) = (now, false, false);
+            transfer.total = bytes.min(u32::MAX.into());
+            transfer.arrived = 0;
+            transfer.moved_at = now;
+            transfer.is_suspended = false;
+            transfer.was_suspended = false;
             transfer.enter(now, Phase::Downloading, mark, nodes);
         });
     }
 
     /// Frees a transfer's room until it moves again.
     pub fn suspend(&mut self, id: ExchangeId) {
-        self.is_full &= self.get(id).is_none_or(|transfer| transfer.is_suspended);
-        self.update(id, |transfer| transfer.is_suspended = true);
+        if self.get(id).is_some_and(|transfer| !transfer.is_suspended) {
+            self.update(id, |transfer| transfer.is_suspended = true);
+            self.is_full = false;
+        }
     }
 
     pub fn end(&mut self, id: ExchangeId) {
@@ -271,41 +301,46 @@ impl Transfers {
             self.waiting.remove(&(transfer.demand.order(), id));
             self.is_full = false;
         }
+        debug_assert!(self.is_active() || self.window.is_idle(), "only open transfers occupy the window");
     }
 
     pub fn on_progress(&mut self, now: MonotonicTime, id: ExchangeId, progress: Progress, nodes: &mut NodeTable) {
         let Some(transfer) = self.open.get_mut(&id) else { return };
         match progress {
-            // Even a hung node's kernel accepts the first bytes.
-            Progress::Buffered if now.since(*transfer.first_buffered_at.get_or_insert(now)) < JITTER => {}
-            Progress::Buffered => self.record_arrival(now, id, 0, now, nodes),
+            Progress::Buffered => {
+                // Even a hung node's kernel accepts the first bytes.
+                let first_buffered_at = *transfer.first_buffered_at.get_or_insert(now);
+                if now.since(first_buffered_at) >= JITTER {
+                    self.record_arrival(now, id, 0, now, nodes);
+                }
+            }
             Progress::Received(bytes) => {
                 self.record_arrival(now, id, bytes, now, nodes);
                 self.sample_link(now, id, nodes);
             }
-            Progress::Response(ResponseHead { bytes, node: node_id, report, queue_and_work }) => {
-                transfer.time_at_node = queue_and_work.map(|(queue, work)| queue + work);
-                let Transfer { node, phase, demand, started_at, time_at_node, .. } = *transfer;
-                nodes[node].id = node_id.or(nodes[node].id);
-                report.into_iter().for_each(|report| nodes.record_report(now, node, report));
-                self.recent_responses.truncate(FREQUENT_RESPONSES - 1);
-                self.recent_responses.push_front(now);
-                self.is_full = false;
-                if phase == Phase::Uploading {
-                    self.record_arrival(
-                        now,
-                        id,
-                        demand.bytes,
-                        time_at_node.map_or(started_at, |time| now - time),
-                        nodes,
-                    );
-                }
-                if demand.has_download {
-                    let (queue, work) = queue_and_work.unwrap_or_default();
-                    self.window.record_job(demand.bytes, bytes.min(u32::MAX.into()), queue.min(STALL_TIMEOUT), work);
-                    self.add_download(now, id, node, bytes, nodes);
-                }
-            }
+            Progress::Response(head) => self.on_response(now, id, head, nodes),
+        }
+    }
+
+    fn on_response(&mut self, now: MonotonicTime, id: ExchangeId, head: ResponseHead, nodes: &mut NodeTable) {
+        let Some(transfer) = self.open.get_mut(&id) else { return };
+        transfer.time_at_node = head.queue_and_work.map(|(queue, work)| queue + work);
+        let Transfer { node, phase, demand, started_at, time_at_node, .. } = *transfer;
+        nodes[node].id = head.node.or(nodes[node].id);
+        if let Some(report) = head.report {
+            nodes.record_report(now, node, report);
+        }
+        self.recent_responses.truncate(FREQUENT_RESPONSES - 1);
+        self.recent_responses.push_front(now);
+        self.is_full = false;
+        if phase == Phase::Uploading {
+            let arrived_at = time_at_node.map_or(started_at, |time| now - time);
+            self.record_arrival(now, id, demand.bytes, arrived_at, nodes);
+        }
+        if demand.has_download {
+            let (queue, work) = head.queue_and_work.unwrap_or_default();
+            self.window.record_job(demand.bytes, head.bytes.min(u32::MAX.into()), queue.min(STALL_TIMEOUT), work);
+            self.add_download(now, id, node, head.bytes, nodes);
         }
     }
 
@@ -338,36 +373,56 @@ impl Transfers {
         nodes: &mut NodeTable,
     ) {
         let ids = self.queried.remove(&node).unwrap_or_default();
-        self.has_older_node |= report.is_none() && !ids.is_empty();
+        if report.is_none() && !ids.is_empty() {
+            self.has_older_node = true;
+        }
         let UploadReport { received, limits } = report.unwrap_or_default();
         if let Some(limits) = limits {
             self.connection_limit = Some(Duration::from_millis(limits.connection_ms));
             self.window.upload_time_limit =
                 Duration::from_millis(limits.upload_ms.min(limits.connection_ms)).max(JITTER);
         }
-        let (mut unfinished, sent_at) = (None, nodes[node].contact.probed_at.unwrap_or(now));
+        let sent_at = nodes[node].contact.probed_at.unwrap_or(now);
+        let mut oldest_unfinished = None;
         for (id, received) in ids.into_iter().zip(received) {
             let Some(transfer) = self.open.get_mut(&id) else { continue };
-            (transfer.is_known_to_node, transfer.listed_at) = (received.is_some(), sent_at);
-            if received.is_none() && transfer.phase == Phase::AtNode && !transfer.has_left_node {
-                (transfer.has_left_node, transfer.phase_started_at) = (true, transfer.probed_at);
-            }
-            let gap = now.since(transfer.probed_at.max(transfer.moved_at).max(transfer.started_at));
-            let Some(received) = received.filter(|bytes| *bytes > 0 && transfer.phase == Phase::Uploading) else {
-                continue;
-            };
-            unfinished = unfinished.or((received < transfer.total).then_some(id));
-            if let bytes @ 1.. = received.saturating_sub(transfer.arrived) {
-                let is_after_outage = gap >= 2 * STALL_TIMEOUT;
-                transfer.outage = if is_after_outage { gap } else { Duration::ZERO };
-                transfer.was_suspended |= is_after_outage;
-                self.record_arrival(now, id, bytes, now, nodes);
-                self.is_full = false;
+            transfer.is_known_to_node = received.is_some();
+            transfer.listed_at = sent_at;
+            match (transfer.phase, received) {
+                (Phase::AtNode, None) if !transfer.has_left_node => {
+                    transfer.has_left_node = true;
+                    transfer.phase_started_at = transfer.probed_at;
+                }
+                (Phase::Uploading, Some(received @ 1..)) => {
+                    if received < transfer.total && oldest_unfinished.is_none() {
+                        oldest_unfinished = Some(id);
+                    }
+                    self.record_received(now, id, received, nodes);
+                }
+                _ => {}
             }
         }
         // The wait for a turn is neither a stall nor an outage.
-        self.open.values_mut().filter(|open| open.node == node).for_each(|open| open.probed_at = sent_at);
-        unfinished.into_iter().for_each(|id| self.sample_link(now, id, nodes));
+        for transfer in self.open.values_mut().filter(|open| open.node == node) {
+            transfer.probed_at = sent_at;
+        }
+        if let Some(id) = oldest_unfinished {
+            self.sample_link(now, id, nodes);
+        }
+    }
+
+    /// Records that the node has received this much of an upload in total.
+    fn record_received(&mut self, now: MonotonicTime, id: ExchangeId, received: u64, nodes: &mut NodeTable) {
+        let Some(transfer) = self.open.get_mut(&id).filter(|transfer| received > transfer.arrived) else { return };
+        let gap = now.since(transfer.probed_at.max(transfer.moved_at).max(transfer.started_at));
+        let is_after_outage = gap >= 2 * STALL_TIMEOUT;
+        transfer.outage = if is_after_outage { gap } else { Duration::ZERO };
+        if is_after_outage {
+            transfer.was_suspended = true;
+        }
+        let bytes = received - transfer.arrived;
+        self.record_arrival(now, id, bytes, now, nodes);
+        self.is_full = false;
     }
 
     /// Frees the room of stalled transfers, and returns the nodes to probe for progress.
@@ -378,28 +433,43 @@ impl Transfers {
         self.window.has_loss = live.clone().any(|(_, node)| node.link.has_loss(now));
         self.window.round_trip = live.map(|(_, node)| node.link.current_round_trip).max().unwrap_or_default();
         self.is_full = false;
-        let probed_nodes = (self.window.up.transfers as usize).clamp(1, nodes.all.len().max(1)) as f64;
-        let urgent = self.window.up.rate().map_or(0.0, |rate| probed_nodes * BYTES_PER_PROBE / rate);
-        let interval = if self.has_room() { nodes.probe_interval } else { seconds(urgent).min(nodes.probe_interval) };
-        // Without reports, an upload is invisible for as long as it takes.
-        let unseen =
-            self.window.up.rate().filter(|_| self.has_older_node).map(|rate| self.window.up.backlog as f64 / rate);
-        let stall_timeout = STALL_TIMEOUT + seconds(2.0 * unseen.unwrap_or(0.0));
+        let upload_interval = self.upload_probe_interval(nodes);
+        let stall_timeout = self.stall_timeout();
         let mut probed = Vec::new();
         for transfer in self.open.values_mut().filter(|open| !matches!(open.phase, Phase::Waiting | Phase::Admitted)) {
             let contact = &mut nodes[transfer.node].contact;
             // A transfer that does not move although its node responds is not waiting for the link.
             if contact.is_silent() || transfer.stall(contact) >= stall_timeout {
                 transfer.count(&mut self.window, -1);
-                (transfer.is_suspended, transfer.was_suspended) = (true, true);
+                transfer.is_suspended = true;
+                transfer.was_suspended = true;
             }
-            let interval = if transfer.phase == Phase::Uploading { interval } else { RECENT };
+            let interval = if transfer.phase == Phase::Uploading { upload_interval } else { AT_NODE_PROBE_INTERVAL };
             let is_due = transfer.phase != Phase::Downloading && now.since(transfer.started_at) >= interval / 2;
-            if is_due && contact.start_probe(now, interval) {
+            if is_due && contact.is_probe_due(now, interval) {
+                contact.start_probe(now);
                 probed.push(transfer.node);
             }
         }
         probed
+    }
+
+    /// Only a report frees room in a full window, so a fast link then needs more of them.
+    fn upload_probe_interval(&self, nodes: &NodeTable) -> Duration {
+        if self.has_room() {
+            return nodes.probe_interval;
+        }
+        let Some(rate) = self.window.up.rate() else { return Duration::ZERO };
+        let probed_nodes = (self.window.up.transfers as usize).clamp(1, nodes.all.len().max(1));
+        seconds(probed_nodes as f64 * BYTES_PER_PROBE / rate).min(nodes.probe_interval)
+    }
+
+    /// Without reports, an upload is invisible for as long as it takes.
+    fn stall_timeout(&self) -> Duration {
+        match self.window.up.rate() {
+            Some(rate) if self.has_older_node => STALL_TIMEOUT + seconds(2.0 * self.window.up.backlog as f64 / rate),
+            _ => STALL_TIMEOUT,
+        }
     }
 
     /// Changes a transfer, unless it has ended, and keeps the window's sums consistent.
@@ -422,7 +492,7 @@ impl Transfers {
     ) {
         let Some(transfer) = self.open.get_mut(&id) else { return };
         let bytes = bytes.min(transfer.total - transfer.arrived);
-        let direction = if transfer.direction() == 0 { &mut self.window.up } else { &mut self.window.down };
+        let direction = if transfer.phase == Phase::Downloading { &mut self.window.down } else { &mut self.window.up };
         if bytes > 0 {
             let since = std::mem::replace(&mut transfer.mark, direction.mark);
             // A stall says nothing about the link's rate.
@@ -434,9 +504,12 @@ impl Transfers {
         nodes.record_result(now, transfer.node, &Ok(()));
         transfer.count(&mut self.window, -1);
         transfer.is_suspended = false;
-        (transfer.arrived, transfer.moved_at, self.moved_at) = (transfer.arrived + bytes, now, now);
+        transfer.arrived += bytes;
+        transfer.moved_at = now;
+        self.moved_at = now;
         if transfer.phase == Phase::Uploading && transfer.arrived == transfer.total {
-            (transfer.phase, self.last_upload_time) = (Phase::AtNode, arrived_at.since(transfer.started_at));
+            transfer.phase = Phase::AtNode;
+            self.last_upload_time = arrived_at.since(transfer.started_at);
         } else if transfer.phase == Phase::Uploading {
             transfer.upload_time = now.since(transfer.started_at);
         }
@@ -453,8 +526,10 @@ impl Transfers {
     fn sample_link(&mut self, now: MonotonicTime, id: ExchangeId, nodes: &mut NodeTable) {
         let Some(transfer) = self.open.get_mut(&id).filter(|transfer| !transfer.was_suspended) else { return };
         let carried = nodes[transfer.node].link.carried[transfer.direction()];
-        let (time, bytes) = (now.since(transfer.sample_start.0), carried - transfer.sample_start.1);
-        if time >= if bytes >= RECORD_BYTES { JITTER } else { RECENT } {
+        let (started_at, carried_before) = transfer.sample_start;
+        let time = now.since(started_at);
+        let bytes = carried - carried_before;
+        if time >= MAX_SAMPLE_TIME || (time >= JITTER && bytes >= RECORD_BYTES) {
             transfer.sample_start = (now, carried);
             nodes.measure_link(now, transfer.node, |link| link.record_progress(now, bytes, time));
         }

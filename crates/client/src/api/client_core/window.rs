@@ -52,6 +52,13 @@ pub(super) struct Running {
     pub download: Option<u64>,
 }
 
+pub(super) struct Admission<K> {
+    /// The upload to start.
+    pub upload: Option<K>,
+    /// Whether the decision has shown that the link is full.
+    pub is_link_full: bool,
+}
+
 /// Smoothed properties of the recent jobs.
 #[derive(Debug, Default)]
 struct RecentJobs {
@@ -135,29 +142,27 @@ impl Window {
     /// Returns the upload to start: the first of those `waiting` that would comfortably meet its deadline, or else the
     /// one with the best chance. It must not make a `running` one late.
     pub fn choose<K>(
-        &mut self,
+        &self,
         now: MonotonicTime,
         waiting: impl Iterator<Item = (K, Demand)>,
         running: impl Iterator<Item = Running>,
         has_been_idle: bool,
-    ) -> Option<K> {
+    ) -> Admission<K> {
         let is_beyond_horizon = self.backlog() >= self.size();
-        if is_beyond_horizon {
-            self.record_saturation(now);
-        }
+        let admit = |upload| Admission { upload, is_link_full: is_beyond_horizon };
         // A job that leaves a slow node must not wait for its own first attempt.
         let has_room = self.has_room();
         let waiting = waiting.take_while(|(_, demand)| has_room || demand.is_hedge);
-        let Some(forecast) = self.forecast() else { return waiting.map(|(key, _)| key).next() };
+        let Some(forecast) = self.forecast() else { return admit(waiting.map(|(key, _)| key).next()) };
         let unstarted = |demand: Demand| {
             self.remainder(now, Running { demand, started_at: now, upload: demand.bytes, download: None })
         };
         // The rate of a link that has not been full is only a lower bound, and no reason to hold a job back.
-        let is_saturated = now < self.saturated_until;
+        let is_saturated = is_beyond_horizon || now < self.saturated_until;
         let mut best: Option<(f64, K, Remainder)> = None;
         for (key, demand) in waiting {
             if demand.is_hedge {
-                return Some(key);
+                return admit(Some(key));
             }
             let job = unstarted(demand);
             let (time, left) = (forecast.alone(&job)[1], job.limits[1]);
@@ -172,15 +177,12 @@ impl Window {
                 break;
             }
         }
-        let (_, key, job) = best?;
+        let Some((_, key, job)) = best else { return admit(None) };
         // The uploads of one horizon must still fit while those of the previous one are downloaded.
         let fits_downlink = self.download_wait(&forecast, &job) <= 2.0 * self.horizon();
         // The measurements may be outdated on an idle link.
         if has_been_idle || (fits_downlink && !is_saturated) {
-            return Some(key);
-        }
-        if !fits_downlink {
-            self.record_saturation(now);
+            return admit(Some(key));
         }
         let mut jobs: Vec<Remainder> = running.map(|other| self.remainder(now, other)).collect();
         // They do not cover the other nodes if the running jobs are at a hopelessly slow one.
@@ -194,9 +196,13 @@ impl Window {
         // More connections may not deliver their measured gain, and a node's limit is final.
         let beside_another = self.upload_load(&job).min(2.0 * job.stages[0]) * self.up.parallelism();
         let fits_uplink = self.uploads() == 0
-            || SAFETY_FACTOR * self.upload_load(&job).max(beside_another) / self.up.rate()? <= job.limits[0];
+            || self
+                .up
+                .rate()
+                .is_some_and(|rate| SAFETY_FACTOR * self.upload_load(&job).max(beside_another) / rate <= job.limits[0]);
         jobs.push(job);
-        (tries_other_node || (fits_uplink && fits_downlink && forecast.is_safe(&jobs))).then_some(key)
+        let may_start = tries_other_node || (fits_uplink && fits_downlink && forecast.is_safe(&jobs));
+        Admission { upload: may_start.then_some(key), is_link_full: is_beyond_horizon || !fits_downlink }
     }
 
     /// The predicted time for the response to an upload of this size.

@@ -6,7 +6,7 @@ use image_cloud_base::protocol::problem_details::ProblemDetails;
 
 use super::*;
 use crate::api::client_core::budget::CALLS_PER_ATTEMPT;
-use crate::api::client_core::{CallFailure, ClientInput, Hedging, Progress};
+use crate::api::client_core::{CallFailure, ClientInput, Health, Progress};
 use crate::api::settings::{ClientSettings, NodeAddress};
 
 const ID: CallId = 0;

@@ -2,6 +2,7 @@ use image_cloud_base::protocol::load::ServiceTime;
 use image_cloud_base::protocol::placement::NodeReport;
 
 use super::*;
+use crate::api::client_core::health::EVIDENCE_TTL;
 
 const NOW: MonotonicTime = MonotonicTime::from_millis(10_000);
 const JOB: JobSize = JobSize { work: JobWork(1000), bytes: 1000 };
@@ -43,7 +44,7 @@ fn failing_node_is_avoided_for_a_while_unless_it_is_the_only_one() {
     nodes.record_failure(NOW, 0, JOB.work);
     assert_eq!([choice(&nodes, JOB), choice(&nodes, JobSize { work: JobWork(999), ..JOB })], [1, 0]);
     assert_eq!(nodes.best(NOW, JOB, &[0]).unwrap().0, 0);
-    assert_eq!(nodes.best(NOW + MEMORY, JOB, &[0, 1]).unwrap().0, 0);
+    assert_eq!(nodes.best(NOW + EVIDENCE_TTL, JOB, &[0, 1]).unwrap().0, 0);
 }
 
 #[test]

@@ -19,7 +19,7 @@ impl Simulation {
     fn new(latencies_ms: [Option<u64>; 3]) -> Self {
         let mut nodes = NodeTable::new(0, Duration::from_millis(200));
         ["a", "b", "c"].into_iter().for_each(|url| nodes.add(url, None));
-        nodes[0].contact.watchers = 1;
+        nodes[0].contact.watch(0);
         let (open_probes, probe_counts, worst) = Default::default();
         Simulation { nodes, now_ms: 200, latencies_ms, open_probes, probe_counts, worst }
     }
@@ -65,14 +65,16 @@ fn unanswered_progress_probe_counts_toward_the_timeout() {
     let mut simulation = Simulation::new([None, Some(1), Some(1)]);
     simulation.nodes.record_result(simulation.now(), 0, &Ok(()));
     simulation.run_until(299);
-    simulation.nodes[0].contact.start_probe(MonotonicTime::from_millis(300), Duration::ZERO);
+    simulation.nodes[0].contact.start_probe(MonotonicTime::from_millis(300));
     assert_eq!([simulation.run_until(575), simulation.run_until(625)], [Health::Live, Health::Silent]);
 }
 
 #[test]
 fn calls_share_the_probes_of_a_live_node() {
     let mut simulation = Simulation::new([Some(1); 3]);
-    simulation.nodes[0].contact.watchers = 1000;
+    for id in 0..1000 {
+        simulation.nodes[0].contact.watch(id);
+    }
     simulation.run_until(30_000);
     assert_eq!(simulation.worst, Health::Live);
     assert!(matches!(simulation.probe_counts, [120..=150, 0, 0]), "{:?}", simulation.probe_counts);
@@ -132,7 +134,7 @@ fn verdict_outlasts_the_call_until_the_node_responds_or_the_client_is_idle() {
     for (latency, end_ms) in [(Some(1), 3500), (None, 11_100)] {
         let mut simulation = Simulation::new([None, Some(1), Some(1)]);
         simulation.run_until(1000);
-        simulation.nodes[0].contact.watchers = 0;
+        simulation.nodes[0].contact.unwatch(0);
         assert_eq!(simulation.run_until(3000), Health::Lost);
         simulation.latencies_ms[0] = latency;
         assert_eq!(simulation.run_until(end_ms), Health::Live);

@@ -4,15 +4,18 @@ use std::time::Duration;
 
 use image_cloud_base::time::MonotonicTime;
 
-use super::{ExchangeId, NodeTable, Phase, RECENT, SLOW_TRANSFER, STALL_TIMEOUT, Transfer, Transfers, seconds};
+use super::{ExchangeId, NodeTable, Phase, SLOW_TRANSFER, STALL_TIMEOUT, Transfer, Transfers, seconds};
 
 /// The time of one TLS record if 200 uploads share 3 Mbit/s. A longer stall counts as a dead connection.
 const MAX_RECORD_TIME: Duration = Duration::from_secs(9);
 
+/// A moving transfer may pause for this long, in which TCP retransmits twice.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
 impl Transfers {
     pub fn has_just_moved(&self, now: MonotonicTime, id: ExchangeId) -> bool {
         self.get(id).is_some_and(|transfer| {
-            transfer.arrived > 0 && transfer.phase != Phase::AtNode && now < transfer.moved_at + RECENT
+            transfer.arrived > 0 && transfer.phase != Phase::AtNode && now < transfer.moved_at + MAX_PAUSE
         })
     }
 
@@ -43,7 +46,7 @@ impl Transfers {
     pub fn is_stuck(&self, now: MonotonicTime, id: ExchangeId, nodes: &NodeTable) -> bool {
         self.get(id).is_some_and(|transfer| {
             let (contact, limit) =
-                (&nodes[transfer.node].contact, if nodes.is_congested(now) { STALL_TIMEOUT } else { RECENT });
+                (&nodes[transfer.node].contact, if nodes.is_congested(now) { STALL_TIMEOUT } else { MAX_PAUSE });
             self.is_on_link(transfer) && !contact.is_silent() && transfer.stall(contact) >= limit
         })
     }

@@ -5,8 +5,13 @@
 //! grows while another connection raises the rate, and stays when that only slows down the others.
 
 use crate::api::client_core::health::TICK_INTERVAL;
-use crate::api::client_core::link::MEMORY;
-use crate::api::client_core::samples::RECENT;
+
+/// A rate is averaged over this many seconds of transfer, in which an upload is reported ten times.
+const AVERAGING_TIME: f64 = 2.0;
+
+/// Measurements fade with this time constant, in seconds. One expires after about half a minute, so that repeating a
+/// useless one takes 2% of the time.
+const FADING_TIME: f64 = 20.0;
 
 /// Twice the connections must raise the rate by this factor, so a window that stays still reaches 0.8 of the best.
 pub const MIN_GAIN: f64 = 1.25;
@@ -37,11 +42,10 @@ struct RateMeter {
 }
 
 impl RateMeter {
-    /// The average spans the last two seconds of transfer.
     fn record(&mut self, bytes: f64, seconds: f64, transfer_seconds: f64) {
         (self.bytes, self.seconds) = (self.bytes + bytes, self.seconds + seconds);
         self.transfer_seconds += transfer_seconds;
-        self.fade(1.0 / (1.0 + seconds / (2.0 * RECENT.as_secs_f64())));
+        self.fade(1.0 / (1.0 + seconds / AVERAGING_TIME));
         if self.is_current() {
             self.connection_rate = self.bytes / self.transfer_seconds;
         }
@@ -77,6 +81,13 @@ pub struct Direction {
 }
 
 impl Direction {
+    /// Counts transfers and their outstanding bytes. Negative numbers remove them.
+    pub fn add(&mut self, transfers: i64, bytes: i64) {
+        self.transfers += transfers;
+        self.backlog += bytes;
+        debug_assert!(self.transfers >= 0 && self.backlog >= 0, "a transfer removes only what it has added");
+    }
+
     pub fn advance(&mut self, seconds: f64) {
         self.mark.time += seconds;
         self.mark.share += seconds / self.transfers.max(1) as f64;
@@ -95,8 +106,7 @@ impl Direction {
     }
 
     fn update_parallelism(&mut self) {
-        // A measurement expires after about half a minute, so that repeating a useless one takes 2% of the time.
-        let weight = (-std::mem::take(&mut self.elapsed) / (4.0 * MEMORY.as_secs_f64())).exp();
+        let weight = (-std::mem::take(&mut self.elapsed) / FADING_TIME).exp();
         self.by_level.iter_mut().chain([&mut self.total]).for_each(|meter| meter.fade(weight));
         let fewest = self.by_level.iter().find(|meter| meter.connection_rate > 0.0).map_or(1.0, RateMeter::transfers);
         let (level, mut parallelism, mut limit) = (level(self.transfers as f64), 0.0_f64, None);
