@@ -10,6 +10,7 @@ use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
 use super::candidate_ranking::{LeaderProbeTally, is_electable};
+use super::leadership_transfer::STUCK_TRANSFER;
 use super::{Election, ElectionEffect, ElectionPhase, ElectionRule};
 
 /// This node's part as a nominee.
@@ -206,7 +207,7 @@ impl Election {
         if !is_due || !backoff_elapsed || (self.is_paused() && !follows_death) {
             return;
         }
-        let has_coordinator = self.coordinator().is_some() && candidacy.cause != ElectionCause::HandOver;
+        let has_coordinator = self.coordinator().is_some() && candidacy.cause != STUCK_TRANSFER;
         if candidacy.stage != CandidacyStage::Ready && has_coordinator {
             // The coordinator is reachable again and Raft has not replaced it, so there is no vacancy.
             self.candidate = CandidateRole::NotNominated;

@@ -56,7 +56,8 @@ impl Election {
     /// Records how long ago this leader sent the latest Raft message that a quorum has acknowledged, if there is one.
     pub fn record_quorum_ack_age(&mut self, age: Option<Duration>) {
         if let Some(leadership) = &mut self.leadership {
-            leadership.quorum_ack_age = Some(age.unwrap_or(Duration::MAX)).filter(|_| self.raft.voters.len() > 1);
+            let needs_acks = self.raft.voters.len() > 1;
+            leadership.quorum_ack_age = needs_acks.then_some(age.unwrap_or(Duration::MAX));
         }
     }
 
@@ -77,9 +78,11 @@ impl Election {
     /// Mutes or unmutes this node.
     pub(super) fn check_quorum(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(leadership) = &self.leadership else { return };
-        let (was_silent, quorum) =
-            (self.is_silent(), self.next_contact(now, leadership.quorum, leadership.quorum_ack_age));
-        self.leadership.iter_mut().for_each(|leadership| leadership.quorum = quorum);
+        let was_silent = self.is_silent();
+        let quorum = self.next_contact(now, leadership.quorum, leadership.quorum_ack_age);
+        if let Some(leadership) = &mut self.leadership {
+            leadership.quorum = quorum;
+        }
         if self.is_silent() != was_silent {
             effects.push(if was_silent { ElectionEffect::SpeakAgain } else { ElectionEffect::FallSilent });
         }
@@ -89,7 +92,7 @@ impl Election {
         let has_acks = ack_age.is_none_or(|age| age <= self.settings.lease);
         let missing = if !self.is_quorum(|peer| !self.suspects(peer.member.node)) {
             Missing::Heartbeats
-        } else if !self.is_quorum(|peer| !self.suspects(peer.member.node) && peer.receives_heartbeats()) {
+        } else if !self.is_quorum(|peer| self.is_linked(peer)) {
             Missing::HeartbeatAcks
         } else if !has_acks && self.is_participating() && self.has_possible_successor() {
             Missing::RaftAcks

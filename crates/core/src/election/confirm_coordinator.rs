@@ -12,7 +12,7 @@ use image_cloud_base::time::MonotonicTime;
 use image_cloud_base::units::format::format_list;
 
 use super::campaign::{Candidacy, CandidateRole};
-use super::leadership_transfer::LeaderTransferNotice;
+use super::leadership_transfer::{COMPLETED_ELECTION, LeaderTransferNotice};
 use super::{Election, ElectionEffect, ElectionRule, RaftElectionToggle, RaftView, candidate_ranking};
 
 /// How long after a transfer notice a new leadership is still attributed to that transfer.
@@ -51,7 +51,7 @@ impl Election {
         }
         self.latest_leadership = Some(leadership);
         if leadership.node != self.local_id() {
-            self.cooldown.record_successor();
+            self.policy.record_successor();
         }
         // A late report of the same leadership that the round considers vacant must not cancel the round.
         self.round.take_if(|round| leadership.is_later_than(round.vacancy));
@@ -80,7 +80,7 @@ impl Election {
         let leadership = ElectedCoordinator { term, node: self.local_id() };
         let result = self.build_result(now, leadership);
         self.announced_term = term;
-        self.cooldown.extend(now + self.settings.hand_over_cool_down);
+        self.policy.start_cooldown(now, &self.settings);
         self.observe_leadership(leadership);
         self.round = None;
         self.candidate = CandidateRole::NotNominated;
@@ -94,11 +94,13 @@ impl Election {
             &self.settings.prefer,
             self.local_id(),
         );
-        match better_node
-            .filter(|better_node| result.campaign.is_some() && !self.suspected.contains_key(&better_node.node))
+        if let Some(better_node) = better_node
+            && result.campaign.is_some()
+            && !self.suspects(better_node.node)
         {
-            Some(better_node) => self.prepare_transfer(now, better_node, result),
-            None => effects.push(ElectionEffect::Decided(result)),
+            self.prepare_transfer(now, better_node, result);
+        } else {
+            effects.push(ElectionEffect::Decided(result));
         }
     }
 
@@ -131,10 +133,11 @@ impl Election {
             },
             None => {
                 let (cause, elapsed) = self.cause_without_candidacy(now);
+                let predecessor = self.latest_leadership.map(|latest| latest.node);
                 ElectionResult {
                     coordinator,
                     vacancy: self.latest_leadership,
-                    caller: self.latest_leadership.filter(|_| cause.is_leadership_transfer()).map(|latest| latest.node),
+                    caller: if cause.is_leadership_transfer() { predecessor } else { None },
                     cause,
                     standings: self.reported_standings(),
                     campaign: None,
@@ -169,7 +172,7 @@ impl Election {
             (RaftElectionToggle::Off, None)
                 if self.latest_leadership.is_some_and(|latest| latest.node != self.local_id()) =>
             {
-                ElectionCause::HandOver
+                COMPLETED_ELECTION
             }
             (RaftElectionToggle::Off | RaftElectionToggle::On, None) => ElectionCause::NoCoordinator,
         };

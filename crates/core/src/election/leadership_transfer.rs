@@ -1,34 +1,51 @@
 //! Executes a leadership transfer. A transfer either completes an election whose least-loaded node had a lagging log
-//! (E1), or is requested by the policy in `leader_rebalance.rs` (E4).
+//! (E1), or follows a decision of `transfer_policy.rs` (E4).
+//!
+//! ```text
+//! Idle ── E1 ──▶ CatchingUp ──▶ Requested ── timeout, still leader ──▶ Stuck ── the term ends ──▶ Idle
+//!   └──── E4 ─────────────────────▲   └───── any other outcome ──▶ Idle
+//! ```
 
+use std::mem;
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, Term};
+use image_cloud_base::id::{MemberId, NodeId, Term};
 use image_cloud_base::protocol::election::{ElectionCause, ElectionMessage, ElectionResult};
-use image_cloud_base::protocol::membership::MAX_CATCH_UP_LAG;
+use image_cloud_base::protocol::load::PlannedTransfer;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::MonotonicTime;
 
-use super::{Election, ElectionEffect, ElectionRule};
+use super::transfer_policy::{Decision, LogProgress, TransferReason};
+use super::{Election, ElectionEffect};
 
-/// An in-progress leadership transfer.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct LeadershipTransfer {
-    pub to: MemberId,
-    /// The term of this node's leadership.
-    pub term: Term,
-    cause: ElectionCause,
-    /// The election that this transfer completes, if any. Its result is published when the transfer finishes.
-    result: Option<ElectionResult>,
-    stage: LeaderTransferStage,
+/// The progress of this node's transfer to another node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) enum TransferState {
+    #[default]
+    Idle,
+    /// The winner of an election waits for the target's log.
+    CatchingUp { transfer: Transfer, until: MonotonicTime },
+    /// Raft has been asked to transfer. This state can outlast the term, until the successor is known.
+    Requested { transfer: Transfer, since: MonotonicTime },
+    /// The transfer has timed out. This node is still the Raft leader, but rejects writes, so it starts a round for its
+    /// own leadership. The other nodes take that as proof that it is gone, as after a crash (E3).
+    Stuck,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum LeaderTransferStage {
-    /// Waiting for the target to catch up, with a deadline.
-    CatchingUp { until: MonotonicTime },
-    /// The transfer has been requested from Raft.
-    Requested { since: MonotonicTime },
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Transfer {
+    to: MemberId,
+    /// The term of this node's leadership.
+    term: Term,
+    purpose: Purpose,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Purpose {
+    /// The transfer completes this election, whose result is published afterward (E1).
+    CompleteElection(ElectionResult),
+    /// The policy has decided on the transfer (E4).
+    Policy(TransferReason),
 }
 
 /// A coordinator's notice that it is about to transfer leadership to this node.
@@ -39,79 +56,126 @@ pub(super) struct LeaderTransferNotice {
     pub received_at: MonotonicTime,
 }
 
+// The released wire format has one value for the next three causes. The place where it appears tells them apart.
+
+/// The cause of a transfer that has no notice: it completes an election.
+pub(super) const COMPLETED_ELECTION: ElectionCause = ElectionCause::HandOver;
+/// The cause in a notice: the coordinator cannot commit its entries.
+pub(super) const STALLED_COMMIT: ElectionCause = ElectionCause::HandOver;
+/// The cause of a round: its initiator is [`TransferState::Stuck`].
+pub(super) const STUCK_TRANSFER: ElectionCause = ElectionCause::HandOver;
+
 impl Election {
-    /// E1: makes the election winner wait for the less loaded node to catch up.
-    pub(super) fn prepare_transfer(&mut self, now: MonotonicTime, to: MemberId, result: ElectionResult) {
-        let (term, cause) = (result.coordinator.term, ElectionCause::HandOver);
-        let stage = LeaderTransferStage::CatchingUp { until: now + self.settings.catch_up };
-        self.transfer = Some(LeadershipTransfer { to, term, cause, result: Some(result), stage });
+    /// Consults the policy if this node is coordinator, and starts the transfer on which it decides (E4).
+    pub(super) fn maybe_transfer_leadership(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
+        let Some(leadership) = self.own_leadership() else {
+            self.policy.forget_targets();
+            return;
+        };
+        if self.peer_reports.is_empty() {
+            return;
+        }
+        // The view borrows all of `self`, so the policy is moved out while it changes.
+        let mut policy = mem::take(&mut self.policy);
+        let view = self.cluster_view(now);
+        policy.observe(&view);
+        let decision = policy.decide(&view);
+        // The target must not wait for entries that may never reach it.
+        let with_entries = policy.commit_stall(&view).is_none();
+        self.policy = policy;
+
+        let Decision::Transfer { to, reason } = decision else { return };
+        if self.is_busy() || self.is_transfer_stuck() {
+            return;
+        }
+        let cause = public_cause(reason);
+        let term = leadership.term;
+        effects.push(ElectionEffect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
+        effects.push(ElectionEffect::HandOver { to, term, cause, with_entries });
+        self.policy.record_start(now, reason, &self.settings);
+        self.await_successor(now, Transfer { to, term, purpose: Purpose::Policy(reason) });
     }
 
-    /// E4: starts an immediate transfer to a caught-up node.
-    pub(super) fn start_transfer(
-        &mut self,
-        now: MonotonicTime,
-        to: MemberId,
-        term: Term,
-        cause: ElectionCause,
-        effects: &mut Vec<ElectionEffect>,
-    ) {
-        let leadership = ElectedCoordinator { term, node: self.local_id() };
-        effects.push(ElectionEffect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
-        let with_entries = !self.is_replication_stalled();
-        effects.push(ElectionEffect::HandOver { to, term, cause, with_entries });
-        self.transfer = Some(LeadershipTransfer {
-            to,
-            term,
-            cause,
-            result: None,
-            stage: LeaderTransferStage::Requested { since: now },
-        });
+    /// Returns the next transfer to a better node, assuming that the loads stay as they are.
+    pub fn planned_transfer(&self, now: MonotonicTime) -> Option<PlannedTransfer> {
+        self.own_leadership()?;
+        self.policy.planned_transfer(&self.cluster_view(now))
+    }
+
+    fn own_leadership(&self) -> Option<ElectedCoordinator> {
+        self.coordinator().filter(|coordinator| coordinator.node == self.local_id())
+    }
+
+    /// Makes the winner of an election wait for the less loaded node to catch up (E1).
+    pub(super) fn prepare_transfer(&mut self, now: MonotonicTime, to: MemberId, result: ElectionResult) {
+        let transfer = Transfer { to, term: result.coordinator.term, purpose: Purpose::CompleteElection(result) };
+        self.transfer = TransferState::CatchingUp { transfer, until: now + self.settings.catch_up };
+    }
+
+    fn await_successor(&mut self, now: MonotonicTime, transfer: Transfer) {
+        debug_assert!(self.is_leader_in(transfer.term), "only the Raft leader transfers leadership");
+        debug_assert_ne!(transfer.to.node, self.local_id(), "the target is another node");
+        debug_assert_eq!(self.log_progress(transfer.to), LogProgress::CaughtUp, "the target has caught up");
+        debug_assert!(!self.suspects(transfer.to.node), "the target is not suspected");
+        debug_assert!(self.reaches_majority(transfer.to.node), "the target reaches a majority");
+        self.transfer = TransferState::Requested { transfer, since: now };
     }
 
     pub(super) fn advance_transfer(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let Some(transfer) = &self.transfer else { return };
-        let (to, term, cause, stage) = (transfer.to, transfer.term, transfer.cause, transfer.stage);
-        let successor = self.latest_leadership.filter(|latest| latest.term > term);
-        let is_leader = self.is_leader_in(term);
-        match stage {
-            LeaderTransferStage::CatchingUp { until } => {
-                // On slow disks, a lower load is not worth a second election.
-                let should_abort = !is_leader
-                    || self.suspected.contains_key(&to.node)
-                    || !self.may_reach_majority(now, to.node)
-                    || self.step_down_cause(now).is_some()
-                    || self.slow_disk_delay() >= self.settings.hand_over;
-                if successor.is_some() || should_abort || now >= until {
+        match &self.transfer {
+            TransferState::Idle | TransferState::Stuck => {}
+            TransferState::CatchingUp { transfer, until } => {
+                let Transfer { to, term, .. } = *transfer;
+                if now >= *until || !self.is_worth_waiting_for(now, transfer) {
                     self.finish_transfer(now, None, effects);
-                } else if self.has_caught_up(to) && self.reaches_majority_now(now, to.node) {
-                    effects.push(ElectionEffect::HandOver { to, term, cause, with_entries: true });
-                    self.transfer = self.transfer.take().map(|transfer| LeadershipTransfer {
-                        stage: LeaderTransferStage::Requested { since: now },
-                        ..transfer
-                    });
+                } else if self.log_progress(to) == LogProgress::CaughtUp
+                    && self.reaches_majority(to.node)
+                    && self.is_report_current(now, to.node)
+                {
+                    effects.push(ElectionEffect::HandOver { to, term, cause: COMPLETED_ELECTION, with_entries: true });
+                    self.await_successor(now, transfer.clone());
                 }
             }
-            LeaderTransferStage::Requested { since } => match successor {
-                Some(successor) => {
-                    let elapsed = now.since(since);
-                    self.finish_transfer(now, (successor.node == to.node).then_some(elapsed), effects);
+            TransferState::Requested { transfer, since } => {
+                let elapsed = now.since(*since);
+                if let Some(successor) = self.successor_of(transfer.term) {
+                    let completed_in = (successor == transfer.to.node).then_some(elapsed);
+                    self.finish_transfer(now, completed_in, effects);
+                } else if elapsed >= self.settings.hand_over && !self.is_paused() {
+                    self.time_out_transfer(now, transfer.clone(), effects);
                 }
-                None if now.since(since) >= self.settings.hand_over && !self.is_paused() => {
-                    if let Some(leadership) = self.leadership_in(term) {
-                        leadership.is_transfer_stuck = true;
-                        let message =
-                            format!("leadership transfer to node {} timed out; starting a new election", to.node);
-                        self.raise_alarm(now, message, effects);
-                    }
-                    if cause == ElectionCause::DiskStall {
-                        self.cooldown.record_lost_disk_transfer(now, self.settings.hand_over_cool_down);
-                    }
-                    self.finish_transfer(now, None, effects);
-                }
-                None => {}
-            },
+            }
         }
+    }
+
+    /// Whether the winner of an election should keep waiting for the target to catch up.
+    fn is_worth_waiting_for(&self, now: MonotonicTime, transfer: &Transfer) -> bool {
+        let is_leader = self.is_leader_in(transfer.term) && self.successor_of(transfer.term).is_none();
+        let can_target_win = !self.suspects(transfer.to.node) && self.may_reach_majority(now, transfer.to.node);
+        let must_step_down = self.policy.reason_to_step_down(&self.cluster_view(now)).is_some();
+        // On slow disks, a lower load is not worth a second election.
+        let is_election_quick = self.slow_disk_delay() < self.settings.hand_over;
+        is_leader && can_target_win && !must_step_down && is_election_quick
+    }
+
+    /// Returns the coordinator of a later term than `term`, if one is known.
+    fn successor_of(&self, term: Term) -> Option<NodeId> {
+        self.latest_leadership.filter(|latest| latest.term > term).map(|latest| latest.node)
+    }
+
+    fn time_out_transfer(&mut self, now: MonotonicTime, transfer: Transfer, effects: &mut Vec<ElectionEffect>) {
+        if let Purpose::Policy(reason) = transfer.purpose {
+            self.policy.record_timeout(now, reason, &self.settings);
+        }
+        if !self.is_leader_in(transfer.term) {
+            // The target's campaign has ended the term, so the vacancy leads to an election as usual.
+            self.finish_transfer(now, None, effects);
+            return;
+        }
+        let message = format!("leadership transfer to node {} timed out; starting a new election", transfer.to.node);
+        self.raise_alarm(now, message, effects);
+        self.finish_transfer(now, None, effects);
+        self.transfer = TransferState::Stuck;
     }
 
     /// Handles a transfer that Raft rejected because the target is not ready. This node remains leader.
@@ -122,63 +186,44 @@ impl Election {
         reason: String,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        // A rejection that arrives after the timeout finds this node marked as stuck. Clear the mark, because Raft
-        // never started the transfer.
-        if let Some(leadership) = self.leadership_in(term) {
-            leadership.is_transfer_stuck = false;
+        match &self.transfer {
+            TransferState::Requested { transfer, .. } if transfer.term == term => {
+                let to = transfer.to.node;
+                effects.push(ElectionEffect::HandOverRefused { to, term, why: reason });
+                if self.is_leader_in(term) {
+                    self.policy.record_rejection(now, to, &self.settings);
+                }
+                self.finish_transfer(now, None, effects);
+            }
+            // The rejection has arrived after the timeout. Raft never started the transfer, so it still accepts writes.
+            TransferState::Stuck if self.is_leader_in(term) => self.transfer = TransferState::Idle,
+            _ => {}
         }
-        let is_in_flight = |transfer: &&LeadershipTransfer| {
-            transfer.term == term && matches!(transfer.stage, LeaderTransferStage::Requested { .. })
-        };
-        let Some(to) = self.transfer.as_ref().filter(is_in_flight).map(|transfer| transfer.to) else { return };
-        effects.push(ElectionEffect::HandOverRefused { to: to.node, term, why: reason });
-        let retry_at = now + self.settings.back_off;
-        if let Some(leadership) = self.leadership_in(term) {
-            leadership.targets.record_rejection(retry_at, to.node);
-        }
-        self.finish_transfer(now, None, effects);
     }
 
-    /// Whether `member` has all committed entries and an entry from this leader's term. By log matching, the latter
-    /// proves that all earlier entries match.
-    pub(super) fn has_caught_up(&self, member: MemberId) -> bool {
-        self.is_lag_within(0, member)
-    }
-
-    /// Whether `member` is caught up except for in-flight entries. Under write load, followers trail the leader by a
-    /// few milliseconds.
-    pub(super) fn has_nearly_caught_up(&self, member: MemberId) -> bool {
-        self.is_lag_within(MAX_CATCH_UP_LAG, member)
-    }
-
-    fn is_lag_within(&self, max_lag: u64, member: MemberId) -> bool {
-        let is_within_limit = self
-            .raft
-            .matched
-            .get(&member)
-            .is_some_and(|matched| matched.term == self.raft.term && matched.length + max_lag >= self.raft.commit);
-        is_within_limit || !self.enforces(ElectionRule::HandOverToCaughtUp)
-    }
-
-    /// Finishes the transfer. `completed_in` is its duration if the target became leader.
+    /// Finishes the transfer in progress, if any. `completed_in` is its duration if the target became leader.
     pub(super) fn finish_transfer(
         &mut self,
         now: MonotonicTime,
         completed_in: Option<Duration>,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        let Some(LeadershipTransfer { to, term, cause, result, .. }) = self.transfer.take() else { return };
-        self.cooldown.extend(now + self.settings.hand_over_cool_down);
-        match (result, completed_in) {
-            (Some(mut result), completed_in) => {
-                result.handed_over_to = completed_in.map(|_| to.node);
+        let Some(Transfer { to, term, purpose }) = self.transfer.in_progress().cloned() else { return };
+        self.transfer = TransferState::Idle;
+        self.policy.start_cooldown(now, &self.settings);
+        match purpose {
+            Purpose::CompleteElection(mut result) => {
+                if completed_in.is_some() {
+                    result.handed_over_to = Some(to.node);
+                }
                 effects.push(ElectionEffect::Decided(result));
             }
-            (None, Some(elapsed)) => {
-                let from = ElectedCoordinator { term, node: self.local_id() };
-                effects.push(ElectionEffect::HandedOver { from, to: to.node, cause, took: elapsed });
+            Purpose::Policy(reason) => {
+                if let Some(took) = completed_in {
+                    let from = ElectedCoordinator { term, node: self.local_id() };
+                    effects.push(ElectionEffect::HandedOver { from, to: to.node, cause: public_cause(reason), took });
+                }
             }
-            (None, None) => {}
         }
     }
 
@@ -195,10 +240,29 @@ impl Election {
         }
     }
 
-    /// Whether this node is leader but Raft rejects writes because it is still waiting for a failed transfer.
+    /// Whether this leader rejects writes after a failed transfer, and has not been replaced yet.
     pub(super) fn is_transfer_stuck(&self) -> bool {
-        self.leadership.as_ref().is_some_and(|leadership| {
-            leadership.is_transfer_stuck && self.latest_leadership.is_none_or(|latest| latest.term <= leadership.term)
-        })
+        self.transfer == TransferState::Stuck && self.successor_of(self.raft.term).is_none()
+    }
+}
+
+impl TransferState {
+    pub fn in_progress(&self) -> Option<&Transfer> {
+        match self {
+            TransferState::CatchingUp { transfer, .. } | TransferState::Requested { transfer, .. } => Some(transfer),
+            TransferState::Idle | TransferState::Stuck => None,
+        }
+    }
+}
+
+/// Returns the cause that messages and the election history give for `reason`.
+fn public_cause(reason: TransferReason) -> ElectionCause {
+    match reason {
+        TransferReason::Stopping => ElectionCause::PlannedStop,
+        TransferReason::BeingRemoved => ElectionCause::MembershipChange,
+        TransferReason::StalledDisk => ElectionCause::DiskStall,
+        TransferReason::StalledQuorum | TransferReason::StalledReplication => STALLED_COMMIT,
+        TransferReason::Preferred => ElectionCause::Preferred,
+        TransferReason::LessLoaded => ElectionCause::LessLoaded,
     }
 }

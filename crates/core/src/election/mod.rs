@@ -35,7 +35,7 @@
 //!    the coordinator first tries to transfer leadership to that node (E1, `leadership_transfer.rs`).
 //!
 //! A live coordinator transfers leadership to a much better node, or immediately if it must step down (E4,
-//! `leader_rebalance.rs`). It mutes itself when a quorum stops responding (E8, `check_quorum.rs`).
+//! `transfer_policy.rs`). It mutes itself when a quorum stops responding (E8, `check_quorum.rs`).
 //!
 //! # Rules
 //!
@@ -112,12 +112,12 @@
 mod campaign;
 mod candidate_ranking;
 mod check_quorum;
+mod cluster_view;
 mod confirm_coordinator;
 mod dead_man_switch;
 mod eligibility;
 mod inputs_and_effects;
 mod jitter;
-mod leader_rebalance;
 mod leadership;
 mod leadership_transfer;
 mod peers;
@@ -127,6 +127,7 @@ mod settings;
 mod slow_disks;
 #[cfg(test)]
 mod tests;
+mod transfer_policy;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -143,13 +144,13 @@ use campaign::{CampaignHistory, CandidateRole};
 use dead_man_switch::DeadManSwitch;
 use eligibility::ElectionEligibility;
 use jitter::JitterRng;
-use leader_rebalance::TransferCooldown;
 use leadership::Leadership;
-use leadership_transfer::{LeaderTransferNotice, LeadershipTransfer};
+use leadership_transfer::{LeaderTransferNotice, TransferState};
 use peers::{PeerElectionStatus, PeerSuspicion};
 use round::{ElectionRound, ElectionRoundBackoff, ElectionRoundStage};
 use round_response::ElectionRoundResponse;
 use slow_disks::SyncHistory;
+use transfer_policy::TransferPolicy;
 
 /// One node's election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -176,8 +177,8 @@ pub struct Election {
     /// The last term in which this node announced itself.
     announced_term: Term,
     leadership: Option<Leadership>,
-    transfer: Option<LeadershipTransfer>,
-    cooldown: TransferCooldown,
+    transfer: TransferState,
+    policy: TransferPolicy,
     /// The latest notice of a leadership transfer to this node.
     transfer_notice: Option<LeaderTransferNotice>,
     disk: SyncHistory,
@@ -238,8 +239,8 @@ impl Election {
             campaign_history: None,
             announced_term: Term(0),
             leadership: None,
-            transfer: None,
-            cooldown: TransferCooldown::default(),
+            transfer: TransferState::Idle,
+            policy: TransferPolicy::default(),
             transfer_notice: None,
             disk: SyncHistory::default(),
             paused_at: None,
@@ -269,7 +270,22 @@ impl Election {
             self.publish_coordinator(now, &mut effects);
         }
         self.check_dead_man_switch(now, &mut effects);
+        self.assert_invariants();
         effects
+    }
+
+    /// States what holds after every step.
+    fn assert_invariants(&self) {
+        let is_raft_leader = self.raft.leader == Some(self.local_id());
+        debug_assert_eq!(self.leadership.is_some(), is_raft_leader, "only the Raft leader has a leader's state");
+        debug_assert_eq!(self.is_leader_in(self.raft.term), is_raft_leader, "that state belongs to the current term");
+        debug_assert!(!self.peer_reports.contains_key(&self.local_id()), "a node is not its own peer");
+        if self.transfer == TransferState::Stuck {
+            debug_assert!(is_raft_leader, "a stuck transfer ends with its term");
+        }
+        if self.state == NodeState::Failed {
+            debug_assert!(!self.is_busy(), "a Failed node does not participate (E5)");
+        }
     }
 
     fn handle(&mut self, now: MonotonicTime, input: ElectionInput, effects: &mut Vec<ElectionEffect>) {
@@ -420,10 +436,13 @@ impl Election {
         }
     }
 
-    /// Whether `rule` is enforced. Always `true`, except in mutation tests that disable a rule to verify that the
-    /// violation is detected.
     fn enforces(&self, rule: ElectionRule) -> bool {
-        !self.settings.broken.contains(&rule)
+        self.settings.enforces(rule)
+    }
+
+    /// Whether this node has a round, a candidacy or a transfer in progress.
+    fn is_busy(&self) -> bool {
+        self.phase() != ElectionPhase::Idle
     }
 
     fn is_participating(&self) -> bool {
@@ -448,14 +467,14 @@ impl Election {
     pub fn is_changing_coordinator(&self, now: MonotonicTime) -> bool {
         self.is_participating()
             && match self.coordinator() {
-                Some(_) => self.phase() != ElectionPhase::Idle || self.loss_stage().is_some(),
+                Some(_) => self.is_busy() || self.loss_stage().is_some(),
                 None => !self.dead_man_switch.is_leaderless_for(now, self.settings.dead_man),
             }
     }
 
     /// Returns this node's current election phase.
     pub fn phase(&self) -> ElectionPhase {
-        match (self.candidate.running(), &self.transfer, &self.round) {
+        match (self.candidate.running(), self.transfer.in_progress(), &self.round) {
             (Some(candidacy), _, _) => candidacy.phase(),
             (None, Some(_), _) => ElectionPhase::HandingOver,
             (None, None, Some(ElectionRound { stage: ElectionRoundStage::Querying, .. })) => ElectionPhase::Calling,

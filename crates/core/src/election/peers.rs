@@ -1,7 +1,7 @@
 //! What this node knows about its peers, and which of them can lead (E5).
 //!
 //! A heartbeat proves only one direction of a link. A peer is *reachable* if its heartbeats arrive, they acknowledge this
-//! node's promptly, and its disk has not stalled. Each node advertises the peers that it reaches, so its peers know
+//! node's promptly, and its disk is not hung. Each node advertises the peers that it reaches, so its peers know
 //! whether it would have a quorum. Before cluster version 11 there are no acknowledgments, and every node is assumed
 //! to have one.
 
@@ -15,14 +15,11 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
 use super::Election;
-use super::slow_disks::SyncHistory;
+use super::slow_disks::{SlowEntry, SyncHistory};
 
 /// By default, Raft sends this many heartbeats per lease. Round trips within one interval keep the lease valid at all
 /// times. With longer ones, a leader still works, but its writes wait for the lease.
 pub(super) const RAFT_HEARTBEATS_PER_LEASE: u32 = 3;
-
-/// How long a disk counts as too slow to lead, if no later sync shows otherwise.
-const SLOW_ENTRY_TTL: Duration = Duration::from_mins(5);
 
 /// Why and since when a peer is suspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -39,8 +36,7 @@ pub(super) struct PeerElectionStatus {
     pub state: NodeState,
     pub last_log: LogPosition,
     pub disk: SyncHistory,
-    /// When a sync was last slow enough to make a coordinator step down, and the end of the log at that time.
-    slow_entry: Option<(MonotonicTime, LogPosition)>,
+    pub slow_entry: SlowEntry,
     /// `None` if the peer sends no acknowledgments.
     links: Option<PeerLinks>,
 }
@@ -56,13 +52,6 @@ struct PeerLinks {
     /// `None` if the peer does not receive this node's heartbeats. Zero if it does, but could not echo their time.
     round_trip: Option<Duration>,
     reaches: Vec<MemberId>,
-}
-
-impl PeerElectionStatus {
-    /// Whether the peer receives this node's heartbeats, as far as is known.
-    pub fn receives_heartbeats(&self) -> bool {
-        self.links.as_ref().is_none_or(|links| links.round_trip.is_some())
-    }
 }
 
 impl Election {
@@ -97,20 +86,18 @@ impl Election {
 
     /// Returns the acknowledgments for a heartbeat that is sent at `now`.
     pub fn heartbeat_acks(&self, now: MonotonicTime) -> HeartbeatAcks {
-        let is_prompt = |round_trip| round_trip < self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
-        let ack = |report: &PeerElectionStatus| {
-            let links = report.links.as_ref();
-            let echo = links.map(|links| links.sent_at + now.since(links.received_at));
-            PeerAck::new(
-                report.member,
-                echo,
-                links.is_none_or(|links| links.round_trip.is_some_and(is_prompt)) && !report.disk.is_stalled(),
-            )
-        };
         // A leader may be suspected only for missing appends, while its heartbeats arrive.
         let is_heard = |node| !self.suspects(node) || self.links(node).is_some_and(|links| links.since.is_some());
         let heard = self.peer_reports.values().filter(|report| is_heard(report.member.node));
-        HeartbeatAcks::new(now, heard.map(ack).collect())
+        HeartbeatAcks::new(now, heard.map(|report| self.ack_for(now, report)).collect())
+    }
+
+    fn ack_for(&self, now: MonotonicTime, report: &PeerElectionStatus) -> PeerAck {
+        let links = report.links.as_ref();
+        let echo = links.map(|links| links.sent_at + now.since(links.received_at));
+        let limit = self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
+        let is_prompt = links.is_none_or(|links| links.round_trip.is_some_and(|round_trip| round_trip < limit));
+        PeerAck::new(report.member, echo, is_prompt && !report.disk.is_hung())
     }
 
     /// Returns the time in which a majority acknowledges this node's heartbeats, if one does.
@@ -127,14 +114,20 @@ impl Election {
     pub(super) fn record_report(&mut self, now: MonotonicTime, heartbeat: &Heartbeat) {
         let Heartbeat { member, load, state, last_log, disk_waits_ms, .. } = *heartbeat;
         let previous = self.peer_reports.remove(&member.node).filter(|report| report.member == member);
-        let (mut disk, slow_entry, links) =
-            previous.map(|report| (report.disk, report.slow_entry, report.links)).unwrap_or_default();
-        disk.record(now, Duration::from_millis(disk_waits_ms.into()));
-        // Heartbeats sample a sync, and may miss its end.
-        let is_slow = disk.pending >= self.settings.disk_stall * 3 / 4;
-        let slow_entry =
-            is_slow.then_some((now, last_log)).or(slow_entry.filter(|(at, _)| now.since(*at) < SLOW_ENTRY_TTL));
-        let report = PeerElectionStatus { member, load, state, last_log, disk, slow_entry, links };
+        let mut report = match previous {
+            Some(previous) => PeerElectionStatus { load, state, last_log, ..previous },
+            None => PeerElectionStatus {
+                member,
+                load,
+                state,
+                last_log,
+                disk: SyncHistory::default(),
+                slow_entry: SlowEntry::None,
+                links: None,
+            },
+        };
+        report.disk.record(now, Duration::from_millis(disk_waits_ms.into()));
+        report.slow_entry.record(now, &report.disk, last_log, &self.settings);
         self.peer_reports.insert(member.node, report);
     }
 
@@ -155,11 +148,15 @@ impl Election {
         self.reaches_majority_with(node, |_| false)
     }
 
-    /// Like [`Election::reaches_majority`], but the account must be current. It is not if this node has just been paused
-    /// or Failed.
-    pub(super) fn reaches_majority_now(&self, now: MonotonicTime, node: NodeId) -> bool {
+    /// Whether the peer's account of its links is current. It is not if this node has just been paused or Failed.
+    pub(super) fn is_report_current(&self, now: MonotonicTime, node: NodeId) -> bool {
         self.links(node).is_none_or(|links| now.since(links.received_at) < self.settings.suspicion)
-            && self.reaches_majority(node)
+    }
+
+    /// Whether heartbeats pass between this node and the peer in both directions, as far as is known.
+    pub(super) fn is_linked(&self, peer: &PeerElectionStatus) -> bool {
+        let receives_heartbeats = peer.links.as_ref().is_none_or(|links| links.round_trip.is_some());
+        receives_heartbeats && !self.suspects(peer.member.node)
     }
 
     fn links(&self, node: NodeId) -> Option<&PeerLinks> {
@@ -169,12 +166,13 @@ impl Election {
     /// Whether a node that has just responded to this node's round may reach a majority. Its account can be a few
     /// heartbeats old, so it is assumed to reach this node, and any that have only just appeared.
     pub(super) fn may_reach_majority(&self, now: MonotonicTime, node: NodeId) -> bool {
-        let is_new = |node| {
-            self.links(node)
-                .and_then(|links| links.since)
-                .is_some_and(|since| now.since(since) < self.settings.suspicion)
-        };
+        let is_new = |node| self.has_just_appeared(now, node);
         is_new(node) || self.reaches_majority_with(node, |other| other == self.local_id() || is_new(other))
+    }
+
+    fn has_just_appeared(&self, now: MonotonicTime, node: NodeId) -> bool {
+        let since = self.links(node).and_then(|links| links.since);
+        since.is_some_and(|since| now.since(since) < self.settings.suspicion)
     }
 
     fn reaches_majority_with(&self, node: NodeId, is_assumed: impl Fn(NodeId) -> bool) -> bool {
@@ -193,7 +191,7 @@ impl Election {
 
     /// Whether a peer is known to reach a majority even without this node.
     pub(super) fn has_possible_successor(&self) -> bool {
-        self.trusted_peers().any(|report| !report.disk.is_stalled() && self.reaches_other_majority(report, |_| true))
+        self.trusted_peers().any(|report| !report.disk.is_hung() && self.reaches_other_majority(report, |_| true))
     }
 
     /// Whether the peer is known to reach a majority of nodes that satisfy `condition`, without this node.
@@ -207,12 +205,5 @@ impl Election {
             .links
             .as_ref()
             .is_some_and(|links| links.reaches.iter().filter(counts).count() + 1 >= majority(self.nodes().len()))
-    }
-
-    /// Whether the latest entry that the peer has synced took so long that, as coordinator, it would step down again.
-    pub(super) fn has_slow_disk(&self, report: &PeerElectionStatus) -> bool {
-        report
-            .slow_entry
-            .is_some_and(|(_, entry)| self.raft.matched.get(&report.member).is_none_or(|matched| *matched <= entry))
     }
 }

@@ -13,6 +13,7 @@ use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
 use super::candidate_ranking::{self, LeaderProbeTally};
+use super::leadership_transfer::STUCK_TRANSFER;
 use super::{BootstrapMode, Election, ElectionEffect, ElectionRule, ElectionSettings, ElectionStrategy};
 
 /// A round that this node initiated.
@@ -71,9 +72,8 @@ impl ElectionRoundBackoff {
 impl Election {
     /// Starts a round if the cluster needs a coordinator and this node has no election in progress.
     pub(super) fn start_round_if_vacant(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let is_busy = self.round.is_some() || self.candidate.running().is_some() || self.transfer.is_some();
         let is_stopping = self.state == NodeState::Stopping;
-        if is_busy || is_stopping || self.is_muted() || now < self.scheduler.not_before {
+        if self.is_busy() || is_stopping || self.is_muted() || now < self.scheduler.not_before {
             return;
         }
         if self.is_uninitialized() {
@@ -88,7 +88,7 @@ impl Election {
 
     fn election_cause(&self, now: MonotonicTime) -> Option<ElectionCause> {
         if self.is_transfer_stuck() {
-            return Some(ElectionCause::HandOver);
+            return Some(STUCK_TRANSFER);
         }
         if self.coordinator().is_some() {
             return None;
@@ -159,7 +159,7 @@ impl Election {
         let Some(round) = &self.round else { return };
         // Two kinds of round continue even if a coordinator is known: a coordinator replacing itself after a failed
         // transfer, and an empty node checking whether it is a member.
-        let must_complete = matches!(round.cause, ElectionCause::HandOver | ElectionCause::FirstStart);
+        let must_complete = matches!(round.cause, STUCK_TRANSFER | ElectionCause::FirstStart);
         let is_obsolete = self.coordinator().is_some() && !must_complete;
         if is_obsolete || (round.cause == ElectionCause::FirstStart && !self.is_uninitialized()) {
             self.round = None;
@@ -213,13 +213,14 @@ impl Election {
     /// Ends the query phase and nominates a node if a quorum has responded.
     fn close_round(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(round) = &self.round else { return };
-        let (vacancy, cause) = (round.vacancy, round.cause);
+        let ElectionRound { vacancy, cause, .. } = *round;
         let mut standings: Vec<CandidateStatus> = round.responses.values().cloned().collect();
         if !self.enforces(ElectionRule::FreezeLoads) {
-            standings
-                .iter_mut()
-                .filter(|standing| standing.member == self.settings.me)
-                .for_each(|standing| standing.load = self.load);
+            for standing in &mut standings {
+                if standing.member == self.settings.me {
+                    standing.load = self.load;
+                }
+            }
         }
         if cause == ElectionCause::FirstStart {
             return self.close_bootstrap_round(now, standings, effects);
@@ -307,7 +308,7 @@ impl Election {
         });
         let Some(campaign) = campaign else { return self.schedule_quick_retry(now) };
         let Some(round) = &mut self.round else { return };
-        let (id, vacancy, cause) = (round.id, round.vacancy, round.cause);
+        let ElectionRound { id, vacancy, cause, .. } = *round;
         let deadline = now + self.settings.nominee_timeout;
         let lease = match campaign {
             CampaignKind::PreVote => self.settings.lease,
@@ -345,7 +346,8 @@ impl Election {
     /// Falls back to the next candidate after the nominee failed to win.
     fn nominate_next(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(ElectionRound { stage: ElectionRoundStage::Nominated(nomination), .. }) = &self.round else { return };
-        let (ranked, fallbacks) = (nomination.ranked.clone(), nomination.fallbacks.clone());
+        let ranked = nomination.ranked.clone();
+        let fallbacks = nomination.fallbacks.clone();
         self.nominate_first(now, ranked, fallbacks, effects);
     }
 

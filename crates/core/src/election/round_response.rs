@@ -107,10 +107,12 @@ impl Election {
         response.verdict = Some(verdict);
         // Read the last log position as late as possible: entries that the coordinator sent before it failed may have
         // arrived since the query.
-        let (member, last_log) = (self.settings.me, self.raft.last_log);
+        let member = self.settings.me;
+        let last_log = self.raft.last_log;
         let standing =
             CandidateStatus { member, load: response.load, last_log, state: response.state, finding: verdict };
-        let (latest, voters) = (self.latest_leadership, self.raft.voters.clone());
+        let latest = self.latest_leadership;
+        let voters = self.raft.voters.clone();
         self.send(now, round.caller, ElectionMessage::LoadResponse { round, standing, latest, voters }, effects);
     }
 
@@ -118,7 +120,9 @@ impl Election {
     pub(super) fn clear_verdicts(&mut self, node: NodeId) {
         let concerns_node =
             |response: &&mut ElectionRoundResponse| response.vacancy.is_some_and(|vacancy| vacancy.node == node);
-        self.responses.values_mut().filter(concerns_node).for_each(|response| response.verdict = None);
+        for response in self.responses.values_mut().filter(concerns_node) {
+            response.verdict = None;
+        }
     }
 
     /// Returns this node's response to `round`, if that round was for `vacancy`.

@@ -88,6 +88,12 @@ impl ElectionSettings {
             broken: Vec::new(),
         }
     }
+
+    /// Whether `rule` is enforced. Always `true`, except in mutation tests that disable a rule to verify that the
+    /// violation is detected.
+    pub(super) fn enforces(&self, rule: ElectionRule) -> bool {
+        !self.broken.contains(&rule)
+    }
 }
 
 /// Coordinator election strategy.

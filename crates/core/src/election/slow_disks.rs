@@ -1,63 +1,126 @@
-//! Slow disks (E9): estimates each voter's sync latency, and pauses the election timeouts while slow disks sync votes.
+//! Says what a slow disk is, and pauses the election timeouts while such disks sync votes (E9).
+//!
+//! Each node samples how long its current sync has been pending, and reports that in its heartbeats. An idle disk
+//! reports zero however slow it is, so [`SyncHistory`] and [`SlowEntry`] also remember earlier samples.
+//!
+//! | A disk | if its current sync has taken | What follows |
+//! |---|---|---|
+//! | has a *latency* | 100 ms, now or in the last 10 s | If every quorum has such a disk, the timeouts allow for it. |
+//! | is *slow* | half of `disk_stall_ms` (250 ms) | The transfer policy does not choose its node. |
+//! | is *stalled* | `disk_stall_ms` (500 ms) | A coordinator that has or needs it steps down (`transfer_policy.rs`). |
+//! | is *hung* | more than 5 s | Nothing waits for it any longer, and its node counts as unreachable. |
+//!
+//! # The pause
 //!
 //! An election takes three consecutive syncs: the candidate's vote, a voter's vote, and the winner's record of its
 //! victory. A timeout that fires meanwhile starts a new term and discards all three, so no election would ever finish.
+//! While a disk on which the quorum depends is syncing, nominees and transfers therefore do not time out, native
+//! elections are suspended, and only the first campaign after an agreed death may start.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use image_cloud_base::id::LogPosition;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::time::MonotonicTime;
 
-use super::Election;
+use super::{Election, ElectionSettings};
 
-/// Shorter syncs are ignored, because the normal timeouts cover them.
-const MIN_SLOW_SYNC: Duration = Duration::from_millis(100);
+/// Shorter syncs do not count toward a disk's latency, because the normal timeouts cover them.
+const MIN_LATENCY: Duration = Duration::from_millis(100);
 
-/// A longer sync no longer pauses the election, which keeps every wait bounded.
-const MAX_SLOW_SYNC: Duration = Duration::from_secs(5);
+/// A longer sync means that the disk is hung, which keeps every wait bounded. Writes time out after as long.
+const MAX_LATENCY: Duration = Duration::from_secs(5);
 
-/// How long a slow sync counts toward a disk's latency.
+/// How long a sync counts toward a disk's latency.
 const LATENCY_WINDOW: Duration = Duration::from_secs(10);
 
-/// How long a pause outlasts a slow sync. The next sync is noticed after one round trip plus [`MIN_SLOW_SYNC`].
+/// How long a [`SlowEntry`] is remembered. In an idle cluster, no later sync shows that the disk has recovered.
+const SLOW_ENTRY_TTL: Duration = Duration::from_mins(5);
+
+/// How long a pause outlasts a sync. The next sync is noticed after one round trip plus [`MIN_LATENCY`].
 const RESUME_DELAY: Duration = Duration::from_millis(400);
 
-/// Number of consecutive syncs in an election, and at most in a commit.
+/// The number of consecutive syncs in an election, and at most in a commit.
 const CONSECUTIVE_SYNCS: u32 = 3;
 
-/// One disk's recent sync times, derived from samples of its pending sync. A single sample says little, because a slow
-/// disk reports zero between syncs.
+/// One disk's current and recent sync times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct SyncHistory {
-    /// The latest sample.
-    pub pending: Duration,
-    /// A sliding window maximum: each slow sample that no later sample has exceeded, oldest and longest first.
-    slow_samples: VecDeque<(MonotonicTime, Duration)>,
+    /// How long the current sync has taken, according to the latest sample.
+    pending: Duration,
+    /// A sliding window maximum: each long sample that no later sample has exceeded, oldest and longest first.
+    long_samples: VecDeque<(MonotonicTime, Duration)>,
 }
 
 impl SyncHistory {
+    /// Whether the disk may be about to stall. Heartbeats report it late, so the threshold lies well below a stall.
+    pub fn is_slow(&self, settings: &ElectionSettings) -> bool {
+        self.pending >= settings.disk_stall / 2
+    }
+
+    pub fn is_stalled(&self, settings: &ElectionSettings) -> bool {
+        self.pending >= settings.disk_stall
+    }
+
+    pub fn is_hung(&self) -> bool {
+        self.pending > MAX_LATENCY
+    }
+
+    /// Whether each recent sync of this disk took less than half as long as the current sync of `other`.
+    pub fn is_twice_as_fast_as(&self, other: &SyncHistory) -> bool {
+        2 * self.latency() < other.pending
+    }
+
+    /// Returns the duration of the longest recent sync, or zero if all were shorter than [`MIN_LATENCY`].
+    fn latency(&self) -> Duration {
+        self.long_samples.front().map_or(Duration::ZERO, |(_, sample)| *sample)
+    }
+
+    /// Whether a sync between [`MIN_LATENCY`] and `limit` is in progress or has just ended.
+    fn is_syncing(&self, now: MonotonicTime, limit: Duration) -> bool {
+        self.long_samples.back().is_some_and(|(at, sample)| now.since(*at) < RESUME_DELAY && *sample <= limit)
+    }
+
     pub fn record(&mut self, now: MonotonicTime, pending: Duration) {
         self.pending = pending;
-        self.slow_samples.retain(|(at, sample)| *sample > pending && now.since(*at) < LATENCY_WINDOW);
-        if pending >= MIN_SLOW_SYNC {
-            self.slow_samples.push_back((now, pending));
+        self.long_samples.retain(|(at, sample)| *sample > pending && now.since(*at) < LATENCY_WINDOW);
+        if pending >= MIN_LATENCY {
+            self.long_samples.push_back((now, pending));
+            debug_assert!(self.latency() >= pending, "the first sample is the longest");
+        }
+    }
+}
+
+/// The last log entry that a peer was slow to sync, if any. It tells whether the peer's latest sync was slow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) enum SlowEntry {
+    #[default]
+    None,
+    Seen {
+        at: MonotonicTime,
+        entry: LogPosition,
+    },
+}
+
+impl SlowEntry {
+    /// Whether the peer, which has acknowledged the log up to `matched`, has synced nothing after its slow entry.
+    pub fn is_latest(self, matched: Option<&LogPosition>) -> bool {
+        match self {
+            SlowEntry::None => false,
+            SlowEntry::Seen { entry, .. } => matched.is_none_or(|matched| *matched <= entry),
         }
     }
 
-    /// Returns the duration of the longest recent sync, or zero if none was slow.
-    pub fn latency(&self) -> Duration {
-        self.slow_samples.front().map_or(Duration::ZERO, |(_, sample)| *sample)
-    }
-
-    /// Whether the current sync has outlasted all that the election allows for.
-    pub fn is_stalled(&self) -> bool {
-        self.pending > MAX_SLOW_SYNC
-    }
-
-    /// Whether a slow sync of at most `limit` is in progress or has just ended.
-    fn is_syncing(&self, now: MonotonicTime, limit: Duration) -> bool {
-        self.slow_samples.back().is_some_and(|(at, sample)| now.since(*at) < RESUME_DELAY && *sample <= limit)
+    /// Records the state of the peer's disk while its log ends at `entry`.
+    pub fn record(&mut self, now: MonotonicTime, disk: &SyncHistory, entry: LogPosition, settings: &ElectionSettings) {
+        if disk.pending >= settings.disk_stall * 3 / 4 {
+            *self = SlowEntry::Seen { at: now, entry };
+        } else if let SlowEntry::Seen { at, .. } = *self
+            && now.since(at) >= SLOW_ENTRY_TTL
+        {
+            *self = SlowEntry::None;
+        }
     }
 }
 
@@ -69,7 +132,7 @@ impl Election {
             self.extend_candidacy(now.since(paused_at));
         }
         // A quorum does not depend on a disk that is much slower than its own disks.
-        let limit = MAX_SLOW_SYNC.min(2 * self.quorum_sync_latency());
+        let limit = MAX_LATENCY.min(2 * self.quorum_sync_latency());
         let is_syncing = self.reachable_disks().any(|disk| disk.is_syncing(now, limit));
         self.paused_at = is_syncing.then_some(now);
     }
@@ -81,7 +144,7 @@ impl Election {
 
     /// Returns the time that slow disks add to an election or a commit. Zero if a quorum has fast disks.
     pub(super) fn slow_disk_delay(&self) -> Duration {
-        CONSECUTIVE_SYNCS * self.quorum_sync_latency().min(MAX_SLOW_SYNC)
+        CONSECUTIVE_SYNCS * self.quorum_sync_latency().min(MAX_LATENCY)
     }
 
     /// Returns the latency of the slowest disk in the fastest reachable quorum, or zero if there is no such quorum.

@@ -5,13 +5,13 @@ mod bootstrap;
 mod campaign;
 mod check_quorum;
 mod confirm_coordinator;
-mod leader_rebalance;
 mod leadership_transfer;
 mod load_oscillation;
 mod node_states;
 mod reasons;
 mod round;
 mod slow_disks;
+mod transfer_policy;
 
 use std::time::Duration;
 

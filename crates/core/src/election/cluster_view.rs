@@ -1,0 +1,70 @@
+//! Collects the facts on which the transfer policy decides (E4). Only a leader does so.
+
+use std::time::Duration;
+
+use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::membership::MAX_CATCH_UP_LAG;
+use image_cloud_base::time::MonotonicTime;
+
+use super::peers::PeerElectionStatus;
+use super::transfer_policy::{ClusterView, LogProgress, PeerView};
+use super::{Election, ElectionRule};
+
+impl Election {
+    pub(super) fn cluster_view(&self, now: MonotonicTime) -> ClusterView<'_> {
+        let needs_stalled_disk = self.needs_stalled_disk();
+        let voters = self.trusted_peers().filter(|report| self.raft.voters.contains(&report.member));
+        let peers = voters.map(|report| PeerView {
+            member: report.member,
+            state: report.state,
+            load: report.load,
+            disk: &report.disk,
+            was_latest_sync_slow: report.slow_entry.is_latest(self.raft.matched.get(&report.member)),
+            log: self.log_progress(report.member),
+            reaches_majority: self.reaches_majority(report.member.node),
+            is_report_current: self.is_report_current(now, report.member.node),
+            bypasses_stalled_disks: needs_stalled_disk && self.reaches_fast_quorum(report),
+        });
+        ClusterView {
+            now,
+            settings: &self.settings,
+            state: self.state,
+            load: self.load,
+            disk: &self.disk,
+            is_being_removed: now < self.step_down_until,
+            unacked_time: self.leadership.as_ref().map_or(Duration::ZERO, |leadership| leadership.unacked_time),
+            slow_disk_delay: self.slow_disk_delay(),
+            peers: peers.collect(),
+        }
+    }
+
+    /// Returns how much of this leader's log `member` has.
+    pub(super) fn log_progress(&self, member: MemberId) -> LogProgress {
+        if !self.enforces(ElectionRule::HandOverToCaughtUp) {
+            return LogProgress::CaughtUp;
+        }
+        // Only an entry from this leader's term proves that all earlier entries match.
+        let matched = self.raft.matched.get(&member).filter(|matched| matched.term == self.raft.term);
+        match matched {
+            Some(matched) if matched.length >= self.raft.commit => LogProgress::CaughtUp,
+            Some(matched) if matched.length + MAX_CATCH_UP_LAG >= self.raft.commit => LogProgress::Trailing,
+            Some(_) | None => LogProgress::Behind,
+        }
+    }
+
+    /// Whether this node reaches a quorum, but none without a peer whose disk is stalled.
+    fn needs_stalled_disk(&self) -> bool {
+        let has_prompt_quorum = self.is_quorum(|peer| self.is_linked(peer) && !peer.disk.is_stalled(&self.settings));
+        !has_prompt_quorum && self.is_quorum(|peer| self.is_linked(peer))
+    }
+
+    /// Whether the peer is linked to this node, and reaches a majority without it and without any slow disk.
+    fn reaches_fast_quorum(&self, report: &PeerElectionStatus) -> bool {
+        self.is_linked(report) && self.reaches_other_majority(report, |node| !self.is_known_to_be_slow(node))
+    }
+
+    /// Whether the node's disk is slow. The last report of a suspected node is out of date, and does not count.
+    fn is_known_to_be_slow(&self, node: NodeId) -> bool {
+        !self.suspects(node) && self.peer_reports.get(&node).is_some_and(|peer| peer.disk.is_slow(&self.settings))
+    }
+}
