@@ -11,11 +11,15 @@ use sim::script::{SEED, ScriptedNodes};
 
 const SEPARATOR: &str = "---";
 
-/// These watch seven nodes for at least 20 s, which costs more than all other scripts together. They need `THOROUGH=1`.
-const SLOW_SCRIPTS: [&str; 3] = [
+/// These watch five or seven nodes for long, which costs more than all other scripts together. They need `THOROUGH=1`.
+const SLOW_SCRIPTS: [&str; 7] = [
     "e4_equally_slow_quorums_transfer_once.txt",
     "e4_lost_disk_stall_transfers_back_off.txt",
+    "e4_new_coordinator_leaves_a_stalled_quorum.txt",
     "e4_slow_disk_does_not_get_the_role_back.txt",
+    "e4_unreachable_peer_offers_no_quorum.txt",
+    "e9_hung_disk_is_not_part_of_a_majority.txt",
+    "e9_new_coordinator_waits_for_slow_acks.txt",
 ];
 
 fn path(relative: &str) -> PathBuf {
@@ -30,7 +34,8 @@ fn read(path: &Path) -> String {
 fn run(script: &str) -> String {
     let blocks: Vec<String> = script.trim_end().split("\n\n").map(str::to_owned).collect();
     SimRuntime::with_seed(SEED).block_on(async move {
-        let (mut nodes, mut results) = (ScriptedNodes::default(), Vec::new());
+        let mut nodes = ScriptedNodes::default();
+        let mut results = Vec::new();
         for block in blocks {
             let mut lines: Vec<String> =
                 block.lines().take_while(|line| *line != SEPARATOR).map(str::to_owned).collect();
@@ -38,7 +43,10 @@ fn run(script: &str) -> String {
             for command in lines.iter().filter(|line| !line.starts_with('#')) {
                 output.extend(nodes.execute(command).await);
             }
-            lines.extend((!output.is_empty()).then(|| SEPARATOR.to_owned()).into_iter().chain(output));
+            if !output.is_empty() {
+                lines.push(SEPARATOR.to_owned());
+                lines.extend(output);
+            }
             results.push(lines.join("\n") + "\n");
         }
         results.join("\n")

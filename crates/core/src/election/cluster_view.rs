@@ -13,8 +13,7 @@ use super::{Election, ElectionRule};
 impl Election {
     pub(super) fn cluster_view(&self, now: MonotonicTime) -> ClusterView<'_> {
         let needs_stalled_disk = self.needs_stalled_disk();
-        let voters = self.trusted_peers().filter(|report| self.raft.voters.contains(&report.member));
-        let peers = voters.map(|report| PeerView {
+        let peers = self.trusted_peers().map(|report| PeerView {
             member: report.member,
             state: report.state,
             load: report.load,
@@ -54,8 +53,11 @@ impl Election {
 
     /// Whether this node reaches a quorum, but none without a peer whose disk is stalled.
     fn needs_stalled_disk(&self) -> bool {
-        let has_prompt_quorum = self.is_quorum(|peer| self.is_linked(peer) && !peer.disk.is_stalled(&self.settings));
-        !has_prompt_quorum && self.is_quorum(|peer| self.is_linked(peer))
+        let is_stalled = |peer: &PeerElectionStatus| peer.disk.is_stalled(&self.settings);
+        // The first condition spares the usual case from counting quorums.
+        self.trusted_peers().any(is_stalled)
+            && self.is_quorum(|peer| self.is_linked(peer))
+            && !self.is_quorum(|peer| self.is_linked(peer) && !is_stalled(peer))
     }
 
     /// Whether the peer is linked to this node, and reaches a majority without it and without any slow disk.

@@ -88,6 +88,7 @@ impl Election {
         if self.is_busy() || self.is_transfer_stuck() {
             return;
         }
+        debug_assert!(self.is_participant(to), "only the heartbeats of voters are kept");
         let cause = public_cause(reason);
         let term = leadership.term;
         effects.push(ElectionEffect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
@@ -114,6 +115,7 @@ impl Election {
 
     fn await_successor(&mut self, now: MonotonicTime, transfer: Transfer) {
         debug_assert!(self.is_leader_in(transfer.term), "only the Raft leader transfers leadership");
+        debug_assert!(self.is_participating(), "a Failed or excluded node starts no transfer");
         debug_assert_ne!(transfer.to.node, self.local_id(), "the target is another node");
         debug_assert_eq!(self.log_progress(transfer.to), LogProgress::CaughtUp, "the target has caught up");
         debug_assert!(!self.suspects(transfer.to.node), "the target is not suspected");

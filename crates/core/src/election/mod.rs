@@ -65,8 +65,8 @@
 //!   second, the next-ranked node is nominated. With pre-vote, that second starts after the lease. A nominee retries
 //!   its pre-vote after each backoff, except while its vote requests are outstanding (`raft/handle/campaign.rs`), so by
 //!   default a split vote is retried after 600 ms.
-//! - **E4, leadership transfer.** Leadership moves to a node that has been consistently better, and moves immediately
-//!   if the coordinator must step down. See the conditions below.
+//! - **E4, leadership transfer.** Leadership moves immediately if the coordinator must step down, and eventually to a
+//!   node that has been consistently better. See the table below.
 //! - **E5, eligibility.** A Failed node does not participate. A Recovering node votes and appends, receives no jobs,
 //!   and is nominated only if no electable Active node responded or won. A Stopping node votes, appends and responds,
 //!   but is never nominated. A node that does not reach a majority in both directions is nominated last (`peers.rs`).
@@ -77,37 +77,27 @@
 //! - **E7, election history.** The leader records in the log the node that initiated the election or transfer, the
 //!   cause, every node's load, the votes and the time. If a winner transfers leadership (E1) or fails first, the next
 //!   leader records its announced result (`NodeCore::election_to_record`). The last 64 elections are retained.
-//! - **E8, check-quorum.** A coordinator mutes itself if it has had no heartbeats from a quorum for 300 ms, or three
-//!   round trips if that is longer, or if no quorum has acknowledged its heartbeats for as long. It also does if Raft's
-//!   lease has not been renewed for 800 ms after its expiry, not counting slow syncs (E9), and another node reaches a
-//!   majority without it. It then stops sending appends and sends only one heartbeat per second. Otherwise its messages
-//!   might still arrive and prevent a new election. It still responds to handshakes, probes and vote requests, and
-//!   retries its appends every 5 s until contact resumes.
-//! - **E9, slow disks.** Heartbeats report each node's pending fsync. If every reachable quorum includes a disk that
-//!   needed 100 ms or more within the last 10 s, elections back off while such a disk is syncing: the timeouts for
-//!   nominees and transfers pause, native elections are suspended, and only the first campaign after an agreed death
-//!   may start. One fsync pauses them for at most 5 s (`slow_disks.rs`).
+//! - **E8, check-quorum.** A coordinator without a quorum mutes itself, because its messages might still arrive and
+//!   prevent a new election. It then sends one heartbeat per second, retries its appends every 5 s, and still responds
+//!   to handshakes, probes and vote requests. There are three triggers (`check_quorum.rs`):
+//!   1. No quorum has sent heartbeats for 300 ms, or for three round trips if that is longer.
+//!   2. No quorum has acknowledged the coordinator's heartbeats for as long.
+//!   3. Raft's lease expired 800 ms ago, not counting pauses (E9), and a peer reaches a majority without this node.
+//! - **E9, slow disks.** If every reachable quorum includes a disk that needs 100 ms or more per sync, the election's
+//!   timeouts pause while that disk syncs, for at most 5 s per sync. `slow_disks.rs` has every threshold for disks.
 //!
-//! Conditions for E4:
+//! # Conditions for E4
 //!
-//! - *A better node* precedes the coordinator in `election.prefer`, or ties with it and has a load that is lower by
-//!   both `hand_over_margin` and a quarter of the coordinator's load. The leadership overhead is first subtracted from
-//!   the coordinator's load. The node must have been continuously better for `hand_over_hold_s`, and
-//!   `hand_over_cooldown_s` must have elapsed since the last election or transfer attempt. Strategy `raft` has no such
-//!   transfers.
-//! - *A coordinator must step down* if it is shutting down, if it is being removed from the membership, if its disk has
-//!   completed no fsync for `disk_stall_ms`, or if no entry has been acknowledged by a quorum for four times as long.
-//!   In the last case, the new coordinator does not wait for in-flight entries, because a network link may deliver
-//!   heartbeats but drop larger messages. That timeout grows by three fsyncs if the quorum's disks are slow (E9). It is only
-//!   `disk_stall_ms` if each quorum that the coordinator reaches is waiting for a disk, and the target reaches another.
-//!   The target then allows for three fsyncs of the disks that are already slow, so that the role does not bounce.
-//! - *The transfer target* is always a voter that reaches a majority, has all committed entries and whose disk is not
-//!   currently slow. A better node must not have been slow to sync its latest entry either. The target
-//!   must be Active, except that a coordinator that must step down falls back to a Recovering node if no
-//!   Active node is ready. After a disk stall, the target's disk must have been twice as fast for the last 10 s.
-//! - *A transfer that does not complete* within 800 ms leaves a leader that rejects writes. That leader starts a round
-//!   for its own leadership. The other nodes treat this as proof that it is gone and agree immediately, as after a
-//!   crash (E3). If it wins again after a second such transfer for its disk, it backs off.
+//! | The coordinator | transfers leadership | to the best ready node that |
+//! |---|---|---|
+//! | is stopping, or being removed | immediately | |
+//! | waits for its own disk | after `disk_stall_ms` | has a disk that is twice as fast |
+//! | waits for a disk in each of its quorums | after `disk_stall_ms` | reaches a quorum without slow disks |
+//! | cannot commit for another reason | after four times `disk_stall_ms` | |
+//! | is not the best node | after the hold time and the cooldown | is preferred, or much less loaded |
+//!
+//! `transfer_policy.rs` makes this decision. It also explains what follows a failed transfer, and what stops leadership
+//! from moving back and forth. `cluster_view.rs` collects its input, and `leadership_transfer.rs` acts on its output.
 
 mod campaign;
 mod candidate_ranking;

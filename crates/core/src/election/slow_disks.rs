@@ -14,8 +14,10 @@
 //!
 //! An election takes three consecutive syncs: the candidate's vote, a voter's vote, and the winner's record of its
 //! victory. A timeout that fires meanwhile starts a new term and discards all three, so no election would ever finish.
-//! While a disk on which the quorum depends is syncing, nominees and transfers therefore do not time out, native
-//! elections are suspended, and only the first campaign after an agreed death may start.
+//! While a disk on which the quorum depends is syncing, the election therefore pauses:
+//!
+//! - Nominations and transfers do not time out, and a leader keeps waiting for Raft's acknowledgments (E8).
+//! - No campaign starts, except for the first one after an agreed death. Raft's native elections are suspended.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -114,7 +116,7 @@ impl SlowEntry {
 
     /// Records the state of the peer's disk while its log ends at `entry`.
     pub fn record(&mut self, now: MonotonicTime, disk: &SyncHistory, entry: LogPosition, settings: &ElectionSettings) {
-        if disk.pending >= settings.disk_stall * 3 / 4 {
+        if disk.is_slow(settings) {
             *self = SlowEntry::Seen { at: now, entry };
         } else if let SlowEntry::Seen { at, .. } = *self
             && now.since(at) >= SLOW_ENTRY_TTL
@@ -125,11 +127,10 @@ impl SlowEntry {
 }
 
 impl Election {
-    /// Starts, continues or ends the pause. Time spent in it is added to the deadlines of the nomination and candidacy.
+    /// Starts, continues or ends the pause. Time spent in it is added to the deadline of the nomination.
     pub(super) fn pause_for_slow_disks(&mut self, now: MonotonicTime) {
         if let Some(paused_at) = self.paused_at {
             self.extend_nomination(now.since(paused_at));
-            self.extend_candidacy(now.since(paused_at));
         }
         // A quorum does not depend on a disk that is much slower than its own disks.
         let limit = MAX_LATENCY.min(2 * self.quorum_sync_latency());
@@ -137,7 +138,7 @@ impl Election {
         self.paused_at = is_syncing.then_some(now);
     }
 
-    /// Whether the election timeouts are paused, because a quorum depends on slow disks and one of them is syncing.
+    /// Whether the election timeouts are paused, because a disk on which the quorum depends is in a long sync.
     pub(super) fn is_paused(&self) -> bool {
         self.paused_at.is_some()
     }

@@ -18,15 +18,17 @@
 //! | `Preferred` | A peer precedes it in `election.prefer`. | have been better for 30 s |
 //! | `LessLoaded` | An equally preferred peer has much less load. | have been better for 30 s |
 //!
-//! [`PeerView::is_ready`] says which peers are ready, and [`Rank`] which of them is chosen. Without a target, the
+//! A peer is *ready* if it reaches a majority, has all committed entries, and has no slow disk. Among those that
+//! qualify, the order is: Active before Recovering, `election.prefer`, lowest load, lowest ID. Without a target, the
 //! coordinator stays, e.g. if all disks are equally slow.
 //!
 //! # If a transfer fails
 //!
 //! - *Rejected:* Raft finds the target unreachable or behind, and does not start. The coordinator keeps serving. If it
 //!   must step down, it tries the next target after 20 ms.
-//! - *Timed out:* no successor is known after 800 ms, or after a pause for slow disks (E9) if that ends later. Raft
-//!   accepts no more writes in this term, so an ordinary election follows, which the old coordinator may win.
+//! - *Timed out:* no successor is known after 800 ms, or after a pause for slow disks (E9) if that ends later. The
+//!   coordinator gives up its term, and an ordinary election nominates the least-loaded node with a current log.
+//!   Elections do not compare disks, so the old coordinator may win again. The backoffs below then space its retries.
 //!
 //! # What stops leadership from moving back and forth
 //!
@@ -34,7 +36,7 @@
 //!
 //! | Risk | Guard |
 //! |---|---|
-//! | Loads differ by chance. | The gap must reach a margin ([`is_much_less_loaded`]). |
+//! | Loads differ by chance. | The gap must reach one job per worker, and a quarter of the coordinator's load. |
 //! | Loads oscillate. | The target must be better for the whole *hold time* of 30 s. |
 //! | They oscillate slowly. | Better nodes wait for a *cooldown* of 60 s after each election and transfer attempt. |
 //! | The load follows the role. | Repeated transfers for load double the cooldown, up to 16 minutes. |
@@ -42,7 +44,10 @@
 //! | All disks are slow. | `StalledDisk` needs a disk that has been twice as fast for 10 s. |
 //! | A faster target keeps losing. | After each timeout, `StalledDisk` waits: 0, 1, 3, 7, then 15 cooldowns. |
 //! | A slow disk looks fast while idle. | A peer whose latest sync was slow is not better, and offers no faster quorum. |
-//! | The faster quorum is just as slow. | The successor adds the time of three such syncs to `StalledQuorum`'s 500 ms. |
+//! | The new quorum is slow too. | After a stalled commit, the successor's `StalledQuorum` waits three syncs longer. |
+//!
+//! Each node keeps its own cooldown and backoffs. It forgets its failures once another node has been coordinator. The
+//! hold time and the cooldown never delay a coordinator that must step down, and a hung disk ignores its backoff too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -129,6 +134,7 @@ pub(super) struct PeerView<'a> {
     pub state: NodeState,
     pub load: NodeLoad,
     pub disk: &'a SyncHistory,
+    /// Whether its latest sync was slow, even if the disk is idle now. That is forgotten after five minutes.
     pub was_latest_sync_slow: bool,
     pub log: LogProgress,
     /// Whether the peer reports working links to a majority.
@@ -180,6 +186,7 @@ const MAX_DOUBLINGS: u32 = 4;
 impl TransferPolicy {
     /// Decides whether to transfer leadership now. Call [`TransferPolicy::observe`] with the same view first.
     pub fn decide(&self, view: &ClusterView<'_>) -> Decision {
+        debug_assert_eq!(self.targets.last_compared, view.now, "the hold times are up to date");
         match self.reason_to_step_down(view) {
             Some(reason) => self.choose_successor(view, reason),
             None => self.choose_better_node(view),
@@ -206,7 +213,7 @@ impl TransferPolicy {
         let quorum_timeout = view.settings.disk_stall + self.quorum_allowance;
         let replication_timeout = REPLICATION_STALL_FACTOR * view.settings.disk_stall + view.slow_disk_delay;
         let has_faster_quorum = view.peers.iter().any(|peer| peer.offers_faster_quorum(view.settings));
-        if has_faster_quorum && view.unacked_time >= quorum_timeout.min(replication_timeout) {
+        if has_faster_quorum && view.unacked_time >= quorum_timeout {
             Some(TransferReason::StalledQuorum)
         } else if view.unacked_time >= replication_timeout {
             Some(TransferReason::StalledReplication)

@@ -233,3 +233,21 @@ fn e4_leadership_flaps_without_margin_hold_or_cooldown() {
     let transfers = simulate(Some(ElectionRule::CoolDown), PERIODIC_MS, alternating_spikes);
     assert!(shortest_interval(&transfers) < Some(60_000), "disabling the cooldown went undetected: {transfers:?}");
 }
+
+/// E4: with about 40 jobs per worker, the queues differ by several jobs for a minute at a time.
+#[test]
+fn e4_long_queues_that_drift_cause_no_transfer() {
+    let drifting_queues = |now: u64| [0, 1, 2].map(|index| 3_700 + 300 * ((now / 60_000 + index) % 3) as u32);
+    assert_eq!(simulate(None, 180_000, drifting_queues), []);
+}
+
+/// E4: another program loads nodes 1 and 2 in turn, for three minutes each. Such transfers are far apart and succeed, so
+/// no backoff builds up.
+#[test]
+fn e4_occasional_transfers_stay_prompt() {
+    const TURN_MS: u64 = 180_000;
+    let loads = |now: u64| if (now / TURN_MS).is_multiple_of(2) { [900, 50, 60] } else { [50, 900, 60] };
+    let transfers = simulate(None, 9 * TURN_MS, loads);
+    let delays: Vec<u64> = transfers[1..].iter().map(|(at, _)| at % TURN_MS).collect();
+    assert_eq!(delays, [30_000; 8]);
+}

@@ -61,7 +61,8 @@ fn e4_transfers_to_least_loaded_node_after_hold_and_cooldown() {
         "the cooldown outlasts the hold time"
     );
     let effects = election.step(ms(transfer_ms + 4), ElectionInput::Raft(view(3, Some(3))));
-    let (from, took) = (leadership(2, 1), Duration::from_millis(4));
+    let from = leadership(2, 1);
+    let took = Duration::from_millis(4);
     assert_eq!(
         effects,
         [
@@ -369,14 +370,65 @@ fn heartbeats_from_non_voter_incarnation_are_ignored() {
 /// E4: each failed transfer is an outage, so their interval grows beyond the 16 minutes of successful ones.
 #[test]
 fn e4_failing_transfers_become_ever_rarer() {
-    let (mut election, mut times) = (coordinator(), vec![0]);
+    let mut election = coordinator();
+    let mut times = vec![0];
     for term in 3..=9 {
         let start = times[times.len() - 1] + 100;
         let (time, _) = run_until_effects(&mut election, start, 10_000 * SECOND, [300, 50]).unwrap();
-        let matched = [(member(2), log(term, 11)), (member(3), log(term, 11))].into();
-        let reelected = RaftView { matched, last_log: log(term, 11), commit: 11, ..view(term, Some(1)) };
-        election.step(ms(time + 10), ElectionInput::Raft(reelected));
+        reelect(&mut election, time + 10, term);
         times.push(time);
     }
     assert_eq!(times[7] - times[6], 32 * 60 * SECOND, "{times:?}");
+}
+
+/// Lets node 1 win `term`, with both followers caught up.
+fn reelect(election: &mut Election, now_ms: u64, term: u64) {
+    let matched = [(member(2), log(term, 11)), (member(3), log(term, 11))].into();
+    let reelected = RaftView { matched, last_log: log(term, 11), commit: 11, ..view(term, Some(1)) };
+    election.step(ms(now_ms), ElectionInput::Raft(reelected));
+}
+
+/// E4: a long partition defeats every transfer away from a stalled disk. Whenever it ends, the next attempt is at most
+/// 15 minutes away.
+#[test]
+fn e4_stalled_coordinator_keeps_trying_during_a_long_partition() {
+    let mut election = coordinator();
+    run_until_effects(&mut election, 0, 0, [500, 500]);
+    let mut term = 2;
+    let mut attempt_minutes = Vec::new();
+    for now in (0..45 * 60 * SECOND).step_by(2_000) {
+        election.step(ms(now), ElectionInput::Disk { waits: Duration::from_millis(600) });
+        if election.phase() == ElectionPhase::HandingOver {
+            attempt_minutes.push(now / (60 * SECOND));
+            election.step(ms(now + SECOND), ElectionInput::Disk { waits: Duration::ZERO });
+            term += 1;
+            reelect(&mut election, now + SECOND, term);
+        }
+    }
+    assert_eq!(attempt_minutes, [0, 0, 1, 4, 11, 26, 41]);
+}
+
+/// E4: in a cluster without writes, one slow sync does not keep the role from a less loaded node forever.
+#[test]
+fn e4_slow_sync_is_forgotten_in_an_idle_cluster() {
+    let mut election = coordinator();
+    let ElectionInput::Heartbeat(heartbeat) = peer_report(2, 0, NodeState::Active) else {
+        unreachable!("expected a heartbeat input")
+    };
+    election.step(ms(0), ElectionInput::Heartbeat(Heartbeat { disk_waits_ms: 700, last_log: log(2, 11), ..heartbeat }));
+    let transfer = run_until_effects(&mut election, 100, 400 * SECOND, [0, 500]);
+    assert_eq!(transfer, Some((330 * SECOND, transfer_effects(2, ElectionCause::LessLoaded))));
+}
+
+/// E4: with `raft_election_min_ms = 600`, a transfer times out before Raft has given up on a silent target. Raft still
+/// accepts writes, so the coordinator stops asking to be replaced.
+#[test]
+fn e4_rejection_after_the_timeout_ends_the_rounds() {
+    let mut election = coordinator_with(ElectionSettings { hand_over: Duration::from_millis(300), ..settings(1) });
+    let (start, _) = run_until_effects(&mut election, 0, 100 * SECOND, [300, 50]).unwrap();
+    election.step(ms(start + 300), ElectionInput::Tick);
+    assert_eq!(election.phase(), ElectionPhase::Calling);
+    election.step(ms(start + 600), ElectionInput::HandOverRefused { term: Term(2), why: "timed out".into() });
+    election.step(ms(start + SECOND), ElectionInput::Tick);
+    assert_eq!(run_until_effects(&mut election, start + SECOND, start + 3 * SECOND, [300, 50]), None);
 }
