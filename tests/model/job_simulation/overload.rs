@@ -1,6 +1,7 @@
 //! A burst of more jobs than the link carries before their deadline.
 
 use sim::jobs::hosts::FixedCoordinator;
+use sim::jobs::network::MBIT;
 use sim::jobs::node::JobNode;
 use sim::jobs::{JobWorld, Workload};
 
@@ -37,4 +38,17 @@ fn overload_costs_only_the_excess_which_fails_unsent() {
             }
         }
     }
+}
+
+/// The first upload is the only measurement, and suggests that no photo can meet its deadline.
+#[test]
+fn one_laptop_with_weak_reception_is_not_mistaken_for_overload() {
+    let workload = Workload { clients: 6, bytes: 5e6, pause: 1e9, ..Workload::ONE_CLIENT };
+    let mut world = JobWorld::new(START, 0, workload, (0..3).map(|_| JobNode::new(2, 0.1)).collect());
+    for (link, mbit) in world.network.links.iter_mut().zip([0.5, 100.0, 100.0]) {
+        link.rate = mbit * MBIT;
+    }
+    world.run_for(20.0, &mut FixedCoordinator::default());
+    assert_eq!(world.jobs[0].uploads[0].0, 0);
+    assert!(world.jobs.iter().all(|job| job.node.is_some()), "{:?}", world.jobs);
 }

@@ -1,4 +1,28 @@
-//! Assesses an open attempt. `hedge.rs` decides from the assessments whether the call starts another one.
+//! Gives each open attempt one [`Status`], and estimates its [`Remaining`] time. From these, `hedge.rs` decides whether
+//! the call starts another attempt, a *hedge*, and whether that spends the budget.
+//!
+//! | Status | Evidence | What follows |
+//! |---|---|---|
+//! | `Moving` | Bytes arrive, or it is too early to tell. | No hedge. |
+//! | `Waiting` | Nothing moves, but nothing is overdue. | A queued job may move to a node with a much shorter queue. |
+//! | `Slow` | Overdue, but the link is congested, and bytes have arrived within 9 s. | A hedge only if other jobs were much faster, because the slow link may be the client's own. |
+//! | `Stuck` | Overdue, and the connection has carried nothing for 1 s although the node responds. | A hedge at a much faster node, or a new connection to this node. |
+//! | `Stalled` | Overdue otherwise, e.g. at a hung worker or a late node. | A hedge at a much faster node. |
+//! | `Silent` | The node is silent or lost. | A hedge at any other node. |
+//!
+//! A job is *overdue* if its past predicts over 200 ms more (`expected_delay`), or if its node is that late. Any call is
+//! overdue after its progress timeout, which for a job is half of its deadline. Any other node is then fast enough.
+//!
+//! The node's [`Health`] is an input. With the default settings, a node that stops responding is:
+//!
+//! | Health | When |
+//! |---|---|
+//! | `Late` | An announcement has been unanswered for 200 ms. A job that no longer moves causes one. |
+//! | `Silent` | 0.5 s after its last sign of life, or 1.7 s on a congested link, but only if another node responds |
+//! | `Lost` | It is silent, and 2 s have passed since its last sign of life. |
+//!
+//! Each limit grows by up to three round trips. The link is *congested* for 5 s after a transfer that was still moving
+//! after half a second, unless responses are frequent.
 
 use std::time::Duration;
 
@@ -6,14 +30,77 @@ use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::time::MonotonicTime;
 
 use super::contact::Health;
+use super::estimates::seconds;
 use super::health::{JITTER, TICK_INTERVAL};
+use super::link::STALL_TIMEOUT;
 use super::messages::ExchangeId;
 use super::nodes::NodeIndex;
 use super::rules::Hedging;
+use super::transfers::{Phase, SLOW_TRANSFER, Transfer};
 use super::{ClientCore, earliest};
 
-/// A late node's attempts are assessed at every tick for this long, after which the node is usually silent.
+/// Two times differ only if they differ by more than this, because each may be off by the [`JITTER`].
+pub(super) const TIMING_NOISE: Duration = JITTER.saturating_mul(2);
+
+/// A working connection may pause for this long, in which TCP retransmits twice.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// A late node's jobs are assessed at every tick for this long. By then it is silent, or no other node responds either.
 const LATENESS_WINDOW: Duration = Duration::from_secs(1);
+
+/// See the table in the module's header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Status {
+    Moving,
+    Waiting,
+    Slow,
+    Stuck,
+    Stalled,
+    Silent,
+}
+
+impl Status {
+    pub fn is_overdue(self) -> bool {
+        !matches!(self, Status::Moving | Status::Waiting)
+    }
+}
+
+/// How much longer an attempt is expected to take, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Remaining {
+    /// Nothing suggests a long time.
+    Little,
+    About(Duration),
+    /// The node is silent, or the progress timeout has passed.
+    Unlimited,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Assessment {
+    pub status: Status,
+    pub remaining: Remaining,
+    pub look_again_at: Option<MonotonicTime>,
+    queue: QueuePlace,
+}
+
+impl Assessment {
+    pub fn new(sent_at: MonotonicTime) -> Assessment {
+        let queue = QueuePlace { place: 0, advanced_at: sent_at };
+        Assessment { status: Status::Moving, remaining: Remaining::Little, look_again_at: None, queue }
+    }
+
+    /// Whether the attempt may soon be compared with other nodes, which needs their reports.
+    pub fn needs_reports(&self) -> bool {
+        self.status != Status::Moving && self.remaining != Remaining::Unlimited
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct QueuePlace {
+    /// A job on a worker has place 0.
+    place: u32,
+    advanced_at: MonotonicTime,
+}
 
 /// An attempt has no timeout of its own. A call has at most one open attempt per node.
 #[derive(Clone, Copy, Debug)]
@@ -28,33 +115,14 @@ pub(super) struct OpenAttempt {
     pub assessment: Assessment,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Assessment {
-    /// Whether the attempt has taken longer than a healthy node would.
-    pub is_overdue: bool,
-    /// The seconds that the attempt is known to need, or `None` if it may never end.
-    pub remaining: Option<f64>,
-    pub needs_reports: bool,
-    pub look_again_at: Option<MonotonicTime>,
-    /// The place in the node's queue, which is 0 on a worker.
-    place: u32,
-    advanced_at: MonotonicTime,
-}
-
-impl Assessment {
-    pub fn new(advanced_at: MonotonicTime) -> Assessment {
-        Assessment {
-            is_overdue: false,
-            remaining: Some(0.0),
-            needs_reports: false,
-            look_again_at: None,
-            place: 0,
-            advanced_at,
-        }
+impl OpenAttempt {
+    pub fn status(&self) -> Status {
+        self.assessment.status
     }
 }
 
 impl ClientCore {
+    /// Assesses an attempt. `job` is the size of a job that is placed by load, since only those have estimates.
     pub(super) fn assess(
         &self,
         now: MonotonicTime,
@@ -62,53 +130,107 @@ impl ClientCore {
         hedging: Hedging,
         job: Option<JobSize>,
     ) -> Assessment {
-        let OpenAttempt { id, node, sent_at, assessment: previous, .. } = *attempt;
-        let mut assessment = Assessment { place: previous.place, ..Assessment::new(previous.advanced_at) };
-        let health = self.health_of(now, attempt);
-        let moved_at = sent_at.max(self.transfers.active_at(now, id));
-        let expires_at = hedging.progress_timeout().map(|timeout| moved_at + timeout);
-        assessment.look_again_at = expires_at.filter(|time| now < *time);
-        if health >= Health::Silent || expires_at.is_some_and(|time| now >= time) {
-            return Assessment { is_overdue: true, remaining: None, ..assessment };
+        let queue = attempt.assessment.queue;
+        let unlimited = |status| Assessment { status, remaining: Remaining::Unlimited, look_again_at: None, queue };
+        if self.health_of(now, attempt) >= Health::Silent {
+            return unlimited(Status::Silent);
         }
-        let Some(size) = job else { return assessment };
-        if self.nodes[node].reported_at.is_none() {
-            return assessment;
+        let moved_at = attempt.sent_at.max(self.transfers.active_at(now, attempt.id));
+        let times_out_at = hedging.progress_timeout().map(|timeout| moved_at + timeout);
+        if times_out_at.is_some_and(|time| now >= time) {
+            return unlimited(self.overdue_status(now, attempt));
         }
-        let (place, mut queued) = self.nodes.queue_place(now, node, id, size);
-        if place < previous.place {
-            assessment.advanced_at = now;
+        // An older release sends no reports to estimate from.
+        let has_report = self.nodes[attempt.node].reported_at.is_some();
+        let assessment = match (job, self.transfers.get(attempt.id)) {
+            (Some(size), Some(transfer)) if has_report => self.assess_job(now, attempt, transfer, size),
+            _ => Assessment::new(attempt.sent_at),
+        };
+        Assessment { look_again_at: earliest(assessment.look_again_at, times_out_at), ..assessment }
+    }
+
+    fn assess_job(&self, now: MonotonicTime, attempt: &OpenAttempt, transfer: &Transfer, size: JobSize) -> Assessment {
+        let (place, queue_time) = self.nodes.queue_place(now, attempt.node, attempt.id, size);
+        let previous = attempt.assessment.queue;
+        let advanced_at = if place < previous.place { now } else { previous.advanced_at };
+        let queue = QueuePlace { place, advanced_at };
+
+        // Lateness grows with the clock, and soon justifies a hedge.
+        let lateness = self.nodes[attempt.node].lateness(now);
+        let is_newly_late = self.settings.probe_interval < lateness && lateness < LATENESS_WINDOW;
+        let look_again_at = is_newly_late.then_some(now + TICK_INTERVAL);
+
+        let delay = self.expected_delay(now, attempt, transfer, advanced_at);
+        let is_presumed_moving = self.is_presumed_moving(now, transfer);
+        if is_presumed_moving && delay <= TIMING_NOISE {
+            return Assessment { status: Status::Moving, remaining: Remaining::Little, look_again_at, queue };
+        }
+        let mut time = delay.max(lateness);
+        let status = if time > TIMING_NOISE { self.overdue_status(now, attempt) } else { Status::Waiting };
+        // A moving job is in no queue, and an older report may count jobs that have ended since.
+        if !is_presumed_moving && self.has_fresh_report(now, attempt.node) {
+            time = time.max(seconds(queue_time));
+        }
+        let remaining = if time > TIMING_NOISE { Remaining::About(time) } else { Remaining::Little };
+        Assessment { status, remaining, look_again_at, queue }
+    }
+
+    /// Tells why an attempt at a node that is not silent is overdue.
+    fn overdue_status(&self, now: MonotonicTime, attempt: &OpenAttempt) -> Status {
+        let Some(transfer) = self.transfers.get(attempt.id) else { return Status::Stalled };
+        let contact = &self.nodes[attempt.node].contact;
+        if !self.transfers.is_on_link(transfer) || contact.is_silent() {
+            return Status::Stalled;
+        }
+        if transfer.is_trickling(contact, self.nodes.is_congested(now)) {
+            Status::Slow
+        } else if transfer.stall(contact) >= MAX_PAUSE {
+            Status::Stuck
+        } else {
+            Status::Stalled
+        }
+    }
+
+    /// Estimates from a job's past how much longer it takes. It last advanced in the node's queue at `advanced_at`.
+    fn expected_delay(
+        &self,
+        now: MonotonicTime,
+        attempt: &OpenAttempt,
+        transfer: &Transfer,
+        advanced_at: MonotonicTime,
+    ) -> Duration {
+        let age = now.since(attempt.sent_at);
+        if age < self.settings.attempt_timeout || !self.transfers.is_visible(transfer) {
+            return Duration::ZERO;
+        }
+        let node = &self.nodes[attempt.node];
+        let stall = transfer.stall(&node.contact);
+        if !self.transfers.is_on_link(transfer) {
+            // The job is at its node. Job times vary, so only half of the wait counts.
+            return stall.min(now.since(advanced_at)) / 2;
         }
         let mut delay = Duration::ZERO;
-        if now.since(sent_at) >= self.settings.attempt_timeout {
-            delay = self.transfers.expected_delay(now, id, assessment.advanced_at, &self.nodes);
+        if stall >= STALL_TIMEOUT || !self.is_presumed_moving(now, transfer) {
+            // TCP doubles its pauses, so the stall may last as long again.
+            delay = stall;
         }
-        let may_be_moving = self.transfers.may_be_moving(now, id, &self.nodes);
-        if !may_be_moving || !delay.is_zero() {
-            assessment.needs_reports = true;
-            delay = delay.max(self.nodes[node].lateness(now));
+        // If packets queue on the way to every node, the slow link is the client's own.
+        if transfer.arrived > 0 && age >= STALL_TIMEOUT && !self.transfers.window.has_queue {
+            // The link's rate varies, so only half of the time at that rate counts.
+            let time = node.link.measured(now).transfer_time(transfer.bytes_to_come());
+            delay = delay.max(seconds(time / 2.0));
         }
-        if may_be_moving || (health == Health::Live && !self.has_fresh_report(now, node)) {
-            queued = 0.0;
-        }
-        if health == Health::Late && self.nodes[node].lateness(now) < LATENESS_WINDOW {
-            assessment.look_again_at = earliest(assessment.look_again_at, Some(now + TICK_INTERVAL));
-        }
-        Assessment {
-            is_overdue: delay > 2 * JITTER,
-            remaining: Some(queued.max(delay.as_secs_f64())),
-            place,
-            ..assessment
-        }
+        delay
     }
 
-    /// Whether an attempt is overdue, and not merely on a slow link.
-    pub(super) fn is_halted(&self, now: MonotonicTime, attempt: &OpenAttempt) -> bool {
-        attempt.assessment.is_overdue
-            && !(self.nodes.is_congested(now) && self.transfers.has_just_moved(now, attempt.id))
+    /// Progress shows late, so a transfer counts as moving until a sign of it is due. Congestion delays any sign.
+    fn is_presumed_moving(&self, now: MonotonicTime, transfer: &Transfer) -> bool {
+        let first_sign_due = transfer.started_at + self.transfers.usual_upload_time();
+        let next_sign_due = transfer.moved_at + self.settings.probe_interval + transfer.upload_time.min(SLOW_TRANSFER);
+        transfer.phase != Phase::AtNode && (now < first_sign_due || now < next_sign_due || self.nodes.is_congested(now))
     }
 
-    /// A node that was tried as the last resort gets a probe interval to respond.
+    /// The health of the attempt's node. A silent node that was tried as the last resort gets time to respond.
     pub(super) fn health_of(&self, now: MonotonicTime, attempt: &OpenAttempt) -> Health {
         let health = self.nodes.health(now, attempt.node);
         if now < attempt.sent_at + self.settings.probe_interval { health.min(Health::Late) } else { health }

@@ -39,7 +39,11 @@ mod tests {
 
     impl RetryBudget {
         pub fn try_spend(&mut self) -> bool {
-            self.allows_hedge().then(|| self.spend()).is_some()
+            let is_allowed = self.allows_hedge();
+            if is_allowed {
+                self.spend();
+            }
+            is_allowed
         }
     }
 
@@ -48,9 +52,13 @@ mod tests {
         let mut budget = RetryBudget::default();
         let drain = |budget: &mut RetryBudget| (0..1000).filter(|_| budget.try_spend()).count();
         assert_eq!(drain(&mut budget), 10);
-        (0..59).for_each(|_| budget.record_success());
+        for _ in 0..59 {
+            budget.record_success();
+        }
         assert_eq!(drain(&mut budget), 2);
-        (0..1000).for_each(|_| budget.record_success());
+        for _ in 0..1000 {
+            budget.record_success();
+        }
         assert_eq!(drain(&mut budget), 10);
     }
 }

@@ -151,7 +151,7 @@ impl Call {
     }
 
     pub fn is_overdue(&self) -> bool {
-        self.open.iter().all(|attempt| attempt.assessment.is_overdue)
+        self.open.iter().all(|attempt| attempt.status().is_overdue())
     }
 
     pub fn attempt_at(&self, node: NodeIndex) -> Option<OpenAttempt> {

@@ -6,7 +6,7 @@ use image_cloud_base::time::MonotonicTime;
 
 use super::ClientCore;
 use super::announcer::Purpose;
-use super::attempt::{Assessment, OpenAttempt};
+use super::attempt::{Assessment, OpenAttempt, Status};
 use super::call::{Call, Failure, LogEntry, Round};
 use super::hedge::{Action, NextAttempt};
 use super::messages::{Attempt, CallKind, ClientEffect, ExchangeId, JobPlacementSource};
@@ -104,7 +104,7 @@ impl ClientCore {
             if let Some(time) = assessment.look_again_at {
                 call.wake_by(time);
             }
-            if assessment.needs_reports {
+            if assessment.needs_reports() {
                 self.renew_reports(now, call);
             }
         }
@@ -112,14 +112,6 @@ impl ClientCore {
 
     /// Returns the ID of the next attempt, once the link has room for it.
     fn reserve_link(&mut self, now: MonotonicTime, call: &mut Call, next: &NextAttempt) -> Option<ExchangeId> {
-        // A call must not wait for the room that its own stalled attempts hold.
-        if call.is_overdue() {
-            for attempt in &call.open {
-                if self.is_halted(now, attempt) {
-                    self.transfers.suspend(attempt.id);
-                }
-            }
-        }
         let (bytes, processing_time) = match &call.kind {
             CallKind::Request => return Some(self.next_id()),
             CallKind::Upload { bytes, processing_time } => (*bytes, *processing_time),
@@ -130,7 +122,7 @@ impl ClientCore {
             let demand = Demand {
                 bytes,
                 has_download: call.job_size().is_some(),
-                is_hedge: next.is_speculative && next.is_chosen,
+                is_hedge: next.spends_budget && next.is_chosen,
                 since: call.started_at,
                 deadline: call.fixed_deadline(),
             };
@@ -201,17 +193,18 @@ impl ClientCore {
         node: NodeIndex,
         next: &NextAttempt,
     ) {
-        if next.is_speculative {
+        if next.spends_budget {
             debug_assert!(!call.open.is_empty(), "a call's only attempt is free");
             self.budget.spend();
             call.granted_hedges = call.open.len();
         }
         for attempt in &call.open {
-            if attempt.assessment.is_overdue {
+            if attempt.status().is_overdue() {
                 call.hedged.push((attempt.node, id));
             }
         }
         if let Some(stuck) = call.attempt_at(node) {
+            debug_assert_eq!(stuck.status(), Status::Stuck, "only a stuck attempt is replaced");
             self.effects.push(ClientEffect::Cancel(Some(call.id), stuck.id));
             self.fail_attempt(now, call, &stuck, NodeRequestError::Timeout(now.since(stuck.sent_at)));
             call.granted_hedges = call.granted_hedges.min(call.open.len());

@@ -1,23 +1,26 @@
-//! Decides whether a call starts an attempt. While one is open, the question is always the same: would another attempt
-//! finish much sooner, and does the budget allow it?
+//! Decides whether a call starts an attempt, and whether that spends the retry budget.
 //!
-//! The new attempt goes to another node, or replaces one whose connection is stuck: after an outage, TCP may wait as
-//! long again before it retransmits.
+//! A call without an open attempt starts one for free. Otherwise, the new attempt is a *hedge*: both stay open, and the
+//! first response wins. Only a stuck attempt is replaced, if the hedge goes to the same node. The function `hedge` asks
+//! two questions, from the [`Status`] and the [`Remaining`] time that `attempt.rs` has given each open attempt:
+//!
+//! 1. Would a hedge finish much sooner? If the remaining time is unlimited, any responsive node would.
+//! 2. Is it free? Leaving a failed node is, and `is_free` lists the cases. Any other hedge spends one attempt of the
+//!    budget, which holds ten and gains one per 20 successful calls. Without budget, the call keeps waiting.
 
 use std::time::Duration;
 
-use image_cloud_base::completion_time::JobSize;
+use image_cloud_base::completion_time::{JobSize, Prediction};
 use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::time::MonotonicTime;
 
 use super::ClientCore;
-use super::attempt::OpenAttempt;
+use super::attempt::{OpenAttempt, Remaining, Status, TIMING_NOISE};
 use super::call::{Call, Failure};
 use super::contact::Health;
 use super::estimates::seconds;
 use super::health::JITTER;
 use super::link::STALL_TIMEOUT;
-use super::messages::CallKind;
 use super::nodes::NodeIndex;
 
 /// A second attempt doubles the cost of a call, so it must be this many times as fast.
@@ -51,11 +54,11 @@ pub(super) struct NextAttempt {
     pub candidates: Vec<NodeIndex>,
     /// Whether the first candidate has already been chosen.
     pub is_chosen: bool,
-    /// Whether the attempt spends the budget.
-    pub is_speculative: bool,
+    pub spends_budget: bool,
 }
 
 impl ClientCore {
+    /// Decides what a call does next. Its open attempts must just have been assessed, if it may hedge.
     pub(super) fn decide(&self, now: MonotonicTime, call: &Call) -> Decision {
         if call.is_trial()
             && let Some(attempt) = call.open.first()
@@ -84,71 +87,106 @@ impl ClientCore {
         if call.is_trial() && candidates.first() != call.preferred.as_ref() {
             return Action::GiveUp(call.timeout(now));
         }
-        if candidates.is_empty() && call.open.iter().all(|attempt| self.health_of(now, attempt) >= Health::Silent) {
+        if candidates.is_empty() && call.open.iter().all(|attempt| attempt.status() == Status::Silent) {
             return self.last_resort(now, call);
         }
         if call.open.is_empty() {
-            return Action::Start(NextAttempt { candidates, is_chosen: false, is_speculative: false });
+            return Action::Start(NextAttempt { candidates, is_chosen: false, spends_budget: false });
         }
         self.hedge(now, call, candidates).map_or(Action::Wait, Action::Start)
     }
 
+    /// Returns the hedge to start, if any. The `candidates` are the responsive nodes that the call has yet to try.
     fn hedge(&self, now: MonotonicTime, call: &Call, mut candidates: Vec<NodeIndex>) -> Option<NextAttempt> {
-        for attempt in &call.open {
-            if attempt.assessment.is_overdue && self.transfers.is_stuck(now, attempt.id, &self.nodes) {
-                candidates.push(attempt.node);
-            }
-        }
-        let remaining = call.open.iter().filter_map(|attempt| attempt.assessment.remaining).reduce(f64::min);
-        if let Some(remaining) = remaining {
-            candidates = vec![self.much_faster_node(now, call, remaining, candidates)?];
-        }
-        let is_speculative =
-            (call.open.len() > call.granted_hedges || call.is_repeating()) && !self.have_nodes_failed(now, call);
-        if candidates.is_empty() || (is_speculative && !self.budget.allows_hedge()) {
+        // After an outage, TCP may wait as long again before it retransmits, whereas a new connection works now.
+        let stuck = call.open.iter().filter(|attempt| attempt.status() == Status::Stuck);
+        candidates.extend(stuck.map(|attempt| attempt.node));
+        if candidates.is_empty() {
             return None;
         }
         // A job that only waits in a queue is not worth delaying others on a full link.
         if !call.is_overdue() && !self.transfers.has_room() {
             return None;
         }
-        Some(NextAttempt { candidates, is_chosen: remaining.is_some(), is_speculative })
+        let remaining = call.open.iter().map(|attempt| attempt.assessment.remaining).min()?;
+        let (candidates, is_chosen) = match remaining {
+            Remaining::Little => return None,
+            Remaining::About(time) => (vec![self.much_faster_node(now, call, time, candidates)?], true),
+            Remaining::Unlimited => (candidates, false),
+        };
+        let spends_budget = !self.is_free(now, call);
+        if spends_budget && !self.budget.allows_hedge() {
+            return None;
+        }
+        Some(NextAttempt { candidates, is_chosen, spends_budget })
     }
 
+    /// Whether a hedge needs no budget. A failed node may hold more calls than the budget covers.
+    fn is_free(&self, now: MonotonicTime, call: &Call) -> bool {
+        if call.open.iter().all(|attempt| self.health_of(now, attempt) == Health::Lost) {
+            return true;
+        }
+        // Nothing else would limit the uploads of a job that keeps failing.
+        if call.is_repeating() {
+            return false;
+        }
+        // A hedge that was paid for has been rejected, and this one takes its place.
+        if call.open.len() <= call.granted_hedges {
+            return true;
+        }
+        // The weaker evidence below frees only a second attempt, not a third.
+        let [attempt] = &call.open[..] else { return false };
+        // A late or silent node has probably failed, unless congestion delays its responses.
+        if self.health_of(now, attempt) >= Health::Late && !self.nodes.is_congested(now) {
+            return true;
+        }
+        // Another call's hedge has won against this node, so waiting there does not pay. That excludes slow attempts,
+        // whose free hedges would crowd the link further, and so justify each other.
+        let was_overtaken = self.nodes[attempt.node].contact.overtaken_at >= Some(attempt.sent_at);
+        was_overtaken && matches!(attempt.status(), Status::Stalled | Status::Stuck)
+    }
+
+    /// Returns the best candidate, if it would finish the job in half the `remaining` time, and 200 ms sooner.
     fn much_faster_node(
         &self,
         now: MonotonicTime,
         call: &Call,
-        remaining: f64,
+        remaining: Duration,
         mut candidates: Vec<NodeIndex>,
     ) -> Option<NodeIndex> {
-        // Each of the two times may be off by the jitter.
-        let limit = (remaining / MIN_SPEEDUP).min(remaining - 2.0 * JITTER.as_secs_f64());
-        let (size, last) = call.job_size().filter(|_| limit > 0.0).zip(call.open.last())?;
-        candidates.retain(|node| {
-            self.has_fresh_report(now, *node) && self.nodes.health_for(now, *node, size.work) == Health::Live
-        });
+        // With older reports, all waiting processes would move their jobs to the same node.
+        candidates.retain(|node| self.has_fresh_report(now, *node));
+        // A node that fails its jobs looks idle.
+        let size = call.job_size()?;
+        candidates.retain(|node| self.nodes.health_for(now, *node, size.work) != Health::Failing);
         let (node, prediction) = self.nodes.earliest(now, size, &candidates)?;
-        let (target, usual) = (&self.nodes[node], self.usual_time(size));
-        let time = if last.assessment.is_overdue && !self.is_halted(now, last) {
-            // The slow link may be the client's own. The latest job and the other link's measurement would both show that.
+        let time = self.hedge_time(now, call, node, prediction)?;
+        let limit = remaining.div_f64(MIN_SPEEDUP).min(remaining.saturating_sub(TIMING_NOISE));
+        (time <= limit.as_secs_f64()).then_some(node)
+    }
+
+    /// The seconds that a hedge at this node would take: its prediction, corrected by what the latest attempt shows.
+    fn hedge_time(&self, now: MonotonicTime, call: &Call, node: NodeIndex, prediction: Prediction) -> Option<f64> {
+        let size = call.job_size()?;
+        let latest = call.open.last()?;
+        let target = &self.nodes[node];
+        if latest.status() == Status::Slow {
+            // The slow link may be the client's own, so both earlier jobs and the other link must have been faster.
             let on_link = 2.0 * target.link.measured(now).transfer_time(size.bytes);
-            usual?.max(on_link.min(self.precedents.front()?.1.as_secs_f64())) + prediction.worker_wait
-        } else if last.assessment.is_overdue
-            && now.since(last.sent_at) >= STALL_TIMEOUT
-            && prediction.worker_wait == 0.0
-        {
-            // An idle node's measurements may be missing, or date from a fault. After a long wait, it is worth a try.
-            let is_new = target.report.others.service_time.is_none() && !self.nodes.is_congested(now);
-            prediction.completion.min(usual.unwrap_or(if is_new {
-                UNMEASURED_JOB_TIME.as_secs_f64()
-            } else {
-                f64::MAX
-            }))
-        } else {
-            prediction.completion.max(self.transfers.get(last.id)?.upload_time.as_secs_f64())
-        };
-        (time <= limit).then_some(node)
+            return Some(self.usual_time(size)?.max(on_link) + prediction.worker_wait);
+        }
+        let has_waited_long = latest.status().is_overdue() && now.since(latest.sent_at) >= STALL_TIMEOUT;
+        if has_waited_long && prediction.worker_wait == 0.0 {
+            // An idle node's measurements may be missing, or date from a fault, so it gets the benefit of the doubt.
+            let hoped_for = match self.usual_time(size) {
+                Some(usual) => usual,
+                None if target.report.others.service_time.is_none() => UNMEASURED_JOB_TIME.as_secs_f64(),
+                None => prediction.completion,
+            };
+            return Some(prediction.completion.min(hoped_for));
+        }
+        // The hedge must repeat the upload.
+        Some(prediction.completion.max(self.transfers.get(latest.id)?.upload_time.as_secs_f64()))
     }
 
     /// The median time of the latest jobs in seconds, scaled up to this size.
@@ -169,25 +207,6 @@ impl ClientCore {
         if is_slow && is_on_link { Action::GiveUp(call.timeout(now)) } else { Action::Wait }
     }
 
-    /// Leaving failed nodes is free. A congested link makes healthy nodes seem late or silent.
-    fn have_nodes_failed(&self, now: MonotonicTime, call: &Call) -> bool {
-        let is_first_hedge = call.open.len() == 1;
-        let has_failed = |attempt: &OpenAttempt| match self.health_of(now, attempt) {
-            Health::Lost => true,
-            health if health > Health::Live && !self.nodes.is_congested(now) => is_first_hedge,
-            // Another call has shown that waiting at this node does not pay. Free hedges of uploads would crowd the
-            // link further, and so justify each other.
-            _ => {
-                is_first_hedge
-                    && !call.is_repeating()
-                    && !self.transfers.is_arriving(attempt.id, &self.nodes)
-                    && self.is_halted(now, attempt)
-                    && self.nodes[attempt.node].contact.overtaken_at >= Some(attempt.sent_at)
-            }
-        };
-        call.open.iter().all(has_failed)
-    }
-
     /// Decides for a call whose nodes have all failed it or are silent.
     fn last_resort(&self, now: MonotonicTime, call: &Call) -> Action {
         // A call waits at only one silent node.
@@ -198,9 +217,12 @@ impl ClientCore {
             return Action::StartOver;
         }
         if !untried.is_empty() {
-            return Action::Start(NextAttempt { candidates: untried, is_chosen: false, is_speculative: false });
+            return Action::Start(NextAttempt { candidates: untried, is_chosen: false, spends_budget: false });
         }
         let are_lost = call.open.iter().all(|attempt| self.nodes.health(now, attempt.node) == Health::Lost);
         call.final_failure(are_lost).map_or(Action::Wait, Action::GiveUp)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -61,7 +61,8 @@ impl ClientCore {
     /// Adds the measured rate and the setting to an error that a node's time limit has caused.
     pub(super) fn explain(&self, now: MonotonicTime, id: ExchangeId, error: NodeRequestError) -> NodeRequestError {
         let Some(transfer) = self.transfers.get(id) else { return error };
-        let (link, time) = (self.link_status(now), transfer.moved_at.since(transfer.phase_started_at));
+        let link = self.link_status(now);
+        let time = transfer.moved_at.since(transfer.phase_started_at);
         let own_rate = (transfer.arrived > 0).then(|| transfer.arrived as f64 / time.as_secs_f64().max(0.001));
         let rate = format_rate(own_rate.or(link.upload_rate).unwrap_or(0.0));
         let progress =

@@ -102,9 +102,11 @@ impl ClientCore {
             }
         }
         for (node, (_, error)) in call.log.iter().filter_map(|entry| entry.node.zip(entry.failure.as_ref())) {
+            if node == winner.node {
+                continue;
+            }
             // A full queue, a missed deadline or an outage says nothing about later jobs.
             match (error, error.problem_code()) {
-                _ if node == winner.node => {}
                 (_, Some(ProblemCode::TooLarge)) => self.nodes.record_failure(now, node, size.work),
                 (NodeRequestError::Status(_), _) | (_, Some(ProblemCode::Internal)) => {
                     self.nodes.record_failure(now, node, JobWork(0));
@@ -147,7 +149,7 @@ impl ClientCore {
             return Vec::new();
         }
         let record = |(position, entry): (usize, &LogEntry)| {
-            let was_on_time = || call.open.iter().any(|open| open.entry == position && !open.assessment.is_overdue);
+            let was_on_time = || call.open.iter().any(|open| open.entry == position && !open.status().is_overdue());
             let (ended_at, failure) = match (&entry.failure, winner) {
                 (Some((time, error)), _) => (*time, Some(error.code())),
                 (None, Some(winner)) if position == winner => (now, None),

@@ -4,9 +4,9 @@
 //! counts those of downloads. This one measure feeds the [`Window`], and each node's health and link. Nodes before 0.5.0
 //! report nothing, so an upload to them counts when its response begins.
 
-mod delay;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -14,17 +14,18 @@ use std::time::Duration;
 use image_cloud_base::protocol::upload_progress::{MAX_QUERIED_UPLOADS, UploadReport};
 use image_cloud_base::time::MonotonicTime;
 
-use super::contact::Contact;
+use self::transfer::Continuity;
+pub(super) use self::transfer::{Phase, Transfer};
 use super::estimates::seconds;
 use super::health::{JITTER, TICK_INTERVAL};
 use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
 use super::messages::{CallId, ExchangeId, Progress, ResponseHead};
 use super::nodes::{NodeIndex, NodeTable};
-use super::window::{Demand, Mark, Running, Window};
+use super::window::{Demand, Running, Window};
 use crate::api::settings::ClientSettings;
 
 /// A transfer that is still moving after the time of a failover shows that the link is congested.
-const SLOW_TRANSFER: Duration = Duration::from_millis(500);
+pub(super) const SLOW_TRANSFER: Duration = Duration::from_millis(500);
 
 /// With this many responses per [`STALL_TIMEOUT`], each of three nodes shows a sign of life in every probe interval. A
 /// slow transfer is then no reason to delay a failover, and is often caused by busy processors.
@@ -33,109 +34,14 @@ const FREQUENT_RESPONSES: usize = 45;
 /// While the window is full, a probe is sent whenever the link has carried this much. Its 400 bytes cost 1% of that.
 const BYTES_PER_PROBE: f64 = 40_000.0;
 
+/// A gap this long between two reports is an outage, because it takes more than one lost probe.
+const MIN_OUTAGE: Duration = STALL_TIMEOUT.saturating_mul(2);
+
 /// How often a node is asked whether it still has a job. That shows a lost response well within the [`STALL_TIMEOUT`].
 const AT_NODE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A link that has not carried a whole TLS record in this time is measured anyway. It has under 130 kbit/s.
 const MAX_SAMPLE_TIME: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Phase {
-    #[default]
-    Waiting,
-    /// The upload has room in the window, but no node yet.
-    Admitted,
-    Uploading,
-    AtNode,
-    Downloading,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Transfer {
-    pub phase: Phase,
-    pub started_at: MonotonicTime,
-    pub phase_started_at: MonotonicTime,
-    pub moved_at: MonotonicTime,
-    /// The age at which the upload was last seen unfinished.
-    pub upload_time: Duration,
-    pub time_at_node: Option<Duration>,
-    /// The size of the current phase's body, and how much of it has arrived.
-    pub total: u64,
-    pub arrived: u64,
-    call: CallId,
-    node: NodeIndex,
-    demand: Demand,
-    processing_time: Duration,
-    link_wait: Duration,
-    /// Whether the node's last report included the request.
-    is_known_to_node: bool,
-    /// Whether the node no longer has the request, so that its response must be on the way.
-    has_left_node: bool,
-    /// The time without reports before the last progress, which may thus be that much older than it seems.
-    outage: Duration,
-    /// When the node's last answered probe was sent, and the last one that listed this transfer.
-    probed_at: MonotonicTime,
-    listed_at: MonotonicTime,
-    first_buffered_at: Option<MonotonicTime>,
-    /// Whether the transfer leaves its room to others, because it has stalled or its node is silent.
-    is_suspended: bool,
-    was_suspended: bool,
-    /// The start of the current link sample, and the link's byte count at that time.
-    sample_start: (MonotonicTime, u64),
-    /// When the window last counted its bytes.
-    mark: Mark,
-}
-
-impl Transfer {
-    /// Adds the transfer to the window, or removes it if `sign` is -1.
-    fn count(&self, window: &mut Window, sign: i64) {
-        if self.is_suspended || self.phase == Phase::Waiting {
-            return;
-        }
-        let bytes = sign * (self.total - self.arrived) as i64;
-        match self.phase {
-            Phase::Admitted => {
-                window.reserved_uploads += sign;
-                window.reserved_bytes += bytes;
-            }
-            Phase::Uploading => window.up.add(sign, bytes),
-            Phase::Downloading => window.down.add(sign, bytes),
-            Phase::Waiting | Phase::AtNode => {}
-        }
-        if self.demand.has_download && self.phase != Phase::Downloading {
-            window.awaited_jobs += sign;
-            window.awaited_bytes += sign * self.demand.bytes as i64;
-        }
-    }
-
-    fn remaining(&self) -> Option<Running> {
-        let bytes = self.total - self.arrived;
-        let (upload, download) = if self.phase == Phase::Downloading { (0, Some(bytes)) } else { (bytes, None) };
-        let running = Running { demand: self.demand, started_at: self.started_at, upload, download };
-        (!self.is_suspended && self.phase != Phase::Waiting).then_some(running)
-    }
-
-    /// 0 is up, and 1 is down.
-    fn direction(&self) -> usize {
-        usize::from(self.phase == Phase::Downloading)
-    }
-
-    /// How long it has not moved, although its node responded. Only a probe can show that an upload has moved.
-    fn stall(&self, contact: &Contact) -> Duration {
-        let checked_at =
-            if self.phase == Phase::Uploading { contact.last_probe.map(|(time, _)| time) } else { contact.heard_at };
-        let stall = checked_at.unwrap_or_default().since(self.moved_at.max(self.phase_started_at));
-        if stall >= JITTER { stall + self.outage } else { stall }
-    }
-
-    fn enter(&mut self, now: MonotonicTime, phase: Phase, mark: Mark, nodes: &NodeTable) {
-        self.phase = phase;
-        self.phase_started_at = now;
-        self.mark = mark;
-        self.outage = Duration::ZERO;
-        self.sample_start = (now, nodes[self.node].link.carried[self.direction()]);
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct Transfers {
@@ -181,6 +87,33 @@ impl Transfers {
 
     pub fn get(&self, id: ExchangeId) -> Option<&Transfer> {
         self.open.get(&id)
+    }
+
+    /// The last time at which a transfer was not stalled. One that waits for the window is stalled only if all are.
+    pub fn active_at(&self, now: MonotonicTime, id: ExchangeId) -> MonotonicTime {
+        self.get(id).map_or(MonotonicTime::default(), |transfer| match transfer.phase {
+            Phase::Waiting => self.moved_at,
+            Phase::AtNode => now.min(transfer.moved_at + transfer.processing_time),
+            Phase::Uploading if self.has_older_node => {
+                now.min(transfer.moved_at.max(transfer.started_at) + transfer.processing_time)
+            }
+            _ => transfer.moved_at,
+        })
+    }
+
+    /// Whether the client can see the transfer's progress. An older release does not report on uploads.
+    pub fn is_visible(&self, transfer: &Transfer) -> bool {
+        transfer.phase != Phase::Uploading || !self.has_older_node
+    }
+
+    /// Whether the transfer is known to wait for the network, and not for its node.
+    pub fn is_on_link(&self, transfer: &Transfer) -> bool {
+        self.is_visible(transfer) && (transfer.phase != Phase::AtNode || transfer.has_left_node)
+    }
+
+    /// How long an upload may delay other requests, including the probes that ask about it.
+    pub fn usual_upload_time(&self) -> Duration {
+        self.last_upload_time.min(STALL_TIMEOUT)
     }
 
     /// Whether another upload would probably start immediately.
@@ -234,15 +167,14 @@ impl Transfers {
         if self.waiting.is_empty() || self.is_full {
             return None;
         }
+        if self.window.is_beyond_horizon() {
+            self.window.record_saturation(now);
+        }
         let waiting = self.waiting.iter().map(|(key, demand)| (*key, *demand));
         let running = self.open.values().filter_map(Transfer::remaining);
         // A caller's next job arrives within this time, and is preferred to one that would be late.
         let has_been_idle = self.window.is_idle() && now.since(self.busy_at) >= 2 * TICK_INTERVAL;
-        let admission = self.window.choose(now, waiting, running, has_been_idle);
-        if admission.is_link_full {
-            self.window.record_saturation(now);
-        }
-        let Some((order, id)) = admission.upload else {
+        let Some((order, id)) = self.window.choose(now, waiting, running, has_been_idle) else {
             self.is_full = true;
             return None;
         };
@@ -281,18 +213,9 @@ impl Transfers {
             transfer.total = bytes.min(u32::MAX.into());
             transfer.arrived = 0;
             transfer.moved_at = now;
-            transfer.is_suspended = false;
-            transfer.was_suspended = false;
+            transfer.continuity = Continuity::Steady;
             transfer.enter(now, Phase::Downloading, mark, nodes);
         });
-    }
-
-    /// Frees a transfer's room until it moves again.
-    pub fn suspend(&mut self, id: ExchangeId) {
-        if self.get(id).is_some_and(|transfer| !transfer.is_suspended) {
-            self.update(id, |transfer| transfer.is_suspended = true);
-            self.is_full = false;
-        }
     }
 
     pub fn end(&mut self, id: ExchangeId) {
@@ -347,7 +270,7 @@ impl Transfers {
     /// After this time, a probe is replaced by one on another connection. Behind slow uploads, each step of its
     /// handshake can wait for one.
     pub fn probe_timeout(&self, now: MonotonicTime, nodes: &NodeTable) -> Duration {
-        let queue = if nodes.is_congested(now) { self.last_upload_time.min(STALL_TIMEOUT) } else { Duration::ZERO };
+        let queue = if nodes.is_congested(now) { self.usual_upload_time() } else { Duration::ZERO };
         STALL_TIMEOUT + (HANDSHAKE_ROUND_TRIPS - 1) * queue.max(self.window.round_trip.min(STALL_TIMEOUT))
     }
 
@@ -355,7 +278,7 @@ impl Transfers {
     /// turns. Those in the window go first, because they occupy it until a report shows that they have arrived.
     pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
         let is_open = |open: &Transfer| open.node == node && matches!(open.phase, Phase::Uploading | Phase::AtNode);
-        let can_wait = |open: &Transfer| open.phase == Phase::AtNode || open.is_suspended;
+        let can_wait = |open: &Transfer| open.phase == Phase::AtNode || open.continuity == Continuity::Interrupted;
         let turn = |(id, open): (&ExchangeId, &Transfer)| (can_wait(open), open.listed_at, *id);
         let turns: BTreeSet<_> = self.open.iter().filter(|(_, open)| is_open(open)).map(turn).collect();
         let mut ids: Vec<ExchangeId> = turns.iter().take(MAX_QUERIED_UPLOADS).map(|(.., id)| *id).collect();
@@ -415,10 +338,10 @@ impl Transfers {
     fn record_received(&mut self, now: MonotonicTime, id: ExchangeId, received: u64, nodes: &mut NodeTable) {
         let Some(transfer) = self.open.get_mut(&id).filter(|transfer| received > transfer.arrived) else { return };
         let gap = now.since(transfer.probed_at.max(transfer.moved_at).max(transfer.started_at));
-        let is_after_outage = gap >= 2 * STALL_TIMEOUT;
+        let is_after_outage = gap >= MIN_OUTAGE;
         transfer.outage = if is_after_outage { gap } else { Duration::ZERO };
-        if is_after_outage {
-            transfer.was_suspended = true;
+        if is_after_outage && transfer.continuity == Continuity::Steady {
+            transfer.continuity = Continuity::Resumed;
         }
         let bytes = received - transfer.arrived;
         self.record_arrival(now, id, bytes, now, nodes);
@@ -435,14 +358,15 @@ impl Transfers {
         self.is_full = false;
         let upload_interval = self.upload_probe_interval(nodes);
         let stall_timeout = self.stall_timeout();
+        let is_congested = nodes.is_congested(now);
         let mut probed = Vec::new();
         for transfer in self.open.values_mut().filter(|open| !matches!(open.phase, Phase::Waiting | Phase::Admitted)) {
             let contact = &mut nodes[transfer.node].contact;
-            // A transfer that does not move although its node responds is not waiting for the link.
-            if contact.is_silent() || transfer.stall(contact) >= stall_timeout {
+            // A trickling transfer keeps its room, because a further upload would crowd the link even more.
+            let has_stalled = transfer.stall(contact) >= stall_timeout && !transfer.is_trickling(contact, is_congested);
+            if contact.is_silent() || has_stalled {
                 transfer.count(&mut self.window, -1);
-                transfer.is_suspended = true;
-                transfer.was_suspended = true;
+                transfer.continuity = Continuity::Interrupted;
             }
             let interval = if transfer.phase == Phase::Uploading { upload_interval } else { AT_NODE_PROBE_INTERVAL };
             let is_due = transfer.phase != Phase::Downloading && now.since(transfer.started_at) >= interval / 2;
@@ -494,16 +418,15 @@ impl Transfers {
         let bytes = bytes.min(transfer.total - transfer.arrived);
         let direction = if transfer.phase == Phase::Downloading { &mut self.window.down } else { &mut self.window.up };
         if bytes > 0 {
-            let since = std::mem::replace(&mut transfer.mark, direction.mark);
-            // A stall says nothing about the link's rate.
-            if !transfer.is_suspended || direction.rate().is_none() {
-                direction.record_delivery(bytes, since);
-            }
+            direction.record_delivery(bytes, transfer.mark);
+            transfer.mark = direction.mark;
         }
         nodes[transfer.node].link.carried[transfer.direction()] += bytes;
         nodes.record_result(now, transfer.node, &Ok(()));
         transfer.count(&mut self.window, -1);
-        transfer.is_suspended = false;
+        if transfer.continuity == Continuity::Interrupted {
+            transfer.continuity = Continuity::Resumed;
+        }
         transfer.arrived += bytes;
         transfer.moved_at = now;
         self.moved_at = now;
@@ -514,7 +437,7 @@ impl Transfers {
             transfer.upload_time = now.since(transfer.started_at);
         }
         transfer.count(&mut self.window, 1);
-        if !transfer.was_suspended && arrived_at.since(transfer.phase_started_at) >= SLOW_TRANSFER {
+        if transfer.continuity == Continuity::Steady && arrived_at.since(transfer.phase_started_at) >= SLOW_TRANSFER {
             if self.recent_responses.get(FREQUENT_RESPONSES - 1).is_none_or(|time| now.since(*time) > STALL_TIMEOUT) {
                 nodes.congested_at = Some(now);
             }
@@ -524,7 +447,9 @@ impl Transfers {
 
     /// Measures a node's link by all bytes that it has carried while this transfer kept it busy.
     fn sample_link(&mut self, now: MonotonicTime, id: ExchangeId, nodes: &mut NodeTable) {
-        let Some(transfer) = self.open.get_mut(&id).filter(|transfer| !transfer.was_suspended) else { return };
+        let Some(transfer) = self.open.get_mut(&id).filter(|transfer| transfer.continuity == Continuity::Steady) else {
+            return;
+        };
         let carried = nodes[transfer.node].link.carried[transfer.direction()];
         let (started_at, carried_before) = transfer.sample_start;
         let time = now.since(started_at);

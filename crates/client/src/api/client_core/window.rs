@@ -1,11 +1,23 @@
 //! Decides which waiting upload starts next.
 //!
 //! Transfers share a link, so each further one delays all others, until they miss their deadlines together. The window
-//! therefore holds only what the link carries in the next 0.3 to 1.5 seconds, the *horizon*, or else as many transfers
-//! as raise the rate (`direction.rs`). A job does not start if it would miss its deadline, or make another one miss it.
+//! has room while the running uploads are below either of two limits:
+//!
+//! | Limit | Value | Grows | Shrinks |
+//! |---|---|---|---|
+//! | `size`, in bytes | What the link carries in the *horizon* of 0.3 to 1.5 s, and at least 64 KiB | With the measured rate and the round trip, up to four times the recently delivered bytes | When those fall. Deliveries fade on an idle link. |
+//! | `width`, in uploads | Twice the connections that raise the rate (`direction.rs`), and at least one | While twice the uploads raise the rate by a quarter, and further with packet loss | When they gain less, or packets queue on the way to every node |
+//!
+//! An upload frees its room as its bytes arrive at the node. It frees all of it while its node is silent, and once it
+//! has not moved for 3 s, or 9 s on a congested link.
+//!
+//! Even with room, a job waits if its response would queue on the downlink. On a *saturated* link, it also waits if it
+//! would miss a time limit, or make another job miss one.
 
 mod direction;
 mod forecast;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -13,7 +25,7 @@ use image_cloud_base::time::MonotonicTime;
 
 pub(super) use self::direction::Mark;
 use self::direction::{Direction, MIN_GAIN};
-use self::forecast::{Forecast, Remainder, SAFETY_FACTOR};
+use self::forecast::{Capacity, DOWNLOAD, Ends, Forecast, Remainder, SAFETY_FACTOR, UPLOAD, WORK};
 use super::health::JITTER;
 use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
 
@@ -29,7 +41,7 @@ pub(super) struct Demand {
     pub bytes: u64,
     /// Whether the response is an image.
     pub has_download: bool,
-    /// Whether the retry budget pays for it, in which case it does not wait.
+    /// Whether the retry budget pays for it to go to a much faster node, in which case it does not wait.
     pub is_hedge: bool,
     /// The start of the call, so that a retry keeps its place in the order.
     pub since: MonotonicTime,
@@ -50,13 +62,6 @@ pub(super) struct Running {
     pub upload: u64,
     /// `None` until the response begins.
     pub download: Option<u64>,
-}
-
-pub(super) struct Admission<K> {
-    /// The upload to start.
-    pub upload: Option<K>,
-    /// Whether the decision has shown that the link is full.
-    pub is_link_full: bool,
 }
 
 /// Smoothed properties of the recent jobs.
@@ -103,7 +108,8 @@ impl Window {
     /// Must be called before the transfers change.
     pub fn advance(&mut self, now: MonotonicTime) {
         if now > self.updated_at {
-            let seconds = now.since(std::mem::replace(&mut self.updated_at, now)).as_secs_f64();
+            let seconds = now.since(self.updated_at).as_secs_f64();
+            self.updated_at = now;
             self.up.advance(seconds);
             self.down.advance(seconds);
         }
@@ -126,7 +132,8 @@ impl Window {
         self.mean(self.jobs.queue)
     }
 
-    /// Records that the link is full, so that the measured rates are its limits.
+    /// Records that the link is full: a transfer was slow, or an upload found the `size` used up. Only then are the
+    /// measured rates its limits, and a reason to hold a job back.
     pub fn record_saturation(&mut self, now: MonotonicTime) {
         self.saturated_until = now + STALL_TIMEOUT;
     }
@@ -136,78 +143,102 @@ impl Window {
     }
 
     pub fn has_room(&self) -> bool {
-        self.backlog() < self.size() || (self.uploads() as f64) < self.width(&self.up)
+        !self.is_beyond_horizon() || (self.uploads() as f64) < self.width(&self.up)
     }
 
-    /// Returns the upload to start: the first of those `waiting` that would comfortably meet its deadline, or else the
-    /// one with the best chance. It must not make a `running` one late.
+    pub fn is_beyond_horizon(&self) -> bool {
+        self.backlog() >= self.size()
+    }
+
+    /// Returns the upload to start now, if any. The `waiting` ones are sorted by [`Demand::order`].
     pub fn choose<K>(
         &self,
         now: MonotonicTime,
-        waiting: impl Iterator<Item = (K, Demand)>,
+        waiting: impl Iterator<Item = (K, Demand)> + Clone,
         running: impl Iterator<Item = Running>,
         has_been_idle: bool,
-    ) -> Admission<K> {
-        let is_beyond_horizon = self.backlog() >= self.size();
-        let admit = |upload| Admission { upload, is_link_full: is_beyond_horizon };
+    ) -> Option<K> {
+        let (first, demand) = waiting.clone().next()?;
         // A job that leaves a slow node must not wait for its own first attempt.
-        let has_room = self.has_room();
-        let waiting = waiting.take_while(|(_, demand)| has_room || demand.is_hedge);
-        let Some(forecast) = self.forecast() else { return admit(waiting.map(|(key, _)| key).next()) };
-        let unstarted = |demand: Demand| {
-            self.remainder(now, Running { demand, started_at: now, upload: demand.bytes, download: None })
-        };
-        // The rate of a link that has not been full is only a lower bound, and no reason to hold a job back.
-        let is_saturated = is_beyond_horizon || now < self.saturated_until;
-        let mut best: Option<(f64, K, Remainder)> = None;
-        for (key, demand) in waiting {
-            if demand.is_hedge {
-                return admit(Some(key));
-            }
-            let job = unstarted(demand);
-            let (time, left) = (forecast.alone(&job)[1], job.limits[1]);
-            // Sharing the link may double the time. Without a margin, overload would start each job at the last moment,
-            // and every error of the prediction would waste it.
-            let is_comfortable =
-                !is_saturated || left >= 2.0 * SAFETY_FACTOR * (time + self.queue_time() + 2.0 * self.horizon());
-            if is_comfortable || best.as_ref().is_none_or(|(slack, ..)| left - time > *slack) {
-                best = Some((left - time, key, job));
-            }
-            if is_comfortable {
-                break;
-            }
+        if demand.is_hedge {
+            return Some(first);
         }
-        let Some((_, key, job)) = best else { return admit(None) };
+        if !self.has_room() {
+            return None;
+        }
+        let Some(forecast) = self.forecast() else { return Some(first) };
+        let is_saturated = now < self.saturated_until;
+        let (key, job) = if is_saturated {
+            self.most_promising(now, &forecast, waiting)?
+        } else {
+            (first, self.unstarted(now, demand))
+        };
+        // The measurements of an idle link may be outdated, and only an upload renews them.
+        if has_been_idle {
+            return Some(key);
+        }
         // The uploads of one horizon must still fit while those of the previous one are downloaded.
         let fits_downlink = self.download_wait(&forecast, &job) <= 2.0 * self.horizon();
-        // The measurements may be outdated on an idle link.
-        if has_been_idle || (fits_downlink && !is_saturated) {
-            return admit(Some(key));
+        if !is_saturated {
+            return fits_downlink.then_some(key);
         }
         let mut jobs: Vec<Remainder> = running.map(|other| self.remainder(now, other)).collect();
-        // They do not cover the other nodes if the running jobs are at a hopelessly slow one.
-        let is_hopeless = |other: &Remainder| {
-            forecast.alone(other)[1] > 2.0 * self.request_deadline.as_secs_f64().min(other.limits[1] + 1.0)
-        };
-        let tries_other_node = is_beyond_horizon
-            && forecast.alone(&job)[1] > self.request_deadline.as_secs_f64()
-            && job.limits[1].is_finite()
-            && jobs.iter().all(is_hopeless);
-        // More connections may not deliver their measured gain, and a node's limit is final.
-        let beside_another = self.upload_load(&job).min(2.0 * job.stages[0]) * self.up.parallelism();
-        let fits_uplink = self.uploads() == 0
-            || self
-                .up
-                .rate()
-                .is_some_and(|rate| SAFETY_FACTOR * self.upload_load(&job).max(beside_another) / rate <= job.limits[0]);
+        if self.should_try_another_node(&forecast, &job, &jobs) {
+            return Some(key);
+        }
         jobs.push(job);
-        let may_start = tries_other_node || (fits_uplink && fits_downlink && forecast.is_safe(&jobs));
-        Admission { upload: may_start.then_some(key), is_link_full: is_beyond_horizon || !fits_downlink }
+        (fits_downlink && self.fits_upload_limit(&job) && forecast.is_safe(&jobs)).then_some(key)
+    }
+
+    /// Returns the first job that would comfortably meet its deadline, or else the one with the most time to spare.
+    /// Without that margin, overload would start each job at the last moment, and any error would waste it.
+    fn most_promising<K>(
+        &self,
+        now: MonotonicTime,
+        forecast: &Forecast,
+        waiting: impl Iterator<Item = (K, Demand)>,
+    ) -> Option<(K, Remainder)> {
+        let mut best = None;
+        for (key, demand) in waiting {
+            let job = self.unstarted(now, demand);
+            let time = forecast.alone(&job).job;
+            // Sharing the link may double the time.
+            let comfortable = 2.0 * SAFETY_FACTOR * (time + self.queue_time() + 2.0 * self.horizon());
+            if job.limits.job >= comfortable {
+                return Some((key, job));
+            }
+            let slack = job.limits.job - time;
+            if best.as_ref().is_none_or(|(most_slack, _)| slack > *most_slack) {
+                best = Some((slack, (key, job)));
+            }
+        }
+        best.map(|(_, choice)| choice)
+    }
+
+    /// Whether no job could meet its deadline at the measured rate. That rate may belong to one node's link, and there
+    /// is nothing to lose.
+    fn should_try_another_node(&self, forecast: &Forecast, job: &Remainder, running: &[Remainder]) -> bool {
+        let deadline = self.request_deadline.as_secs_f64();
+        let is_hopeless = |other: &Remainder| forecast.alone(other).job > 2.0 * deadline.min(other.limits.job + 1.0);
+        let would_fail = job.limits.job.is_finite() && forecast.alone(job).job > deadline;
+        self.is_beyond_horizon() && would_fail && running.iter().all(is_hopeless)
+    }
+
+    /// Whether an upload beside the running ones would safely meet the node's time limit, whose rejection is final.
+    fn fits_upload_limit(&self, job: &Remainder) -> bool {
+        if self.uploads() == 0 {
+            return true;
+        }
+        // More connections may not deliver their measured gain.
+        let beside_another = self.upload_load(job).min(2.0 * job.stages[UPLOAD]) * self.up.parallelism();
+        let load = self.upload_load(job).max(beside_another);
+        self.up.rate().is_some_and(|rate| SAFETY_FACTOR * load / rate <= job.limits.upload)
     }
 
     /// The predicted time for the response to an upload of this size.
     pub fn download_time(&self, bytes: u64) -> Duration {
-        let seconds = self.down.capacity(1.0).map_or(0.0, |(rate, _)| bytes as f64 * self.response_ratio() / rate);
+        let Some(capacity) = self.down.capacity() else { return Duration::ZERO };
+        let seconds = bytes as f64 * self.response_ratio() / capacity.rate;
         Duration::try_from_secs_f64(seconds).unwrap_or_default()
     }
 
@@ -223,6 +254,7 @@ impl Window {
         (HANDSHAKE_ROUND_TRIPS * (self.round_trip + JITTER)).min(limit).as_secs_f64()
     }
 
+    /// The bytes that the running uploads may have left to send.
     fn size(&self) -> f64 {
         let size = self.up.rate().unwrap_or(0.0) * self.horizon();
         size.min(MAX_GROWTH * self.up.recent_bytes()).max(MIN_WINDOW)
@@ -236,16 +268,29 @@ impl Window {
         (self.up.backlog + self.reserved_bytes) as f64
     }
 
+    /// The number of transfers that may run, however large they are.
     fn width(&self, direction: &Direction) -> f64 {
+        if self.is_limited_by_loss() {
+            // Rates under loss are too noisy to shrink the window, so the best measurement counts.
+            if self.has_queue {
+                return 2.0 * direction.peak_parallelism.max(1.0);
+            }
+            // A connection is twice as fast until its first losses, so the parallelism seems half as high as it is.
+            return 4.0 * self.up.peak_parallelism.max(direction.peak_parallelism);
+        }
+        if self.has_queue {
+            // The link is full, so the width stops doubling. Each node may still have a link of its own.
+            let useful = direction.parallelism().round().max(self.nodes.max(2) as f64);
+            return direction.width().min(useful);
+        }
+        direction.width()
+    }
+
+    /// Whether packet loss slows each connection, so that more of them raise the rate.
+    fn is_limited_by_loss(&self) -> bool {
         // Despite loss, TCP sends a packet of 1,500 bytes per round trip. If connections get less, the link is full.
         let has_spare_capacity = self.up.connection_rate() * self.round_trip.as_secs_f64() >= 1500.0;
-        match (self.has_queue, self.has_loss && has_spare_capacity && self.up.peak_parallelism >= MIN_GAIN) {
-            // A connection is twice as fast until its first losses, so the parallelism seems half as high as it is.
-            (false, true) => 4.0 * self.up.peak_parallelism.max(direction.peak_parallelism),
-            (true, true) => 2.0 * direction.peak_parallelism.max(1.0),
-            (true, false) => direction.width().min(direction.parallelism().round().max(self.nodes.max(2) as f64)),
-            (false, false) => direction.width(),
-        }
+        self.has_loss && has_spare_capacity && self.up.peak_parallelism >= MIN_GAIN
     }
 
     fn mean(&self, sum: f64) -> f64 {
@@ -254,38 +299,46 @@ impl Window {
 
     /// Workers count as unlimited, because a node itself rejects a job that would wait for too long.
     fn forecast(&self) -> Option<Forecast> {
-        let up = self.up.capacity(1.0)?;
-        // Downloads follow the uploads, so their parallelism shows later.
-        Some(Forecast([up, (1e9, 1e9), self.down.capacity(up.1).unwrap_or(up)]))
+        let up = self.up.capacity()?;
+        let down = self.down.capacity().unwrap_or(up);
+        Some(Forecast([up, Capacity::UNLIMITED_WORKERS, down]))
+    }
+
+    fn unstarted(&self, now: MonotonicTime, demand: Demand) -> Remainder {
+        self.remainder(now, Running { demand, started_at: now, upload: demand.bytes, download: None })
     }
 
     fn remainder(&self, now: MonotonicTime, Running { demand, started_at, upload, download }: Running) -> Remainder {
         let response = if demand.has_download { demand.bytes as f64 * self.response_ratio() } else { 0.0 };
-        let stages =
-            download.map_or([upload as f64, self.mean(self.jobs.work), response], |bytes| [0.0, 0.0, bytes as f64]);
+        let stages = match download {
+            Some(bytes) => [0.0, 0.0, bytes as f64],
+            None => [upload as f64, self.mean(self.jobs.work), response],
+        };
         let left = |end: Option<MonotonicTime>| {
             end.map_or(f64::INFINITY, |end| end.since(now).saturating_sub(self.round_trip).as_secs_f64())
         };
-        Remainder {
-            stages,
-            limits: [(upload > 0).then_some(started_at + self.upload_time_limit), demand.deadline].map(left),
-        }
+        let upload_deadline = (upload > 0).then_some(started_at + self.upload_time_limit);
+        Remainder { stages, limits: Ends { upload: left(upload_deadline), job: left(demand.deadline) } }
     }
 
     /// The bytes that the link carries during a new upload. Each other upload sends at most as much.
     fn upload_load(&self, job: &Remainder) -> f64 {
-        job.stages[0] + self.backlog().min(job.stages[0] * self.uploads() as f64)
+        job.stages[UPLOAD] + self.backlog().min(job.stages[UPLOAD] * self.uploads() as f64)
     }
 
     /// How long earlier responses would delay that of a new job, beyond the width. Each does so by its size at most.
     fn download_wait(&self, forecast: &Forecast, job: &Remainder) -> f64 {
-        let ([_, work, response], [(up_rate, _), _, (down_rate, _)]) = (job.stages, forecast.0);
-        let upload_time = self.upload_load(job) / up_rate;
-        let ready_in = upload_time.max(forecast.alone(job)[0]) + self.queue_time() + work;
-        let backlog =
-            self.down.backlog as f64 + self.awaited_bytes as f64 * self.response_ratio() - down_rate * ready_in;
+        if self.down.rate().is_none() {
+            return 0.0;
+        }
+        let down = forecast.0[DOWNLOAD];
+        let response = job.stages[DOWNLOAD];
+        let upload_time = self.upload_load(job) / forecast.0[UPLOAD].rate;
+        let ready_in = upload_time.max(forecast.alone(job).upload) + self.queue_time() + job.stages[WORK];
+        let expected = self.down.backlog as f64 + self.awaited_bytes as f64 * self.response_ratio();
+        let backlog = expected - down.rate * ready_in;
         let ahead = backlog.min((self.down.transfers + self.awaited_jobs) as f64 * response);
-        let width = self.width(&self.down).max(forecast.0[2].1);
-        self.down.rate().map_or(0.0, |_| (ahead - (width - 1.0) * response) / down_rate)
+        let width = self.width(&self.down).max(down.connections);
+        (ahead - (width - 1.0) * response) / down.rate
     }
 }

@@ -74,8 +74,15 @@ impl Driver {
         let core = ClientCore::new(settings.clone(), rand::random());
         let state =
             Mutex::new(State { core, callers: BTreeMap::new(), announcements: BTreeMap::new(), timer_due: None });
-        let (client_id, (timer, has_reported_wait)) = (new_request_id().to_string(), Default::default());
-        let driver = Arc::new(Driver { client_id, pool, state, settings, runtime, timer, has_reported_wait });
+        let driver = Arc::new(Driver {
+            client_id: new_request_id().to_string(),
+            pool,
+            state,
+            settings,
+            runtime,
+            timer: Arc::default(),
+            has_reported_wait: AtomicBool::new(false),
+        });
         driver.runtime.spawn(run_timer(Arc::downgrade(&driver), driver.timer.clone()));
         Ok(driver)
     }
@@ -89,7 +96,8 @@ impl Driver {
     }
 
     pub fn register(self: &Arc<Self>, input: impl FnOnce(CallId) -> ClientInput) -> Registration {
-        let ((sender, effects), mut state) = (unbounded(), self.state.lock());
+        let (sender, effects) = unbounded();
+        let mut state = self.state.lock();
         let id = state.core.next_id();
         state.callers.insert(id, sender);
         self.step_locked(&mut state, input(id));
@@ -127,7 +135,8 @@ impl Driver {
         send: &(dyn Fn(Attempt) -> Request<'a> + Sync),
     ) -> Box<CallOutcome> {
         let mut call = self.register(|id| ClientInput::Call(id, Box::new(spec)));
-        let (mut attempts, mut cancellers) = (FuturesUnordered::new(), Vec::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut cancellers = Vec::new();
         loop {
             tokio::select! {
                 biased;
@@ -138,7 +147,9 @@ impl Driver {
                         attempts.push(request.map(|result| (attempt, result)));
                     }
                     ClientEffect::Cancel(_, id) => {
-                        cancellers.iter().filter(|(open, _)| *open == id).for_each(|(_, canceller)| canceller.abort());
+                        if let Some((_, canceller)) = cancellers.iter().find(|(open, _)| *open == id) {
+                            canceller.abort();
+                        }
                     }
                     ClientEffect::ReportWait(_, reason) if !self.has_reported_wait.swap(true, Ordering::Relaxed) => {
                         (self.settings.on_wait)(&reason.describe_wait());
@@ -211,14 +222,22 @@ impl Driver {
                     disconnected.extend(self.pool.renew_if_moved(&probe.url));
                     self.spawn(requests::probe(self.pool.clone(), probe));
                 }
-                ClientEffect::Cancel(None, id) => _ = state.announcements.remove(&id).map(|task| task.abort()),
+                ClientEffect::Cancel(None, id) => {
+                    if let Some(task) = state.announcements.remove(&id) {
+                        task.abort();
+                    }
+                }
                 ClientEffect::Send(call, _)
                 | ClientEffect::Cancel(Some(call), _)
                 | ClientEffect::ReportWait(call, _) => {
-                    _ = state.callers.get(&call).map(|caller| caller.unbounded_send(effect).is_ok());
+                    if let Some(caller) = state.callers.get(&call) {
+                        let _ = caller.unbounded_send(effect);
+                    }
                 }
                 ClientEffect::Finish(call, _) => {
-                    _ = state.callers.remove(&call).map(|caller| caller.unbounded_send(effect).is_ok());
+                    if let Some(caller) = state.callers.remove(&call) {
+                        let _ = caller.unbounded_send(effect);
+                    }
                 }
             }
         }

@@ -165,6 +165,14 @@ fn remembered_silent_node_is_the_last_resort() {
 }
 
 #[test]
+fn last_resort_gets_time_to_respond() {
+    let mut call = Call::start(rules(), &["a"]);
+    call.judge("a", Health::Lost).fail("b", refused()).fail("c", refused());
+    assert_eq!(call.at(199).failure(), None);
+    assert!(call.at(200).failure().is_some());
+}
+
+#[test]
 fn no_quorum_is_reported_without_waiting_for_silent_nodes() {
     let mut call = Call::start(rules(), &[]);
     call.at(500).judge("b", Health::Silent).judge("a", Health::Silent).at(1000).fail("c", no_quorum());

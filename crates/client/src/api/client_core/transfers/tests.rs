@@ -57,16 +57,6 @@ fn slow_transfer_delays_failover_only_while_responses_are_rare() {
 }
 
 #[test]
-fn unreported_upload_counts_as_moving_unless_the_link_is_known_to_be_fast() {
-    for (earlier_upload_ms, is_moving) in [(None, true), (Some(900), true), (Some(20), false)] {
-        let (mut transfers, mut nodes) = one_node();
-        earlier_upload_ms.into_iter().for_each(|ms| transfers.run_small_job(at(0), at(ms), &mut nodes));
-        transfers.try_start(at(20_000), 1, 220_000, &nodes);
-        assert_eq!(transfers.may_be_moving(at(20_400), 1, &nodes), is_moving, "{earlier_upload_ms:?}");
-    }
-}
-
-#[test]
 fn only_an_upload_that_has_arrived_or_whose_node_has_failed_leaves_the_window() {
     for (received, has_failed, next) in
         [(Some(16_000), false, None), (Some(1_000_000), false, Some(2)), (None, false, None), (None, true, Some(2))]
@@ -124,4 +114,51 @@ fn wait_for_a_turn_in_the_probes_is_no_stall() {
         transfers.on_report(now, 0, Some(report), &mut nodes);
     }
     assert_eq!(transfers.open[&0].stall(&nodes[0].contact), Duration::from_secs(1));
+}
+
+#[test]
+fn outage_is_not_measured_as_a_slow_link() {
+    let (mut transfers, mut nodes) = one_node();
+    transfers.run_small_job(at(0), at(10), &mut nodes);
+    transfers.add_download(at(10), 1, 0, 1_000_000, &nodes);
+    transfers.advance(at(5000));
+    nodes.record_result(at(5000), 0, &Ok(()));
+    transfers.tick(at(5000), &mut nodes);
+    transfers.on_progress(at(5000), 1, Progress::Received(20_000), &mut nodes);
+    assert!(!nodes.is_congested(at(5000)));
+    assert_eq!(nodes[0].link.measured_micros_per_mb(at(5000)), None);
+}
+
+#[test]
+fn probe_may_wait_behind_slow_uploads() {
+    let (mut transfers, mut nodes) = one_node();
+    transfers.run_small_job(at(0), at(2000), &mut nodes);
+    assert!(transfers.probe_timeout(at(2000), &nodes) > HANDSHAKE_ROUND_TRIPS * Duration::from_secs(2));
+}
+
+#[test]
+fn full_link_holds_back_a_photo_that_would_miss_its_deadline() {
+    // A slow transfer shows that the link is full.
+    let (mut transfers, mut nodes) = one_node();
+    transfers.run_small_job(at(0), at(1000), &mut nodes);
+    assert!(transfers.try_start(at(1000), 1, 1000, &nodes));
+    assert!(!transfers.try_start(at(1000), 2, 350_000, &nodes));
+
+    // An upload that has to wait for room shows it too.
+    let (mut transfers, mut nodes) = one_node();
+    transfers.run_small_job(at(0), at(100), &mut nodes);
+    assert!(transfers.try_start(at(100), 1, 1000, &nodes));
+    assert!(transfers.try_start(at(100), 2, 100_000, &nodes));
+    assert!(!transfers.try_start(at(100), 3, 3_500_000, &nodes));
+    transfers.end(2);
+    assert_eq!(transfers.admit(at(100)), None);
+}
+
+#[test]
+fn idle_link_waits_briefly_for_a_job_that_can_meet_its_deadline() {
+    let (mut transfers, mut nodes) = one_node();
+    transfers.run_small_job(at(0), at(1000), &mut nodes);
+    assert!(!transfers.try_start(at(1000), 1, 350_000, &nodes));
+    transfers.tick(at(1050), &mut nodes);
+    assert_eq!(transfers.admit(at(1050)), Some(1), "the link may have become faster");
 }

@@ -4,6 +4,7 @@
 //! The *parallelism* is the total rate divided by the best rate that a connection has had among fewer transfers. It
 //! grows while another connection raises the rate, and stays when that only slows down the others.
 
+use super::forecast::Capacity;
 use crate::api::client_core::health::TICK_INTERVAL;
 
 /// A rate is averaged over this many seconds of transfer, in which an upload is reported ten times.
@@ -16,7 +17,7 @@ const FADING_TIME: f64 = 20.0;
 /// Twice the connections must raise the rate by this factor, so a window that stays still reaches 0.8 of the best.
 pub const MIN_GAIN: f64 = 1.25;
 
-/// Rates are measured per binary logarithm of the number of transfers, up to the default limit of 256 jobs.
+/// Rates are measured per *level*: for about 1, 2, 4, … concurrent transfers, up to the default limit of 256 jobs.
 const LEVELS: usize = 9;
 
 /// A level is measured after this many seconds, in which an upload is reported twice. A link may pass a shorter burst
@@ -43,7 +44,8 @@ struct RateMeter {
 
 impl RateMeter {
     fn record(&mut self, bytes: f64, seconds: f64, transfer_seconds: f64) {
-        (self.bytes, self.seconds) = (self.bytes + bytes, self.seconds + seconds);
+        self.bytes += bytes;
+        self.seconds += seconds;
         self.transfer_seconds += transfer_seconds;
         self.fade(1.0 / (1.0 + seconds / AVERAGING_TIME));
         if self.is_current() {
@@ -52,7 +54,8 @@ impl RateMeter {
     }
 
     fn fade(&mut self, weight: f64) {
-        (self.bytes, self.seconds) = (self.bytes * weight, self.seconds * weight);
+        self.bytes *= weight;
+        self.seconds *= weight;
         self.transfer_seconds *= weight;
     }
 
@@ -93,39 +96,68 @@ impl Direction {
         self.mark.share += seconds / self.transfers.max(1) as f64;
         self.elapsed += seconds;
         if self.elapsed >= TICK_INTERVAL.as_secs_f64() {
-            self.update_parallelism();
+            self.fade();
+            self.update_width();
         }
     }
 
     /// Records the bytes that one transfer has delivered since a mark.
     pub fn record_delivery(&mut self, bytes: u64, since: Mark) {
-        let (share, time) = (self.mark.share - since.share, self.mark.time - since.time);
+        let share = self.mark.share - since.share;
+        let time = self.mark.time - since.time;
         let transfers = if share > 0.0 { time / share } else { self.transfers as f64 };
         self.total.record(bytes as f64, share, time);
         self.by_level[level(transfers)].record(bytes as f64, share, time);
     }
 
-    fn update_parallelism(&mut self) {
-        let weight = (-std::mem::take(&mut self.elapsed) / FADING_TIME).exp();
-        self.by_level.iter_mut().chain([&mut self.total]).for_each(|meter| meter.fade(weight));
-        let fewest = self.by_level.iter().find(|meter| meter.connection_rate > 0.0).map_or(1.0, RateMeter::transfers);
-        let (level, mut parallelism, mut limit) = (level(self.transfers as f64), 0.0_f64, None);
+    fn fade(&mut self) {
+        let weight = (-self.elapsed / FADING_TIME).exp();
+        self.elapsed = 0.0;
+        self.total.fade(weight);
+        for meter in &mut self.by_level {
+            meter.fade(weight);
+        }
+    }
+
+    /// Sets the width to twice the parallelism, unless that many transfers have recently gained too little.
+    fn update_width(&mut self) {
+        let current_level = level(self.transfers as f64);
+        let mut parallelism = 0.0_f64;
+        // The parallelism at the first level, from the current one up, whose further transfers do not pay.
+        let mut plateau = None;
+        let mut best_connection_rate = 1.0_f64;
         self.peak_parallelism = 1.0;
-        for (index, meter) in self.by_level.iter().enumerate().filter(|(_, meter)| meter.is_current()) {
-            let fewer = self.by_level[..=index].iter().map(|fewer| fewer.connection_rate);
-            let measured = meter.bytes / meter.seconds / fewer.fold(1.0, f64::max);
-            self.peak_parallelism = self.peak_parallelism.max(measured);
-            if index <= level + 1 {
-                parallelism = if index <= level { measured } else { parallelism.max(measured) };
+        for (level, meter) in self.by_level.iter().enumerate() {
+            best_connection_rate = best_connection_rate.max(meter.connection_rate);
+            if !meter.is_current() {
+                continue;
             }
-            if index >= level && 2.0 * measured < MIN_GAIN * meter.transfers() {
-                limit.get_or_insert(measured.max(parallelism));
+            let measured = meter.bytes / meter.seconds / best_connection_rate;
+            self.peak_parallelism = self.peak_parallelism.max(measured);
+            if level <= current_level {
+                parallelism = measured;
+            } else if level == current_level + 1 {
+                // The number of transfers dips whenever one ends, which must not undo the growth.
+                parallelism = parallelism.max(measured);
+            }
+            let gains_too_little = measured < MIN_GAIN * meter.transfers() / 2.0;
+            if level >= current_level && gains_too_little && plateau.is_none() {
+                plateau = Some(measured.max(parallelism));
             }
         }
-        // A rate that the fewest transfers have reached too may need only one.
-        let proven = |parallelism: f64| Some(parallelism).filter(|parallelism| *parallelism >= MIN_GAIN * fewest);
-        let limit = limit.map_or(f64::MAX, |limit| proven(limit).map_or(1.0, |limit| (MIN_GAIN * limit).ceil()));
-        (self.parallelism, self.width) = (proven(parallelism).unwrap_or(1.0), (2.0 * parallelism).round().min(limit));
+        self.parallelism = if self.is_proven(parallelism) { parallelism } else { 1.0 };
+        let doubled = (2.0 * parallelism).round();
+        self.width = match plateau {
+            None => doubled,
+            Some(plateau) if self.is_proven(plateau) => doubled.min((MIN_GAIN * plateau).ceil()),
+            Some(_) => 1.0,
+        };
+    }
+
+    /// Whether a parallelism is a gain over the fewest transfers that were measured. Otherwise one may be just as fast.
+    fn is_proven(&self, parallelism: f64) -> bool {
+        let fewest = self.by_level.iter().find(|meter| meter.connection_rate > 0.0).map_or(1.0, RateMeter::transfers);
+        parallelism >= MIN_GAIN * fewest
     }
 
     /// The number of connections that the [`capacity`](Self::capacity) needs.
@@ -152,13 +184,11 @@ impl Direction {
         (self.total.bytes >= 1.0).then(|| self.total.bytes / self.total.seconds.max(1e-6))
     }
 
-    /// The rate with all useful connections, and their number. If each one has added its rate so far, the
-    /// `expected` number will.
-    pub fn capacity(&self, expected: f64) -> Option<(f64, f64)> {
-        let transfers = self.total.transfers();
-        let connections =
-            self.parallelism().max(if MIN_GAIN * self.parallelism() >= transfers { expected } else { 1.0 });
-        self.rate().map(|rate| (rate * (connections / transfers).max(1.0), connections))
+    /// The rate with all useful connections, and their number.
+    pub fn capacity(&self) -> Option<Capacity> {
+        let connections = self.parallelism();
+        let speedup = (connections / self.total.transfers()).max(1.0);
+        Some(Capacity { rate: self.rate()? * speedup, connections })
     }
 }
 
