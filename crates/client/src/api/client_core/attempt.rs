@@ -161,14 +161,13 @@ impl ClientCore {
         let look_again_at = is_newly_late.then_some(now + TICK_INTERVAL);
 
         let delay = self.expected_delay(now, attempt, transfer, advanced_at);
-        let is_presumed_moving = self.is_presumed_moving(now, transfer);
-        if is_presumed_moving && delay <= TIMING_NOISE {
+        if delay <= TIMING_NOISE && self.is_presumed_moving(now, transfer) {
             return Assessment { status: Status::Moving, remaining: Remaining::Little, look_again_at, queue };
         }
         let mut time = delay.max(lateness);
         let status = if time > TIMING_NOISE { self.overdue_status(now, attempt) } else { Status::Waiting };
-        // A moving job is in no queue, and an older report may count jobs that have ended since.
-        if !is_presumed_moving && self.has_fresh_report(now, attempt.node) {
+        // An older report may count jobs that have ended since.
+        if self.has_fresh_report(now, attempt.node) {
             time = time.max(seconds(queue_time));
         }
         let remaining = if time > TIMING_NOISE { Remaining::About(time) } else { Remaining::Little };
@@ -182,7 +181,7 @@ impl ClientCore {
         if !self.transfers.is_on_link(transfer) || contact.is_silent() {
             return Status::Stalled;
         }
-        if transfer.is_trickling(contact, self.nodes.is_congested(now)) {
+        if self.nodes.is_congested(now) && transfer.is_trickling(contact) {
             Status::Slow
         } else if transfer.stall(contact) >= MAX_PAUSE {
             Status::Stuck

@@ -22,6 +22,7 @@ use super::estimates::seconds;
 use super::health::JITTER;
 use super::link::STALL_TIMEOUT;
 use super::nodes::NodeIndex;
+use super::transfers::Phase;
 
 /// A second attempt doubles the cost of a call, so it must be this many times as fast.
 const MIN_SPEEDUP: f64 = 2.0;
@@ -140,9 +141,15 @@ impl ClientCore {
         if self.health_of(now, attempt) >= Health::Late && !self.nodes.is_congested(now) {
             return true;
         }
-        // Another call's hedge has won against this node, so waiting there does not pay. That excludes slow attempts,
-        // whose free hedges would crowd the link further, and so justify each other.
-        let was_overtaken = self.nodes[attempt.node].contact.overtaken_at >= Some(attempt.sent_at);
+        // An upload that the node has received part of within 9 s may only be on a crowded link. Free hedges would crowd
+        // it further, and so justify each other.
+        let contact = &self.nodes[attempt.node].contact;
+        let upload = self.transfers.get(attempt.id).filter(|transfer| transfer.phase == Phase::Uploading);
+        if upload.is_some_and(|upload| upload.is_trickling(contact)) {
+            return false;
+        }
+        // Another call's hedge has won against this node, so waiting there does not pay.
+        let was_overtaken = contact.overtaken_at >= Some(attempt.sent_at);
         was_overtaken && matches!(attempt.status(), Status::Stalled | Status::Stuck)
     }
 

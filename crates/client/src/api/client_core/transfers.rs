@@ -362,8 +362,9 @@ impl Transfers {
         let mut probed = Vec::new();
         for transfer in self.open.values_mut().filter(|open| !matches!(open.phase, Phase::Waiting | Phase::Admitted)) {
             let contact = &mut nodes[transfer.node].contact;
-            // A trickling transfer keeps its room, because a further upload would crowd the link even more.
-            let has_stalled = transfer.stall(contact) >= stall_timeout && !transfer.is_trickling(contact, is_congested);
+            // A slow transfer keeps its room, because a further upload would crowd the link even more.
+            let is_slow = is_congested && transfer.is_trickling(contact);
+            let has_stalled = !is_slow && transfer.stall(contact) >= stall_timeout;
             if contact.is_silent() || has_stalled {
                 transfer.count(&mut self.window, -1);
                 transfer.continuity = Continuity::Interrupted;

@@ -237,7 +237,7 @@ impl Window {
 
     /// The predicted time for the response to an upload of this size.
     pub fn download_time(&self, bytes: u64) -> Duration {
-        let Some(capacity) = self.down.capacity() else { return Duration::ZERO };
+        let Some(capacity) = self.down.capacity(1.0) else { return Duration::ZERO };
         let seconds = bytes as f64 * self.response_ratio() / capacity.rate;
         Duration::try_from_secs_f64(seconds).unwrap_or_default()
     }
@@ -299,8 +299,9 @@ impl Window {
 
     /// Workers count as unlimited, because a node itself rejects a job that would wait for too long.
     fn forecast(&self) -> Option<Forecast> {
-        let up = self.up.capacity()?;
-        let down = self.down.capacity().unwrap_or(up);
+        let up = self.up.capacity(1.0)?;
+        // Downloads follow the uploads, so their parallelism shows later.
+        let down = self.down.capacity(up.connections).unwrap_or(up);
         Some(Forecast([up, Capacity::UNLIMITED_WORKERS, down]))
     }
 

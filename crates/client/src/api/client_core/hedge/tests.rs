@@ -254,6 +254,15 @@ fn paused_upload_is_stuck_after_one_second_or_nine_on_a_congested_link() {
 }
 
 #[test]
+fn only_a_job_that_has_arrived_follows_a_winning_hedge_for_free() {
+    for (received, hedge) in [(HALF, Hedge::Paid), (ALL, Hedge::Free)] {
+        let mut photo = Photo::on_fast_link();
+        photo.core.nodes[A].contact.overtaken_at = Some(at(1000));
+        assert_eq!(photo.probe(100, received).probe(1500, received).verdict(1500).1, hedge);
+    }
+}
+
+#[test]
 fn trial_ends_on_a_slow_link_but_not_on_a_slow_worker() {
     for (mut photo, ends) in [(Photo::on_slow_link(1000), true), (Photo::in_queue(0), false)] {
         photo.core.calls.get_mut(&ID).unwrap().kind = CallKind::Trial(job());

@@ -102,11 +102,11 @@ impl Transfer {
         self.is_in_window().then_some(running)
     }
 
-    /// Whether congestion explains why the receiver, which has seen the start of the body, still waits for the rest.
-    pub fn is_trickling(&self, contact: &Contact, is_congested: bool) -> bool {
+    /// Whether a crowded link could explain why the receiver, which has seen the start of the body, still waits for the rest.
+    pub fn is_trickling(&self, contact: &Contact) -> bool {
         let is_being_received =
             self.phase == Phase::Downloading || (self.phase == Phase::Uploading && self.is_known_to_node);
-        is_congested && is_being_received && self.stall(contact) < MAX_RECORD_TIME
+        is_being_received && self.stall(contact) < MAX_RECORD_TIME
     }
 
     /// The bytes that the link must still carry, if the response is as large as the upload.

@@ -184,9 +184,11 @@ impl Direction {
         (self.total.bytes >= 1.0).then(|| self.total.bytes / self.total.seconds.max(1e-6))
     }
 
-    /// The rate with all useful connections, and their number.
-    pub fn capacity(&self) -> Option<Capacity> {
-        let connections = self.parallelism();
+    /// The rate with all useful connections, and their number. If each connection has added its rate so far, the
+    /// `expected` number of them will too.
+    pub fn capacity(&self, expected: f64) -> Option<Capacity> {
+        let has_scaled = MIN_GAIN * self.parallelism() >= self.total.transfers();
+        let connections = if has_scaled { self.parallelism().max(expected) } else { self.parallelism() };
         let speedup = (connections / self.total.transfers()).max(1.0);
         Some(Capacity { rate: self.rate()? * speedup, connections })
     }

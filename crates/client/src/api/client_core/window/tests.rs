@@ -103,6 +103,14 @@ fn upload_limit_holds_if_two_photos_go_to_the_same_slow_laptop() {
 }
 
 #[test]
+fn separate_slow_links_are_expected_to_carry_the_results_in_parallel_too() {
+    let mut window = full_link(MBIT, MBIT);
+    window.up = measured(&[(1, MBIT), (2, 2 * MBIT), (4, 4 * MBIT)]);
+    window.down.add(3, 6_000_000);
+    assert!(admits(&window, photo(1_000_000)));
+}
+
+#[test]
 fn end_of_one_upload_does_not_shrink_the_width() {
     assert_eq!(measured(&[(1, MBIT), (2, 2 * MBIT), (1, MBIT)]).width(), 4.0);
 }
