@@ -53,7 +53,7 @@ pub struct ElectionSettings {
     /// E4: cooldown after an election or transfer attempt, during which leadership does not move to a better node (60
     /// s).
     pub hand_over_cool_down: Duration,
-    /// A coordinator steps down if its disk completes no fsync for this long (500 ms).
+    /// E4: a coordinator whose fsync takes this long transfers to a peer with a disk twice as fast, if any (500 ms).
     pub disk_stall: Duration,
     /// Rules disabled for mutation testing in `tests/model/election_model/` and `tests/load_oscillation.rs`. Otherwise empty.
     #[doc(hidden)]

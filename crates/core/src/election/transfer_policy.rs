@@ -13,7 +13,7 @@
 //! | `Stopping` | The coordinator is shutting down. | |
 //! | `BeingRemoved` | It is being removed from the membership. | |
 //! | `StalledDisk` | Its current sync has taken 500 ms. | have a disk that is twice as fast |
-//! | `StalledQuorum` | An entry has waited 500 ms, and each of its quorums has a stalled disk. | offer a faster quorum |
+//! | `StalledQuorum` | An entry has waited 500 ms, each of its quorums has a stalled disk, and a peer offers a faster quorum. | offer that quorum |
 //! | `StalledReplication` | An entry has waited 2 s, plus the time that slow disks explain. | |
 //! | `Preferred` | A peer precedes it in `election.prefer`. | have been better for 30 s |
 //! | `LessLoaded` | An equally preferred peer has much less load. | have been better for 30 s |
@@ -27,7 +27,7 @@
 //! - *Rejected:* Raft finds the target unreachable or behind, and does not start. The coordinator keeps serving. If it
 //!   must step down, it tries the next target after 20 ms.
 //! - *Timed out:* no successor is known after 800 ms, or after a pause for slow disks (E9) if that ends later. The
-//!   coordinator gives up its term, and an ordinary election nominates the least-loaded node with a current log.
+//!   coordinator rejects writes, and an ordinary election (E1) ranks the nodes with a current log in the order above.
 //!   Elections do not compare disks, so the old coordinator may win again. The backoffs below then space its retries.
 //!
 //! # What stops leadership from moving back and forth
@@ -36,7 +36,7 @@
 //!
 //! | Risk | Guard |
 //! |---|---|
-//! | Loads differ by chance. | The gap must reach one job per worker, and a quarter of the coordinator's load. |
+//! | Loads differ by chance. | Apart from the role's overhead of 0.25, the gap must reach one job per worker, and a quarter of the coordinator's load. |
 //! | Loads oscillate. | The target must be better for the whole *hold time* of 30 s. |
 //! | They oscillate slowly. | Better nodes wait for a *cooldown* of 60 s after each election and transfer attempt. |
 //! | The load follows the role. | Repeated transfers for load double the cooldown, up to 16 minutes. |
@@ -374,7 +374,7 @@ impl TransferPolicy {
     }
 
     /// Records that this node has taken over because its predecessor could not commit. Neither of them sees the disks
-    /// behind the other. If this node's quorum is slow too, it would return the role without an allowance.
+    /// behind the other. The allowance keeps this node from returning the role at once if its own quorum is slow too.
     pub fn record_takeover_after_stall(&mut self, slow_disk_delay: Duration) {
         self.quorum_allowance = slow_disk_delay;
     }

@@ -10,14 +10,15 @@
 //! | `Stalled` | Overdue otherwise, e.g. at a hung worker or a late node. | A hedge at a much faster node. |
 //! | `Silent` | The node is silent or lost. | A hedge at any other node. |
 //!
-//! A job is *overdue* if its past predicts over 200 ms more (`expected_delay`), or if its node is that late. Any call is
-//! overdue after its progress timeout, which for a job is half of its deadline. Any other node is then fast enough.
+//! A job is *overdue* if its stall or its rate so far suggests over 200 ms more (`expected_delay`), or if its node is
+//! over 200 ms late. Any call is overdue after its progress timeout, which for a job is half of its deadline. After that
+//! timeout, a hedge may go to any other node, not only to a much faster one.
 //!
 //! The node's [`Health`] is an input. With the default settings, a node that stops responding is:
 //!
 //! | Health | When |
 //! |---|---|
-//! | `Late` | An announcement has been unanswered for 200 ms. A job that no longer moves causes one. |
+//! | `Late` | A request for its load report has been unanswered for 200 ms. The client sends one when a job stops moving. |
 //! | `Silent` | 0.5 s after its last sign of life, or 1.7 s on a congested link, but only if another node responds |
 //! | `Lost` | It is silent, and 2 s have passed since its last sign of life. |
 //!
@@ -102,7 +103,8 @@ struct QueuePlace {
     advanced_at: MonotonicTime,
 }
 
-/// An attempt has no timeout of its own. A call has at most one open attempt per node.
+/// A call has at most one open attempt per node. An attempt never times out by itself: the `attempt_timeout` setting is
+/// only the age at which `expected_delay` begins to estimate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpenAttempt {
     pub id: ExchangeId,

@@ -122,7 +122,7 @@ impl ClientCore {
             let demand = Demand {
                 bytes,
                 has_download: call.job_size().is_some(),
-                is_hedge: next.spends_budget && next.is_chosen,
+                skips_window: next.spends_budget && next.is_chosen,
                 since: call.started_at,
                 deadline: call.fixed_deadline(),
             };

@@ -5,8 +5,9 @@
 //! two questions, from the [`Status`] and the [`Remaining`] time that `attempt.rs` has given each open attempt:
 //!
 //! 1. Would a hedge finish much sooner? If the remaining time is unlimited, any responsive node would.
-//! 2. Is it free? Leaving a failed node is, and `is_free` lists the cases. Any other hedge spends one attempt of the
-//!    budget, which holds ten and gains one per 20 successful calls. Without budget, the call keeps waiting.
+//! 2. Is it free? Leaving a lost node is free, and so is leaving a late or silent one unless the link is congested.
+//!    `is_free` has the exact cases. Any other hedge spends one attempt of the budget, which holds ten and gains one per
+//!    20 successful calls. Without budget, the call keeps waiting.
 
 use std::time::Duration;
 
@@ -127,7 +128,7 @@ impl ClientCore {
         if call.open.iter().all(|attempt| self.health_of(now, attempt) == Health::Lost) {
             return true;
         }
-        // Nothing else would limit the uploads of a job that keeps failing.
+        // Nothing else would limit the uploads of a job that has failed twice at one node.
         if call.is_repeating() {
             return false;
         }
@@ -141,8 +142,8 @@ impl ClientCore {
         if self.health_of(now, attempt) >= Health::Late && !self.nodes.is_congested(now) {
             return true;
         }
-        // An upload that the node has received part of within 9 s may only be on a crowded link. Free hedges would crowd
-        // it further, and so justify each other.
+        // If bytes have arrived within 9 s, the link may just be crowded. Free hedges would crowd it further, and cause
+        // yet more hedges.
         let contact = &self.nodes[attempt.node].contact;
         let upload = self.transfers.get(attempt.id).filter(|transfer| transfer.phase == Phase::Uploading);
         if upload.is_some_and(|upload| upload.is_trickling(contact)) {

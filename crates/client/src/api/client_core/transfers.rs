@@ -167,7 +167,7 @@ impl Transfers {
         if self.waiting.is_empty() || self.is_full {
             return None;
         }
-        if self.window.is_beyond_horizon() {
+        if self.window.is_size_used_up() {
             self.window.record_saturation(now);
         }
         let waiting = self.waiting.iter().map(|(key, demand)| (*key, *demand));

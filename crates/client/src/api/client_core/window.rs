@@ -6,13 +6,13 @@
 //! | Limit | Value | Grows | Shrinks |
 //! |---|---|---|---|
 //! | `size`, in bytes | What the link carries in the *horizon* of 0.3 to 1.5 s, and at least 64 KiB | With the measured rate and the round trip, up to four times the recently delivered bytes | When those fall. Deliveries fade on an idle link. |
-//! | `width`, in uploads | Twice the connections that raise the rate (`direction.rs`), and at least one | While twice the uploads raise the rate by a quarter, and further with packet loss | When they gain less, or packets queue on the way to every node |
+//! | `width`, in uploads | Twice the connections that raise the rate (`direction.rs`). Once more do not help, 1.25 times as many, or one if they never did. | While twice the uploads raise the rate by a quarter, and further with packet loss | When they gain less, or packets queue on the way to every node |
 //!
 //! An upload frees its room as its bytes arrive at the node. It frees all of it while its node is silent, and once it
 //! has not moved for 3 s, or 9 s on a congested link.
 //!
 //! Even with room, a job waits if its response would queue on the downlink. On a *saturated* link, it also waits if it
-//! would miss a time limit, or make another job miss one.
+//! would miss a time limit, or make another job miss one. Only a paid hedge to a much faster node skips the window.
 
 mod direction;
 mod forecast;
@@ -42,7 +42,7 @@ pub(super) struct Demand {
     /// Whether the response is an image.
     pub has_download: bool,
     /// Whether the retry budget pays for it to go to a much faster node, in which case it does not wait.
-    pub is_hedge: bool,
+    pub skips_window: bool,
     /// The start of the call, so that a retry keeps its place in the order.
     pub since: MonotonicTime,
     pub deadline: Option<MonotonicTime>,
@@ -50,7 +50,7 @@ pub(super) struct Demand {
 
 impl Demand {
     pub fn order(&self) -> Option<MonotonicTime> {
-        (!self.is_hedge).then_some(self.since)
+        (!self.skips_window).then_some(self.since)
     }
 }
 
@@ -143,10 +143,10 @@ impl Window {
     }
 
     pub fn has_room(&self) -> bool {
-        !self.is_beyond_horizon() || (self.uploads() as f64) < self.width(&self.up)
+        !self.is_size_used_up() || (self.uploads() as f64) < self.width(&self.up)
     }
 
-    pub fn is_beyond_horizon(&self) -> bool {
+    pub fn is_size_used_up(&self) -> bool {
         self.backlog() >= self.size()
     }
 
@@ -160,7 +160,7 @@ impl Window {
     ) -> Option<K> {
         let (first, demand) = waiting.clone().next()?;
         // A job that leaves a slow node must not wait for its own first attempt.
-        if demand.is_hedge {
+        if demand.skips_window {
             return Some(first);
         }
         if !self.has_room() {
@@ -221,7 +221,7 @@ impl Window {
         let deadline = self.request_deadline.as_secs_f64();
         let is_hopeless = |other: &Remainder| forecast.alone(other).job > 2.0 * deadline.min(other.limits.job + 1.0);
         let would_fail = job.limits.job.is_finite() && forecast.alone(job).job > deadline;
-        self.is_beyond_horizon() && would_fail && running.iter().all(is_hopeless)
+        self.is_size_used_up() && would_fail && running.iter().all(is_hopeless)
     }
 
     /// Whether an upload beside the running ones would safely meet the node's time limit, whose rejection is final.

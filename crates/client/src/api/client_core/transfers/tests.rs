@@ -20,7 +20,7 @@ impl Transfers {
         let demand = Demand {
             bytes,
             has_download: true,
-            is_hedge: false,
+            skips_window: false,
             since: now,
             deadline: Some(now + Duration::from_secs(30)),
         };

@@ -14,7 +14,7 @@ const AVERAGING_TIME: f64 = 2.0;
 /// useless one takes 2% of the time.
 const FADING_TIME: f64 = 20.0;
 
-/// Twice the connections must raise the rate by this factor, so a window that stays still reaches 0.8 of the best.
+/// Doubling the connections must raise the rate by this factor, so growth may stop at 80% of the best rate.
 pub const MIN_GAIN: f64 = 1.25;
 
 /// Rates are measured per *level*: for about 1, 2, 4, … concurrent transfers, up to the default limit of 256 jobs.

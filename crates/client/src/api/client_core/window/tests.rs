@@ -74,7 +74,7 @@ fn paid_hedge_does_not_wait_for_the_slow_upload_that_it_leaves() {
     let mut window = full_link(MBIT, MBIT);
     window.up.add(2, 2_000_000);
     assert!(!admits(&window, photo(1_000_000)));
-    assert!(admits(&window, Demand { is_hedge: true, ..photo(1_000_000) }));
+    assert!(admits(&window, Demand { skips_window: true, ..photo(1_000_000) }));
 }
 
 #[test]
