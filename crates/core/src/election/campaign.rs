@@ -182,6 +182,12 @@ impl Election {
         self.advance_candidacy(now, effects);
     }
 
+    pub(super) fn extend_candidacy(&mut self, delay: Duration) {
+        if let CandidateRole::Running(candidacy) = &mut self.candidate {
+            candidacy.deadline = candidacy.deadline + delay;
+        }
+    }
+
     pub(super) fn advance_candidacy(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let CandidateRole::Running(candidacy) = &self.candidate else { return };
         if now >= candidacy.deadline {

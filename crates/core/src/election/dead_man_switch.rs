@@ -55,10 +55,13 @@ impl Election {
     /// Enables native elections when they are needed.
     pub(super) fn check_dead_man_switch(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let previous = self.dead_man_switch.native_elections();
+        // While there is a coordinator, a long sync is a write and not a vote.
+        let is_suspended = self.is_paused() && self.coordinator().is_none();
         let should_enable = match self.settings.strategy {
             ElectionStrategy::Raft => true,
             ElectionStrategy::Bully => {
                 self.is_voter()
+                    && !is_suspended
                     && self.is_participating()
                     && self.dead_man_switch.is_leaderless_for(now, self.settings.dead_man)
             }
@@ -66,8 +69,7 @@ impl Election {
         if should_enable {
             self.dead_man_switch.enabled_at.get_or_insert(now);
         }
-        // While there is a coordinator, a long sync is a write and not a vote.
-        self.dead_man_switch.is_suspended = self.is_paused() && self.coordinator().is_none();
+        self.dead_man_switch.is_suspended = is_suspended;
         let current = self.dead_man_switch.native_elections();
         if current != previous {
             effects.push(ElectionEffect::NativeElections(current));

@@ -189,9 +189,9 @@ impl Election {
         nodes.iter().filter(is_reached).count() >= majority(nodes.len())
     }
 
-    /// Whether a peer is known to reach a majority even without this node.
+    /// Whether a peer can sync a vote, and is known to reach a majority even without this node.
     pub(super) fn has_possible_successor(&self) -> bool {
-        self.trusted_peers().any(|report| self.reaches_other_majority(report, |_| true))
+        self.trusted_peers().any(|report| !report.disk.is_hung() && self.reaches_other_majority(report, |_| true))
     }
 
     /// Whether the peer is known to reach a majority of nodes that satisfy `condition`, without this node.

@@ -127,10 +127,11 @@ impl SlowEntry {
 }
 
 impl Election {
-    /// Starts, continues or ends the pause. Time spent in it is added to the deadline of the nomination.
+    /// Starts, continues or ends the pause. Time spent in it is added to the deadlines of the nomination and candidacy.
     pub(super) fn pause_for_slow_disks(&mut self, now: MonotonicTime) {
         if let Some(paused_at) = self.paused_at {
             self.extend_nomination(now.since(paused_at));
+            self.extend_candidacy(now.since(paused_at));
         }
         // A quorum does not depend on a disk that is much slower than its own disks.
         let limit = MAX_LATENCY.min(2 * self.quorum_sync_latency());

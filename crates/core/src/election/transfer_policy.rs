@@ -22,6 +22,8 @@
 //! qualify, the order is: Active before Recovering, `election.prefer`, lowest load, lowest ID. Without a target, the
 //! coordinator stays, e.g. if all disks are equally slow.
 //!
+//! With strategy `raft`, the last two reasons never apply, and elections ignore that order.
+//!
 //! # If a transfer fails
 //!
 //! - *Rejected:* Raft finds the target unreachable or behind, and does not start. The coordinator keeps serving. If it

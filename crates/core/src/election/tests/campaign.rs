@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns node 3 after it responded to node 2's first round with the given verdict on node 1.
-fn nominee_with_verdict(verdict: ProbeVerdict) -> Election {
+pub fn nominee_with_verdict(verdict: ProbeVerdict) -> Election {
     let mut election = follower(3, 20);
     election.step(ms(10), received(2, query(round(2, 1), Some(leadership(1, 1)), ElectionCause::ConnectionRefused)));
     election.step(ms(12), probe_result(round(2, 1), verdict));

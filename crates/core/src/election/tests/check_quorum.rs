@@ -2,6 +2,7 @@
 
 use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
 
+use super::slow_disks::peer_sync;
 use super::*;
 use crate::election::check_quorum::Missing;
 
@@ -121,5 +122,17 @@ fn e8_muted_leader_falls_silent_after_each_failed_retry() {
             assert_eq!(election.coordinator().is_some(), silences == 0, "{missing:?} at {now:?}");
         }
         assert_eq!(silences, 4, "{missing:?}");
+    }
+}
+
+/// E8: node 2 reaches node 3, but cannot sync its own vote. Muting would leave the cluster without any leader.
+#[test]
+fn e8_peer_with_hung_disk_is_no_successor() {
+    let mut election = coordinator_without(Missing::RaftAcks);
+    election.step(ms(0), peer_sync(2, 6_000));
+    let only_coordinator = vec![PeerAck::new(member(1), None, true)];
+    election.record_acks(ms(0), member(3), Some(&HeartbeatAcks::new(ms(0), only_coordinator)));
+    for now in (0..2_000).step_by(10) {
+        assert!(!election.step(ms(now), ElectionInput::Tick).contains(&ElectionEffect::FallSilent));
     }
 }

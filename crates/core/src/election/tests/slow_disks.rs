@@ -1,12 +1,13 @@
 //! Tests for the pause of the election timeouts on slow disks (E9).
 
+use super::campaign::nominee_with_verdict;
 use super::*;
 
 fn local_sync(pending_ms: u64) -> ElectionInput {
     ElectionInput::Disk { waits: Duration::from_millis(pending_ms) }
 }
 
-fn peer_sync(from: u16, pending_ms: u64) -> ElectionInput {
+pub fn peer_sync(from: u16, pending_ms: u64) -> ElectionInput {
     let ElectionInput::Heartbeat(heartbeat) = heartbeat(from, leadership(1, 1)) else {
         unreachable!("expected a heartbeat input")
     };
@@ -63,4 +64,27 @@ fn e9_native_elections_are_suspended_during_slow_sync() {
     assert_eq!(election.step(ms(10), local_sync(600)), [], "the syncs of a live leader's writes are not votes");
     assert_eq!(election.step(ms(20), suspected(1)), [ElectionEffect::CoordinatorLost, toggle(RaftElectionToggle::Off)]);
     assert_eq!(election.step(ms(410), local_sync(0)), [toggle(RaftElectionToggle::On)]);
+}
+
+/// Otherwise the initiator, whose timeout also pauses, would wait for a nominee that has given up.
+#[test]
+fn e9_nominee_campaigns_after_a_long_pause() {
+    let mut election = nominee_with_verdict(GONE);
+    election.step(ms(12), local_sync(600));
+    election.step(ms(12), peer_sync(2, 600));
+    let standings = vec![standing(3, 20, GONE), standing(2, 50, ProbeVerdict::Unknown)];
+    election.step(ms(13), received(2, nomination(round(2, 1), standings, CampaignKind::PreVote)));
+    let sync_for_a_second = |now| local_sync(if now <= 1_000 { 600 } else { 0 });
+    assert_eq!(first_campaign_at(&mut election, sync_for_a_second), Some(1_400));
+}
+
+/// Otherwise Raft's timer would race the next election, and ignore the loads.
+#[test]
+fn e9_slow_election_leaves_native_elections_off() {
+    let mut election = initiator_with_nominee();
+    for now in (20..6_000).step_by(100) {
+        election.step(ms(now), peer_sync(3, 600));
+    }
+    let effects = election.step(ms(6_000), ElectionInput::Raft(view(2, Some(3))));
+    assert_eq!(effects, [ElectionEffect::CoordinatorConfirmed(leadership(2, 3))]);
 }
