@@ -6,7 +6,7 @@
 //! | `Moving` | Bytes arrive, or it is too early to tell. | No hedge. |
 //! | `Waiting` | Nothing moves, but nothing is overdue. | A queued job may move to a node with a much shorter queue. |
 //! | `Slow` | Overdue, but the link is congested, and bytes have arrived within 9 s. | A hedge only if other jobs were much faster, because the slow link may be the client's own. |
-//! | `Stuck` | Overdue, and the connection has carried nothing for 1 s although the node responds. | A hedge at a much faster node, or a new connection to this node. |
+//! | `Stuck` | Overdue, and the connection has carried nothing for 1 s (3 s on a congested link) although the node responds. | A hedge at a much faster node, or a new connection to this node. |
 //! | `Stalled` | Overdue otherwise, e.g. at a hung worker or a late node. | A hedge at a much faster node. |
 //! | `Silent` | The node is silent or lost. | A hedge at any other node. |
 //!
@@ -183,9 +183,11 @@ impl ClientCore {
         if !self.transfers.is_on_link(transfer) || contact.is_silent() {
             return Status::Stalled;
         }
-        if self.nodes.is_congested(now) && transfer.is_trickling(contact) {
+        let is_congested = self.nodes.is_congested(now);
+        let max_pause = if is_congested { STALL_TIMEOUT } else { MAX_PAUSE };
+        if is_congested && transfer.is_trickling(contact) {
             Status::Slow
-        } else if transfer.stall(contact) >= MAX_PAUSE {
+        } else if transfer.stall(contact) >= max_pause {
             Status::Stuck
         } else {
             Status::Stalled
@@ -226,9 +228,13 @@ impl ClientCore {
 
     /// Progress shows late, so a transfer counts as moving until a sign of it is due. Congestion delays any sign.
     fn is_presumed_moving(&self, now: MonotonicTime, transfer: &Transfer) -> bool {
+        let is_congested = self.nodes.is_congested(now);
+        if transfer.phase == Phase::AtNode {
+            return is_congested && self.transfers.is_on_link(transfer);
+        }
         let first_sign_due = transfer.started_at + self.transfers.usual_upload_time();
         let next_sign_due = transfer.moved_at + self.settings.probe_interval + transfer.upload_time.min(SLOW_TRANSFER);
-        transfer.phase != Phase::AtNode && (now < first_sign_due || now < next_sign_due || self.nodes.is_congested(now))
+        now < first_sign_due || now < next_sign_due || is_congested
     }
 
     /// The health of the attempt's node. A silent node that was tried as the last resort gets time to respond.

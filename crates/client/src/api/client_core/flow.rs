@@ -117,12 +117,19 @@ impl ClientCore {
             CallKind::Upload { bytes, processing_time } => (*bytes, *processing_time),
             CallKind::Job(job, _) | CallKind::Trial(job) => (job.request.size_bytes, Duration::ZERO),
         };
+        let skips_window = next.spends_budget && next.is_chosen;
+        if !skips_window {
+            // A hedge must not wait behind the attempts that made it necessary.
+            for attempt in call.open.iter().filter(|attempt| attempt.status().is_overdue()) {
+                self.transfers.yield_room(attempt.id);
+            }
+        }
         if call.next.is_none() {
             let id = self.next_id();
             let demand = Demand {
                 bytes,
                 has_download: call.job_size().is_some(),
-                skips_window: next.spends_budget && next.is_chosen,
+                skips_window,
                 since: call.started_at,
                 deadline: call.fixed_deadline(),
             };

@@ -151,7 +151,7 @@ impl ClientCore {
         }
         // Another call's hedge has won against this node, so waiting there does not pay.
         let was_overtaken = contact.overtaken_at >= Some(attempt.sent_at);
-        was_overtaken && matches!(attempt.status(), Status::Stalled | Status::Stuck)
+        was_overtaken && matches!(attempt.status(), Status::Stalled | Status::Stuck | Status::Silent)
     }
 
     /// Returns the best candidate, if it would finish the job in half the `remaining` time, and 200 ms sooner.

@@ -212,10 +212,19 @@ impl Transfers {
             // A node can claim any size, and sums must not overflow.
             transfer.total = bytes.min(u32::MAX.into());
             transfer.arrived = 0;
+            transfer.has_yielded_room = false;
             transfer.moved_at = now;
             transfer.continuity = Continuity::Steady;
             transfer.enter(now, Phase::Downloading, mark, nodes);
         });
+    }
+
+    /// Frees a transfer's room until it moves again.
+    pub fn yield_room(&mut self, id: ExchangeId) {
+        if self.get(id).is_some_and(Transfer::is_in_window) {
+            self.update(id, |transfer| transfer.has_yielded_room = true);
+            self.is_full = false;
+        }
     }
 
     pub fn end(&mut self, id: ExchangeId) {
@@ -278,7 +287,7 @@ impl Transfers {
     /// turns. Those in the window go first, because they occupy it until a report shows that they have arrived.
     pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
         let is_open = |open: &Transfer| open.node == node && matches!(open.phase, Phase::Uploading | Phase::AtNode);
-        let can_wait = |open: &Transfer| open.phase == Phase::AtNode || open.continuity == Continuity::Interrupted;
+        let can_wait = |open: &Transfer| open.phase == Phase::AtNode || !open.is_in_window();
         let turn = |(id, open): (&ExchangeId, &Transfer)| (can_wait(open), open.listed_at, *id);
         let turns: BTreeSet<_> = self.open.iter().filter(|(_, open)| is_open(open)).map(turn).collect();
         let mut ids: Vec<ExchangeId> = turns.iter().take(MAX_QUERIED_UPLOADS).map(|(.., id)| *id).collect();
@@ -428,6 +437,7 @@ impl Transfers {
         if transfer.continuity == Continuity::Interrupted {
             transfer.continuity = Continuity::Resumed;
         }
+        transfer.has_yielded_room = false;
         transfer.arrived += bytes;
         transfer.moved_at = now;
         self.moved_at = now;

@@ -55,6 +55,10 @@ fn refused() -> NodeRequestError {
 
 impl Call {
     fn start(rules: RetryRules, silent: &[&'static str]) -> Call {
+        Call::upload(10_000, rules, silent)
+    }
+
+    fn upload(bytes: u64, rules: RetryRules, silent: &[&'static str]) -> Call {
         let nodes = ["a", "b", "c"].map(|url| NodeAddress { node: None, url: url.into() }).into();
         let mut core = ClientCore::new(
             ClientSettings { back_off_base: Duration::ZERO, ..ClientSettings::new(nodes, 0) }.into(),
@@ -63,7 +67,7 @@ impl Call {
         while core.budget.try_spend() {}
         let (now, verdicts) = (MonotonicTime(0), silent.iter().map(|url| (*url, Health::Silent)).collect());
         let mut call = Call { core, verdicts, now, sent: Vec::new(), failure: None };
-        let kind = CallKind::Upload { bytes: 10_000, processing_time: Duration::ZERO };
+        let kind = CallKind::Upload { bytes, processing_time: Duration::ZERO };
         call.step(ClientInput::Call(ID, Box::new(CallSpec { kind, rules, started_at: now, preferred: None })));
         call
     }
@@ -252,6 +256,30 @@ fn leaving_a_node_that_was_overtaken_needs_no_budget() {
     let mut call = hedged_call(0);
     call.at(600).core.nodes[0].contact.overtaken_at = Some(MonotonicTime::from_millis(600));
     assert_eq!(call.at(5000).sent, ["a@0", "b@625"]);
+}
+
+#[test]
+fn leaving_a_silent_node_that_was_overtaken_needs_no_budget_on_a_congested_link() {
+    let mut call = Call::start(rules(), &[]);
+    call.core.nodes.congested_at = Some(call.now);
+    call.at(1700).core.nodes[0].contact.overtaken_at = Some(MonotonicTime::from_millis(1700));
+    assert_eq!(call.judge("a", Health::Silent).sent, ["a@0", "b@1700"]);
+}
+
+#[test]
+fn hedge_does_not_wait_behind_its_own_dead_upload() {
+    let deadline = Duration::from_millis(2500);
+    let hedging = Hedging::OnSilenceOrAfter(deadline / 4);
+    for is_free in [false, true] {
+        let mut call =
+            Call::upload(1_000_000, RetryRules { deadline, hedging, has_stall_timeout: true, ..rules() }, &[]);
+        if is_free {
+            call.core.nodes[0].contact.overtaken_at = Some(call.now);
+        } else {
+            call.add_budget(1);
+        }
+        assert_eq!(call.at(2500).sent, ["a@0", "b@625"]);
+    }
 }
 
 #[test]

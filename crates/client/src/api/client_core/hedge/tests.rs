@@ -109,9 +109,13 @@ impl Photo {
 
     /// Laptop A responds to a probe with the bytes that it has received.
     fn probe(&mut self, time: u64, received: u64) -> &mut Photo {
+        self.respond_to_probe(time, Some(received))
+    }
+
+    fn respond_to_probe(&mut self, time: u64, received: Option<u64>) -> &mut Photo {
         self.core.nodes[A].contact.start_probe(at(time));
         self.core.transfers.query(A);
-        self.core.on_probed(at(time), "1", Ok(Some(UploadReport { received: vec![Some(received)], limits: None })));
+        self.core.on_probed(at(time), "1", Ok(Some(UploadReport { received: vec![received], limits: None })));
         self
     }
 
@@ -251,6 +255,34 @@ fn paused_upload_is_stuck_after_one_second_or_nine_on_a_congested_link() {
             "only a stuck upload frees its room"
         );
     }
+}
+
+#[test]
+fn response_may_take_three_seconds_to_begin_on_a_congested_link() {
+    let mut photo = Photo::on_fast_link();
+    photo.probe(600, ALL);
+    assert_eq!(photo.respond_to_probe(3500, None).verdict(3500), (Status::Moving, Hedge::No));
+    assert_eq!(photo.respond_to_probe(3600, None).verdict(3600), (Status::Stuck, Hedge::Paid));
+
+    // After half of the deadline, a hedge may go to another laptop, but it must not cancel the response.
+    let mut photo = Photo::in_queue(0);
+    photo.probe(14_000, ALL).core.nodes.congested_at = Some(at(14_000));
+    assert_eq!(photo.respond_to_probe(16_000, None).verdict(16_000), (Status::Stalled, Hedge::Paid));
+}
+
+#[test]
+fn next_photo_avoids_the_laptop_whose_link_is_backed_up() {
+    // Both links carry 0.5 Mbit/s, and laptop B has the slower processor.
+    let mut photo = Photo::on_slow_link(1000);
+    photo.core.nodes[B].link.record_progress(at(1000), 60_000, Duration::from_secs(1));
+    photo.report(at(1000), A);
+    photo.job_ms = 5000;
+    photo.report(at(1000), B);
+    let size = JobSize { work: JobWork(ALL), bytes: 10_000 };
+    let ClientCore { nodes, transfers, .. } = &mut photo.core;
+    assert_eq!(nodes.best(at(1000), size, &[A, B]).unwrap().0, A);
+    transfers.update_link_queues(at(1000), nodes);
+    assert_eq!(nodes.best(at(1000), size, &[A, B]).unwrap().0, B);
 }
 
 #[test]

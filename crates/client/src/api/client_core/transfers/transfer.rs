@@ -63,6 +63,8 @@ pub(in crate::api::client_core) struct Transfer {
     pub(super) listed_at: MonotonicTime,
     pub(super) first_buffered_at: Option<MonotonicTime>,
     pub(super) continuity: Continuity,
+    /// Whether it has left its room to a hedge. It still measures the link, since congestion may be why it is overdue.
+    pub(super) has_yielded_room: bool,
     /// The start of the current link sample, and the link's byte count at that time.
     pub(super) sample_start: (MonotonicTime, u64),
     /// When the window last counted its bytes.
@@ -71,7 +73,7 @@ pub(in crate::api::client_core) struct Transfer {
 
 impl Transfer {
     pub(super) fn is_in_window(&self) -> bool {
-        self.phase != Phase::Waiting && self.continuity != Continuity::Interrupted
+        self.phase != Phase::Waiting && self.continuity != Continuity::Interrupted && !self.has_yielded_room
     }
 
     /// Adds the transfer to the window, or removes it if `sign` is -1.
