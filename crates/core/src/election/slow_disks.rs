@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | has a *latency* | 100 ms, now or in the last 10 s | If every quorum has such a disk, the timeouts allow for it. |
 //! | is *slow* | half of `disk_stall_ms` (250 ms) | The transfer policy does not choose its node. |
-//! | is *stalled* | `disk_stall_ms` (500 ms) | A coordinator that has or needs it steps down (`transfer_policy.rs`). |
+//! | is *stalled* | `disk_stall_ms` (500 ms) | A coordinator that has or needs it transfers, if a ready peer is faster (`transfer_policy.rs`). |
 //! | is *hung* | more than 5 s | Nothing waits for it any longer, and its node counts as unreachable. |
 //!
 //! # The pause

@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | `Stopping` | The coordinator is shutting down. | |
 //! | `BeingRemoved` | It is being removed from the membership. | |
-//! | `StalledDisk` | Its current sync has taken 500 ms. | have a disk that is twice as fast |
+//! | `StalledDisk` | Its current sync has taken 500 ms. | have needed under half that time for each sync of the last 10 s |
 //! | `StalledQuorum` | An entry has waited 500 ms, each of its quorums has a stalled disk, and a peer offers a faster quorum. | offer that quorum |
 //! | `StalledReplication` | An entry has waited 2 s, plus the time that slow disks explain. | |
 //! | `Preferred` | A peer precedes it in `election.prefer`. | have been better for 30 s |
@@ -22,7 +22,7 @@
 //! qualify, the order is: Active before Recovering, `election.prefer`, lowest load, lowest ID. Without a target, the
 //! coordinator stays, e.g. if all disks are equally slow.
 //!
-//! With strategy `raft`, the last two reasons never apply, and elections ignore that order.
+//! With strategy `raft`, `Preferred` and `LessLoaded` never apply, and elections ignore that order.
 //!
 //! # If a transfer fails
 //!
@@ -38,14 +38,14 @@
 //!
 //! | Risk | Guard |
 //! |---|---|
-//! | Loads differ by chance. | Apart from the role's overhead of 0.25, the gap must reach one job per worker, and a quarter of the coordinator's load. |
+//! | Loads differ by chance. | After subtracting the role's overhead of 0.25, the gap must reach one job per worker, and a quarter of the coordinator's load. |
 //! | Loads oscillate. | The target must be better for the whole *hold time* of 30 s. |
 //! | They oscillate slowly. | Better nodes wait for a *cooldown* of 60 s after each election and transfer attempt. |
 //! | The load follows the role. | Repeated transfers for load double the cooldown, up to 16 minutes. |
 //! | A less loaded target keeps losing. | Failed transfers for load double the cooldown, without limit. |
 //! | All disks are slow. | `StalledDisk` needs a disk that has been twice as fast for 10 s. |
-//! | A faster target keeps losing. | After each timeout, `StalledDisk` waits: 0, 1, 3, 7, then 15 cooldowns. |
-//! | A slow disk looks fast while idle. | A peer whose latest sync was slow is not better, and offers no faster quorum. |
+//! | A faster target keeps losing. | After each timeout, `StalledDisk` waits: 0, 1, 3, 7, then 15 minutes. |
+//! | A slow disk looks fast while idle. | A peer whose latest sync was slow is not better, and offers no faster quorum. `StalledDisk` looks back only 10 s. |
 //! | The new quorum is slow too. | After a stalled commit, the successor's `StalledQuorum` waits three syncs longer. |
 //!
 //! Each node keeps its own cooldown and backoffs. It forgets its failures once another node has been coordinator. The

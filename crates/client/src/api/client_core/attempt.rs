@@ -10,9 +10,11 @@
 //! | `Stalled` | Overdue otherwise, e.g. at a hung worker or a late node. | A hedge at a much faster node. |
 //! | `Silent` | The node is silent or lost. | A hedge at any other node. |
 //!
-//! A job is *overdue* if its stall or its rate so far suggests over 200 ms more (`expected_delay`), or if its node is
-//! over 200 ms late. Any call is overdue after its progress timeout, which for a job is half of its deadline. After that
-//! timeout, a hedge may go to any other node, not only to a much faster one.
+//! A job is *overdue* if its stall or its rate so far suggests over 200 ms more (`expected_delay`). It also is if its node
+//! is over 200 ms late, unless it still counts as moving, as an upload on a congested link does.
+//!
+//! Any call is overdue once it has not moved for its progress timeout, which for a job is half of its deadline. A hedge
+//! may then go to any other node, not only to a much faster one.
 //!
 //! The node's [`Health`] is an input. With the default settings, a node that stops responding is:
 //!

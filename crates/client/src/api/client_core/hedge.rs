@@ -1,8 +1,10 @@
 //! Decides whether a call starts an attempt, and whether that spends the retry budget.
 //!
 //! A call without an open attempt starts one for free. Otherwise, the new attempt is a *hedge*: both stay open, and the
-//! first response wins. Only a stuck attempt is replaced, if the hedge goes to the same node. The function `hedge` asks
-//! two questions, from the [`Status`] and the [`Remaining`] time that `attempt.rs` has given each open attempt:
+//! first response wins. The exception is a hedge to a stuck attempt's own node, which replaces that attempt.
+//!
+//! The function `hedge` asks two questions, from the [`Status`] and the [`Remaining`] time that `attempt.rs` has given
+//! each open attempt:
 //!
 //! 1. Would a hedge finish much sooner? If the remaining time is unlimited, any responsive node would.
 //! 2. Is it free? Leaving a lost node is free, and so is leaving a late or silent one unless the link is congested.

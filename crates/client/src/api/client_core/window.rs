@@ -6,7 +6,10 @@
 //! | Limit | Value | Grows | Shrinks |
 //! |---|---|---|---|
 //! | `size`, in bytes | What the link carries in the *horizon* of 0.3 to 1.5 s, and at least 64 KiB | With the measured rate and the round trip, up to four times the recently delivered bytes | When those fall. Deliveries fade on an idle link. |
-//! | `width`, in uploads | Twice the connections that raise the rate (`direction.rs`). Once more do not help, 1.25 times as many, or one if they never did. | While twice the uploads raise the rate by a quarter, and further with packet loss | When they gain less, or packets queue on the way to every node |
+//! | `width`, in uploads | Twice the *parallelism* | While twice the uploads raise the rate by a quarter, and further with packet loss | When they gain less, or packets queue on the way to every node |
+//!
+//! The parallelism is the total rate divided by the best rate of one connection (`direction.rs`). Once more uploads stop
+//! helping, the width falls to 1.25 times the parallelism. If they have never helped, it is one.
 //!
 //! An upload frees its room as its bytes arrive at the node. It frees all of it while its node is silent, and once it
 //! has not moved for 3 s, or 9 s on a congested link.
@@ -271,7 +274,7 @@ impl Window {
     /// The number of transfers that may run, however large they are.
     fn width(&self, direction: &Direction) -> f64 {
         if self.is_limited_by_loss() {
-            // Rates under loss are too noisy to shrink the window, so the best measurement counts.
+            // Rates under loss are noisy, so the best measurement counts. A queue still halves the width.
             if self.has_queue {
                 return 2.0 * direction.peak_parallelism.max(1.0);
             }

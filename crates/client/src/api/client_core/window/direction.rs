@@ -140,6 +140,7 @@ impl Direction {
                 // The number of transfers dips whenever one ends, which must not undo the growth.
                 parallelism = parallelism.max(measured);
             }
+            // Compare with half as many transfers, each at the best rate of one connection.
             let gains_too_little = measured < MIN_GAIN * meter.transfers() / 2.0;
             if level >= current_level && gains_too_little && plateau.is_none() {
                 plateau = Some(measured.max(parallelism));
