@@ -172,7 +172,7 @@ impl Window {
         let Some(forecast) = self.forecast() else { return Some(first) };
         let is_saturated = now < self.saturated_until;
         let (key, job) = if is_saturated {
-            self.most_promising(now, &forecast, waiting)?
+            self.choose_by_slack(now, &forecast, waiting)?
         } else {
             (first, self.unstarted(now, demand))
         };
@@ -195,7 +195,7 @@ impl Window {
 
     /// Returns the first job that would comfortably meet its deadline, or else the one with the most time to spare.
     /// Without that margin, overload would start each job at the last moment, and any error would waste it.
-    fn most_promising<K>(
+    fn choose_by_slack<K>(
         &self,
         now: MonotonicTime,
         forecast: &Forecast,
@@ -211,7 +211,7 @@ impl Window {
                 return Some((key, job));
             }
             let slack = job.limits.job - time;
-            if best.as_ref().is_none_or(|(most_slack, _)| slack > *most_slack) {
+            if best.as_ref().is_none_or(|(max_slack, _)| slack > *max_slack) {
                 best = Some((slack, (key, job)));
             }
         }
