@@ -8,10 +8,14 @@ use super::*;
 use crate::election::jitter::JitterRng;
 use crate::external_load::ExternalLoad;
 
-const STEP_MS: u64 = 250;
 const HOUR_MS: u64 = 3_600_000;
 /// How long constant and quickly repeating patterns run: ten cooldowns, and at least three full periods.
 const PERIODIC_MS: u64 = 600_000;
+
+/// The interval between load reports. The shortest load spike lasts a second.
+fn step_ms() -> usize {
+    quick_or_thorough(1000, 250)
+}
 
 /// How long random patterns run.
 fn random_pattern_ms() -> u64 {
@@ -88,7 +92,7 @@ fn simulate(
     mut loads_at: impl FnMut(u64) -> [u32; 3],
 ) -> Vec<LeaderTransferRecord> {
     let mut cluster = Cluster::new(disabled_rule);
-    for now in (0..duration_ms).step_by(STEP_MS as usize) {
+    for now in (0..duration_ms).step_by(step_ms()) {
         cluster.step(now, loads_at(now));
     }
     cluster.transfers
@@ -192,7 +196,7 @@ fn e4_starved_coordinator_transfers_leadership_once() {
 fn e4_countdown_predicts_the_transfer() {
     for (loaded_at, transfer_at) in [(10_000, 60_000), (100_000, 130_000)] {
         let mut cluster = Cluster::new(None);
-        for now in (0..=transfer_at).step_by(STEP_MS as usize) {
+        for now in (0..=transfer_at).step_by(step_ms()) {
             cluster.step(now, [if now < loaded_at { 0 } else { 500 }, 50, 0]);
             let planned = cluster.nodes[0].planned_transfer(ms(now)).map(|plan| (now + plan.remaining_ms, plan.to));
             assert_eq!(planned, (loaded_at..transfer_at).contains(&now).then_some((transfer_at, node(3))), "{now} ms");
@@ -214,7 +218,7 @@ fn e4_sustained_imbalance_transfers_at_most_once_per_cooldown() {
 #[test]
 fn e4_load_that_follows_the_coordinator_backs_off() {
     let mut cluster = Cluster::new(None);
-    for now in (0..2 * HOUR_MS).step_by(STEP_MS as usize) {
+    for now in (0..2 * HOUR_MS).step_by(step_ms()) {
         cluster.step(now, [1, 2, 3].map(|node| if node == cluster.leader { 300 } else { 0 }));
     }
     let in_second_hour = cluster.transfers.iter().filter(|(at, _)| *at >= HOUR_MS).count();
