@@ -27,8 +27,8 @@ pub(super) enum TransferState {
     CatchingUp { transfer: Transfer, until: MonotonicTime },
     /// Raft has been asked to transfer. This state can outlast the term, until the successor is known.
     Requested { transfer: Transfer, since: MonotonicTime },
-    /// The transfer has timed out. This node is still the Raft leader, but rejects writes, so it starts a round for its
-    /// own leadership. The other nodes take that as proof that it is gone, as after a crash (E3).
+    /// The transfer has timed out. This node is still the Raft leader, but rejects writes, so it starts an election to
+    /// replace itself. The other nodes take that as proof that it is gone, as after a crash (E3).
     Stuck,
 }
 

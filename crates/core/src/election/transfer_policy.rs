@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | `Stopping` | The coordinator is shutting down. | |
 //! | `BeingRemoved` | It is being removed from the membership. | |
-//! | `StalledDisk` | Its current sync has taken 500 ms. | have needed under half that time for each sync of the last 10 s |
+//! | `StalledDisk` | Its current sync has taken 500 ms. | be twice as fast: none of its syncs in the last 10 s took half as long as the coordinator's current one |
 //! | `StalledQuorum` | An entry has waited 500 ms, each of its quorums has a stalled disk, and a peer offers a faster quorum. | offer that quorum |
 //! | `StalledReplication` | An entry has waited 2 s, plus the time that slow disks explain. | |
 //! | `Preferred` | A peer precedes it in `election.prefer`. | have been better for 30 s |
@@ -45,7 +45,7 @@
 //! | A less loaded target keeps losing. | Failed transfers for load double the cooldown, without limit. |
 //! | All disks are slow. | `StalledDisk` needs a disk that has been twice as fast for 10 s. |
 //! | A faster target keeps losing. | After each timeout, `StalledDisk` waits: 0, 1, 3, 7, then 15 minutes. |
-//! | A slow disk looks fast while idle. | A peer whose latest sync was slow is not better, and offers no faster quorum. `StalledDisk` looks back only 10 s. |
+//! | A slow disk looks fast while idle. | A peer whose latest sync was slow is not better, and offers no faster quorum. (`StalledDisk` lacks this guard: it may choose a slow disk that has been idle for 10 s.) |
 //! | The new quorum is slow too. | After a stalled commit, the successor's `StalledQuorum` waits three syncs longer. |
 //!
 //! Each node keeps its own cooldown and backoffs. It forgets its failures once another node has been coordinator. The
@@ -375,8 +375,9 @@ impl TransferPolicy {
         self.quorum_allowance = Duration::ZERO;
     }
 
-    /// Records that this node has taken over because its predecessor could not commit. Neither of them sees the disks
-    /// behind the other. The allowance keeps this node from returning the role at once if its own quorum is slow too.
+    /// Records that this node has taken over because its predecessor could not commit. The predecessor did not know
+    /// the disks of the peers that only this node reaches, so the new quorum may be slow too. The allowance then keeps
+    /// this node from returning the role at once.
     pub fn record_takeover_after_stall(&mut self, slow_disk_delay: Duration) {
         self.quorum_allowance = slow_disk_delay;
     }

@@ -10,8 +10,10 @@
 //! | `Stalled` | Overdue otherwise, e.g. at a hung worker or a late node. | A hedge at a much faster node. |
 //! | `Silent` | The node is silent or lost. | A hedge at any other node. |
 //!
-//! A job is *overdue* if its stall or its rate so far suggests over 200 ms more (`expected_delay`). It also is if its node
-//! is over 200 ms late, unless it still counts as moving, as an upload on a congested link does.
+//! A job is *overdue* in two cases:
+//!
+//! - Its stall or its rate so far suggests over 200 ms more (`expected_delay`).
+//! - It is not moving, and its node is over 200 ms late. An upload on a congested link counts as moving.
 //!
 //! Any call is overdue once it has not moved for its progress timeout, which for a job is half of its deadline. A hedge
 //! may then go to any other node, not only to a much faster one.
@@ -24,8 +26,8 @@
 //! | `Silent` | 0.5 s after its last sign of life, or 1.7 s on a congested link, but only if another node responds |
 //! | `Lost` | It is silent, and 2 s have passed since its last sign of life. |
 //!
-//! Each limit grows by up to three round trips. The link is *congested* for 5 s after a transfer that was still moving
-//! after half a second, unless responses are frequent.
+//! Each limit grows by up to three round trips. The link is *congested* for 5 s after any transfer, including this
+//! one, that was still moving after half a second, unless 15 or more responses arrive per second.
 
 use std::time::Duration;
 

@@ -22,7 +22,8 @@ impl RetryBudget {
         self.debt <= (MAX_BURST - 1) * CALLS_PER_ATTEMPT
     }
 
-    /// Trials leave one hedge for each of two faulty nodes. Once a hedge has won, other calls leave that node for free.
+    /// Trials never spend the last two attempts, which are kept for hedges against two faulty nodes. One per node
+    /// suffices: once a hedge has won, other calls leave that node for free.
     pub fn allows_trial(&self) -> bool {
         self.debt <= (MAX_BURST - 3) * CALLS_PER_ATTEMPT
     }

@@ -12,7 +12,7 @@ pub enum Health {
     /// There is no evidence against the node.
     #[default]
     Live,
-    /// A response is later than the link explains, by a probe interval. Short jobs leave the node.
+    /// A request has been unanswered for a probe interval plus two round trips. Short jobs leave the node.
     Late,
     /// The node has just failed a job of this size, which another node completed. Such jobs prefer other nodes.
     Failing,

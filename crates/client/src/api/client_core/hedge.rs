@@ -134,11 +134,12 @@ impl ClientCore {
         if call.is_repeating() {
             return false;
         }
-        // A hedge that was paid for has been rejected, and this one takes its place.
+        // The call may have its first attempt open, and one per granted hedge. With fewer, one has been rejected, and
+        // this hedge takes its place.
         if call.open.len() <= call.granted_hedges {
             return true;
         }
-        // The weaker evidence below frees only a second attempt, not a third.
+        // The remaining cases rest on weaker evidence, so they apply only while a single attempt is open.
         let [attempt] = &call.open[..] else { return false };
         // A late or silent node has probably failed, unless congestion delays its responses.
         if self.health_of(now, attempt) >= Health::Late && !self.nodes.is_congested(now) {

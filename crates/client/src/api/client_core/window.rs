@@ -6,7 +6,7 @@
 //! | Limit | Value | Grows | Shrinks |
 //! |---|---|---|---|
 //! | `size`, in bytes | What the link carries in the *horizon* of 0.3 to 1.5 s, and at least 64 KiB | With the measured rate and the round trip, up to four times the recently delivered bytes | When those fall. Deliveries fade on an idle link. |
-//! | `width`, in uploads | Twice the *parallelism* | While twice the uploads raise the rate by a quarter, and further with packet loss | When they gain less, or packets queue on the way to every node |
+//! | `width`, in uploads | Twice the *parallelism* | While doubling the uploads adds 25% to the rate. Packet loss slows each connection, so it allows more. | When doubling adds less, or packets queue on the way to every node |
 //!
 //! The parallelism is the total rate divided by the best rate of one connection (`direction.rs`). Once more uploads stop
 //! helping, the width falls to 1.25 times the parallelism. If they have never helped, it is one.
@@ -93,7 +93,7 @@ pub(super) struct Window {
     pub round_trip: Duration,
     /// Whether packets queue on the way to every node, so that more connections would only take from other clients.
     pub has_queue: bool,
-    /// Whether packets have recently been lost on a link without a queue.
+    /// Whether packets have recently been lost at a time when the link had no queue. It may have one by now.
     pub has_loss: bool,
     /// The number of live nodes, each of which may have a link of its own.
     pub nodes: usize,

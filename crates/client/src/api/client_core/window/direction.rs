@@ -123,7 +123,7 @@ impl Direction {
     fn update_width(&mut self) {
         let current_level = level(self.transfers as f64);
         let mut parallelism = 0.0_f64;
-        // The parallelism at the first level, from the current one up, whose further transfers do not pay.
+        // The parallelism at which more transfers stop helping. Levels below the current one are ignored.
         let mut plateau = None;
         let mut best_connection_rate = 1.0_f64;
         self.peak_parallelism = 1.0;
