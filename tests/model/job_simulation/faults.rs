@@ -38,6 +38,22 @@ fn jobs_finish_promptly_at_any_usable_node_and_recovered_nodes_get_their_share()
     });
 }
 
+/// The client has measured only the link that then slows down, which says nothing about the other one.
+#[test]
+fn jobs_leave_a_slow_link_for_a_laptop_that_has_just_woken_up() {
+    for_each_seed(16, 0.0, |rng| {
+        let hosts = &mut FixedCoordinator::default();
+        let mut jobs = FaultyJobs::random(START, rng, 2);
+        jobs.inject(1, JobFault::Dropped);
+        jobs.world.run_for(rng.random_range(4.0..6.0), hosts);
+        jobs.inject(0, JobFault::SlowLink);
+        jobs.world.run_for(1.0, hosts);
+        jobs.inject(1, JobFault::None);
+        jobs.world.run_for(25.0, hosts);
+        jobs.check_completion(0.0)
+    });
+}
+
 fn equal_nodes(count: usize, job_time: f64, workload: Workload) -> (JobWorld, FixedCoordinator) {
     let nodes = (0..count).map(|_| JobNode::new(8, job_time)).collect();
     (JobWorld::new(START, 0, workload, nodes), FixedCoordinator::default())

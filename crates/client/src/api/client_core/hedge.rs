@@ -183,7 +183,9 @@ impl ClientCore {
         let target = &self.nodes[node];
         if latest.status() == Status::Slow {
             // The slow link may be the client's own, so both earlier jobs and the other link must have been faster.
-            let on_link = 2.0 * target.link.measured(now).transfer_time(size.bytes);
+            // An unmeasured link is no evidence, because its assumed rate may be that of the slow one.
+            let is_measured = target.link.measured_micros_per_mb(now).is_some();
+            let on_link = if is_measured { 2.0 * target.link.measured(now).transfer_time(size.bytes) } else { 0.0 };
             return Some(self.usual_time(size)?.max(on_link) + prediction.worker_wait);
         }
         let has_waited_long = latest.status().is_overdue() && now.since(latest.sent_at) >= STALL_TIMEOUT;
