@@ -48,7 +48,8 @@ impl<T: Merge> BoundedSeries<T> {
     fn halve_resolution(&mut self) {
         let mut buckets = std::mem::take(&mut self.buckets).into_iter();
         while let Some(mut first) = buckets.next() {
-            first.merge(buckets.next().unwrap_or_default());
+            let second = buckets.next().unwrap_or_default();
+            first.merge(second);
             self.buckets.push(first);
         }
         self.interval *= 2;

@@ -1,4 +1,7 @@
 //! The demo's entry point: parses the command line, and dispatches to a subcommand, a single run or a sweep.
+//!
+//! A *sweep* performs one run for each combination of listed values, e.g. `--clients 1,10,50`, each in a child process.
+//! With `--machines`, this process leads a run, and *assistants* (`--assist`) on other machines send part of the load.
 
 mod flags;
 mod help;
@@ -50,36 +53,51 @@ pub fn main() -> ExitCode {
     if let Some(exit_code) = run_generator(command) {
         return exit_code;
     }
-    let matches = with_build_id(with_tilde_expansion(with_short_help(command(), &args, help::SHORT_HELP)))
-        .try_get_matches()
-        .unwrap_or_else(|error| exit_with_parser_message(&error));
-    // Log only the demo's warnings and errors. Nodes log to the run directory.
+
+    let parser = with_short_help(command(), &args, help::SHORT_HELP);
+    let parser = with_build_id(with_tilde_expansion(parser));
+    let matches = parser.try_get_matches().unwrap_or_else(|error| exit_with_parser_message(&error));
+    init_logging();
+    // Every subcommand needs this: even `demo lesson` can exceed the default of 256 open files on macOS.
+    raise_open_file_limit();
+    let result = match matches.subcommand() {
+        Some((name, subcommand)) => run_subcommand(name, subcommand, &matches),
+        None => run_load_test(&matches).map(ExitCode::from),
+    };
+    match result {
+        Ok(exit_code) => exit_code,
+        Err(error) => report_error(&error),
+    }
+}
+
+/// Logs only the demo's warnings and errors by default. Nodes log to the run directory.
+fn init_logging() {
     env_logger::Builder::new()
         .parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or_default())
         .parse_filters(&filters_from_env("warn"))
         .format_timestamp_millis()
         .target(env_logger::Target::Pipe(Box::new(QueuedStderr)))
         .init();
-    // Even a lesson can exceed the default of 256 on macOS.
-    raise_open_file_limit();
-    let result = match matches.subcommand() {
-        Some((name, subcommand)) => run_subcommand(name, subcommand, &matches),
-        None => run_load_test(&matches).map(ExitCode::from),
-    };
-    result.unwrap_or_else(|error| {
-        if let Some(error) = error.downcast_ref::<clap::Error>() {
-            exit_with_parser_message(error);
-        }
-        print_error(format_args!("{error:#}"));
-        wait_for_diagnostics();
-        ExitCode::from(error.downcast_ref().map_or(1, SetupError::exit_code))
-    })
+}
+
+/// Prints an error, and returns its exit code.
+fn report_error(error: &anyhow::Error) -> ExitCode {
+    if let Some(error) = error.downcast_ref::<clap::Error>() {
+        exit_with_parser_message(error);
+    }
+    print_error(format_args!("{error:#}"));
+    wait_for_diagnostics();
+    match error.downcast_ref::<SetupError>() {
+        Some(error) => ExitCode::from(error.exit_code()),
+        None => ExitCode::FAILURE,
+    }
 }
 
 fn command() -> Command {
     let about = DemoArguments::command().get_about().cloned().unwrap_or_default();
     let command = RunSpec::augment_args(Command::new("demo")).about(about);
-    with_generators(with_headings(flags::with_lists(command), help::HEADINGS).subcommand(MergeArguments::command()))
+    let command = with_headings(flags::with_lists(command), help::HEADINGS);
+    with_generators(command.subcommand(MergeArguments::command()))
 }
 
 fn runtime() -> Runtime {
@@ -91,7 +109,10 @@ fn runtime() -> Runtime {
 fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> Result<ExitCode> {
     if name == "merge" {
         let arguments = MergeArguments::from_arg_matches(subcommand)?;
-        return Ok(reject_sweeps(&arguments.runs).unwrap_or_else(|| merge::run(&arguments)));
+        if let Some(exit_code) = reject_sweeps(&arguments.runs) {
+            return Ok(exit_code);
+        }
+        return Ok(merge::run(&arguments));
     }
     Ok(match DemoSubcommand::from_arg_matches(matches)? {
         DemoSubcommand::Tour(tour) => {
@@ -103,7 +124,10 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
             runtime().block_on(lesson::run(lesson))
         }
         DemoSubcommand::Compare(runs) => {
-            reject_sweeps(&[runs.before.clone(), runs.after.clone()]).unwrap_or_else(|| compare_runs::run(&runs))
+            if let Some(exit_code) = reject_sweeps(&[runs.before.clone(), runs.after.clone()]) {
+                return Ok(exit_code);
+            }
+            compare_runs::run(&runs)
         }
     })
 }
@@ -118,22 +142,25 @@ fn reject_sweeps(paths: &[PathBuf]) -> Option<ExitCode> {
 fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     if let Some(spec) = sweep::child::inherited_spec()? {
         let _lock = lock_output(spec.arguments.out.as_ref())?;
-        return execute(LoadTest::Single(Box::new(spec)), true);
+        return execute(LoadTest::Single(Box::new(spec)), StartedBy::Sweep);
     }
     if let Some(warning) = flags::ambiguity_warning(matches) {
         diagnostic!("{warning}");
     }
-    // Keep the seed short so that it is easy to retype.
-    let load_test = plan_load_test(matches, (unix_millis() ^ (u64::from(std::process::id()) << 8)) % 1_000_000)?;
+    let load_test = plan_load_test(matches, generate_seed())?;
+
     let out = matches.get_one::<PathBuf>("out");
-    // An assistant creates a subdirectory for each run.
+    // An assistant creates a subdirectory for each run, so it neither locks nor overwrites `--out` itself.
     let is_assistant = matches!(&load_test, LoadTest::Single(spec) if spec.arguments.conditions.team.assist);
     let _lock = if is_assistant { None } else { lock_output(out)? };
     if let Some(out) = out {
         sweep::check_not_overwritten(out)?;
         let writes_run = matches!(&load_test, LoadTest::Single(_)) && !is_assistant;
-        if writes_run && earlier_run::check(out).map_err(usage_error)? {
-            diagnostic!("note: this run replaces the one in {}", out.display());
+        if writes_run {
+            let replaces_run = earlier_run::check(out).map_err(usage_error)?;
+            if replaces_run {
+                diagnostic!("note: this run replaces the one in {}", out.display());
+            }
         }
     }
     if !matches.contains_id("attach")
@@ -141,22 +168,39 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     {
         diagnostic!("{notice}");
     }
-    execute(load_test, false)
+    execute(load_test, StartedBy::User)
+}
+
+/// Derives a seed from the time and the process ID. It has at most six digits, so that it is easy to retype.
+fn generate_seed() -> u64 {
+    let process_bits = u64::from(std::process::id()) << 8;
+    (unix_millis() ^ process_bits) % 1_000_000
 }
 
 fn lock_output(out: Option<&PathBuf>) -> Result<Option<OutputLock>> {
-    out.map(|out| OutputLock::acquire(out).map_err(usage_error)).transpose()
+    let Some(out) = out else { return Ok(None) };
+    let lock = OutputLock::acquire(out).map_err(usage_error)?;
+    Ok(Some(lock))
 }
 
-fn execute(load_test: LoadTest, is_child: bool) -> Result<u8> {
+/// Who started this process.
+enum StartedBy {
+    User,
+    Sweep,
+}
+
+fn execute(load_test: LoadTest, started_by: StartedBy) -> Result<u8> {
     // The client actors run on this thread; their requests run on the runtime's worker threads.
     actix::System::with_tokio_rt(runtime).block_on(async {
-        // The child of a sweep stops when its stdin closes.
-        let signals = if is_child { interrupt::listen_with_parent() } else { interrupt::listen() };
+        let signals = match started_by {
+            StartedBy::User => interrupt::listen(),
+            // The child of a sweep also stops when its stdin closes.
+            StartedBy::Sweep => interrupt::listen_with_parent(),
+        };
         let signals = &signals.context("cannot install the Ctrl-C handler")?;
         match load_test {
             LoadTest::Single(spec) if spec.arguments.conditions.team.assist => team::assist(&spec, signals).await,
-            LoadTest::Single(spec) if spec.arguments.conditions.team.machines > Some(1) => {
+            LoadTest::Single(spec) if spec.arguments.conditions.team.machines.unwrap_or(1) > 1 => {
                 team::lead(&spec, signals).await
             }
             LoadTest::Single(spec) => run::run(&spec, signals).await,
@@ -173,22 +217,25 @@ enum LoadTest {
 
 /// Completes the parsed options with the configuration or the attached cluster.
 fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
-    let is_given =
-        |id: &str| matches.try_contains_id(id).is_ok() && matches.value_source(id) == Some(ValueSource::CommandLine);
-    let mut spec = RunSpec { is_key_optional: !is_given("verify"), ..RunSpec::from_arg_matches(matches)? };
-    if let Some(id) = spec.shared().keys().find(|id| is_given("assist") && is_given(id)) {
+    let mut spec = RunSpec::from_arg_matches(matches)?;
+    spec.is_key_optional = !is_given(matches, "verify");
+    if is_given(matches, "assist")
+        && let Some(id) = spec.shared().keys().find(|id| is_given(matches, id))
+    {
         let flag = id.replace('_', "-");
         return Err(usage_error(format!(
             "--assist cannot be used with --{flag}; hint: omit --{flag}, because the first machine defines the run"
         )));
     }
-    if is_given("attach") {
+    if is_given(matches, "attach") {
         local_nodes::complete_attach(&mut spec.arguments, spec.cluster.clone())?;
         return Ok(spec);
     }
+
+    // The demo has no `--config` flag, so errors must name the environment variable instead.
     let (configured, mut warnings) = NodeSettings::load(|name| std::env::var_os(name))
         .map_err(|error| usage_error(error.to_string().replace("--config", "CLOUD_CONFIG")))?;
-    if !is_given("failures") && !is_given("down") {
+    if !is_given(matches, "failures") && !is_given(matches, "down") {
         spec.arguments.failures = configured.failures.random.then_some(FailureInjectionMode::Random);
         if !configured.failures.random && configured.failures != Default::default() {
             warnings.push("the [failures] settings have no effect; hint: add --failures random".to_owned());
@@ -200,6 +247,12 @@ fn parse_spec(matches: &ArgMatches) -> Result<RunSpec> {
     Ok(RunSpec { configured, ..spec })
 }
 
+/// Returns whether `id` is an option that the user typed on the command line.
+fn is_given(matches: &ArgMatches, id: &str) -> bool {
+    let is_known_option = matches.try_contains_id(id).is_ok();
+    is_known_option && matches.value_source(id) == Some(ValueSource::CommandLine)
+}
+
 /// Validates the command line. Uses `fresh_seed` if no seed is given.
 fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
     let mut spec = parse_spec(matches)?;
@@ -208,15 +261,19 @@ fn plan_load_test(matches: &ArgMatches, fresh_seed: u64) -> Result<LoadTest> {
     if !spec.arguments.conditions.team.assist {
         spec.command = spec.command.with("seed", seed);
     }
+
+    // An axis is an option that accepts a list of values to sweep over.
     let lists = Axis::ALL.map(|axis| (axis, axis.values(matches)));
     let swept: Vec<_> = lists.into_iter().filter(|(_, values)| values.len() > 1).collect();
     let repeats = matches.get_one::<u32>(REPEAT).copied();
     if swept.is_empty() && repeats.is_none() {
+        // This only validates the run. It is resolved again when it starts.
         spec.resolve()?;
         return Ok(LoadTest::Single(Box::new(spec)));
     }
     let plan = SweepPlan::new(swept, repeats.unwrap_or(1), seed).map_err(usage_error)?;
-    Ok(LoadTest::Sweep(Box::new(Sweep::new(spec, plan, host_info().cores)?)))
+    let sweep = Sweep::new(spec, plan, host_info().cores)?;
+    Ok(LoadTest::Sweep(Box::new(sweep)))
 }
 
 fn usage_error(message: impl ToString) -> anyhow::Error {

@@ -1,4 +1,7 @@
 //! `demo compare RUN_A RUN_B`: compares two runs and reports whether each difference is significant.
+//!
+//! A difference is significant if it exceeds the noise, which is the change that random variation can explain. Every
+//! pair in this module holds the baseline's value first, then that of the other run.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,11 +13,13 @@ use serde::{Deserialize, Deserializer, de};
 use crate::analyze::comparison::{
     EQUAL_MARGIN, SecondMetric, Verdict, differing_settings, relative_noise, success_rate_noise,
 };
-use crate::analyze::report::RunReport;
+use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::{format_latency, format_ms, format_percent, format_value, printable, wrap_text};
 use crate::reader;
 use crate::record::metrics::LatencyPercentilesMs;
 use crate::record::run_record::RecordedRunError;
+
+const LINE_WIDTH: usize = 80;
 
 /// Compare two runs
 #[derive(Clone, Debug, clap::Args)]
@@ -37,16 +42,17 @@ pub struct ComparedRunReport(RunReport);
 
 impl<'de> Deserialize<'de> for ComparedRunReport {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        reader::parse_report(Deserialize::deserialize(deserializer)?).map(ComparedRunReport).map_err(de::Error::custom)
+        let json = Deserialize::deserialize(deserializer)?;
+        let report = reader::parse_report(json).map_err(de::Error::custom)?;
+        Ok(ComparedRunReport(report))
     }
 }
 
 /// Prints the comparison table.
 pub fn run(arguments: &CompareArguments) -> ExitCode {
-    let runs = read_report(&arguments.before).and_then(|before| Ok((before, read_report(&arguments.after)?)));
-    match runs {
-        Ok((before, after)) => {
-            print_result(&format_comparison(&before, &after));
+    match read_and_compare(arguments) {
+        Ok(table) => {
+            print_result(&table);
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -54,6 +60,12 @@ pub fn run(arguments: &CompareArguments) -> ExitCode {
             ExitCode::from(error.exit_code())
         }
     }
+}
+
+fn read_and_compare(arguments: &CompareArguments) -> Result<String, RecordedRunError> {
+    let before = read_report(&arguments.before)?;
+    let after = read_report(&arguments.after)?;
+    Ok(format_comparison(&before, &after))
 }
 
 /// Reads a report, given its run directory or the file itself. Prints a warning for each damaged file.
@@ -70,85 +82,156 @@ pub fn read_report(run: &Path) -> Result<ComparedRunReport, RecordedRunError> {
 
 /// Formats one row per metric, followed by the settings that differ.
 pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) -> String {
-    let runs = [&before.0.base, &after.0.base];
-    let relative_row = |name: &str, [a, b]: [f64; 2], metric: SecondMetric, format: fn(f64) -> String| {
-        let change = if a == b { 0.0 } else { b / a - 1.0 };
-        format_row(name, [a, b].map(format), format_change(change), judge_change(change, relative_noise(runs, metric)))
-    };
-    let latency_row =
-        |name: &str, latencies: [Option<&LatencyPercentilesMs>; 2], pick: fn(&LatencyPercentilesMs) -> f64, metric| {
-            let [a, b] = latencies.map(|ms| ms.map(pick).filter(|ms| *ms > 0.0));
-            a.zip(b).map_or_else(String::new, |(a, b)| relative_row(name, [a, b], metric, format_latency))
-        };
-    let (overall, rates) = (runs.map(|run| run.metrics.latency_ms.as_ref()), runs.map(|run| run.metrics.success_rate));
-    let throughput = runs.map(|run| run.metrics.requests_per_sec);
-    let points = 100.0 * (rates[1] - rates[0]);
+    let ComparedRunReport(before) = before;
+    let ComparedRunReport(after) = after;
+    let runs = [&before.base, &after.base];
+
+    let throughputs = runs.map(|run| run.metrics.requests_per_sec);
+    let throughput_noise = relative_noise(runs, |bucket| Some(bucket.completed as f64));
+    let latencies = runs.map(|run| run.metrics.latency_ms.as_ref());
     let mut rows = vec![
         format_row("", ["RUN_A", "RUN_B"].map(str::to_owned), "change".to_owned(), String::new()),
-        relative_row("throughput (req/s)", throughput, |second| Some(second.completed as f64), format_value),
-        // Without a per-second p95, use the noise of p99, which is the more cautious estimate.
-        latency_row("p95 latency", overall, |ms| ms.p95, |second| second.p95.or(second.p99)),
-        format_row(
-            "success rate",
-            rates.map(format_percent),
-            format!("{points:+.2} pt"),
-            judge_points(points, 100.0 * success_rate_noise(runs)),
-        ),
-        latency_row("mean latency", overall, |ms| ms.mean, |second| second.p50),
-        latency_row("p50 latency", overall, |ms| ms.p50, |second| second.p50),
-        latency_row("p99 latency", overall, |ms| ms.p99, |second| second.p99),
+        relative_row("throughput (req/s)", throughputs, throughput_noise, format_value),
+        latency_row("p95 latency", runs, latencies, LatencyStatistic::P95),
+        success_rate_row(runs),
+        latency_row("mean latency", runs, latencies, LatencyStatistic::Mean),
+        latency_row("p50 latency", runs, latencies, LatencyStatistic::P50),
+        latency_row("p99 latency", runs, latencies, LatencyStatistic::P99),
     ];
-    for name in before.0.by_operation.keys().filter(|_| before.0.by_operation.len() > 1) {
-        let latencies = runs.map(|run| run.by_operation.get(name)?.latency_ms.as_ref());
-        rows.push(latency_row(&format!("  {} p50", printable(name)), latencies, |ms| ms.p50, |second| second.p50));
+    if before.by_operation.len() > 1 {
+        for operation in before.by_operation.keys() {
+            let name = format!("  {} p50", printable(operation));
+            let operation_latencies = runs.map(|run| run.by_operation.get(operation)?.latency_ms.as_ref());
+            rows.push(latency_row(&name, runs, operation_latencies, LatencyStatistic::P50));
+        }
     }
-    let failovers = runs.map(|run| {
-        let times = run.failures.iter().filter_map(|failure| Some(failure.timed_failover()?.took_ms));
-        Some(times.clone().reduce(|sum, ms| sum + ms)? / times.count() as f64)
-    });
-    if failovers != [None; 2] {
-        let change = failovers[0].zip(failovers[1]).map_or(f64::NAN, |(a, b)| b / a - 1.0);
-        rows.push(format_row(
-            "failover time",
-            failovers.map(|ms| ms.map_or("–".to_owned(), format_ms)),
-            format_change(change),
-            judge_change(change, None),
-        ));
-    }
+    rows.push(failover_row(runs));
+
     if rows.iter().any(|row| row.contains("inconclusive")) {
         rows.push("\nTo settle an inconclusive row, use longer runs or a sweep with --repeat.\n".to_owned());
     }
-    let differences = printable(&differing_settings([&before.0, &after.0]).join(", "));
+    let differences = printable(&differing_settings([before, after]).join(", "));
     if !differences.is_empty() {
-        rows.push(format!("\n{}\n", wrap_text("", &format!("Settings differ: {differences}"), 80)));
+        let note = wrap_text("", &format!("Settings differ: {differences}"), LINE_WIDTH);
+        rows.push(format!("\n{note}\n"));
     }
     rows.concat()
+}
+
+#[derive(Clone, Copy)]
+enum LatencyStatistic {
+    Mean,
+    P50,
+    P95,
+    P99,
+}
+
+impl LatencyStatistic {
+    fn value_ms(self, latency: &LatencyPercentilesMs) -> f64 {
+        match self {
+            Self::Mean => latency.mean,
+            Self::P50 => latency.p50,
+            Self::P95 => latency.p95,
+            Self::P99 => latency.p99,
+        }
+    }
+
+    /// Returns the per-second value whose variation is used to estimate this statistic's noise.
+    fn noise_metric(self) -> SecondMetric {
+        match self {
+            Self::Mean | Self::P50 => |bucket| bucket.p50,
+            // Without a per-second p95, use the noise of p99, which is the more cautious estimate.
+            Self::P95 => |bucket| bucket.p95.or(bucket.p99),
+            Self::P99 => |bucket| bucket.p99,
+        }
+    }
+}
+
+/// Formats the row of a latency statistic. The row is empty unless both runs have a positive value.
+fn latency_row(
+    name: &str,
+    runs: [&LoadTestReport; 2],
+    latencies: [Option<&LatencyPercentilesMs>; 2],
+    statistic: LatencyStatistic,
+) -> String {
+    let [Some(before), Some(after)] = latencies else { return String::new() };
+    let before_ms = statistic.value_ms(before);
+    let after_ms = statistic.value_ms(after);
+    if before_ms > 0.0 && after_ms > 0.0 {
+        let noise = relative_noise(runs, statistic.noise_metric());
+        relative_row(name, [before_ms, after_ms], noise, format_latency)
+    } else {
+        String::new()
+    }
+}
+
+/// Formats a row whose change is a percentage of the baseline.
+fn relative_row(name: &str, values: [f64; 2], noise: Option<f64>, format: fn(f64) -> String) -> String {
+    let [before, after] = values;
+    let change = if before == after { 0.0 } else { after / before - 1.0 };
+    format_row(name, values.map(format), format_change(change), judge_change(change, noise))
+}
+
+/// Formats the row of the success rate, whose change is in percentage points.
+fn success_rate_row(runs: [&LoadTestReport; 2]) -> String {
+    let rates = runs.map(|run| run.metrics.success_rate);
+    let [before, after] = rates;
+    let change = 100.0 * (after - before);
+    let noise = 100.0 * success_rate_noise(runs);
+    format_row("success rate", rates.map(format_percent), format!("{change:+.2} pt"), judge_points(change, noise))
+}
+
+/// Formats the row of the mean failover time. The row is empty if neither run had a failover.
+fn failover_row(runs: [&LoadTestReport; 2]) -> String {
+    let means_ms = runs.map(mean_failover_ms);
+    let change = match means_ms {
+        [None, None] => return String::new(),
+        [Some(before), Some(after)] => after / before - 1.0,
+        // With only one value, the change is undefined.
+        _ => f64::NAN,
+    };
+    let cells = means_ms.map(|mean_ms| mean_ms.map_or("–".to_owned(), format_ms));
+    format_row("failover time", cells, format_change(change), judge_change(change, None))
+}
+
+fn mean_failover_ms(run: &LoadTestReport) -> Option<f64> {
+    let failovers = run.failures.iter().filter_map(|failure| failure.timed_failover());
+    let times_ms: Vec<f64> = failovers.map(|failover| failover.took_ms).collect();
+    if times_ms.is_empty() {
+        return None;
+    }
+    Some(times_ms.iter().sum::<f64>() / times_ms.len() as f64)
 }
 
 fn format_change(change: f64) -> String {
     if change.is_finite() { format!("{:+.1}%", change * 100.0) } else { "–".to_owned() }
 }
 
+/// Judges a relative change. `noise` is `None` if there are too few samples to estimate it.
 fn judge_change(change: f64, noise: Option<f64>) -> String {
-    match noise.map(|noise| (Verdict::of(change, noise), noise * 100.0)) {
-        None => "inconclusive (few samples)".to_owned(),
-        Some((Verdict::Different, noise)) => format!("beyond noise (±{noise:.0}%)"),
-        Some((Verdict::Equal, _)) => format!("equal within {:.0}%", EQUAL_MARGIN * 100.0),
-        Some((Verdict::Inconclusive, noise)) => format!("inconclusive (±{noise:.0}%)"),
+    let Some(noise) = noise else { return "inconclusive (few samples)".to_owned() };
+    let noise_percent = noise * 100.0;
+    match Verdict::of(change, noise) {
+        Verdict::Different => format!("beyond noise (±{noise_percent:.0}%)"),
+        Verdict::Equal => format!("equal within {:.0}%", EQUAL_MARGIN * 100.0),
+        Verdict::Inconclusive => format!("inconclusive (±{noise_percent:.0}%)"),
     }
 }
 
 /// Judges a change of the success rate, in percentage points.
 fn judge_points(change: f64, noise: f64) -> String {
-    match change.abs() {
-        size if size > noise => format!("beyond noise (±{noise:.2} pt)"),
-        size if size + noise <= 1.0 => "equal within 1 pt".to_owned(),
-        _ => format!("inconclusive (±{noise:.2} pt)"),
+    if change.abs() > noise {
+        format!("beyond noise (±{noise:.2} pt)")
+    } else if change.abs() + noise <= 1.0 {
+        "equal within 1 pt".to_owned()
+    } else {
+        format!("inconclusive (±{noise:.2} pt)")
     }
 }
 
-fn format_row(name: &str, [a, b]: [String; 2], change: String, verdict: String) -> String {
-    format!("{name:<20} {a:>9} {b:>9} {change:>10}   {verdict}").trim_end().to_owned() + "\n"
+fn format_row(name: &str, [before, after]: [String; 2], change: String, verdict: String) -> String {
+    let row = format!("{name:<20} {before:>9} {after:>9} {change:>10}   {verdict}");
+    row.trim_end().to_owned() + "\n"
 }
 
 #[cfg(test)]

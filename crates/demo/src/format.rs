@@ -4,7 +4,8 @@ pub use image_cloud_base::units::format::wrap_text;
 
 /// Formats a count with its noun: `1 node`, `3 nodes`.
 pub fn format_count(count: u64, noun: &str) -> String {
-    format!("{} {noun}{}", format_thousands(count), if count == 1 { "" } else { "s" })
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{} {noun}{plural}", format_thousands(count))
 }
 
 /// Formats a number with thousands separators.
@@ -12,7 +13,8 @@ pub fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (position, digit) in digits.chars().enumerate() {
-        if position > 0 && (digits.len() - position).is_multiple_of(3) {
+        let remaining_digits = digits.len() - position;
+        if position > 0 && remaining_digits.is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -23,8 +25,8 @@ pub fn format_thousands(number: u64) -> String {
 /// Formats a number with three significant digits, but at most two decimals.
 pub fn format_significant(value: f64) -> String {
     match value {
-        value if value < 10.0 => format!("{value:.2}"),
-        value if value < 100.0 => format!("{value:.1}"),
+        ..10.0 => format!("{value:.2}"),
+        ..100.0 => format!("{value:.1}"),
         _ => format!("{value:.0}"),
     }
 }
@@ -32,7 +34,12 @@ pub fn format_significant(value: f64) -> String {
 /// Formats a measurement such as a throughput with two or three significant digits, or as a whole number if it has more.
 pub(crate) fn format_value(value: f64) -> String {
     match value {
-        0.0001..0.1 => format!("{value:.*}", (1.0 - value.log10().floor()) as usize),
+        0.0001..0.1 => {
+            // Show two significant digits. For example, 0.012 has the exponent -2 and needs 3 decimals.
+            let exponent = value.log10().floor();
+            let decimals = (1.0 - exponent) as usize;
+            format!("{value:.decimals$}")
+        }
         ..1000.0 => format_significant(value),
         _ => format_thousands(value.round() as u64),
     }
@@ -48,28 +55,39 @@ pub(crate) fn format_latency(ms: f64) -> String {
     number + unit
 }
 
-/// Formats a fraction as a percentage. Only exactly 1 is shown as 100%.
+/// Formats a fraction as a percentage. It rounds down, so that a fraction below 1 is never shown as 100%.
 pub fn format_percent(fraction: f64) -> String {
-    // The product can fall just short of the whole number that it stands for.
-    let percent = if fraction < 1.0 { (fraction * 10_000.0 + 1e-9).floor().min(9999.0) / 100.0 } else { 100.0 };
+    /// Keeps a floating-point product such as 5699.999999999999 from being rounded down to 5699.
+    const TOLERANCE: f64 = 1e-9;
+
+    let percent = if fraction < 1.0 {
+        let hundredths_of_percent = (fraction * 10_000.0 + TOLERANCE).floor();
+        hundredths_of_percent.min(9999.0) / 100.0
+    } else {
+        100.0
+    };
     format!("{percent:.2}%")
 }
 
 /// Formats a duration as `0.4 ms`, `182 ms` or `4.3 s`.
 pub fn format_ms(ms: f64) -> String {
     match ms {
-        ms if ms < 10.0 => format!("{ms:.1} ms"),
-        ms if ms < 1000.0 => format!("{ms:.0} ms"),
+        ..10.0 => format!("{ms:.1} ms"),
+        ..1000.0 => format!("{ms:.0} ms"),
         _ => format!("{:.1} s", ms / 1000.0),
     }
 }
 
 /// Formats an estimate, e.g. `about 45 s` or `about 3 min`.
 pub(crate) fn format_estimate(time: std::time::Duration) -> String {
-    match time.as_secs().max(1) {
-        seconds @ ..100 => format!("about {seconds} s"),
-        seconds @ ..6000 => format!("about {} min", (seconds + 30) / 60),
-        seconds => format!("about {:.1} h", seconds as f64 / 3600.0),
+    let seconds = time.as_secs().max(1);
+    if seconds < 100 {
+        format!("about {seconds} s")
+    } else if seconds < 100 * 60 {
+        let rounded_minutes = (seconds + 30) / 60;
+        format!("about {rounded_minutes} min")
+    } else {
+        format!("about {:.1} h", seconds as f64 / 3600.0)
     }
 }
 
@@ -88,7 +106,7 @@ pub fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// Formats a target rate, which can be any fraction for one of several machines.
+/// Formats a target rate with at most three decimals. A rate that is divided among several machines can have more.
 pub(crate) fn format_rate(rate: f64) -> String {
     ((rate * 1000.0).round() / 1000.0).to_string()
 }

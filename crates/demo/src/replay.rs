@@ -34,13 +34,20 @@ impl RecordedRun {
     pub fn read(directory: &Path) -> Result<RecordedRun, RecordedRunError> {
         let (RunReport { base: report, .. }, warnings) = read_report(directory)?;
         let (events, damage) = read_events(directory, None);
-        damage.map_or(Ok(()), Err)?;
-        let timeline =
+        if let Some(error) = damage {
+            return Err(error);
+        }
+
+        // The dashboard has its own type for the parts of a report that it needs, so convert them through JSON.
+        let parts =
             json!({"run": report.run, "nodes": report.nodes, "timeline": report.timeline, "failures": report.failures});
-        let timeline =
-            RecordedRunReport::deserialize(timeline).map_err(|error| RecordedRunError::damaged(directory, error))?;
-        let story = report.story.into_iter().chain(warnings.iter().map(format_warning)).collect();
-        let (story, recent) = (with_report_path(story, directory), build_frames(&timeline, events));
+        let dashboard_report =
+            RecordedRunReport::deserialize(parts).map_err(|error| RecordedRunError::damaged(directory, error))?;
+
+        let mut summary = report.story;
+        summary.extend(warnings.iter().map(format_warning));
+        let story = with_report_path(summary, directory);
+        let recent = build_frames(&dashboard_report, events);
         Ok(RecordedRun { id: report.run.id, story, recent, totals: Some(run_totals(&report.metrics)) })
     }
 }

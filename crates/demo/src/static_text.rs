@@ -1,5 +1,8 @@
-//! Deserializes the `&'static str` fields of released types. Their type is spelled `core::primitive::str`, which keeps
-//! serde from trying to borrow them from the input.
+//! Deserializes `&'static str` fields by interning their text. The fields are public API, so they cannot become
+//! `String`s.
+//!
+//! Serde tries to borrow a field of type `&str` from the input. To prevent that, these fields spell their type
+//! `&'static core::primitive::str`.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +12,12 @@ use serde::{Deserialize, Deserializer};
 /// Each distinct text is allocated once and never freed. The fields hold a few fixed words, such as `linux`.
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<&'static str, D::Error> {
     static TEXTS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-    let (text, mut texts) = (String::deserialize(deserializer)?, TEXTS.lock());
-    let text = texts.get(text.as_str()).copied().unwrap_or_else(|| text.leak());
-    texts.insert(text);
-    Ok(text)
+    let text = String::deserialize(deserializer)?;
+    let mut texts = TEXTS.lock();
+    if let Some(&interned) = texts.get(text.as_str()) {
+        return Ok(interned);
+    }
+    let interned: &'static str = text.leak();
+    texts.insert(interned);
+    Ok(interned)
 }

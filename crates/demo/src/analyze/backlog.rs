@@ -1,4 +1,7 @@
-//! Measures whether the open requests of an open loop pile up, and how fast the cluster works them off.
+//! Measures whether requests pile up in an open loop, which sends on a schedule however slowly the cluster responds.
+//!
+//! A request is open from when it is due until it completes. Two measurements show an overload: the latency grows over
+//! time, and the throughput stays below the target rate even while many requests are open. Times are in seconds.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,86 +18,165 @@ const ERROR_PROBABILITY: f64 = 0.01;
 const ERROR_DEVIATIONS: f64 = 2.58;
 /// This many requests give the capacity within about 1%, and bound the memory.
 const MAX_REQUESTS: usize = 100_000;
+/// A lower bound for times that are used as divisors.
+const MIN_DIVISOR_S: f64 = 1e-6;
+/// Lowers an average slightly, so that rounding cannot lift it above a value that never changes.
+const ROUNDING_ALLOWANCE: f64 = 0.999;
 
 #[derive(Default)]
 pub(super) struct BacklogMeter {
-    period: (f64, f64),
+    from_s: f64,
+    until_s: f64,
     longest_work: Duration,
-    /// The number of requests that were due in each part of the period, and the sums of their due times and latencies.
-    batches: [[f64; 3]; BATCHES],
-    /// When the latest requests were due, when they completed, and their time outside a node's queue.
-    latest: VecDeque<[f64; 3]>,
+    batches: [Batch; BATCHES],
+    /// The most recently completed requests, at most `MAX_REQUESTS`.
+    latest: VecDeque<CompletedRequest>,
+}
+
+/// The requests that were due in one of the equal parts of the period.
+#[derive(Default)]
+struct Batch {
+    count: f64,
+    due_sum: f64,
+    latency_sum: f64,
+}
+
+struct CompletedRequest {
+    due: f64,
+    done: f64,
+    /// The time of the job without its wait in a node's queue.
+    job_time: f64,
+}
+
+/// The slope of the latency over time. In an overload, it is the fraction by which the rate exceeds the capacity.
+struct Growth {
+    slope: f64,
+    /// Half the width of the slope's confidence interval.
+    error: f64,
+}
+
+/// The throughput while at least the average number of requests were open. Unlike the overall throughput, it shows spare
+/// capacity, whichever resource is the limit.
+struct BusyThroughput {
+    rate: f64,
+    completions: f64,
+}
+
+/// An interval in which the number of open requests did not change.
+struct Interval {
+    open_requests: f64,
+    /// The length of the part that lies in the measured period.
+    length: f64,
+    ends_with_completion: bool,
 }
 
 impl BacklogMeter {
-    /// `period` is the time at the full rate, in seconds.
-    pub fn new(period: (f64, f64)) -> BacklogMeter {
-        BacklogMeter { period, ..BacklogMeter::default() }
+    /// Creates a meter for the period in which requests were sent at the full rate.
+    pub fn new((from_s, until_s): (f64, f64)) -> BacklogMeter {
+        BacklogMeter { from_s, until_s, ..BacklogMeter::default() }
     }
 
     /// Adds a successful request. Requests must be in order of completion.
     pub fn add(&mut self, record: &LoadRequestRecord) {
-        let ((from, until), [due, done]) = (self.period, [record.intended, record.finished].map(|at| at.as_secs_f64()));
-        if due >= from && !record.is_warm_up {
-            let batch = &mut self.batches[(((due - from) / (until - from) * BATCHES as f64) as usize).min(BATCHES - 1)];
-            *batch = [batch[0] + 1.0, batch[1] + due, batch[2] + done - due];
+        let due = record.intended.as_secs_f64();
+        let done = record.finished.as_secs_f64();
+        if due >= self.from_s && !record.is_warm_up {
+            let progress = (due - self.from_s) / (self.until_s - self.from_s);
+            let index = (progress * BATCHES as f64) as usize;
+            let batch = &mut self.batches[index.min(BATCHES - 1)];
+            batch.count += 1.0;
+            batch.due_sum += due;
+            batch.latency_sum = batch.latency_sum + done - due;
         }
+
         if self.latest.len() == MAX_REQUESTS {
             self.latest.pop_front();
         }
         self.longest_work = self.longest_work.max(record.times.unwrap_or_default().work);
         let job_time = record.times.map_or(record.service_time(), |times| times.transfer + times.work);
-        self.latest.push_back([due, done, job_time.as_secs_f64()]);
+        self.latest.push_back(CompletedRequest { due, done, job_time: job_time.as_secs_f64() });
     }
 
     /// Returns `None` if there were too few requests.
     pub fn finish(&self, has_random_arrivals: bool) -> Option<Backlog> {
-        let ((growth, growth_error), (rate, completions)) = (self.growth()?, self.busy_rate());
-        let job_times = self.latest.iter().map(|[.., job_time]| *job_time);
-        let job_time = mean(job_times.clone()).max(1e-6);
-        let variation = mean(job_times.map(|time| (time / job_time - 1.0).powi(2))).sqrt();
-        let error = ERROR_DEVIATIONS * variation.max(f64::from(has_random_arrivals)) / completions.max(1.0).sqrt();
-        let job_times = (self.period.1 - self.period.0) / job_time;
+        let growth = self.growth()?;
+        let busy = self.busy_throughput();
+        let job_times = self.latest.iter().map(|request| request.job_time);
+        let mean_job_time = mean(job_times.clone()).max(MIN_DIVISOR_S);
+
+        // The throughput is less certain the more the jobs or the arrivals vary. A variation is a standard deviation
+        // divided by the mean, which gives 1 for the intervals between Poisson arrivals.
+        let job_variation = mean(job_times.map(|time| (time / mean_job_time - 1.0).powi(2))).sqrt();
+        let arrival_variation = if has_random_arrivals { 1.0 } else { 0.0 };
+        let variation = job_variation.max(arrival_variation);
+        let relative_error = ERROR_DEVIATIONS * variation / busy.completions.max(1.0).sqrt();
+
         Some(Backlog {
-            growth,
-            growth_error,
-            min_busy_rate: rate * (-error).exp(),
-            job_times,
+            growth: growth.slope,
+            growth_error: growth.error,
+            // For a small error, the factor is about 1 - error. For a large one, it stays positive.
+            min_busy_rate: busy.rate * (-relative_error).exp(),
+            job_times: (self.until_s - self.from_s) / mean_job_time,
             longest_work_s: self.longest_work.as_secs_f64(),
         })
     }
 
-    /// Returns the slope of the latency over time and its error, by least squares. In an overload, that slope is the
-    /// fraction by which the rate exceeds the capacity.
-    fn growth(&self) -> Option<(f64, f64)> {
-        let points = self.batches.iter().filter(|[count, ..]| *count > 0.0).map(|[count, x, y]| (x / count, y / count));
-        let freedom = Some(points.clone().count() as f64 - 2.0).filter(|freedom| *freedom > 0.0)?;
-        let center = (mean(points.clone().map(|(x, _)| x)), mean(points.clone().map(|(_, y)| y)));
-        let points = points.map(|(x, y)| (x - center.0, y - center.1));
-        let variance = mean(points.clone().map(|(x, _)| x * x));
-        let slope = mean(points.clone().map(|(x, y)| x * y)) / variance;
-        let residual = mean(points.map(|(x, y)| (y - slope * x).powi(2)));
-        Some((slope, student_t(ERROR_PROBABILITY, freedom) * (residual / variance / freedom).sqrt()))
+    /// Fits a line by least squares. Each batch gives one point: x is its mean due time, and y is its mean latency.
+    fn growth(&self) -> Option<Growth> {
+        let batches = self.batches.iter().filter(|batch| batch.count > 0.0);
+        let points = batches.map(|batch| (batch.due_sum / batch.count, batch.latency_sum / batch.count));
+        // A line fits any two points, so only further points show its error.
+        let degrees_of_freedom = points.clone().count() as f64 - 2.0;
+        if degrees_of_freedom <= 0.0 {
+            return None;
+        }
+
+        let mean_x = mean(points.clone().map(|(x, _)| x));
+        let mean_y = mean(points.clone().map(|(_, y)| y));
+        let centered = points.map(|(x, y)| (x - mean_x, y - mean_y));
+        let x_variance = mean(centered.clone().map(|(x, _)| x * x));
+        let covariance = mean(centered.clone().map(|(x, y)| x * y));
+        let slope = covariance / x_variance;
+
+        let residual_variance = mean(centered.map(|(x, y)| (y - slope * x).powi(2)));
+        let standard_error = (residual_variance / x_variance / degrees_of_freedom).sqrt();
+        Some(Growth { slope, error: student_t(ERROR_PROBABILITY, degrees_of_freedom) * standard_error })
     }
 
-    /// Returns the throughput while at least the average number of requests were open, and the completions in that time.
-    /// Unlike the overall throughput, it shows spare capacity, whichever resource is the limit.
-    fn busy_rate(&self) -> (f64, f64) {
-        let (from, until) = (self.latest.front().map_or(0.0, |[_, done, _]| done.max(self.period.0)), self.period.1);
+    fn busy_throughput(&self) -> BusyThroughput {
+        // The number of open requests is only known from the oldest retained completion on.
+        let from_s = self.latest.front().map_or(0.0, |oldest| oldest.done.max(self.from_s));
+        let intervals = self.intervals(from_s);
+        let total_open_time: f64 = intervals.iter().map(|interval| interval.open_requests * interval.length).sum();
+        let average_open = ROUNDING_ALLOWANCE * total_open_time / (self.until_s - from_s);
+
+        let busy = intervals.iter().filter(|interval| interval.open_requests >= average_open);
+        let completions = busy.clone().filter(|interval| interval.ends_with_completion).count() as f64;
+        let busy_s: f64 = busy.map(|interval| interval.length).sum();
+        BusyThroughput { rate: completions / busy_s.max(MIN_DIVISOR_S), completions }
+    }
+
+    /// Splits the time from `from_s` to the end of the period wherever a request became due or completed.
+    fn intervals(&self, from_s: f64) -> Vec<Interval> {
+        // Each entry is a time, and the change in the number of open requests at that time.
         let mut changes: Vec<(f64, f64)> =
-            self.latest.iter().flat_map(|[due, done, _]| [(*due, 1.0), (*done, -1.0)]).collect();
-        changes.sort_by(|left, right| left.0.total_cmp(&right.0));
-        // The number of open requests between two changes, that time, and whether a completion ended it.
-        let steps = changes.windows(2).scan(0.0, |open, pair| {
-            *open += pair[0].1;
-            let (end, change) = pair[1];
-            Some((*open, (end.min(until) - pair[0].0.max(from)).max(0.0), change < 0.0 && from < end && end <= until))
-        });
-        // The factor absorbs rounding, in case the number never changes.
-        let average = 0.999 * steps.clone().map(|(open, time, _)| open * time).sum::<f64>() / (until - from);
-        let busy = steps.filter(|(open, ..)| *open >= average);
-        let completions = busy.clone().filter(|(.., is_completion)| *is_completion).count() as f64;
-        (completions / busy.map(|(_, time, _)| time).sum::<f64>().max(1e-6), completions)
+            self.latest.iter().flat_map(|request| [(request.due, 1.0), (request.done, -1.0)]).collect();
+        changes.sort_by(|(left_s, _), (right_s, _)| left_s.total_cmp(right_s));
+
+        let mut intervals = Vec::with_capacity(changes.len());
+        let mut open_requests = 0.0;
+        for pair in changes.windows(2) {
+            let (start, change_at_start) = pair[0];
+            let (end, change_at_end) = pair[1];
+            open_requests += change_at_start;
+            let ends_in_period = from_s < end && end <= self.until_s;
+            intervals.push(Interval {
+                open_requests,
+                length: (end.min(self.until_s) - start.max(from_s)).max(0.0),
+                ends_with_completion: change_at_end < 0.0 && ends_in_period,
+            });
+        }
+        intervals
     }
 }
 

@@ -7,13 +7,16 @@ use crate::analyze::report::LoadTestReport;
 
 /// Shares that differ by no more than this are considered equal.
 const SHARE_TOLERANCE: f64 = 0.1;
+/// With fewer requests, a single one shifts a share by more than half the tolerance, and could decide the verdict.
+const MIN_REQUESTS: f64 = 2.0 / SHARE_TOLERANCE;
 
 /// A node's fractions of the cluster's totals.
 pub(crate) struct NodeShare {
     pub node: NodeId,
     pub responses: f64,
-    /// Includes the requests that failed there.
+    /// The share of all requests, including those that failed on the node.
     requests: f64,
+    /// The number of requests that failed on the node.
     failed: u64,
     /// `None` if the nodes' speeds are unknown, as in an attached cluster.
     pub capacity: Option<f64>,
@@ -22,42 +25,62 @@ pub(crate) struct NodeShare {
 /// Returns one entry per row of `report.nodes`.
 pub(crate) fn node_shares(report: &LoadTestReport) -> Vec<NodeShare> {
     let capacities: Option<Vec<f64>> = report.nodes.iter().map(|row| capacity(report, row.node)).collect();
-    let total: f64 = capacities.iter().flatten().sum();
-    let failed = |index: usize| {
-        report.utilization().and_then(|usage| usage.nodes.get(index)).map_or(0, |node| node.failed_requests)
-    };
-    let requests =
-        report.totals.successful as f64 + (0..report.nodes.len()).map(|index| failed(index) as f64).sum::<f64>();
-    let shares = report.nodes.iter().enumerate().map(|(index, row)| NodeShare {
-        node: row.node,
-        responses: row.answers as f64 / report.totals.successful.max(1) as f64,
-        requests: (row.answers as f64 + failed(index) as f64) / requests.max(1.0),
-        failed: failed(index),
-        capacity: capacities.as_ref().filter(|_| total > 0.0).map(|capacities| capacities[index] / total),
-    });
-    shares.collect()
+    let total_capacity: f64 = capacities.iter().flatten().sum();
+    let total_failed: f64 = (0..report.nodes.len()).map(|index| failed_requests(report, index) as f64).sum();
+    let total_requests = report.totals.successful as f64 + total_failed;
+
+    let mut shares = Vec::new();
+    for (index, row) in report.nodes.iter().enumerate() {
+        let failed = failed_requests(report, index);
+        shares.push(NodeShare {
+            node: row.node,
+            responses: row.answers as f64 / report.totals.successful.max(1) as f64,
+            requests: (row.answers as f64 + failed as f64) / total_requests.max(1.0),
+            failed,
+            capacity: match &capacities {
+                Some(capacities) if total_capacity > 0.0 => Some(capacities[index] / total_capacity),
+                _ => None,
+            },
+        });
+    }
+    shares
 }
 
-/// Estimates how many jobs a node could have completed: its workers × its uptime ÷ the time per job. Behind
-/// emulated links, that would not be its capacity.
+fn failed_requests(report: &LoadTestReport, node_index: usize) -> u64 {
+    let Some(usage) = report.utilization() else { return 0 };
+    usage.nodes.get(node_index).map_or(0, |node| node.failed_requests)
+}
+
+/// Estimates how many jobs a node could have completed: its workers × its uptime ÷ the time per job. Returns `None` if
+/// links are emulated, because the estimate ignores the network.
 fn capacity(report: &LoadTestReport, node: NodeId) -> Option<f64> {
     if !report.conditions.latency_ms.is_empty() || !report.conditions.bandwidth_mbit.is_empty() {
         return None;
     }
-    let nodes = &report.conditions.nodes;
-    let conditions = nodes.iter().find(|conditions| conditions.node == node)?;
-    // A job takes the node's simulated delay plus the real work, which is the same on all local nodes. The fastest
-    // response did not wait in a queue, so it approximates the work.
-    let work_ms = nodes.iter().filter_map(|conditions| {
-        Some(report.by_node.get(&conditions.node)?.latency_ms.as_ref()?.min - conditions.delay_ms? as f64)
+    let conditions = report.conditions.nodes.iter().find(|conditions| conditions.node == node)?;
+    let job_ms = conditions.delay_ms? as f64 + work_ms(report)?.max(1.0);
+    Some(f64::from(conditions.workers) * uptime_s(report, node) * 1000.0 / job_ms)
+}
+
+/// Estimates the real work of a job, which is the same on all local nodes. The fastest response did not wait in a queue,
+/// so its latency is about that work plus the node's simulated delay.
+fn work_ms(report: &LoadTestReport) -> Option<f64> {
+    let estimates = report.conditions.nodes.iter().filter_map(|conditions| {
+        let latency = report.by_node.get(&conditions.node)?.latency_ms.as_ref()?;
+        Some(latency.min - conditions.delay_ms? as f64)
     });
-    let job_ms = conditions.delay_ms? as f64 + work_ms.reduce(f64::min)?.max(1.0);
+    estimates.reduce(f64::min)
+}
+
+fn uptime_s(report: &LoadTestReport, node: NodeId) -> f64 {
     let end_s = report.totals.duration_s;
-    let outages = report.failures.iter().filter(|failure| failure.node == node);
-    let down_s: f64 = outages
-        .map(|failure| (failure.active_again_s.unwrap_or(end_s).min(end_s) - failure.from_s.max(0.0)).max(0.0))
-        .sum();
-    Some(f64::from(conditions.workers) * (end_s - down_s).max(0.0) * 1000.0 / job_ms)
+    let mut down_s = 0.0;
+    for failure in report.failures.iter().filter(|failure| failure.node == node) {
+        let from_s = failure.from_s.max(0.0);
+        let until_s = failure.active_again_s.unwrap_or(end_s).min(end_s);
+        down_s += (until_s - from_s).max(0.0);
+    }
+    (end_s - down_s).max(0.0)
 }
 
 pub(crate) fn format_share(share: f64) -> String {
@@ -66,25 +89,27 @@ pub(crate) fn format_share(share: f64) -> String {
 
 /// Describes how the responses were distributed. Returns `None` if there is nothing to compare.
 pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
-    // Views go to the coordinator and are not balanced.
+    // The "share" workload mostly views images. Views all go to the coordinator, so they are not balanced.
     if report.nodes.len() < 2 || report.totals.successful == 0 || report.run.operation == "share" {
         return None;
     }
     let shares = node_shares(report);
     let responses = shares.iter().map(|share| format_share(share.responses)).collect::<Vec<_>>().join(", ");
-    let known = || shares.iter().filter_map(|share| Some((share, share.capacity?)));
-    let Some((busiest, capacity)) = known().max_by(|(a, x), (b, y)| (a.requests - x).total_cmp(&(b.requests - y)))
-    else {
+
+    // A node's excess is how far its share of the requests is above its share of the capacity.
+    let excesses = shares.iter().filter_map(|share| Some((share, share.requests - share.capacity?)));
+    let Some((busiest, _)) = excesses.clone().max_by(|(_, left), (_, right)| left.total_cmp(right)) else {
         return Some(format!("Responses by node: {responses}."));
     };
-    // One request more or less must not decide the verdict.
-    if (report.totals.requests as f64) < 2.0 / SHARE_TOLERANCE {
+    if (report.totals.requests as f64) < MIN_REQUESTS {
         return Some(format!("Responses by node: {responses}; more requests would show the balance."));
     }
-    if known().all(|(share, capacity)| (share.requests - capacity).abs() <= SHARE_TOLERANCE) {
+    if excesses.map(|(_, excess)| excess.abs()).all(|difference| difference <= SHARE_TOLERANCE) {
         return Some(format!("Responses by node: {responses}, in line with capacity."));
     }
-    let (received, capacity) = (format_share(busiest.requests), format_share(capacity));
+
+    let received = format_share(busiest.requests);
+    let capacity = format_share(busiest.capacity?);
     let failed = if busiest.failed > 0 { format!("; {} of them failed", busiest.failed) } else { String::new() };
     Some(format!("Node {} received {received} of the requests with {capacity} of the capacity{failed}.", busiest.node))
 }

@@ -1,4 +1,7 @@
-//! Names the resource that was measured to be saturated.
+//! Names the resource that limited a run's throughput.
+//!
+//! The candidates are this computer's processors, the nodes' workers and the network links, in that order. The first one
+//! that was measured to be saturated is the bottleneck. If none was, the verdict says whether more load would help.
 
 use image_cloud_base::id::NodeId;
 use image_cloud_client::observe::describe_events::format_nodes;
@@ -15,14 +18,20 @@ const SATURATED: f64 = 0.85;
 /// A link is also saturated if transfers waited for this fraction of their time, because its bandwidth may be unknown.
 const SATURATED_LINK_WAIT: f64 = 0.5;
 
+/// Slow transfers are attributed to an emulated link only if this fraction of its bandwidth was used.
+const MIN_BLAMED_LINK_USE: f64 = 0.5;
+
 /// A CPU quota is the limit if it ran out in most of its periods. Bursts exhaust it in a few even under light load.
 const THROTTLED: f64 = 0.5;
 
 /// A throughput matches the target rate if it is within 1%, which is the resolution of three printed digits.
 const KEPT_UP: f64 = 0.99;
 
-/// A wait matters if it holds this fraction of the requests in flight, and about one at least.
-const SIGNIFICANT_WAIT: (f64, f64) = (0.25, 0.9);
+/// A wait is significant if at least this fraction of the requests in flight were waiting.
+const SIGNIFICANT_SHARE: f64 = 0.25;
+
+/// A significant wait also needs a mean of about one waiting request.
+const MIN_SIGNIFICANT_REQUESTS: f64 = 0.9;
 
 /// The verdict, and the sentences that state it.
 type Verdict = (Bottleneck, String);
@@ -30,43 +39,60 @@ type Verdict = (Bottleneck, String);
 pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> Verdict {
     let evidence = Evidence { report, usage };
     let saturated = evidence.processors().or_else(|| evidence.workers()).or_else(|| evidence.links());
-    let verdict = |limit, text: &str| (limit, text.to_owned());
     if is_rate_sustained(report) == Some(true) {
         let has_room = saturated.is_none() && evidence.doubt().is_none();
         let advice = if has_room { "; a higher --rate would raise the throughput" } else { "" };
         return (Bottleneck::TargetRate, format!("Limited by the target rate{advice}."));
     }
-    // An overloaded cluster also fills the load generator's slots.
-    let is_held_back = report.generator_limits.iter().any(GeneratorLimitHit::limits_load);
-    let has_kept_up = is_rate_sustained(report).is_none()
-        && report.run.rate.is_some_and(|rate| report.metrics.requests_per_sec >= KEPT_UP * rate);
-    match (saturated, evidence.doubt()) {
-        (Some(_), _) if has_kept_up => verdict(
-            Bottleneck::Unknown,
-            "The limit is unknown: a resource was busy, but the throughput matched the rate; use a longer --duration.",
-        ),
-        (Some(saturated), _) => saturated,
-        _ if is_held_back => verdict(Bottleneck::LoadGenerator, "Limited by the load generator."),
-        (_, Some(doubt)) => (Bottleneck::Unknown, format!("The limit is unknown: {doubt}.")),
-        _ if report.run.rate.is_some() => verdict(Bottleneck::Unknown, "Nothing was saturated."),
-        _ => verdict(Bottleneck::Clients, "Nothing was saturated; more clients would raise the throughput."),
+
+    if let Some(verdict) = saturated {
+        let matches_rate = report.run.rate.is_some_and(|rate| report.metrics.requests_per_sec >= KEPT_UP * rate);
+        if matches_rate && is_rate_sustained(report).is_none() {
+            let text = "The limit is unknown: a resource was busy, but the throughput matched the rate; \
+                        use a longer --duration.";
+            return (Bottleneck::Unknown, text.to_owned());
+        }
+        return verdict;
     }
+
+    // This check comes after saturation, because an overloaded cluster also drives the load generator to its limits.
+    if report.generator_limits.iter().any(GeneratorLimitHit::limits_load) {
+        return (Bottleneck::LoadGenerator, "Limited by the load generator.".to_owned());
+    }
+    if let Some(doubt) = evidence.doubt() {
+        return (Bottleneck::Unknown, format!("The limit is unknown: {doubt}."));
+    }
+    if report.run.rate.is_some() {
+        return (Bottleneck::Unknown, "Nothing was saturated.".to_owned());
+    }
+    (Bottleneck::Clients, "Nothing was saturated; more clients would raise the throughput.".to_owned())
 }
 
 /// Whether the verdict names this computer's processors.
 pub(crate) fn is_limited_by_processors(report: &LoadTestReport) -> bool {
-    let run = report.concurrency.as_ref();
-    let run = run.filter(|run| !matches!(run.limited_by, Bottleneck::TargetRate | Bottleneck::Unknown));
-    run.is_some_and(|run| Evidence { report, usage: &run.utilization }.processors().is_some())
+    let Some(concurrency) = &report.concurrency else { return false };
+    if matches!(concurrency.limited_by, Bottleneck::TargetRate | Bottleneck::Unknown) {
+        return false;
+    }
+    Evidence { report, usage: &concurrency.utilization }.processors().is_some()
 }
 
+/// The measurements of a run. `processors`, `workers` and `links` each return a verdict if that resource was the limit.
 struct Evidence<'a> {
     report: &'a LoadTestReport,
     usage: &'a Utilization,
 }
 
+/// The use of one resource of one node.
+struct ResourceUse {
+    /// The fraction of the time in which the resource was busy, if that is known.
+    busy: Option<f64>,
+    /// The mean number of requests that waited for the resource.
+    waiting: f64,
+}
+
 impl Evidence<'_> {
-    fn nodes(&self) -> impl Iterator<Item = &NodeUtilization> + Clone {
+    fn running_nodes(&self) -> impl Iterator<Item = &NodeUtilization> + Clone {
         self.usage.nodes.iter().filter(|node| !node.was_down)
     }
 
@@ -75,105 +101,162 @@ impl Evidence<'_> {
     }
 
     fn is_significant(&self, waiting: f64) -> bool {
-        waiting >= (SIGNIFICANT_WAIT.0 * self.usage.in_flight).max(SIGNIFICANT_WAIT.1)
+        waiting >= (SIGNIFICANT_SHARE * self.usage.in_flight).max(MIN_SIGNIFICANT_REQUESTS)
     }
 
-    /// Returns the nodes whose resource is saturated, unless placement could avoid them. `measure` returns the
-    /// resource's utilization, and the number of requests that waited for it.
-    fn limiting(&self, measure: impl Fn(&NodeUtilization) -> (Option<f64>, f64)) -> Option<Vec<NodeId>> {
-        let full = self.nodes().filter(|node| measure(node).0 >= Some(SATURATED));
-        let mean = self.nodes().filter_map(|node| measure(node).0).sum::<f64>() / self.nodes().count() as f64;
-        let waiting = full.clone().map(|node| measure(node).1).sum::<f64>();
-        let is_limit = mean >= SATURATED || self.report.conditions.placement != "load" || self.is_significant(waiting);
-        Some(full.map(|node| node.node).collect::<Vec<_>>()).filter(|nodes| is_limit && !nodes.is_empty())
+    /// Returns the nodes whose resource is saturated. Returns `None` if there are none, or if they did not limit the run
+    /// because jobs could go to other nodes.
+    fn limiting_nodes(&self, measure: impl Fn(&NodeUtilization) -> ResourceUse) -> Option<Vec<NodeId>> {
+        let mut saturated = Vec::new();
+        let mut total_busy = 0.0;
+        let mut waiting = 0.0;
+        for node in self.running_nodes() {
+            let resource = measure(node);
+            let Some(busy) = resource.busy else { continue };
+            total_busy += busy;
+            if busy >= SATURATED {
+                saturated.push(node.node);
+                waiting += resource.waiting;
+            }
+        }
+        if saturated.is_empty() {
+            return None;
+        }
+
+        let mean_busy = total_busy / self.running_nodes().count() as f64;
+        let placement_ignores_load = self.report.conditions.placement != "load";
+        let is_limit = mean_busy >= SATURATED || placement_ignores_load || self.is_significant(waiting);
+        is_limit.then_some(saturated)
+    }
+
+    fn limiting_emulated_links(&self) -> Option<Vec<NodeId>> {
+        self.limiting_nodes(|node| ResourceUse { busy: node.link_busy, waiting: node.waiting_for_link })
     }
 
     fn workers(&self) -> Option<Verdict> {
-        let nodes = self.limiting(|node| (node.workers_busy, node.queued + self.usage.retrying))?;
+        let nodes = self.limiting_nodes(|node| ResourceUse {
+            busy: node.workers_busy,
+            waiting: node.queued + self.usage.retrying,
+        })?;
         Some((Bottleneck::Nodes, format!("Limited by the workers of {}.", format_nodes(&nodes))))
     }
 
     fn links(&self) -> Option<Verdict> {
-        // Transfers also wait for busy processors, which is all that they can wait for on loopback.
-        let mut links = self.nodes().filter(|node| {
-            node.link_busy.map_or(!node.is_local && self.usage.processors.is_some(), |busy| busy >= SATURATED_LINK_WAIT)
-        });
-        let sum = |value: fn(&NodeUtilization) -> f64| links.clone().map(value).sum::<f64>();
-        let waiting = sum(|node| node.waiting_for_link);
-        // Jitter also delays transfers. On a full link, even the fastest ones would leave no time unused.
-        let is_full =
-            sum(|node| node.sending) >= SATURATED && waiting > SATURATED_LINK_WAIT * sum(|node| node.transferring);
+        let mut links = self.running_nodes().filter(|node| self.can_blame_link(node));
+        let waiting: f64 = links.clone().map(|node| node.waiting_for_link).sum();
+        let sending: f64 = links.clone().map(|node| node.sending).sum();
+        let transferring: f64 = links.clone().map(|node| node.transferring).sum();
+
+        // Waiting alone may be caused by jitter. A link is only full if it was also sending nearly all the time.
+        let is_full = sending >= SATURATED && waiting > SATURATED_LINK_WAIT * transferring;
         let target = if is_full && self.is_significant(waiting) {
-            // Waits on several paths do not show whose link is full.
-            let only = links.find(|node| node.waiting_for_link >= SATURATED * waiting);
-            only.map_or("the nodes".to_owned(), |node| format_nodes(&[node.node]))
+            // A single link is named only if nearly all the waiting happened there.
+            match links.find(|node| node.waiting_for_link >= SATURATED * waiting) {
+                Some(node) => format_nodes(&[node.node]),
+                None => "the nodes".to_owned(),
+            }
         } else {
-            format_nodes(&self.limiting(|node| (node.link_busy, node.waiting_for_link))?)
+            format_nodes(&self.limiting_emulated_links()?)
         };
         Some((Bottleneck::Link, format!("Limited by the link to {target}.")))
     }
 
-    /// Busy processors make local workers and links seem saturated too, so they come first. They cannot explain a
-    /// simulated delay, a full emulated link or the busy workers of another computer.
+    /// Whether slow transfers to a node can be attributed to its link.
+    fn can_blame_link(&self, node: &NodeUtilization) -> bool {
+        match node.link_busy {
+            Some(busy) => busy >= MIN_BLAMED_LINK_USE,
+            // Busy processors also slow down transfers, so they must have been measured. For a local node, they are
+            // the only possible cause.
+            None => !node.is_local && self.usage.processors.is_some(),
+        }
+    }
+
+    /// Processors are checked first, because busy processors make local workers and links seem saturated too.
     fn processors(&self) -> Option<Verdict> {
-        let quota = self.usage.cpu_quota.filter(|quota| quota.throttled > THROTTLED);
-        let shares = self.usage.processors.filter(|shares| quota.is_some() || shares.total() >= SATURATED)?;
-        let served = self.usage.in_flight - self.usage.retrying - self.sum(|node| node.queued);
-        let remote = self.limiting(|node| (node.workers_busy.filter(|_| !node.is_local), node.queued));
-        let emulated = self.limiting(|node| (node.link_busy, node.waiting_for_link));
-        if self.sum(|node| node.simulated) > (1.0 - SIGNIFICANT_WAIT.0) * served || remote.or(emulated).is_some() {
+        let shares = self.usage.processors?;
+        let exhausted_quota = self.usage.cpu_quota.filter(|quota| quota.throttled > THROTTLED);
+        let is_saturated = exhausted_quota.is_some() || shares.total() >= SATURATED;
+        if !is_saturated || self.has_limit_beyond_processors() {
             return None;
         }
-        let limit = match quota {
+
+        let limit = match exhausted_quota {
             Some(quota) => format!("Limited by a CPU quota of {:.2} cores", quota.cores),
             None => format!("Limited by this computer's {}", format_count(self.report.host.cores as u64, "core")),
         };
-        if quota.is_none() && shares.other_programs > shares.nodes.max(shares.load_generator) {
+        if exhausted_quota.is_none() && shares.other_programs > shares.nodes.max(shares.load_generator) {
+            // A full link takes precedence over other programs.
+            if self.links().is_some() {
+                return None;
+            }
             let text = format!("{limit}, of which other programs took the largest share.");
-            return self.links().is_none().then_some((Bottleneck::OtherPrograms, text));
+            return Some((Bottleneck::OtherPrograms, text));
         }
-        let user = if shares.nodes >= shares.load_generator { Bottleneck::Nodes } else { Bottleneck::LoadGenerator };
+        let main_consumer =
+            if shares.nodes >= shares.load_generator { Bottleneck::Nodes } else { Bottleneck::LoadGenerator };
+        Some((main_consumer, format!("{limit}{}.", self.shared_processors_advice())))
+    }
+
+    /// Whether the run had a limit that this computer's processors cannot explain: a simulated delay, the busy workers
+    /// of another computer, or a full emulated link.
+    fn has_limit_beyond_processors(&self) -> bool {
+        let in_service = self.usage.in_flight - self.usage.retrying - self.sum(|node| node.queued);
+        let is_mostly_simulated = self.sum(|node| node.simulated) > (1.0 - SIGNIFICANT_SHARE) * in_service;
+        let remote_workers = self.limiting_nodes(|node| ResourceUse {
+            busy: if node.is_local { None } else { node.workers_busy },
+            waiting: node.queued,
+        });
+        is_mostly_simulated || remote_workers.is_some() || self.limiting_emulated_links().is_some()
+    }
+
+    /// Returns the rest of the verdict for nodes that all share this computer, or else an empty string.
+    fn shared_processors_advice(&self) -> String {
         let are_shared = self.usage.nodes.len() > 1 && self.usage.nodes.iter().all(|node| node.is_local);
-        let option = match self.report.run.attached.is_empty() {
-            true if self.sum(|node| node.simulated) > 0.0 => "a longer --delay",
-            true => "--delay",
-            false => "`cloud-node --simulated-delay`",
+        if !are_shared {
+            return String::new();
+        }
+        let option = if !self.report.run.attached.is_empty() {
+            "`cloud-node --simulated-delay`"
+        } else if self.sum(|node| node.simulated) > 0.0 {
+            "a longer --delay"
+        } else {
+            "--delay"
         };
-        let sharing = format!(
+        format!(
             ", which the nodes share: when one fails, the others get its share. Use {option} to model \
              separate servers"
-        );
-        Some((user, format!("{limit}{}.", if are_shared { &sharing } else { "" })))
+        )
     }
 
     /// Returns why a run without a saturated resource may still have had no room for more load.
     fn doubt(&self) -> Option<&'static str> {
-        let remote_transfers = self.sum(|node| if node.is_local { 0.0 } else { node.sending });
-        let doubts = [
-            (self.report.totals.successful == 0, "no request succeeded, so see the errors"),
-            (self.usage.processors.is_none(), "utilization was not measured, so repeat the run for a few seconds"),
-            (
-                self.nodes().any(|node| node.workers_busy.is_none()),
+        if self.report.totals.successful == 0 {
+            return Some("no request succeeded, so see the errors");
+        }
+        if self.usage.processors.is_none() {
+            return Some("utilization was not measured, so repeat the run for a few seconds");
+        }
+        if self.running_nodes().any(|node| node.workers_busy.is_none()) {
+            return Some(
                 "a node was unreachable, or too old to report its workers, so see the failures and the nodes' versions",
-            ),
-            (
-                self.usage.cpu_quota.is_some_and(|quota| quota.throttled > 1.0 - SATURATED),
-                "the CPU quota ran out at times, so raise it",
-            ),
-            (
-                self.report.run.operation == "share",
-                "the utilization of the ledger is not measured, so try more clients",
-            ),
-            (
-                self.usage.retrying >= SIGNIFICANT_WAIT.0 * self.usage.in_flight,
-                "many requests failed or were retried, so see the errors",
-            ),
-            (
-                self.is_significant(self.sum(|node| node.waiting_for_link)),
-                "transfer times varied, but no link was shown to be full, so try more load",
-            ),
-            (self.is_significant(remote_transfers), "the link's bandwidth was not measured, so try more load"),
-        ];
-        doubts.into_iter().find_map(|(applies, doubt)| applies.then_some(doubt))
+            );
+        }
+        if self.usage.cpu_quota.is_some_and(|quota| quota.throttled > 1.0 - SATURATED) {
+            return Some("the CPU quota ran out at times, so raise it");
+        }
+        if self.report.run.operation == "share" {
+            return Some("the utilization of the ledger is not measured, so try more clients");
+        }
+        if self.usage.retrying >= SIGNIFICANT_SHARE * self.usage.in_flight {
+            return Some("many requests failed or were retried, so see the errors");
+        }
+        if self.is_significant(self.sum(|node| node.waiting_for_link)) {
+            return Some("transfer times varied, but no link was shown to be full, so try more load");
+        }
+        let remote_transfers = self.sum(|node| if node.is_local { 0.0 } else { node.sending });
+        if self.is_significant(remote_transfers) {
+            return Some("the link's bandwidth was not measured, so try more load");
+        }
+        None
     }
 }

@@ -13,10 +13,13 @@ use super::statistics::TimelineBucket;
 
 /// The variation between runs of one binary on an idle machine. A smaller change never counts.
 const MIN_CHANGE: f64 = 0.05;
-/// Two results are equal if their difference is surely within this. Twice that variation is reached with a few repeats.
+/// Two results are equal if the whole confidence interval of their relative difference is within this margin. It is
+/// wide enough that a few repeated runs can show equality.
 pub(crate) const EQUAL_MARGIN: f64 = 2.0 * MIN_CHANGE;
 /// Minimum number of complete seconds needed to estimate noise.
 const MIN_SECONDS: usize = 5;
+/// The accepted chance of mistaking noise for a difference.
+const ERROR_PROBABILITY: f64 = 0.05;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
@@ -28,10 +31,13 @@ pub(crate) enum Verdict {
 impl Verdict {
     /// Judges a relative change, whose confidence interval extends by `noise` in both directions.
     pub fn of(change: f64, noise: f64) -> Verdict {
-        match change.abs() {
-            size if size > noise.max(MIN_CHANGE) => Verdict::Different,
-            size if size + noise <= EQUAL_MARGIN => Verdict::Equal,
-            _ => Verdict::Inconclusive,
+        let size = change.abs();
+        if size > noise.max(MIN_CHANGE) {
+            Verdict::Different
+        } else if size + noise <= EQUAL_MARGIN {
+            Verdict::Equal
+        } else {
+            Verdict::Inconclusive
         }
     }
 }
@@ -41,93 +47,147 @@ pub(crate) type SecondMetric = fn(&TimelineBucket) -> Option<f64>;
 
 /// Returns the relative change of a metric that noise can explain, or `None` if a run has too few samples.
 pub(crate) fn relative_noise(runs: [&LoadTestReport; 2], metric: SecondMetric) -> Option<f64> {
-    let [(before, freedom_before), (after, freedom_after)] =
-        [relative_error(runs[0], metric)?, relative_error(runs[1], metric)?];
-    Some(noise([(before, freedom_before), (after, freedom_after)], 1))
+    let before = relative_error(runs[0], metric)?;
+    let after = relative_error(runs[1], metric)?;
+    Some(noise([before, after], 1))
 }
 
 /// Returns the relative difference that noise can explain in one of several `comparisons`, given two relative standard
 /// errors with their degrees of freedom. This is Welch's interval with Bonferroni's correction.
-pub(crate) fn noise([(a, freedom_a), (b, freedom_b)]: [(f64, f64); 2], comparisons: usize) -> f64 {
-    let error = a.hypot(b);
-    let freedom = error.powi(4) / (a.powi(4) / freedom_a + b.powi(4) / freedom_b);
-    if error > 0.0 { student_t(0.05 / comparisons as f64, freedom) * error } else { 0.0 }
+pub(crate) fn noise(errors: [(f64, f64); 2], comparisons: usize) -> f64 {
+    let (error_a, freedom_a) = errors[0];
+    let (error_b, freedom_b) = errors[1];
+    let error = error_a.hypot(error_b);
+    // The Welch–Satterthwaite equation gives the degrees of freedom of the combined error.
+    let freedom = error.powi(4) / (error_a.powi(4) / freedom_a + error_b.powi(4) / freedom_b);
+    let probability = ERROR_PROBABILITY / comparisons as f64;
+    if error > 0.0 { student_t(probability, freedom) * error } else { 0.0 }
 }
 
-/// Returns the value that |t| exceeds with this probability. With t = √ν·cot θ, the density is proportional to
-/// sin θ to the power of ν − 1, on a finite range.
+/// Returns the two-sided critical value of Student's t-distribution: the value that |t| exceeds with `probability`.
+///
+/// The density is integrated numerically. Substituting `t = sqrt(freedom) / tan(angle)` maps the infinite range of |t|
+/// to angles from 0 to π/2, with the tail at 0. The density is then proportional to `sin(angle) ^ (freedom - 1)`.
 pub(super) fn student_t(probability: f64, freedom: f64) -> f64 {
     const STEPS: u32 = 2000;
-    let (freedom, step) = (freedom.min(200.0), std::f64::consts::FRAC_PI_2 / f64::from(STEPS));
-    let areas = (0..STEPS).map(|index| ((f64::from(index) + 0.5) * step).sin().powf(freedom - 1.0));
-    let (mut rest, mut angle) = (probability * areas.clone().sum::<f64>(), 0.0);
+    /// With more degrees of freedom, the distribution hardly changes.
+    const MAX_FREEDOM: f64 = 200.0;
+
+    let freedom = freedom.min(MAX_FREEDOM);
+    let step = std::f64::consts::FRAC_PI_2 / f64::from(STEPS);
+    let midpoints = (0..STEPS).map(|index| (f64::from(index) + 0.5) * step);
+    let areas = midpoints.map(|angle| angle.sin().powf(freedom - 1.0));
+
+    // Advance from the tail until the steps cover `probability` of the total area.
+    let mut remaining_area = probability * areas.clone().sum::<f64>();
+    let mut angle = 0.0;
     for area in areas {
-        if rest < area {
-            angle += step * (rest / area);
+        if remaining_area < area {
+            angle += step * (remaining_area / area);
             break;
         }
         angle += step;
-        rest -= area;
+        remaining_area -= area;
     }
     freedom.sqrt() / angle.tan()
 }
 
 /// Returns the standard error of a metric's mean, relative to the mean, and its degrees of freedom.
 fn relative_error(report: &LoadTestReport, metric: SecondMetric) -> Option<(f64, f64)> {
-    // The last second is incomplete, and so is every second after a timed run has stopped sending.
-    let sending = report.conditions.duration_s.map_or(usize::MAX, |seconds| seconds as usize);
-    let seconds = &report.timeline[..report.timeline.len().saturating_sub(1).min(sending)];
-    let mut down: Vec<Option<BTreeSet<NodeId>>> = vec![Some(BTreeSet::new()); seconds.len()];
-    for failure in &report.failures {
-        let (from, until) = (failure.from_s, failure.active_again_s.unwrap_or(f64::INFINITY));
-        for (t, nodes) in down.iter_mut().enumerate().take(until.ceil() as usize).skip(from as usize) {
-            let is_whole = from <= t as f64 && t as f64 + 1.0 <= until;
-            *nodes = nodes.take().filter(|_| is_whole).map(|nodes| &nodes | &[failure.node].into());
+    let seconds = complete_seconds(report);
+    let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<f64>> = BTreeMap::new();
+    for (down_nodes, second) in down_nodes_by_second(report, seconds.len()).into_iter().zip(seconds) {
+        if let Some(down_nodes) = down_nodes
+            && let Some(value) = metric(second)
+        {
+            groups.entry(down_nodes).or_default().push(value);
         }
     }
-    let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<f64>> = BTreeMap::new();
-    for (nodes, value) in down.into_iter().zip(seconds).filter_map(|(nodes, second)| nodes.zip(metric(second))) {
-        groups.entry(nodes).or_default().push(value);
-    }
-    let relative_squares = |values: &Vec<f64>| {
-        let mean = values.iter().sum::<f64>() / values.len() as f64;
-        values.iter().map(|value| if mean > 0.0 { (value / mean - 1.0).powi(2) } else { 0.0 }).sum::<f64>()
-    };
+
+    // Each group has its own mean, which costs one degree of freedom.
     let freedom = groups.values().map(|values| values.len() - 1).sum::<usize>() as f64;
-    let variance = groups.values().map(relative_squares).sum::<f64>() / freedom;
     let count = seconds.iter().filter_map(metric).count();
-    (count >= MIN_SECONDS && freedom >= 2.0).then(|| ((variance / count as f64).sqrt(), freedom))
+    if count < MIN_SECONDS || freedom < 2.0 {
+        return None;
+    }
+    let variance = groups.values().map(|values| squared_relative_deviations(values)).sum::<f64>() / freedom;
+    Some(((variance / count as f64).sqrt(), freedom))
 }
 
-/// Returns the absolute difference between two success rates that chance can explain: two standard errors. Two added
-/// successes and failures keep that from being zero if no request failed (Agresti and Coull).
-pub(crate) fn success_rate_noise(runs: [&LoadTestReport; 2]) -> f64 {
-    let [(rate_a, a), (rate_b, b)] = runs.map(|run| (run.metrics.success_rate, run.totals.requests.max(1) as f64));
-    let pooled = (rate_a * a + rate_b * b + 2.0) / (a + b + 4.0);
-    2.0 * (pooled * (1.0 - pooled) * (1.0 / a + 1.0 / b)).sqrt()
+/// Returns the timeline without its last second, and without the seconds after a timed run stopped sending.
+fn complete_seconds(report: &LoadTestReport) -> &[TimelineBucket] {
+    let mut count = report.timeline.len().saturating_sub(1);
+    if let Some(duration_s) = report.conditions.duration_s {
+        count = count.min(duration_s as usize);
+    }
+    &report.timeline[..count]
+}
+
+/// Returns the nodes that were down in each second, or `None` for a second in which a node failed or recovered.
+fn down_nodes_by_second(report: &LoadTestReport, seconds: usize) -> Vec<Option<BTreeSet<NodeId>>> {
+    let mut by_second = vec![Some(BTreeSet::new()); seconds];
+    for failure in &report.failures {
+        let from_s = failure.from_s;
+        let until_s = failure.active_again_s.unwrap_or(f64::INFINITY);
+        let affected_seconds = by_second.iter_mut().enumerate().take(until_s.ceil() as usize).skip(from_s as usize);
+        for (second, down_nodes) in affected_seconds {
+            let was_down_throughout = from_s <= second as f64 && second as f64 + 1.0 <= until_s;
+            if !was_down_throughout {
+                *down_nodes = None;
+            } else if let Some(nodes) = down_nodes {
+                nodes.insert(failure.node);
+            }
+        }
+    }
+    by_second
+}
+
+/// Sums the squares of the values' deviations from their mean, each as a fraction of that mean.
+fn squared_relative_deviations(values: &[f64]) -> f64 {
+    let mean = values.iter().sum::<f64>() / values.len() as f64;
+    if mean > 0.0 { values.iter().map(|value| (value / mean - 1.0).powi(2)).sum() } else { 0.0 }
+}
+
+/// Returns the absolute difference between two success rates that chance can explain: two standard errors.
+pub(crate) fn success_rate_noise([run_a, run_b]: [&LoadTestReport; 2]) -> f64 {
+    let requests_a = run_a.totals.requests.max(1) as f64;
+    let requests_b = run_b.totals.requests.max(1) as f64;
+    let successes = run_a.metrics.success_rate * requests_a + run_b.metrics.success_rate * requests_b;
+    // Adding two successes and two failures keeps the error above zero if no request failed (Agresti and Coull).
+    let pooled_rate = (successes + 2.0) / (requests_a + requests_b + 4.0);
+    let variance = pooled_rate * (1.0 - pooled_rate) * (1.0 / requests_a + 1.0 / requests_b);
+    2.0 * variance.sqrt()
 }
 
 /// Describes the settings that differ.
 pub(crate) fn differing_settings(runs: [&RunReport; 2]) -> Vec<String> {
-    let [left, right] = runs.map(settings);
-    let format = |value: Option<&Value>| match value {
+    let left = settings(runs[0]);
+    let right = settings(runs[1]);
+    let names: BTreeSet<&String> = left.keys().chain(right.keys()).collect();
+    names
+        .into_iter()
+        .filter(|name| left.get(*name) != right.get(*name))
+        .map(|name| format!("{name} {} vs. {}", format_setting(left.get(name)), format_setting(right.get(name))))
+        .collect()
+}
+
+fn format_setting(value: Option<&Value>) -> String {
+    match value {
         None => "none".to_owned(),
         Some(Value::String(text)) => text.clone(),
         Some(value) => value.to_string(),
-    };
-    let names: BTreeSet<&String> = left.keys().chain(right.keys()).collect();
-    let differing = names.into_iter().filter(|name| left.get(*name) != right.get(*name));
-    differing.map(|name| format!("{name} {} vs. {}", format(left.get(name)), format(right.get(name)))).collect()
+    }
 }
 
 /// Returns the settings by name, except those that always differ, such as the ID.
 fn settings(report: &RunReport) -> BTreeMap<String, Value> {
     let conditions = &report.conditions;
-    let per_node = |mut values: Vec<Value>| {
-        values.truncate(if values.iter().all(|value| *value == values[0]) { 1 } else { usize::MAX });
-        if values.len() > 1 { values.into() } else { values.pop().unwrap_or_default() }
-    };
-    let conditions = json!({
+    let mut delay_ms = per_node(conditions.nodes.iter().map(|node| json!(node.delay_ms)).collect());
+    // A delay of zero is the default, so it counts as not set.
+    if delay_ms == 0 {
+        delay_ms = Value::Null;
+    }
+    let conditions_json = json!({
         "duration_s": conditions.duration_s,
         "fail_for_s": conditions.fail_for_s,
         "placement": conditions.placement,
@@ -139,15 +199,26 @@ fn settings(report: &RunReport) -> BTreeMap<String, Value> {
         "ramp_s": conditions.ramp_s,
         "arrivals": conditions.arrivals,
         "timeout_s": conditions.timeout_s,
-        // No delay is the default.
-        "delay_ms": Some(per_node(conditions.nodes.iter().map(|node| json!(node.delay_ms)).collect())).filter(|delay| *delay != 0),
+        "delay_ms": delay_ms,
     });
     let objects =
-        [json!(report.run), json!(report.tool), json!(report.host), conditions, json!(report.added.node_settings)];
-    let fields = objects.iter().filter_map(Value::as_object).flatten();
-    let is_comparable = |name: &str| !["id", "started_unix_ms", "seed"].contains(&name);
-    let known = fields.filter(|(name, value)| is_comparable(name) && !value.is_null() && **value != "");
-    known.map(|(name, value)| (name.clone(), value.clone())).collect()
+        [json!(report.run), json!(report.tool), json!(report.host), conditions_json, json!(report.added.node_settings)];
+
+    let mut by_name = BTreeMap::new();
+    for (name, value) in objects.iter().filter_map(Value::as_object).flatten() {
+        let always_differs = matches!(name.as_str(), "id" | "started_unix_ms" | "seed");
+        let is_set = !value.is_null() && *value != "";
+        if is_set && !always_differs {
+            by_name.insert(name.clone(), value.clone());
+        }
+    }
+    by_name
+}
+
+/// Returns the value that all nodes share, or else an array with each node's value.
+fn per_node(values: Vec<Value>) -> Value {
+    let Some(first) = values.first() else { return Value::Null };
+    if values.iter().all(|value| value == first) { first.clone() } else { Value::Array(values) }
 }
 
 #[cfg(test)]

@@ -9,23 +9,45 @@ use super::report::LoadTestReport;
 use crate::cluster::usage::ClusterUsage;
 use crate::format::seconds_since;
 
-/// Allows for the errors of the clocks, the announcement and late responses, in seconds.
+/// Seconds by which an election is extended, to allow for clock errors, the winner's announcement and late responses.
 const MARGIN_S: f64 = 0.3;
 
-/// Returns the counts by term, or none if a node does not count. Messages that fit two elections go to the first.
+/// Returns the message counts by term. Messages that fit two elections go to the first. The result is empty unless every
+/// node reports its counters.
 pub(super) fn count_messages(report: &LoadTestReport, usage: &ClusterUsage) -> BTreeMap<u64, MessageCounts> {
-    let failovers = report.failures.iter().filter_map(|failure| Some((failure.failover?.coordinator, failure.from_s)));
-    let failed_at: BTreeMap<_, _> = failovers.collect();
-    let start_s = |Election { at_s, result }: &Election| {
-        failed_at.get(&result.coordinator).copied().unwrap_or(at_s - result.took_micros as f64 / 1e6 - MARGIN_S)
-    };
     let mut by_term = BTreeMap::<u64, MessageCounts>::new();
-    for sample in usage.messages.iter().filter(|_| usage.workers.len() == usage.processors.len()) {
-        let [from_s, until_s] = sample.period_ms.map(|at_ms| seconds_since(report.run.started_unix_ms, at_ms));
-        let next = report.elections.get(report.elections.partition_point(|election| election.at_s + MARGIN_S < from_s));
-        let Some(election) = next.filter(|election| start_s(election) <= until_s) else { continue };
+    // `processors` has an entry for every node, but `workers` only for the nodes that report their counters.
+    if usage.workers.len() != usage.processors.len() {
+        return by_term;
+    }
+
+    let mut failure_time_by_successor = BTreeMap::new();
+    for failure in &report.failures {
+        if let Some(failover) = failure.failover {
+            failure_time_by_successor.insert(failover.coordinator, failure.from_s);
+        }
+    }
+
+    for sample in &usage.messages {
+        let [from_ms, until_ms] = sample.period_ms;
+        let from_s = seconds_since(report.run.started_unix_ms, from_ms);
+        let until_s = seconds_since(report.run.started_unix_ms, until_ms);
+
+        // The sample belongs to the first election that had not ended before it, if that election had started.
+        let first_unfinished = report.elections.partition_point(|election| election.at_s + MARGIN_S < from_s);
+        let Some(Election { at_s, result }) = report.elections.get(first_unfinished) else { continue };
+        let election_start_s = match failure_time_by_successor.get(&result.coordinator) {
+            Some(failed_at_s) => *failed_at_s,
+            None => at_s - result.took_micros as f64 / 1e6 - MARGIN_S,
+        };
+        if election_start_s > until_s {
+            continue;
+        }
+
         for (name, count) in &sample.counts {
-            let sum = by_term.entry(election.result.coordinator.term.0).or_default().entry(name.clone()).or_default();
+            let counts = by_term.entry(result.coordinator.term.0).or_default();
+            let sum = counts.entry(name.clone()).or_default();
+            // The cap keeps later totals of these sums from overflowing.
             *sum = sum.saturating_add(*count).min(u32::MAX.into());
         }
     }

@@ -4,30 +4,6 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use serde::{Deserialize, Serialize};
 
-/// How a node became unavailable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum NodeUnavailabilityKind {
-    /// The demo or an operator killed the node or injected a simulated failure.
-    #[default]
-    Failed,
-    /// The node was partitioned from all its peers.
-    CutOff,
-    /// The node was stopped, killed or disconnected by someone else.
-    Silent,
-}
-
-impl NodeUnavailabilityKind {
-    /// Returns the verb phrase for a sentence such as "node 1 failed".
-    pub const fn verb(self) -> &'static str {
-        match self {
-            NodeUnavailabilityKind::Failed => "failed",
-            NodeUnavailabilityKind::CutOff => "was partitioned",
-            NodeUnavailabilityKind::Silent => "stopped responding",
-        }
-    }
-}
-
 /// One failure of one node. Times are seconds since the load started.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -68,11 +44,15 @@ pub struct NodeFailureReport {
 pub(super) const NO_REASON: &str = "stopped responding";
 
 impl NodeFailureReport {
-    /// Returns the failover if its time is known, and if it did not have to wait for the failure to end.
+    /// Returns the failover if its time is known, and if it completed while the node was still down.
     pub(crate) fn timed_failover(&self) -> Option<Failover> {
-        let is_timely =
-            |failover: &Failover| self.until_s.is_none_or(|until_s| self.from_s + failover.took_ms / 1000.0 < until_s);
-        self.failover.filter(|failover| failover.is_known() && !self.has_unknown_start).filter(is_timely)
+        let failover = self.failover?;
+        if self.has_unknown_start || !failover.is_known() {
+            return None;
+        }
+        let elected_s = self.from_s + failover.took_ms / 1000.0;
+        let was_still_down = self.until_s.is_none_or(|until_s| elected_s < until_s);
+        was_still_down.then_some(failover)
     }
 
     /// Whether the node was cut off only from its peers, and could still run jobs.
@@ -82,8 +62,33 @@ impl NodeFailureReport {
 
     /// Returns the verb phrase for a sentence such as "node 1 failed".
     pub(crate) fn verb(&self) -> &'static str {
+        // A silent node that reported a reason was stopped in an orderly way.
         let was_stopped = self.loss == NodeUnavailabilityKind::Silent && self.why != NO_REASON;
         if was_stopped { "was shut down" } else { self.loss.verb() }
+    }
+}
+
+/// How a node became unavailable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeUnavailabilityKind {
+    /// The demo or an operator killed the node or injected a simulated failure.
+    #[default]
+    Failed,
+    /// The node was partitioned from all its peers.
+    CutOff,
+    /// The node was stopped, killed or disconnected by someone else.
+    Silent,
+}
+
+impl NodeUnavailabilityKind {
+    /// Returns the verb phrase for a sentence such as "node 1 failed".
+    pub const fn verb(self) -> &'static str {
+        match self {
+            NodeUnavailabilityKind::Failed => "failed",
+            NodeUnavailabilityKind::CutOff => "was partitioned",
+            NodeUnavailabilityKind::Silent => "stopped responding",
+        }
     }
 }
 
@@ -110,7 +115,7 @@ pub struct Failover {
     pub error_ms: f64,
 }
 
-/// A failover time with a larger error than this, and than its own value, is unknown.
+/// A failover time counts as unknown if its error exceeds both this limit and the time itself.
 const MAX_FAILOVER_ERROR_MS: f64 = 300.0;
 
 impl Failover {

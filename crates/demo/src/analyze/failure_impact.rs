@@ -1,5 +1,6 @@
 //! Measures what clients saw during each failure and in normal operation, in one pass over the requests.
 //!
+//! The run is divided into periods: one for each failure, and one for all the remaining time, called normal operation.
 //! A response counts in the period in which it arrived. A request's latency counts in every failure that it overlaps,
 //! or in normal operation if it overlaps none.
 
@@ -13,6 +14,11 @@ use super::failure::NodeFailureReport;
 use super::statistics::LatencyDistribution;
 use crate::load::request_record::LoadRequestRecord;
 use crate::load::write_probe::{WriteProbeGroup, WriteProbeSample};
+
+/// The index of the period of normal operation.
+const NORMAL_PERIOD: usize = 0;
+/// The index of the first failure's period. The other failures follow in order.
+const FIRST_FAILURE_PERIOD: usize = 1;
 
 /// Metrics for normal operation, or for one failure up to the node becoming Active again.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -47,7 +53,7 @@ pub struct ProbeWriteStats {
 
 /// Fills in the impact of each failure. Returns normal operation first, then each failure that overlaps the load.
 ///
-/// The failures are in order of time, and the records in order of completion, which ends at `end_s`.
+/// The failures are in order of time, and the records in order of completion. The last one completes at `end_s`.
 pub(super) fn measure_impact(
     failures: &mut [NodeFailureReport],
     records: impl Iterator<Item = LoadRequestRecord>,
@@ -56,7 +62,7 @@ pub(super) fn measure_impact(
 ) -> Vec<FailurePeriodMetrics> {
     let mut periods = Periods::new(failures, end_s);
     for record in records {
-        let (sent_s, finished_s) = (record.sent.as_secs_f64(), record.finished.as_secs_f64());
+        let finished_s = record.finished.as_secs_f64();
         let is_successful = record.successful_node().is_some();
         if is_successful {
             periods.count_response(finished_s);
@@ -65,40 +71,20 @@ pub(super) fn measure_impact(
             continue;
         }
         if is_successful {
-            periods.for_each((record.intended.as_secs_f64(), finished_s), |meter| {
+            periods.update_meters((record.intended.as_secs_f64(), finished_s), |meter| {
                 meter.latencies.record(record.latency());
             });
         }
-        for (_, spans) in
-            periods.outages.iter_mut().filter(|(node, _)| record.failed_nodes().any(|failed| failed == **node))
-        {
-            for span in overlapping(spans, (sent_s, finished_s)) {
-                let failure = &mut failures[span.period - 1];
-                if failure.until_s.is_none_or(|until_s| sent_s <= until_s) {
-                    let wait_ms = is_successful.then(|| (finished_s - sent_s.max(failure.from_s)) * 1000.0);
-                    failure.touched += 1;
-                    failure.touched_and_failed += u64::from(!is_successful);
-                    failure.longest_wait_ms = failure.longest_wait_ms.into_iter().chain(wait_ms).reduce(f64::max);
-                }
-            }
-        }
+        periods.count_affected_request(&record, failures);
     }
     for group in writes {
-        let WriteProbeSample { sent, finished, .. } = group.slowest;
-        let (sent_s, finished_s) = (sent.as_secs_f64(), finished.as_secs_f64());
-        // Count each write once, in a period in which it started.
-        let mut uncounted = Some(group);
-        periods.for_each((sent_s, sent_s), |meter| {
-            let (done, failed) = uncounted.take().map_or((0, 0), |group| (group.done, group.failed));
-            meter.writes = (meter.writes.0 + done, meter.writes.1 + failed);
-        });
-        periods.for_each((sent_s, finished_s), |meter| {
-            meter.longest_write = meter.longest_write.max(Some(finished.saturating_sub(sent)));
-        });
+        periods.count_writes(group);
     }
+
     let mut metrics = periods.finish();
-    for (failure, period) in failures.iter_mut().zip(&mut metrics[1..]) {
-        (period.failed, failure.cluster_window_ms) = (Some(failure.node), period.longest_silence_ms);
+    for (failure, period) in failures.iter_mut().zip(&mut metrics[FIRST_FAILURE_PERIOD..]) {
+        period.failed = Some(failure.node);
+        failure.cluster_window_ms = period.longest_silence_ms;
     }
     metrics.retain(|period| period.failed.is_none() || period.seconds > 0.0);
     metrics
@@ -107,26 +93,175 @@ pub(super) fn measure_impact(
 /// Start and end, in seconds since the load started.
 type TimeRange = (f64, f64);
 
-/// A stretch of time that belongs to one period.
+/// The periods of a run, with their measurements.
+struct Periods {
+    /// The spans in which no node was down.
+    normal: Vec<Span>,
+    /// The spans in which each node was down.
+    outages: BTreeMap<NodeId, Vec<Span>>,
+    /// One meter per period.
+    meters: Vec<PeriodMeter>,
+}
+
+impl Periods {
+    fn new(failures: &[NodeFailureReport], end_s: f64) -> Periods {
+        let mut normal = Vec::new();
+        let mut outages = BTreeMap::<NodeId, Vec<Span>>::new();
+        let mut covered_until_s = 0.0;
+        for (index, failure) in failures.iter().enumerate() {
+            let from_s = failure.from_s.max(0.0);
+            let until_s = failure.active_again_s.unwrap_or(end_s).min(end_s);
+            if from_s < until_s {
+                if from_s > covered_until_s {
+                    normal.push(Span::new(covered_until_s, from_s));
+                }
+                let outage = Span { period: FIRST_FAILURE_PERIOD + index, ..Span::new(from_s, until_s) };
+                outages.entry(failure.node).or_default().push(outage);
+                covered_until_s = until_s.max(covered_until_s);
+            }
+        }
+        if end_s > covered_until_s {
+            normal.push(Span::new(covered_until_s, end_s));
+        }
+
+        let meters = (0..FIRST_FAILURE_PERIOD + failures.len()).map(|_| PeriodMeter::new()).collect();
+        Periods { normal, outages, meters }
+    }
+
+    fn count_response(&mut self, at_s: f64) {
+        for spans in self.outages.values_mut().chain([&mut self.normal]) {
+            for span in overlapping(spans, (at_s, at_s)) {
+                span.record_response(at_s);
+                self.meters[span.period].responses += 1;
+            }
+        }
+    }
+
+    /// Counts a request in each failure that affected it: one of its attempts failed on the node, which was down.
+    fn count_affected_request(&mut self, record: &LoadRequestRecord, failures: &mut [NodeFailureReport]) {
+        let sent_s = record.sent.as_secs_f64();
+        let finished_s = record.finished.as_secs_f64();
+        for (node, spans) in &mut self.outages {
+            if !record.failed_nodes().any(|failed| failed == *node) {
+                continue;
+            }
+            for span in overlapping(spans, (sent_s, finished_s)) {
+                let failure = &mut failures[span.period - FIRST_FAILURE_PERIOD];
+                let was_sent_before_recovery = failure.until_s.is_none_or(|until_s| sent_s <= until_s);
+                if !was_sent_before_recovery {
+                    continue;
+                }
+                failure.touched += 1;
+                if record.successful_node().is_some() {
+                    let wait_ms = (finished_s - sent_s.max(failure.from_s)) * 1000.0;
+                    update_maximum(&mut failure.longest_wait_ms, wait_ms);
+                } else {
+                    failure.touched_and_failed += 1;
+                }
+            }
+        }
+    }
+
+    fn count_writes(&mut self, group: &WriteProbeGroup) {
+        let WriteProbeSample { sent, finished, .. } = group.slowest;
+        let sent_s = sent.as_secs_f64();
+
+        // The writes count only once, even if they started during several failures.
+        let first_outage = self.outages.values_mut().find_map(|spans| overlapping(spans, (sent_s, sent_s)).next());
+        let period = first_outage.map_or(NORMAL_PERIOD, |span| span.period);
+        self.meters[period].acknowledged_writes += group.done;
+        self.meters[period].failed_writes += group.failed;
+
+        let latency = finished.saturating_sub(sent);
+        self.update_meters((sent_s, finished.as_secs_f64()), |meter| {
+            meter.longest_write = Some(meter.longest_write.unwrap_or_default().max(latency));
+        });
+    }
+
+    /// Updates the meter of each failure that overlaps the time range, or that of normal operation if none does.
+    fn update_meters(&mut self, range: TimeRange, mut update: impl FnMut(&mut PeriodMeter)) {
+        let mut overlaps_failure = false;
+        for spans in self.outages.values_mut() {
+            for span in overlapping(spans, range) {
+                update(&mut self.meters[span.period]);
+                overlaps_failure = true;
+            }
+        }
+        if !overlaps_failure {
+            update(&mut self.meters[NORMAL_PERIOD]);
+        }
+    }
+
+    fn finish(self) -> Vec<FailurePeriodMetrics> {
+        let mut metrics: Vec<FailurePeriodMetrics> = self.meters.iter().map(PeriodMeter::summarize).collect();
+        for span in self.outages.values().flatten().chain(&self.normal) {
+            let period = &mut metrics[span.period];
+            period.seconds += span.until_s - span.from_s;
+            period.answers_per_sec = period.answers as f64 / period.seconds;
+            if let Some(gap_ms) = span.longest_gap_ms() {
+                update_maximum(&mut period.longest_silence_ms, gap_ms);
+            }
+        }
+        metrics
+    }
+}
+
+struct PeriodMeter {
+    responses: u64,
+    latencies: LatencyDistribution,
+    acknowledged_writes: u64,
+    failed_writes: u64,
+    longest_write: Option<Duration>,
+}
+
+impl PeriodMeter {
+    fn new() -> PeriodMeter {
+        PeriodMeter {
+            responses: 0,
+            latencies: LatencyDistribution::compact(),
+            acknowledged_writes: 0,
+            failed_writes: 0,
+            longest_write: None,
+        }
+    }
+
+    fn summarize(&self) -> FailurePeriodMetrics {
+        let latency = self.latencies.summary();
+        FailurePeriodMetrics {
+            answers: self.responses,
+            p50_ms: latency.as_ref().map(|latency| latency.p50),
+            max_ms: latency.as_ref().map(|latency| latency.max),
+            writes: self.longest_write.map(|longest| ProbeWriteStats {
+                done: self.acknowledged_writes,
+                failed: self.failed_writes,
+                max_ms: longest.as_secs_f64() * 1000.0,
+            }),
+            ..FailurePeriodMetrics::default()
+        }
+    }
+}
+
+/// An unbroken stretch of time, in which the longest gap between responses is measured.
 pub(super) struct Span {
-    range: TimeRange,
-    /// 0 for normal operation, or 1 plus the index of the failure.
+    from_s: f64,
+    until_s: f64,
+    /// The index of the period that the span belongs to.
     period: usize,
     last_response_s: f64,
     longest_gap_s: f64,
 }
 
 impl Span {
-    pub fn new(range: TimeRange, period: usize) -> Span {
-        Span { range, period, last_response_s: range.0, longest_gap_s: 0.0 }
+    pub fn new(from_s: f64, until_s: f64) -> Span {
+        Span { from_s, until_s, period: NORMAL_PERIOD, last_response_s: from_s, longest_gap_s: 0.0 }
     }
 
-    pub fn ending_at(self, end_s: f64) -> Span {
-        Span { range: (self.range.0, end_s), ..self }
+    pub fn ending_at(self, until_s: f64) -> Span {
+        Span { until_s, ..self }
     }
 
     pub fn record_response(&mut self, at_s: f64) {
-        if (self.last_response_s..=self.range.1).contains(&at_s) {
+        if (self.last_response_s..=self.until_s).contains(&at_s) {
             self.longest_gap_s = self.longest_gap_s.max(at_s - self.last_response_s);
             self.last_response_s = at_s;
         }
@@ -134,93 +269,19 @@ impl Span {
 
     /// Returns the longest gap between responses, or `None` if the span is empty.
     pub fn longest_gap_ms(&self) -> Option<f64> {
-        (self.range.0 < self.range.1).then(|| self.longest_gap_s.max(self.range.1 - self.last_response_s) * 1000.0)
+        let final_gap_s = self.until_s - self.last_response_s;
+        if self.from_s < self.until_s { Some(self.longest_gap_s.max(final_gap_s) * 1000.0) } else { None }
     }
 }
 
 /// Returns the spans that overlap a time range, from a sorted list of disjoint ones.
-fn overlapping(spans: &mut [Span], (from, until): TimeRange) -> impl Iterator<Item = &mut Span> {
-    let first = spans.partition_point(|span| span.range.1 < from);
-    spans[first..].iter_mut().take_while(move |span| span.range.0 <= until)
+fn overlapping(spans: &mut [Span], (from_s, until_s): TimeRange) -> impl Iterator<Item = &mut Span> {
+    let first = spans.partition_point(|span| span.until_s < from_s);
+    spans[first..].iter_mut().take_while(move |span| span.from_s <= until_s)
 }
 
-struct PeriodMeter {
-    responses: u64,
-    latencies: LatencyDistribution,
-    /// Numbers of acknowledged and failed writes.
-    writes: (u64, u64),
-    longest_write: Option<Duration>,
-}
-
-struct Periods {
-    normal: Vec<Span>,
-    outages: BTreeMap<NodeId, Vec<Span>>,
-    meters: Vec<PeriodMeter>,
-}
-
-impl Periods {
-    fn new(failures: &[NodeFailureReport], end_s: f64) -> Periods {
-        let (mut normal, mut outages, mut covered) = (Vec::new(), BTreeMap::<NodeId, Vec<Span>>::new(), 0.0);
-        for (failure, period) in failures.iter().zip(1..) {
-            let (from, until) = (failure.from_s.max(0.0), failure.active_again_s.unwrap_or(end_s).min(end_s));
-            if from < until {
-                normal.extend((from > covered).then(|| Span::new((covered, from), 0)));
-                outages.entry(failure.node).or_default().push(Span::new((from, until), period));
-                covered = until.max(covered);
-            }
-        }
-        normal.extend((end_s > covered).then(|| Span::new((covered, end_s), 0)));
-        let meter = |_| PeriodMeter {
-            responses: 0,
-            latencies: LatencyDistribution::compact(),
-            writes: (0, 0),
-            longest_write: None,
-        };
-        Periods { normal, outages, meters: (0..=failures.len()).map(meter).collect() }
-    }
-
-    fn count_response(&mut self, at_s: f64) {
-        for span in
-            self.outages.values_mut().chain([&mut self.normal]).flat_map(|spans| overlapping(spans, (at_s, at_s)))
-        {
-            span.record_response(at_s);
-            self.meters[span.period].responses += 1;
-        }
-    }
-
-    /// Visits each failure that overlaps the time range, or normal operation if none does.
-    fn for_each(&mut self, range: TimeRange, mut visit: impl FnMut(&mut PeriodMeter)) {
-        let spans = self.outages.values_mut().flat_map(|spans| overlapping(spans, range));
-        if spans.map(|span| visit(&mut self.meters[span.period])).count() == 0 {
-            visit(&mut self.meters[0]);
-        }
-    }
-
-    fn finish(self) -> Vec<FailurePeriodMetrics> {
-        let summarize = |meter: &PeriodMeter| {
-            let (latency, (done, failed)) = (meter.latencies.summary(), meter.writes);
-            FailurePeriodMetrics {
-                answers: meter.responses,
-                p50_ms: latency.as_ref().map(|latency| latency.p50),
-                max_ms: latency.as_ref().map(|latency| latency.max),
-                writes: meter.longest_write.map(|longest| ProbeWriteStats {
-                    done,
-                    failed,
-                    max_ms: longest.as_secs_f64() * 1000.0,
-                }),
-                ..FailurePeriodMetrics::default()
-            }
-        };
-        let mut metrics: Vec<FailurePeriodMetrics> = self.meters.iter().map(summarize).collect();
-        for span in self.outages.values().flatten().chain(&self.normal) {
-            let period = &mut metrics[span.period];
-            period.seconds += span.range.1 - span.range.0;
-            period.answers_per_sec = period.answers as f64 / period.seconds;
-            period.longest_silence_ms =
-                period.longest_silence_ms.into_iter().chain(span.longest_gap_ms()).reduce(f64::max);
-        }
-        metrics
-    }
+fn update_maximum(maximum: &mut Option<f64>, value: f64) {
+    *maximum = Some(maximum.unwrap_or(value).max(value));
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! Released functions that analyze records in memory. They adapt their arguments to the analysis of a recorded run.
+//! The public API for analyzing records that are held in memory, kept compatible with earlier releases.
+//!
+//! These functions convert their arguments, and call the same code that analyzes a run recorded on disk.
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::NodeEvent;
@@ -36,15 +38,13 @@ pub struct UnresponsivePeriod {
 }
 
 impl From<UnresponsivePeriod> for Silence {
-    fn from(
-        UnresponsivePeriod { node, from_unix_ms: from_ms, until_unix_ms: until_ms }: UnresponsivePeriod,
-    ) -> Silence {
+    fn from(period: UnresponsivePeriod) -> Silence {
         Silence {
-            node,
-            from_ms,
-            missed_ms: from_ms,
-            until_ms,
-            active_ms: until_ms,
+            node: period.node,
+            from_ms: period.from_unix_ms,
+            missed_ms: period.from_unix_ms,
+            until_ms: period.until_unix_ms,
+            active_ms: period.until_unix_ms,
             is_down: true,
             ..Silence::default()
         }
@@ -98,8 +98,10 @@ impl ResponseTimestamps {
     /// Returns the longest gap between responses from `from_s` to `until_s` or the end of the load, whichever is
     /// earlier. Returns `None` if the load ended before `from_s`.
     pub fn longest_gap_ms(&self, from_s: f64, until_s: f64) -> Option<f64> {
-        let mut span = Span::new((from_s, until_s.min(self.end)), 0);
-        self.timestamps.iter().for_each(|at_s| span.record_response(*at_s));
+        let mut span = Span::new(from_s, until_s.min(self.end));
+        for &at_s in &self.timestamps {
+            span.record_response(at_s);
+        }
         span.longest_gap_ms()
     }
 }
@@ -177,16 +179,19 @@ impl LoadTestReport {
 impl DemoClusterObserver {
     /// Returns the periods of two seconds or more in which a node did not respond.
     pub fn silences(&self) -> Vec<UnresponsivePeriod> {
-        let ClusterObservations { silences, until_ms, .. } = self.observations();
-        let long = silences
-            .into_iter()
-            .filter(|silence| silence.until_ms.unwrap_or(until_ms) >= silence.missed_ms + MIN_SILENCE_MS);
-        long.map(|Silence { node, from_ms, until_ms, .. }| UnresponsivePeriod {
-            node,
-            from_unix_ms: from_ms,
-            until_unix_ms: until_ms,
-        })
-        .collect()
+        let observations = self.observations();
+        let mut periods = Vec::new();
+        for silence in &observations.silences {
+            let end_ms = silence.until_ms.unwrap_or(observations.until_ms);
+            if end_ms >= silence.missed_ms + MIN_SILENCE_MS {
+                periods.push(UnresponsivePeriod {
+                    node: silence.node,
+                    from_unix_ms: silence.from_ms,
+                    until_unix_ms: silence.until_ms,
+                });
+            }
+        }
+        periods
     }
 
     /// Returns each node's load since [`start_measuring`](Self::start_measuring).

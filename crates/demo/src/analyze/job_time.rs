@@ -7,19 +7,30 @@ use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord};
 
 #[derive(Default)]
 pub(super) struct JobTimeSums {
-    /// The service time and the time on the node of the jobs that succeeded at the first attempt.
-    jobs: (Duration, Duration),
-    /// The number of successful jobs with known parts, and their placement, transfer, queue and work in seconds.
-    parts: (u64, [f64; 4]),
+    /// The total service time of the jobs that succeeded at the first attempt.
+    service_time: Duration,
+    /// The part of `service_time` that was spent on a node.
+    on_node: Duration,
+
+    /// The number of successful jobs whose stages were timed. The following fields sum those stages.
+    timed_jobs: u64,
+    placement_s: f64,
+    transfer_s: f64,
+    queue_s: f64,
+    work_s: f64,
 }
 
 impl JobTimeSums {
     pub fn add(&mut self, record: &LoadRequestRecord) {
         let service_time = record.service_time();
-        if let Some(times) = record.times.filter(|_| record.failure().is_none()) {
-            let parts = [times.placement, times.transfer, times.queue, times.work];
-            self.parts =
-                (self.parts.0 + 1, std::array::from_fn(|index| self.parts.1[index] + parts[index].as_secs_f64()));
+        if let Some(times) = record.times
+            && record.failure().is_none()
+        {
+            self.timed_jobs += 1;
+            self.placement_s += times.placement.as_secs_f64();
+            self.transfer_s += times.transfer.as_secs_f64();
+            self.queue_s += times.queue.as_secs_f64();
+            self.work_s += times.work.as_secs_f64();
         }
         if let LoadRequestOutcome::Answered { job_time, .. } = record.outcome
             && record.attempts.len() == 1
@@ -27,19 +38,28 @@ impl JobTimeSums {
         {
             // Nodes before 0.4.0 report only a time that includes the upload.
             let on_node = record.times.map_or(job_time, |times| times.queue + times.work);
-            self.jobs = (self.jobs.0 + service_time, self.jobs.1 + on_node.min(service_time));
+            self.service_time += service_time;
+            self.on_node += on_node.min(service_time);
         }
     }
 
     pub fn on_node_fraction(&self) -> Option<f64> {
-        (!self.jobs.0.is_zero()).then(|| self.jobs.1.div_duration_f64(self.jobs.0))
+        if self.service_time.is_zero() {
+            return None;
+        }
+        Some(self.on_node.div_duration_f64(self.service_time))
     }
 
     pub fn means(&self) -> Option<JobTimeParts> {
-        (self.parts.0 > 0).then(|| {
-            let [placement_ms, transfer_ms, queue_ms, work_ms] =
-                self.parts.1.map(|sum| sum * 1000.0 / self.parts.0 as f64);
-            JobTimeParts { placement_ms, transfer_ms, queue_ms, work_ms }
+        if self.timed_jobs == 0 {
+            return None;
+        }
+        let mean_ms = |sum_s: f64| sum_s * 1000.0 / self.timed_jobs as f64;
+        Some(JobTimeParts {
+            placement_ms: mean_ms(self.placement_s),
+            transfer_ms: mean_ms(self.transfer_s),
+            queue_ms: mean_ms(self.queue_s),
+            work_ms: mean_ms(self.work_s),
         })
     }
 }

@@ -33,10 +33,13 @@ impl Election {
 pub fn extract_elections(events: &[NodeEvent], start_unix_ms: u64) -> Vec<Election> {
     let TermHistory(terms) = TermHistory::from_events(events);
     let initial = terms.partition_point(|start| start.at_ms < start_unix_ms).saturating_sub(1);
-    let election = |start: &TermStart<'_>| {
-        Some(Election { at_s: seconds_since(start_unix_ms, start.at_ms), result: start.election?.clone() })
-    };
-    terms[initial..].iter().filter_map(election).collect()
+    let mut elections = Vec::new();
+    for start in &terms[initial..] {
+        if let Some(result) = start.election {
+            elections.push(Election { at_s: seconds_since(start_unix_ms, start.at_ms), result: result.clone() });
+        }
+    }
+    elections
 }
 
 /// The start of one coordinator's term.
@@ -46,7 +49,7 @@ pub(super) struct TermStart<'a> {
     pub at_ms: u64,
     /// The node whose clock gave `at_ms`.
     pub reporter: NodeId,
-    /// `None` if only other nodes reported the coordinator.
+    /// The winner's record of the election. `None` if only other nodes reported the coordinator.
     pub election: Option<&'a ElectionResult>,
 }
 
@@ -56,24 +59,31 @@ pub(super) struct TermHistory<'a>(Vec<TermStart<'a>>);
 impl<'a> TermHistory<'a> {
     pub fn from_events(events: &'a [NodeEvent]) -> TermHistory<'a> {
         let mut by_term: BTreeMap<Term, TermStart<'a>> = BTreeMap::new();
-        for (coordinator, event) in events.iter().filter_map(|event| Some((confirmed_by(event)?, event))) {
+        for event in events {
+            let Some(coordinator) = confirmed_by(event) else { continue };
             let election = if let NodeEventKind::Elected(result) = &event.what { Some(result) } else { None };
             let start = TermStart { coordinator, at_ms: event.at_unix_ms, reporter: event.node, election };
+            // Several events may report a term. Prefer one with the election record, and then the earliest.
             let best = by_term.entry(coordinator.term).or_insert(start);
             *best = std::cmp::min_by_key(*best, start, |start| (start.election.is_none(), start.at_ms));
         }
         let mut terms: Vec<TermStart<'a>> = by_term.into_values().collect();
-        // Terms give the true order. A time can be late, if a node only learned of a term after it had ended.
+        // A node may learn of a term only after it has ended. Limit each term's start to that of the next term.
         for index in (1..terms.len()).rev() {
             terms[index - 1].at_ms = terms[index - 1].at_ms.min(terms[index].at_ms);
         }
         TermHistory(terms)
     }
 
-    /// Returns the latest start that had begun at `at_ms` or by `term`, if any, and all later ones.
-    pub fn split(&self, at_ms: u64, term: Option<Term>) -> (Option<&TermStart<'a>>, &[TermStart<'a>]) {
-        let has_begun = |start: &TermStart<'_>| start.at_ms <= at_ms || Some(start.coordinator.term) <= term;
-        let (earlier, later) = self.0.split_at(self.0.partition_point(has_begun));
+    /// Returns the term that was current at `at_ms`, if any, and all later terms. Terms up to `reached_term` count as
+    /// started, whatever their recorded time.
+    pub fn split(&self, at_ms: u64, reached_term: Option<Term>) -> (Option<&TermStart<'a>>, &[TermStart<'a>]) {
+        let TermHistory(terms) = self;
+        let started = terms.partition_point(|start| {
+            let was_reached = reached_term.is_some_and(|reached| start.coordinator.term <= reached);
+            start.at_ms <= at_ms || was_reached
+        });
+        let (earlier, later) = terms.split_at(started);
         (earlier.last(), later)
     }
 }

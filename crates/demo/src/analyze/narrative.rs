@@ -8,19 +8,26 @@ use image_cloud_client::observe::describe_events::{describe_election_reason, des
 
 use super::balance::{describe_balance, format_share};
 use super::failure::{Failover, NodeFailureReport, NodeRole};
-use super::failure_impact::{FailurePeriodMetrics, ProbeWriteStats};
+use super::failure_impact::FailurePeriodMetrics;
 use super::leadership::Election;
 use super::report::{Concurrency, LoadTestReport};
 use super::silences::ConnectionLoss;
-use super::target_rate::judge_rate;
+use super::target_rate::{RateVerdict, judge_rate};
 use super::utilization::{NodeUtilization, Utilization};
 use crate::format::{format_count, format_latency, format_ms, format_rate, format_thousands, format_value};
 
-/// Maximum number of failures, connection losses and other elections that are described, each. The rest are counted.
+/// The summary describes this many events of each kind (failures, connection losses, elections), and counts the rest.
 pub(crate) const MAX_SENTENCES: usize = 3;
 
 /// Number of sentences at the start of the summary that state the outcome and the throughput.
 pub(crate) const HEADLINE_SENTENCES: usize = 2;
+
+/// A longer gap between responses during a failure causes a warning.
+const STALL_MS: f64 = 1000.0;
+
+/// The whole run's longest gap is reported if it exceeds that of every period by this factor plus this margin.
+const NOTABLE_GAP_FACTOR: f64 = 1.1;
+const NOTABLE_GAP_MARGIN_MS: f64 = 50.0;
 
 /// Summarizes the run: overall result, throughput and its limit, what happened in order of time, user impact, and load
 /// distribution.
@@ -41,37 +48,50 @@ pub fn summarize(report: &LoadTestReport) -> Vec<String> {
 
 fn outcome_sentence(report: &LoadTestReport) -> String {
     let totals = &report.totals;
-    let (succeeded, requests) = (format_thousands(totals.successful), format_count(totals.requests, "request"));
-    let outcome = match totals.failed == 0 && totals.requests > 1 {
-        true => format!("All {requests} succeeded"),
-        false => format!("{succeeded} of {requests} succeeded"),
+    let succeeded = format_thousands(totals.successful);
+    let requests = format_count(totals.requests, "request");
+    let outcome = if totals.failed == 0 && totals.requests > 1 {
+        format!("All {requests} succeeded")
+    } else {
+        format!("{succeeded} of {requests} succeeded")
     };
     let merged = match report.merged_from.len() {
         0 | 1 => String::new(),
         runs => format!("Merged {runs} runs with {}. ", format_count(report.run.clients.into(), "client")),
     };
-    let interrupted = match totals.planned.saturating_sub(totals.requests) {
-        _ if !report.run.partial => String::new(),
-        0 => " The run was interrupted.".to_owned(),
-        rest => format!(" The run was interrupted before it started the other {}.", format_thousands(rest)),
+    let unstarted = totals.planned.saturating_sub(totals.requests);
+    let interrupted = if !report.run.partial {
+        String::new()
+    } else if unstarted == 0 {
+        " The run was interrupted.".to_owned()
+    } else {
+        format!(" The run was interrupted before it started the other {}.", format_thousands(unstarted))
     };
     format!("{merged}{outcome}.{interrupted}")
 }
 
 /// Describes the load. Only an open loop has a target to judge by, because closed-loop clients adapt to any speed.
 pub(crate) fn describe_load(report: &LoadTestReport) -> String {
-    let verdict = |rate| match judge_rate(report, rate) {
-        Ok(true) => " sustained".to_owned(),
-        Ok(false) => " not sustained".to_owned(),
-        Err(remedy) => format!(", inconclusive: {remedy}"),
+    let ramp_outlasts_warm_up = match report.conditions.ramp_s {
+        Some(ramp_s) => report.conditions.warm_up_s.is_none_or(|warm_up_s| ramp_s > warm_up_s),
+        None => false,
     };
-    let ramp = if report.conditions.ramp_s > report.conditions.warm_up_s { "; includes the ramp" } else { "" };
-    let peak = report.concurrency.as_ref().and_then(|run| run.peak_clients).filter(|peak| *peak < report.run.clients);
-    let peak = peak.map(|peak| format!("at most {peak} of ")).unwrap_or_default();
-    match report.run.rate {
-        None => format!("{peak}{}, closed loop{ramp}", format_count(report.run.clients.into(), "client")),
-        Some(rate) => format!("open loop, target of {} req/s{}{ramp}", format_rate(rate), verdict(rate)),
+    let ramp = if ramp_outlasts_warm_up { "; includes the ramp" } else { "" };
+
+    if let Some(rate) = report.run.rate {
+        let verdict = match judge_rate(report, rate) {
+            RateVerdict::Sustained => " sustained".to_owned(),
+            RateVerdict::NotSustained => " not sustained".to_owned(),
+            RateVerdict::Inconclusive(remedy) => format!(", inconclusive: {remedy}"),
+        };
+        return format!("open loop, target of {} req/s{verdict}{ramp}", format_rate(rate));
     }
+
+    let peak = match report.concurrency.as_ref().and_then(|concurrency| concurrency.peak_clients) {
+        Some(clients) if clients < report.run.clients => format!("at most {clients} of "),
+        _ => String::new(),
+    };
+    format!("{peak}{}, closed loop{ramp}", format_count(report.run.clients.into(), "client"))
 }
 
 fn concurrency_sentence(concurrency: &Concurrency) -> String {
@@ -90,75 +110,121 @@ fn utilization_sentence(usage: &Utilization) -> Option<String> {
     Some(format!("Utilization: workers {workers}; processors {processors}; links {}.", format_bit_rate(rate)))
 }
 
-fn no_failure_sentence(report: &LoadTestReport) -> Option<String> {
-    let is_observed =
-        !report.was_paused() && !report.nodes.is_empty() && report.nodes.iter().all(|row| row.state.is_some());
-    let is_certain =
-        is_observed && report.connection_losses.iter().all(|loss| loss.was_running) && !report.has_gaps_in_events;
-    let duration =
-        if report.elections.iter().any(|election| election.at_s > 0.0) { "initially" } else { "throughout the run" };
-    let leader = leader_at(&report.elections, 0.0).map(|node| format!("Node {node} was the coordinator {duration}. "));
-    match (report.failures.is_empty(), is_certain) {
-        (true, true) => Some(format!("{}No nodes failed.", leader.unwrap_or_default())),
-        (true, false) => Some("Whether any node failed is unknown; check the nodes' logs.".to_owned()),
-        (false, _) => report
-            .has_gaps_in_events
-            .then(|| "Events are missing, so there may be further failures; check the nodes' logs.".to_owned()),
+/// States that no node failed, or that the list of failures may be incomplete. Returns `None` if neither applies.
+fn completeness_sentence(report: &LoadTestReport) -> Option<String> {
+    if !report.failures.is_empty() {
+        if report.has_gaps_in_events {
+            return Some("Events are missing, so there may be further failures; check the nodes' logs.".to_owned());
+        }
+        return None;
     }
+
+    let are_states_known = !report.nodes.is_empty() && report.nodes.iter().all(|row| row.state.is_some());
+    let are_losses_explained = report.connection_losses.iter().all(|loss| loss.was_running);
+    let was_observed_throughout = !report.was_paused() && !report.has_gaps_in_events;
+    let is_certain = are_states_known && are_losses_explained && was_observed_throughout;
+    if !is_certain {
+        return Some("Whether any node failed is unknown; check the nodes' logs.".to_owned());
+    }
+
+    let has_later_election = report.elections.iter().any(|election| election.at_s > 0.0);
+    let duration = if has_later_election { "initially" } else { "throughout the run" };
+    let coordinator =
+        coordinator_at(&report.elections, 0.0).map(|node| format!("Node {node} was the coordinator {duration}. "));
+    Some(format!("{}No nodes failed.", coordinator.unwrap_or_default()))
 }
 
-/// Describes the first failures, connection losses and elections that replaced no failed node, in order of time.
+/// Describes failures, connection losses and other elections in order of time, at most `limit` of each kind.
 pub(crate) fn history_sentences(report: &LoadTestReport, limit: usize) -> Vec<String> {
-    let failovers: BTreeSet<_> =
-        report.failures.iter().filter_map(|failure| Some(failure.failover?.coordinator)).collect();
-    let is_other = |election: &&Election| election.at_s >= 0.0 && !failovers.contains(&election.result.coordinator);
-    let elections: Vec<&Election> = report.elections.iter().filter(is_other).collect();
-    let mut contents = Some(match report.run.attached.is_empty() {
-        true => " (election records and the demo's own writes)",
-        false => " (election records and writes)",
-    });
-    let failures = report.failures.iter().take(limit).map(|failure| {
-        (
-            failure.from_s,
-            failure_sentence(failure, report) + &recovery_sentence(failure, &mut contents).unwrap_or_default(),
-        )
-    });
-    let losses = report.connection_losses.iter().take(limit).map(|loss| (loss.from_s, loss_sentence(loss)));
-    let others = elections.iter().take(limit).map(|election| {
-        let (node, at_s, reason) = (election.coordinator(), election.at_s, describe_election_reason(&election.result));
-        (at_s, format!("Node {node} became coordinator at {at_s:.1} s{reason}."))
-    });
-    let mut sentences: Vec<(f64, String)> = failures.chain(losses).chain(others).collect();
-    sentences.sort_by(|left, right| left.0.total_cmp(&right.0));
+    let elections = elections_without_failure(report);
+    let mut timed_sentences = failure_sentences(report, limit);
+    for loss in report.connection_losses.iter().take(limit) {
+        timed_sentences.push((loss.from_s, loss_sentence(loss)));
+    }
+    for election in elections.iter().take(limit) {
+        timed_sentences.push((election.at_s, election_sentence(election)));
+    }
+    timed_sentences.sort_by(|(left_s, _), (right_s, _)| left_s.total_cmp(right_s));
+
+    let mut sentences = Vec::new();
+    sentences.extend(completeness_sentence(report));
+    sentences.extend(timed_sentences.into_iter().map(|(_, sentence)| sentence));
+
     let counts = [
         (report.failures.len(), "more failure"),
         (report.connection_losses.len(), "more lost connection"),
         (elections.len(), "more election"),
     ];
-    let omitted = counts
+    let mut omitted = Vec::new();
+    for (count, noun) in counts {
+        if count > limit {
+            omitted.push(format_count((count - limit) as u64, noun));
+        }
+    }
+    if !omitted.is_empty() {
+        sentences.push(format!("Not shown: {}.", omitted.join(", ")));
+    }
+    sentences
+}
+
+/// Returns the elections since the start of the load that did not replace a failed coordinator.
+fn elections_without_failure(report: &LoadTestReport) -> Vec<&Election> {
+    let failovers = report.failures.iter().filter_map(|failure| failure.failover);
+    let successors: BTreeSet<_> = failovers.map(|failover| failover.coordinator).collect();
+    report
+        .elections
         .iter()
-        .filter(|(count, _)| *count > limit)
-        .map(|(count, noun)| format_count((count - limit) as u64, noun));
-    let omitted = omitted.reduce(|list, item| format!("{list}, {item}")).map(|list| format!("Not shown: {list}."));
-    no_failure_sentence(report)
-        .into_iter()
-        .chain(sentences.into_iter().map(|(_, sentence)| sentence))
-        .chain(omitted)
+        .filter(|election| election.at_s >= 0.0 && !successors.contains(&election.result.coordinator))
         .collect()
 }
 
+fn election_sentence(election: &Election) -> String {
+    let reason = describe_election_reason(&election.result);
+    format!("Node {} became coordinator at {:.1} s{reason}.", election.coordinator(), election.at_s)
+}
+
+/// Describes the first `limit` failures and their recoveries. Returns each text with the time of its failure.
+fn failure_sentences(report: &LoadTestReport, limit: usize) -> Vec<(f64, String)> {
+    let entries_note = if report.run.attached.is_empty() {
+        " (election records and the demo's own writes)"
+    } else {
+        " (election records and writes)"
+    };
+    let mut has_explained_entries = false;
+    let mut sentences = Vec::new();
+    for failure in report.failures.iter().take(limit) {
+        let node = failure.node;
+        let mut text = failure_sentence(failure, report);
+        if let Some(recovery) = &failure.recovery
+            && let Some(source) = recovery.from
+            && source != node
+        {
+            let mut entries = pluralize(recovery.entries, "entry", "entries");
+            if recovery.entries > 0 && !has_explained_entries {
+                entries += entries_note;
+                has_explained_entries = true;
+            }
+            let took = format_ms(recovery.took_ms as f64);
+            text += &format!(" Node {node} recovered by state sync: {entries} from node {source} in {took}.");
+        }
+        sentences.push((failure.from_s, text));
+    }
+    sentences
+}
+
 /// Returns the coordinator at the given time.
-fn leader_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
+fn coordinator_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
     elections.iter().rfind(|election| election.at_s <= at_s).map(Election::coordinator)
 }
 
 /// Describes when a period began and how long it lasted. Its length is unknown if it began before the load.
 fn describe_period(from_s: f64, until_s: Option<f64>) -> String {
-    match (from_s < 0.0, until_s) {
-        (true, Some(until_s)) => format!("before the load, until {:.1} s", until_s.max(0.0)),
-        (true, None) => "before the load, until the end of the run".to_owned(),
-        (false, Some(until_s)) => format!("at {from_s:.1} s for {:.1} s", until_s - from_s),
-        (false, None) => format!("at {from_s:.1} s until the end of the run"),
+    let began_before_load = from_s < 0.0;
+    match until_s {
+        Some(until_s) if began_before_load => format!("before the load, until {:.1} s", until_s.max(0.0)),
+        None if began_before_load => "before the load, until the end of the run".to_owned(),
+        Some(until_s) => format!("at {from_s:.1} s for {:.1} s", until_s - from_s),
+        None => format!("at {from_s:.1} s until the end of the run"),
     }
 }
 
@@ -175,98 +241,135 @@ fn loss_sentence(loss: &ConnectionLoss) -> String {
     )
 }
 
-/// Formats a failover time with its error if that matters, or returns `None` if the time is unknown.
-pub(crate) fn format_failover(failover @ Failover { took_ms, error_ms, .. }: Failover) -> Option<String> {
+/// Formats a failover time with its error if that exceeds 10%. Returns `None` if the time is unknown.
+pub(crate) fn format_failover(failover: Failover) -> Option<String> {
+    if !failover.is_known() {
+        return None;
+    }
+    let Failover { took_ms, error_ms, .. } = failover;
     let error = if error_ms > took_ms / 10.0 { format!(" (±{})", format_ms(error_ms)) } else { String::new() };
-    failover.is_known().then(|| format!("{}{error}", format_ms(took_ms)))
+    Some(format!("{}{error}", format_ms(took_ms)))
 }
 
 fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> String {
     let role = if failure.was_coordinator { ", the coordinator," } else { "" };
-    let period = match failure.until_s.filter(|_| failure.has_unknown_start && failure.from_s >= 0.0) {
-        Some(until_s) => format!("at an unknown time before {:.1} s, and restarted at {until_s:.1} s", failure.from_s),
-        None => describe_period(failure.from_s, failure.until_s),
+    let period = match failure.until_s {
+        Some(until_s) if failure.has_unknown_start && failure.from_s >= 0.0 => {
+            format!("at an unknown time before {:.1} s, and restarted at {until_s:.1} s", failure.from_s)
+        }
+        _ => describe_period(failure.from_s, failure.until_s),
     };
     let opening = format!("Node {}{role} {} {period}.", failure.node, failure.verb());
-    let (from_s, until_s) = (failure.from_s, failure.active_again_s.unwrap_or(f64::INFINITY));
+
     if let Some(failover) = failure.failover {
         let election = report.elections.iter().find(|election| election.result.coordinator == failover.coordinator);
         let merit = election.and_then(|election| describe_win(&election.result));
         let reason = merit.map_or_else(String::new, |merit| format!(" because it {merit}"));
-        let delay = format_failover(failover)
-            .filter(|_| !failure.has_unknown_start)
-            .unwrap_or_else(|| "an unknown time".to_owned());
+        let delay = match format_failover(failover) {
+            Some(delay) if !failure.has_unknown_start => delay,
+            _ => "an unknown time".to_owned(),
+        };
         return format!("{opening} Node {} took over after {delay}{reason}.", failover.coordinator.node);
     }
-    let is_concurrent =
-        |other: &&NodeFailureReport| other.from_s <= until_s && other.active_again_s.is_none_or(|at_s| at_s >= from_s);
-    let down: BTreeSet<NodeId> = report.failures.iter().filter(is_concurrent).map(|other| other.node).collect();
-    let remained = |leader: &NodeId| {
-        let has_election = report.elections.iter().any(|election| (from_s..until_s).contains(&election.at_s));
-        !down.contains(leader) && 2 * down.len() < report.nodes.len() && !has_election && !report.has_gaps_in_events
-    };
-    match (failure.role, leader_at(&report.elections, from_s).filter(remained)) {
-        (NodeRole::Coordinator, _) if failure.until_s.is_some() && !report.has_gaps_in_events => {
+    match failure.role {
+        NodeRole::Coordinator if failure.until_s.is_some() && !report.has_gaps_in_events => {
             format!("{opening} No other node took over.")
         }
-        (NodeRole::Coordinator, _) => format!("{opening} No successor was reported."),
-        (NodeRole::Follower, Some(leader)) => format!("{opening} Node {leader} remained the coordinator."),
-        (NodeRole::Follower, None) => opening,
-        (NodeRole::Unknown, _) => format!("{opening} Its role is unknown; check its log."),
+        NodeRole::Coordinator => format!("{opening} No successor was reported."),
+        NodeRole::Follower => match coordinator_throughout(failure, report) {
+            Some(coordinator) => format!("{opening} Node {coordinator} remained the coordinator."),
+            None => opening,
+        },
+        NodeRole::Unknown => format!("{opening} Its role is unknown; check its log."),
     }
 }
 
-/// The first sentence about any entries takes `contents`, which explains them.
-fn recovery_sentence(failure: &NodeFailureReport, contents: &mut Option<&str>) -> Option<String> {
-    let (node, recovery) = (failure.node, failure.recovery.as_ref()?);
-    let (from, entries) =
-        (recovery.from.filter(|from| *from != node)?, pluralize(recovery.entries, "entry", "entries"));
-    Some(format!(
-        " Node {node} recovered by state sync: {entries}{} from node {from} in {}.",
-        contents.take_if(|_| recovery.entries > 0).unwrap_or_default(),
-        format_ms(recovery.took_ms as f64)
-    ))
+/// Returns the node that is known to have been the coordinator for the whole of a failure.
+fn coordinator_throughout(failure: &NodeFailureReport, report: &LoadTestReport) -> Option<NodeId> {
+    let from_s = failure.from_s;
+    let until_s = failure.active_again_s.unwrap_or(f64::INFINITY);
+    let coordinator = coordinator_at(&report.elections, from_s)?;
+    let has_election = report.elections.iter().any(|election| (from_s..until_s).contains(&election.at_s));
+    if has_election || report.has_gaps_in_events {
+        return None;
+    }
+
+    let mut down = BTreeSet::new();
+    for other in &report.failures {
+        let overlaps = other.from_s <= until_s && other.active_again_s.is_none_or(|at_s| at_s >= from_s);
+        if overlaps {
+            down.insert(other.node);
+        }
+    }
+    let is_majority_up = 2 * down.len() < report.nodes.len();
+    if is_majority_up && !down.contains(&coordinator) { Some(coordinator) } else { None }
 }
 
 /// Reports failed writes, and a failure during which no response arrived for a second.
 pub(crate) fn warnings(report: &LoadTestReport) -> impl Iterator<Item = String> {
-    let has_stall =
-        report.periods.iter().any(|period| period.failed.is_some() && period.longest_silence_ms > Some(1000.0));
+    let mut sentences = Vec::new();
+    let failure_periods = report.periods.iter().filter(|period| period.failed.is_some());
+    let has_stall = failure_periods.filter_map(|period| period.longest_silence_ms).any(|gap_ms| gap_ms > STALL_MS);
+    if has_stall {
+        sentences.extend(overall_gap_sentence(report).or_else(|| impact_sentence(report)));
+    }
     let has_failed_writes = report.periods.iter().flat_map(|period| &period.writes).any(|writes| writes.failed > 0);
-    let stall = overall_gap_sentence(report).or_else(|| impact_sentence(report)).filter(|_| has_stall);
-    stall.into_iter().chain(writes_sentence(report).filter(|_| has_failed_writes))
+    if has_failed_writes {
+        sentences.extend(writes_sentence(report));
+    }
+    sentences.into_iter()
 }
 
 /// Reports what clients saw during the failures, next to the values without a failure.
 fn impact_sentence(report: &LoadTestReport) -> Option<String> {
-    let worst = |is_failure: bool, pick: fn(&FailurePeriodMetrics) -> Option<f64>| {
-        let periods = report.periods.iter().filter(|period| period.failed.is_some() == is_failure);
-        periods.filter_map(pick).reduce(f64::max)
-    };
-    let compare = |name: &str, pick, format: fn(f64) -> String| {
-        let baseline = worst(false, pick).map(|normal| format!(" (otherwise {})", format(normal))).unwrap_or_default();
-        Some(format!("{name} {}{baseline}", format(worst(true, pick)?)))
-    };
-    let latency = compare("max latency", |period| period.max_ms, format_latency);
-    let gap = compare("longest gap between responses", |period| period.longest_silence_ms, format_ms);
-    let values = latency.into_iter().chain(gap).reduce(|latency, gap| format!("{latency}, {gap}"));
-    let normal_gap = worst(false, |period| period.longest_silence_ms).map(format_ms);
-    let without_failures = || Some(format!("Longest gap between responses: {}.", normal_gap?));
-    values.map(|values| format!("During failures: {values}.")).or_else(without_failures)
+    let latency = WorstValues::of(report, |period| period.max_ms);
+    let gap = WorstValues::of(report, |period| period.longest_silence_ms);
+    let mut comparisons = Vec::new();
+    comparisons.extend(latency.describe("max latency", format_latency));
+    comparisons.extend(gap.describe("longest gap between responses", format_ms));
+    if comparisons.is_empty() {
+        return Some(format!("Longest gap between responses: {}.", format_ms(gap.in_normal_operation?)));
+    }
+    Some(format!("During failures: {}.", comparisons.join(", ")))
+}
+
+/// The highest values of one metric.
+struct WorstValues {
+    during_failures: Option<f64>,
+    in_normal_operation: Option<f64>,
+}
+
+impl WorstValues {
+    fn of(report: &LoadTestReport, metric: fn(&FailurePeriodMetrics) -> Option<f64>) -> WorstValues {
+        let failures = report.periods.iter().filter(|period| period.failed.is_some());
+        let normal = report.periods.iter().filter(|period| period.failed.is_none());
+        WorstValues {
+            during_failures: failures.filter_map(metric).reduce(f64::max),
+            in_normal_operation: normal.filter_map(metric).reduce(f64::max),
+        }
+    }
+
+    /// Returns `None` if the metric has no value during a failure.
+    fn describe(&self, name: &str, format: fn(f64) -> String) -> Option<String> {
+        let value = format(self.during_failures?);
+        let baseline = self.in_normal_operation.map(|normal| format!(" (otherwise {})", format(normal)));
+        Some(format!("{name} {value}{}", baseline.unwrap_or_default()))
+    }
 }
 
 /// Reports a gap that spans several periods, each of which shows only its own part.
 fn overall_gap_sentence(report: &LoadTestReport) -> Option<String> {
     let longest_part = report.periods.iter().filter_map(|period| period.longest_silence_ms).fold(0.0, f64::max);
-    let gap_ms = report.longest_gap_ms.filter(|gap_ms| *gap_ms > 1.1 * longest_part + 50.0)?;
+    let notable_ms = NOTABLE_GAP_FACTOR * longest_part + NOTABLE_GAP_MARGIN_MS;
+    let gap_ms = report.longest_gap_ms.filter(|gap_ms| *gap_ms > notable_ms)?;
     Some(format!("Longest gap between responses in the whole run: {}.", format_ms(gap_ms)))
 }
 
 fn writes_sentence(report: &LoadTestReport) -> Option<String> {
-    let writes = || report.periods.iter().filter_map(|period| period.writes.as_ref());
-    let longest = writes().map(|writes| writes.max_ms).reduce(f64::max)?;
-    let [done, failed] = [|writes: &ProbeWriteStats| writes.done, |writes: &ProbeWriteStats| writes.failed]
-        .map(|count| writes().map(count).sum::<u64>());
+    let by_period = report.periods.iter().filter_map(|period| period.writes.as_ref());
+    let longest = by_period.clone().map(|writes| writes.max_ms).reduce(f64::max)?;
+    let done: u64 = by_period.clone().map(|writes| writes.done).sum();
+    let failed: u64 = by_period.map(|writes| writes.failed).sum();
     Some(match failed {
         0 => format!("Key-value writes: all succeeded, max latency {}.", format_ms(longest)),
         _ => {
@@ -287,19 +390,16 @@ pub fn period_name(period: &FailurePeriodMetrics) -> String {
 /// Formats a period's metrics in the order of [`PERIOD_METRIC_NAMES`].
 pub fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
-    let writes = period.writes.as_ref().map_or_else(
-        || "–".to_owned(),
-        |writes| match writes.failed {
-            0 => format!("{} ok", format_thousands(writes.done)),
-            failed => format!("{} of {} ok", format_thousands(writes.done), format_thousands(writes.done + failed)),
-        },
-    );
+    let writes = period.writes.as_ref().map(|writes| match writes.failed {
+        0 => format!("{} ok", format_thousands(writes.done)),
+        failed => format!("{} of {} ok", format_thousands(writes.done), format_thousands(writes.done + failed)),
+    });
     [
         format_value(period.answers_per_sec),
         or_dash(period.p50_ms.map(format_latency)),
         or_dash(period.max_ms.map(format_latency)),
         or_dash(period.longest_silence_ms.map(format_ms)),
-        writes,
+        or_dash(writes),
     ]
 }
 

@@ -1,5 +1,10 @@
-//! Reconstructs a run's failures. The nodes' own events come first; silences only fill the gaps that they leave, such
-//! as a node that was killed or unplugged. Times are milliseconds on the run's clock.
+//! Reconstructs a run's failures from two sources: the nodes' own events, and the quiet periods in which the load
+//! generator received nothing from a node.
+//!
+//! Events take precedence. Quiet periods add the outages that a node could not report, e.g. because it was killed or
+//! unplugged. A part of a quiet period in which the node is not known to have been down is a connection loss.
+//!
+//! Times are milliseconds on the run's clock.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +21,12 @@ use crate::record::manifest::RunManifest;
 
 /// How long a node that has transferred leadership for a planned stop may keep running to finish its jobs.
 const MAX_STOP_MS: u64 = 35_000;
-/// How much later than a poll a node may date the same recovery.
+/// How long after a poll found a node Active the node's own event for that recovery may be timestamped.
 const MAX_RECOVERY_LAG_MS: u64 = 1000;
-/// How much later than its peers a node may date the same failure.
+/// How far a node's own time for a failure may lag behind the time that its peers observed.
 const MAX_DISAGREEMENT_MS: u64 = 500;
+/// A state sync belongs to a recovery if it started at most this long after the node became Active.
+const MAX_SYNC_START_LAG_MS: u64 = 100;
 
 /// A period during which a node was unavailable.
 #[derive(Clone, Default)]
@@ -30,29 +37,62 @@ struct Outage {
     /// The largest possible error of `from`, apart from that of the node's clock. `None` if `from` is only the latest
     /// possible time.
     error: Option<u64>,
-    /// The node was still running at this time, and had reached this term.
-    running: (u64, Option<Term>),
+    /// The node is known to have still been running at this time.
+    running_at: u64,
+    /// The node's term when it failed, if the node reported the failure itself.
+    term: Option<Term>,
+    /// When the node started to recover.
     until: Option<u64>,
+    /// When the recovery ended.
     active_again: Option<u64>,
     recovery: Option<NodeCatchUpStats>,
 }
 
 impl Outage {
     fn reported(event: &NodeEvent, kind: NodeUnavailabilityKind, why: &str) -> Outage {
-        let (from, why) = (event.at_unix_ms, why.to_owned());
-        Outage { kind, why, from, error: Some(0), running: (from, Some(event.term)), ..Outage::default() }
+        let from = event.at_unix_ms;
+        Outage {
+            kind,
+            why: why.to_owned(),
+            from,
+            error: Some(0),
+            running_at: from,
+            term: Some(event.term),
+            ..Outage::default()
+        }
     }
 
     fn partition(event: &NodeEvent) -> Outage {
         Outage::reported(event, NodeUnavailabilityKind::CutOff, "partitioned from all other nodes")
     }
 
-    /// Ends the outage at `at`, unless it has already ended.
+    fn is_partition(&self) -> bool {
+        self.kind == NodeUnavailabilityKind::CutOff
+    }
+
+    fn has_unknown_start(&self) -> bool {
+        self.error.is_none()
+    }
+
+    /// Returns the tolerance for comparing `from` with other times.
+    fn start_margin(&self) -> u64 {
+        if self.has_unknown_start() { MAX_DISAGREEMENT_MS } else { 0 }
+    }
+
+    /// Ends the outage at `at`, unless it ended earlier.
     fn end(&mut self, at: u64) {
         let at = at.max(self.from);
-        self.active_again = Some(self.active_again.unwrap_or(at).min(at));
-        self.until = self.until.into_iter().chain(self.active_again).min();
+        let active_again = self.active_again.unwrap_or(at).min(at);
+        self.active_again = Some(active_again);
+        self.until = Some(self.until.unwrap_or(active_again).min(active_again));
     }
+}
+
+/// What was observed of one node.
+#[derive(Default)]
+struct NodeEvidence<'a> {
+    events: Vec<&'a NodeEvent>,
+    quiet_periods: Vec<&'a QuietPeriod>,
 }
 
 /// Returns the failures without their impact on requests, and the connection losses. Both are in order of time.
@@ -63,71 +103,63 @@ pub(super) fn find_failures(
     end_ms: u64,
 ) -> (Vec<NodeFailureReport>, Vec<ConnectionLoss>) {
     let start_ms = manifest.run.started_unix_ms;
-    let seconds = |at_ms: u64| seconds_since(start_ms, at_ms);
-    let mut by_node: BTreeMap<NodeId, (Vec<&NodeEvent>, Vec<&QuietPeriod>)> =
-        manifest.cluster.nodes.iter().map(|row| (row.node, Default::default())).collect();
-    events.iter().for_each(|event| by_node.entry(event.node).or_default().0.push(event));
-    quiet_periods.iter().for_each(|period| by_node.entry(period.silence.node).or_default().1.push(period));
-    let (terms, node_count) = (TermHistory::from_events(events), by_node.len());
-    let (mut failures, mut losses) = (Vec::new(), Vec::new());
-    for (node, (mut events, periods)) in by_node {
-        events.sort_by_key(|event| event.at_unix_ms);
-        let mut outages = reported_outages(&events, node_count);
-        let reported = outages.len();
-        for period in periods.iter().filter(|period| period.until_ms.is_none_or(|until| until > start_ms)) {
-            let Some(downtime) = period.downtime(end_ms) else { continue };
-            let until = downtime.resumed_ms.or(period.until_ms).unwrap_or(u64::MAX);
-            let from = downtime.error_ms.map_or(period.from_ms, |_| downtime.from_ms.max(period.from_ms));
-            match overlapping(&mut outages[..reported], from, until) {
-                [] => outages.push(silent_outage(&downtime, period, &events)),
-                explained => widen(explained, &downtime, period),
-            }
+    let mut by_node: BTreeMap<NodeId, NodeEvidence<'_>> =
+        manifest.cluster.nodes.iter().map(|row| (row.node, NodeEvidence::default())).collect();
+    for event in events {
+        by_node.entry(event.node).or_default().events.push(event);
+    }
+    for period in quiet_periods {
+        by_node.entry(period.silence.node).or_default().quiet_periods.push(period);
+    }
+
+    let terms = TermHistory::from_events(events);
+    let node_count = by_node.len();
+    let mut failures = Vec::new();
+    let mut losses = Vec::new();
+    for (node, mut evidence) in by_node {
+        evidence.events.sort_by_key(|event| event.at_unix_ms);
+        let mut outages = node_outages(&evidence, node_count, start_ms, end_ms);
+        for period in evidence.quiet_periods {
+            losses.extend(connection_losses(period, &mut outages, manifest, end_ms));
         }
-        let mut outages = disjoint(outages);
-        for period in periods {
-            let unexplained = unexplained_parts(period, &mut outages, end_ms).into_iter().filter(|(from, until)| {
-                let observed =
-                    until.saturating_sub(*from).saturating_sub(paused_ms(&manifest.pauses_ms, *from, *until));
-                // A silence that outlasts the run may be the start of a failure.
-                let is_notable =
-                    period.until_ms.is_none() || (period.silence.was_refused && period.downtime(end_ms).is_none());
-                let is_whole = (*from, *until) == (period.from_ms, period.until_ms.unwrap_or(end_ms));
-                *until > start_ms && (observed >= MIN_SILENCE_MS || (is_notable && is_whole))
-            });
-            losses.extend(unexplained.map(|(from, until)| ConnectionLoss {
-                node,
-                from_s: seconds(from),
-                until_s: (period.until_ms.is_some() || until < end_ms).then(|| seconds(until)),
-                was_running: period.silence.had_heartbeats,
-            }));
-        }
-        let mut previous_end = 0;
+
+        let mut active_since = 0;
         for outage in outages {
-            let (role, failover) = find_role(node, &outage, previous_end, &terms, manifest);
-            previous_end = outage.active_again.unwrap_or(u64::MAX);
-            if previous_end > start_ms {
-                failures.push(NodeFailureReport {
-                    node,
-                    loss: outage.kind,
-                    was_coordinator: role == NodeRole::Coordinator,
-                    role,
-                    failover: failover.map(|(failover, _)| failover),
-                    has_unknown_start: outage.error.is_none(),
-                    why: outage.why,
-                    from_s: seconds(
-                        failover.filter(|_| outage.error.is_none()).map_or(outage.from, |(_, at)| at.min(outage.from)),
-                    ),
-                    until_s: outage.until.map(seconds),
-                    active_again_s: outage.active_again.map(seconds),
-                    recovery: outage.recovery,
-                    ..NodeFailureReport::default()
-                });
+            let outage_end = outage.active_again.unwrap_or(u64::MAX);
+            if outage_end > start_ms {
+                failures.push(failure_report(node, outage, active_since, &terms, manifest));
             }
+            active_since = outage_end;
         }
     }
+
     failures.sort_by(|left, right| left.from_s.total_cmp(&right.from_s));
     losses.sort_by(|left, right| left.from_s.total_cmp(&right.from_s));
     (failures, losses)
+}
+
+/// Combines the outages that a node reported with those that its quiet periods show.
+fn node_outages(evidence: &NodeEvidence<'_>, node_count: usize, start_ms: u64, end_ms: u64) -> Vec<Outage> {
+    let mut outages = reported_outages(&evidence.events, node_count);
+    let reported_count = outages.len();
+    for period in &evidence.quiet_periods {
+        let ended_before_load = period.until_ms.is_some_and(|until| until <= start_ms);
+        if ended_before_load {
+            continue;
+        }
+        let Some(downtime) = period.downtime(end_ms) else { continue };
+        let has_known_start = downtime.error_ms.is_some();
+        let from = if has_known_start { downtime.from_ms.max(period.from_ms) } else { period.from_ms };
+        let until = downtime.resumed_ms.or(period.until_ms).unwrap_or(u64::MAX);
+
+        let reported = overlapping(&mut outages[..reported_count], from, until);
+        if reported.is_empty() {
+            outages.push(silent_outage(&downtime, period, &evidence.events));
+        } else {
+            widen(reported, &downtime, period);
+        }
+    }
+    merge_overlapping(outages)
 }
 
 /// Returns the outages in which a node was down at some time from `from` to `until`, out of a sorted list.
@@ -140,22 +172,62 @@ fn overlapping(outages: &mut [Outage], from: u64, until: u64) -> &mut [Outage] {
 /// Extends reported outages to the gap in the node's heartbeats, if it was already or still down for another reason.
 fn widen(outages: &mut [Outage], downtime: &Downtime, period: &QuietPeriod) {
     let Some(gap) = downtime.gap else { return };
-    let is_widenable = |outage: &&mut Outage| outage.kind != NodeUnavailabilityKind::CutOff;
-    if let Some(first) =
-        outages.first_mut().filter(is_widenable).filter(|first| gap.from_ms + MAX_DISAGREEMENT_MS < first.from)
+    if let Some(first) = outages.first_mut()
+        && !first.is_partition()
+        && gap.from_ms + MAX_DISAGREEMENT_MS < first.from
     {
-        (first.from, first.error, first.running) = (gap.from_ms, downtime.error_ms, (gap.from_ms, None));
+        first.from = gap.from_ms;
+        first.error = downtime.error_ms;
+        first.running_at = gap.from_ms;
+        first.term = None;
     }
-    let ends_early = |last: &&mut Outage| last.until.is_some_and(|until| until + MIN_SILENCE_MS < gap.end_ms());
-    if let Some(last) = outages.last_mut().filter(is_widenable).filter(ends_early) {
+    if let Some(last) = outages.last_mut()
+        && !last.is_partition()
+        && last.until.is_some_and(|until| until + MIN_SILENCE_MS < gap.end_ms())
+    {
         last.until = downtime.resumed_ms.or(period.until_ms);
-        (last.active_again, last.recovery) = (last.until, None);
+        last.active_again = last.until;
+        last.recovery = None;
     }
 }
 
-/// Returns the parts of a quiet period in which the node was not down.
+/// Returns the parts of a quiet period that no outage explains, if they are worth reporting.
+fn connection_losses(
+    period: &QuietPeriod,
+    outages: &mut [Outage],
+    manifest: &RunManifest,
+    end_ms: u64,
+) -> Vec<ConnectionLoss> {
+    let start_ms = manifest.run.started_unix_ms;
+    // Even a short quiet period matters if it outlasts the run, because it may be the start of a failure. It also
+    // matters if connections were refused although the node is not known to have failed.
+    let outlasts_run = period.until_ms.is_none();
+    let has_unexplained_refusal = period.silence.was_refused && period.downtime(end_ms).is_none();
+    let matters_if_short = outlasts_run || has_unexplained_refusal;
+
+    let mut losses = Vec::new();
+    for (from, until) in unexplained_parts(period, outages, end_ms) {
+        let observed_ms = until.saturating_sub(from).saturating_sub(paused_ms(&manifest.pauses_ms, from, until));
+        let is_whole_period = from == period.from_ms && until == period.until_ms.unwrap_or(end_ms);
+        let is_notable = observed_ms >= MIN_SILENCE_MS || (matters_if_short && is_whole_period);
+        if is_notable && until > start_ms {
+            let is_ongoing = outlasts_run && until >= end_ms;
+            losses.push(ConnectionLoss {
+                node: period.silence.node,
+                from_s: seconds_since(start_ms, from),
+                until_s: if is_ongoing { None } else { Some(seconds_since(start_ms, until)) },
+                was_running: period.silence.had_heartbeats,
+            });
+        }
+    }
+    losses
+}
+
+/// Returns the start and end of each part of a quiet period in which the node was not down.
 fn unexplained_parts(period: &QuietPeriod, outages: &mut [Outage], end_ms: u64) -> Vec<(u64, u64)> {
-    let (mut from, until, mut parts) = (period.from_ms, period.until_ms.unwrap_or(end_ms), Vec::new());
+    let mut from = period.from_ms;
+    let until = period.until_ms.unwrap_or(end_ms);
+    let mut parts = Vec::new();
     for outage in overlapping(outages, from, until) {
         parts.push((from, outage.from));
         from = outage.until.unwrap_or(until);
@@ -166,42 +238,56 @@ fn unexplained_parts(period: &QuietPeriod, outages: &mut [Outage], end_ms: u64) 
 
 /// Returns how much of a period the load generator's pauses cover. The pauses are in order.
 fn paused_ms(pauses: &[(u64, u64)], from: u64, until: u64) -> u64 {
-    let overlapping =
-        pauses[pauses.partition_point(|(_, end)| *end < from)..].iter().take_while(|(start, _)| *start < until);
+    let first = pauses.partition_point(|(_, end)| *end < from);
+    let overlapping = pauses[first..].iter().take_while(|(start, _)| *start < until);
     overlapping.map(|(start, end)| until.min(*end).saturating_sub(from.max(*start))).sum()
 }
 
 /// Returns the outages that a node's own events describe, in order.
 fn reported_outages(events: &[&NodeEvent], node_count: usize) -> Vec<Outage> {
     let mut outages: Vec<Outage> = Vec::new();
+    // Whether injected link faults cut the node off from all its peers.
     let mut is_isolated = false;
     for event in events {
         let at = event.at_unix_ms;
         let open = outages.last_mut().filter(|outage| outage.active_again.is_none());
-        match (&event.what, open) {
-            // A node that is stopped during a simulated failure just stays down.
-            (NodeEventKind::StateChanged { to: NodeState::Failed | NodeState::Stopping, .. }, Some(outage))
-                if outage.until.is_none() && outage.kind != NodeUnavailabilityKind::CutOff => {}
-            (NodeEventKind::StateChanged { to: to @ (NodeState::Failed | NodeState::Stopping), why, .. }, open) => {
-                open.into_iter().for_each(|outage| outage.end(at));
-                let is_failed = *to == NodeState::Failed;
+        match &event.what {
+            NodeEventKind::StateChanged { to: state @ (NodeState::Failed | NodeState::Stopping), why, .. } => {
+                if let Some(outage) = open {
+                    // A node that is stopped during a simulated failure just stays down.
+                    if outage.until.is_none() && !outage.is_partition() {
+                        continue;
+                    }
+                    outage.end(at);
+                }
+                let is_failed = *state == NodeState::Failed;
                 let kind = if is_failed { NodeUnavailabilityKind::Failed } else { NodeUnavailabilityKind::Silent };
                 outages.push(Outage::reported(event, kind, why));
             }
-            (NodeEventKind::StateChanged { to: NodeState::Recovering, .. }, Some(outage)) => {
-                outage.until.get_or_insert(at);
+            NodeEventKind::StateChanged { to: NodeState::Recovering, .. } => {
+                if let Some(outage) = open {
+                    outage.until.get_or_insert(at);
+                }
             }
-            // A restarted process has no link faults, and emits no event for that or for starting its recovery.
-            (NodeEventKind::StateChanged { to: NodeState::Active, .. }, open) => {
-                is_isolated &= open.as_ref().is_some_and(|outage| outage.until.is_some());
-                open.into_iter().for_each(|outage| outage.end(at));
-                outages.extend(is_isolated.then(|| Outage::partition(event)));
+            NodeEventKind::StateChanged { to: NodeState::Active, .. } => {
+                // A node that becomes Active without a Recovering event has restarted, which clears its link faults.
+                let has_restarted = open.as_ref().is_none_or(|outage| outage.until.is_none());
+                if let Some(outage) = open {
+                    outage.end(at);
+                }
+                if has_restarted {
+                    is_isolated = false;
+                } else if is_isolated {
+                    outages.push(Outage::partition(event));
+                }
             }
-            (NodeEventKind::LinkFaults { faults }, open) => {
-                let cuts = faults.iter().filter(|fault| fault.is_cut()).count();
-                let was_isolated = std::mem::replace(&mut is_isolated, node_count > 2 && cuts + 1 >= node_count);
+            NodeEventKind::LinkFaults { faults } => {
+                let cut_links = faults.iter().filter(|fault| fault.is_cut()).count();
+                let was_isolated = is_isolated;
+                // With only two nodes, a cut link does not single out either of them.
+                is_isolated = node_count > 2 && cut_links >= node_count - 1;
                 match open {
-                    Some(outage) if outage.kind == NodeUnavailabilityKind::CutOff && !is_isolated => outage.end(at),
+                    Some(outage) if outage.is_partition() && !is_isolated => outage.end(at),
                     None if is_isolated && !was_isolated => outages.push(Outage::partition(event)),
                     _ => {}
                 }
@@ -209,119 +295,199 @@ fn reported_outages(events: &[&NodeEvent], node_count: usize) -> Vec<Outage> {
             _ => {}
         }
     }
-    for outage in outages.iter_mut().filter(|outage| outage.kind != NodeUnavailabilityKind::CutOff) {
+
+    for outage in outages.iter_mut().filter(|outage| !outage.is_partition()) {
         outage.recovery = outage.active_again.and_then(|at| recovery_at(events, at));
     }
     outages
 }
 
-/// Returns how a node caught up, given when it became Active. A slow sync ends later, but began before that.
+/// Returns the state sync of the recovery that made a node Active at `active_ms`. A slow sync can end long after that
+/// time, so it is matched by its start.
 fn recovery_at(events: &[&NodeEvent], active_ms: u64) -> Option<NodeCatchUpStats> {
-    let later = &events[events.partition_point(|event| event.at_unix_ms < active_ms)..];
-    let (at_ms, sync) = later.iter().find_map(|event| match event.what {
-        NodeEventKind::Recovered { from, entries, took_ms } => {
-            Some((event.at_unix_ms, NodeCatchUpStats { from, entries, took_ms }))
+    let first = events.partition_point(|event| event.at_unix_ms < active_ms);
+    for event in &events[first..] {
+        if let NodeEventKind::Recovered { from, entries, took_ms } = event.what {
+            let sync_start = event.at_unix_ms.saturating_sub(took_ms);
+            let is_same_recovery = sync_start <= active_ms + MAX_SYNC_START_LAG_MS;
+            return is_same_recovery.then_some(NodeCatchUpStats { from, entries, took_ms });
         }
-        _ => None,
-    })?;
-    (at_ms.saturating_sub(sync.took_ms) <= active_ms + 100).then_some(sync)
+    }
+    None
 }
 
-/// Completes the outage of a node that went down without an event.
+/// Returns the outage of a node that went down without an event.
 fn silent_outage(downtime: &Downtime, period: &QuietPeriod, events: &[&NodeEvent]) -> Outage {
-    let (silence, Downtime { from_ms: from, error_ms: error, running_ms, resumed_ms, .. }) =
-        (&period.silence, *downtime);
-    let outage = Outage { from, error, running: (running_ms, None), ..Outage::default() };
-    let polled_active =
-        resumed_ms.or(if period.until_ms == silence.until_ms { silence.active_ms } else { period.until_ms });
-    let later = events
-        [events.partition_point(|event| event.at_unix_ms + MAX_DISAGREEMENT_MS * u64::from(error.is_none()) <= from)..]
-        .iter();
-    let reported_active = later
-        .take_while(|event| {
-            polled_active.is_some_and(|polled| event.at_unix_ms <= polled.saturating_add(MAX_RECOVERY_LAG_MS))
-        })
+    let silence = &period.silence;
+    let until = silence.restarted_ms.or(downtime.resumed_ms).or(period.until_ms);
+    let mut outage = Outage {
+        kind: NodeUnavailabilityKind::Silent,
+        why: NO_REASON.to_owned(),
+        from: downtime.from_ms,
+        error: downtime.error_ms,
+        running_at: downtime.running_ms,
+        until: until.map(|until| until.max(downtime.from_ms)),
+        ..Outage::default()
+    };
+
+    // If a successful request ended the quiet period before a poll did, the node was already Active by then.
+    let was_ended_by_request = period.until_ms != silence.until_ms;
+    let responded_active = if was_ended_by_request { period.until_ms } else { silence.active_ms };
+    let Some(observed_active) = downtime.resumed_ms.or(responded_active) else { return outage };
+
+    // Prefer the time of the node's own event, if there is one.
+    match reported_active_time(events, &outage, observed_active) {
+        Some(at) => {
+            outage.end(at);
+            outage.recovery = recovery_at(events, at);
+        }
+        None => outage.end(observed_active),
+    }
+    outage
+}
+
+/// Returns when the node last reported becoming Active, between the start of an outage and its observed end.
+fn reported_active_time(events: &[&NodeEvent], outage: &Outage, observed_active: u64) -> Option<u64> {
+    let first = events.partition_point(|event| event.at_unix_ms + outage.start_margin() <= outage.from);
+    let deadline = observed_active.saturating_add(MAX_RECOVERY_LAG_MS);
+    events[first..]
+        .iter()
+        .take_while(|event| event.at_unix_ms <= deadline)
         .filter(|event| matches!(event.what, NodeEventKind::StateChanged { to: NodeState::Active, .. }))
         .map(|event| event.at_unix_ms)
-        .last();
-    let until = silence.restarted_ms.or(resumed_ms).or(period.until_ms).map(|until| until.max(outage.from));
-    let mut outage = Outage { kind: NodeUnavailabilityKind::Silent, why: NO_REASON.to_owned(), until, ..outage };
-    reported_active.or(polled_active).into_iter().for_each(|at| outage.end(at));
-    Outage { recovery: reported_active.and_then(|at| recovery_at(events, at)), ..outage }
+        .last()
 }
 
-/// Sorts a node's outages. An outage that starts while the node is down is the same one, as seen by another load
-/// generator. One that starts during a recovery ends that recovery.
-fn disjoint(mut outages: Vec<Outage>) -> Vec<Outage> {
+/// Sorts a node's outages and makes them disjoint. An outage that starts while the node is down is a duplicate, as seen
+/// by another load generator. An outage that starts during a recovery ends that recovery.
+fn merge_overlapping(mut outages: Vec<Outage>) -> Vec<Outage> {
     outages.sort_by_key(|outage| outage.from);
-    outages.dedup_by(|next, previous| {
-        let margin = if next.error.is_none() { MAX_DISAGREEMENT_MS } else { 0 };
-        let is_same = previous.until.is_none_or(|until| next.from < until + margin);
-        if !is_same {
+    let mut merged: Vec<Outage> = Vec::new();
+    for next in outages {
+        let Some(previous) = merged.last_mut() else {
+            merged.push(next);
+            continue;
+        };
+        let is_duplicate = previous.until.is_none_or(|until| next.from < until + next.start_margin());
+        if !is_duplicate {
             previous.end(next.from);
+            merged.push(next);
         } else if previous.until.is_none() {
-            (previous.until, previous.active_again, previous.recovery) =
-                (next.until, next.active_again, next.recovery.take());
+            previous.until = next.until;
+            previous.active_again = next.active_again;
+            previous.recovery = next.recovery;
         }
-        is_same
-    });
-    outages
+    }
+    merged
 }
 
-/// Returns the node's role when it failed, and how and when it was replaced as coordinator. Terms and election records
-/// decide. Times only select the records, with a margin for the errors of the clocks.
-fn find_role(
+/// Describes an outage for the report. `active_since` is the end of the node's previous outage.
+fn failure_report(
     node: NodeId,
-    outage: &Outage,
+    outage: Outage,
     active_since: u64,
     terms: &TermHistory<'_>,
     manifest: &RunManifest,
-) -> (NodeRole, Option<(Failover, u64)>) {
+) -> NodeFailureReport {
+    let (role, next_term) = find_role(node, &outage, active_since, terms, manifest);
+    let successor = next_term.filter(|start| start.coordinator.node != node);
+    let from = match successor {
+        // The node must have failed before it was replaced.
+        Some(successor) if outage.has_unknown_start() => successor.at_ms.min(outage.from),
+        _ => outage.from,
+    };
+    let seconds = |at_ms: u64| seconds_since(manifest.run.started_unix_ms, at_ms);
+    NodeFailureReport {
+        node,
+        loss: outage.kind,
+        was_coordinator: role == NodeRole::Coordinator,
+        role,
+        failover: successor.map(|successor| measure_failover(node, &outage, successor, manifest)),
+        has_unknown_start: outage.has_unknown_start(),
+        why: outage.why,
+        from_s: seconds(from),
+        until_s: outage.until.map(seconds),
+        active_again_s: outage.active_again.map(seconds),
+        recovery: outage.recovery,
+        ..NodeFailureReport::default()
+    }
+}
+
+/// Returns the node's role when it failed. For a coordinator, also returns the term that followed its own, if that term
+/// started before the outage ended.
+///
+/// Clocks differ between nodes, so the best evidence is an election record that names the node as the lost coordinator.
+/// Times select the records to look at, with a margin for the errors of two clocks.
+fn find_role<'a>(
+    node: NodeId,
+    outage: &Outage,
+    active_since: u64,
+    terms: &'a TermHistory<'a>,
+    manifest: &RunManifest,
+) -> (NodeRole, Option<&'a TermStart<'a>>) {
+    let margin = 2 * manifest.cluster.clocks.iter().map(|clock| clock.error_ms).max().unwrap_or(0);
+    let earliest = outage.running_at.saturating_sub(margin);
+    let deadline = outage.active_again.unwrap_or(u64::MAX).saturating_add(margin);
+    let is_term_known = outage.term.is_some();
+    let (current, later) = terms.split(earliest, outage.term);
+
+    // A coordinator transfers leadership before a planned stop, and may exit before its Stopping event can be read.
+    // Its successor's term has then started shortly before the outage.
+    if !is_term_known && let Some(start) = current {
+        let is_recent = start.at_ms >= active_since.max(outage.running_at.saturating_sub(MAX_STOP_MS));
+        if is_recent && cause_of_replacing(node, start) == Some(ElectionCause::PlannedStop) {
+            return (NodeRole::Coordinator, Some(start));
+        }
+    }
+
+    for start in later.iter().take_while(|start| start.at_ms <= deadline) {
+        if cause_of_replacing(node, start).is_some_and(is_coordinator_loss) {
+            return (NodeRole::Coordinator, Some(start));
+        }
+        // If the node's last term is known, only the very next term can have replaced it.
+        if is_term_known {
+            break;
+        }
+    }
+
+    // No record names the node, so its role depends on who led the current term. If the node's own term is unknown, a
+    // term that started within the margin counts as current.
+    let failed_at = if is_term_known { earliest } else { outage.running_at };
+    let (current, later) = terms.split(failed_at, outage.term);
+    match current {
+        Some(current) if current.coordinator.node == node => {
+            (NodeRole::Coordinator, later.first().filter(|start| start.at_ms <= deadline))
+        }
+        Some(_) => (NodeRole::Follower, None),
+        None => (NodeRole::Unknown, None),
+    }
+}
+
+/// Returns the cause of a term's election, if its record names `node` as the previous coordinator.
+fn cause_of_replacing(node: NodeId, start: &TermStart<'_>) -> Option<ElectionCause> {
+    let election = start.election?;
+    let vacancy = election.vacancy?;
+    if vacancy.node == node { Some(election.cause) } else { None }
+}
+
+/// Whether the previous coordinator failed or stopped, as opposed to transferring leadership and continuing to run.
+fn is_coordinator_loss(cause: ElectionCause) -> bool {
+    cause == ElectionCause::PlannedStop || !cause.is_leadership_transfer()
+}
+
+fn measure_failover(node: NodeId, outage: &Outage, successor: &TermStart<'_>, manifest: &RunManifest) -> Failover {
+    let elapsed_ms = successor.at_ms.saturating_sub(outage.from) as f64;
+    // The election began after the failure, so its duration is a lower bound that does not depend on comparing clocks.
+    let election_ms = successor.election.map_or(0.0, |result| result.took_micros as f64 / 1000.0);
+
     let clocks = &manifest.cluster.clocks;
     let clock_error = |node| clocks.iter().find(|clock| clock.node == node).map_or(0, |clock| clock.error_ms);
-    let margin = 2 * clocks.iter().map(|clock| clock.error_ms).max().unwrap_or(0);
-    let (running_ms, term) = outage.running;
-    let (current, later) = terms.split(running_ms.saturating_sub(margin), term);
-    let deadline = outage.active_again.unwrap_or(u64::MAX).saturating_add(margin);
-    let later = &later[..later.partition_point(|start| start.at_ms <= deadline)];
-    let vacated_by_node = |start: &TermStart<'_>, is_cause: fn(ElectionCause) -> bool| {
-        start
-            .election
-            .is_some_and(|result| is_cause(result.cause) && result.vacancy.is_some_and(|vacancy| vacancy.node == node))
-    };
-    // The node may have exited before its Stopping event could be read.
-    let planned_stop = current.filter(|start| {
-        let is_recent = start.at_ms >= active_since.max(running_ms.saturating_sub(MAX_STOP_MS));
-        term.is_none() && is_recent && vacated_by_node(start, |cause| cause == ElectionCause::PlannedStop)
-    });
-    let is_loss = |cause: ElectionCause| cause == ElectionCause::PlannedStop || !cause.is_leadership_transfer();
-    // A node that knows its term at the failure cannot have led a later one.
-    let mut candidates = later.iter().take(if term.is_some() { 1 } else { usize::MAX });
-    let successor = planned_stop.or_else(|| candidates.find(|start| vacated_by_node(start, is_loss)));
-    // Without such a record, the terms that began within the margin count too.
-    let (current, later) =
-        terms.split(if term.is_some() { running_ms.saturating_sub(margin) } else { running_ms }, term);
-    let successor = match (successor, current) {
-        (Some(successor), _) => Some(successor),
-        (None, Some(current)) if current.coordinator.node == node => {
-            later.first().filter(|start| start.at_ms <= deadline)
-        }
-        (None, Some(_)) => return (NodeRole::Follower, None),
-        (None, None) => return (NodeRole::Unknown, None),
-    };
-    let failover = successor.filter(|start| start.coordinator.node != node).map(|start| {
-        // The election began after the failure, so its duration is a lower bound that needs no second clock.
-        let election_ms = start.election.map_or(0.0, |result| result.took_micros as f64 / 1000.0);
-        let failover = Failover {
-            coordinator: start.coordinator,
-            took_ms: (start.at_ms.saturating_sub(outage.from) as f64).max(election_ms),
-            error_ms: (outage.error.unwrap_or(outage.from.saturating_sub(running_ms))
-                + clock_error(node)
-                + clock_error(start.reporter)) as f64,
-        };
-        (failover, start.at_ms)
-    });
-    (NodeRole::Coordinator, failover)
+    let start_error = outage.error.unwrap_or(outage.from.saturating_sub(outage.running_at));
+    Failover {
+        coordinator: successor.coordinator,
+        took_ms: elapsed_ms.max(election_ms),
+        error_ms: (start_error + clock_error(node) + clock_error(successor.reporter)) as f64,
+    }
 }
 
 #[cfg(test)]

@@ -39,6 +39,7 @@ pub struct LoadTestReport {
     pub host: HostMachineSpecs,
     pub run: LoadTestSettings,
     pub conditions: RunConditions,
+    /// The summary of the run, in sentences.
     pub story: Vec<String>,
     /// Headline metrics. Their names and meanings are stable.
     pub metrics: LoadTestMetrics,
@@ -101,7 +102,33 @@ pub struct LoadTestReport {
     pub latencies: LatencyDistribution,
 }
 
-/// A report with the fields that [`LoadTestReport`] cannot gain, because it is public.
+impl LoadTestReport {
+    /// Returns the count and latency of all successful requests.
+    pub fn all_latencies(&self) -> LatencySummary {
+        LatencySummary { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
+    }
+
+    /// Returns whether the load generator was paused during the run.
+    pub(crate) fn was_paused(&self) -> bool {
+        self.generator_limits.iter().any(|limit| limit.name == "paused")
+    }
+
+    pub(crate) fn utilization(&self) -> Option<&Utilization> {
+        self.concurrency.as_ref().map(|run| &run.utilization)
+    }
+
+    /// Returns whether the run's directory has a log of each node.
+    pub(crate) fn has_node_logs(&self) -> bool {
+        self.run.attached.is_empty() && self.merged_from.is_empty()
+    }
+
+    /// Returns whether every threshold was met.
+    pub fn meets_thresholds(&self) -> bool {
+        self.thresholds.iter().all(|threshold| threshold.ok)
+    }
+}
+
+/// A [`LoadTestReport`] with further fields. Adding them to that public struct would break code that constructs it.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct RunReport {
     #[serde(flatten)]
@@ -115,6 +142,7 @@ pub(crate) struct RunReport {
 pub(crate) struct ReportAdditions {
     /// The command that repeats the run.
     pub command: Option<String>,
+    /// The options of `command`, from which the text report derives the commands that it suggests.
     #[serde(skip)]
     pub options: Option<RunCommand>,
     /// The settings of the demo's own nodes that differ from the defaults.
@@ -197,12 +225,14 @@ pub struct ThresholdResult {
 impl ThresholdResult {
     /// Evaluates all thresholds against the run's metrics.
     pub fn evaluate_all(thresholds: &[MetricThreshold], metrics: &LoadTestMetrics) -> Vec<ThresholdResult> {
-        let row = |threshold: &MetricThreshold| ThresholdResult {
-            expression: threshold.expression.clone(),
-            value: threshold.value(metrics),
-            ok: threshold.is_met(metrics),
-        };
-        thresholds.iter().map(row).collect()
+        thresholds
+            .iter()
+            .map(|threshold| ThresholdResult {
+                expression: threshold.expression.clone(),
+                value: threshold.value(metrics),
+                ok: threshold.is_met(metrics),
+            })
+            .collect()
     }
 }
 
@@ -260,37 +290,17 @@ pub enum Bottleneck {
     OtherPrograms,
 }
 
-/// `docs/report.schema.json` describes the fields.
+/// The evidence on whether an open loop sustained its rate.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Backlog {
+    /// Seconds by which the latency grew per second.
     pub growth: f64,
+    /// Half the width of the 99% confidence interval of `growth`.
     pub growth_error: f64,
+    /// A lower bound for the responses per second while at least the average number of requests were open.
     pub min_busy_rate: f64,
+    /// The time at the full rate, in multiples of the mean time of a job without queueing.
     pub job_times: f64,
+    /// The longest time of a job on a worker.
     pub longest_work_s: f64,
-}
-
-impl LoadTestReport {
-    /// Returns the count and latency of all successful requests.
-    pub fn all_latencies(&self) -> LatencySummary {
-        LatencySummary { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
-    }
-
-    pub(crate) fn was_paused(&self) -> bool {
-        self.generator_limits.iter().any(|limit| limit.name == "paused")
-    }
-
-    pub(crate) fn utilization(&self) -> Option<&Utilization> {
-        self.concurrency.as_ref().map(|run| &run.utilization)
-    }
-
-    /// Returns whether the run's directory has a log of each node.
-    pub(crate) fn has_node_logs(&self) -> bool {
-        self.run.attached.is_empty() && self.merged_from.is_empty()
-    }
-
-    /// Returns whether every threshold was met.
-    pub fn meets_thresholds(&self) -> bool {
-        self.thresholds.iter().all(|threshold| threshold.ok)
-    }
 }

@@ -1,4 +1,7 @@
 //! Computes the report of a recorded run, in two passes over its requests.
+//!
+//! The first pass gathers the totals, and shows when nodes were down and when the load was at its full size. The second
+//! pass measures what happened in those periods.
 
 use std::time::Duration;
 
@@ -17,10 +20,11 @@ use super::report::{
     AttemptStats, Bottleneck, Concurrency, LoadBalancingStats, LoadTestReport, LoadTestTotals, ReportAdditions,
     RunReport, ThresholdResult,
 };
-use super::silences::SilenceNarrower;
+use super::silences::{QuietPeriod, SilenceNarrower};
 use super::statistics::{RequestStatistics, StatisticsBuilder};
 use super::threshold::MetricThreshold;
 use super::timeline::{OfferedLoad, ends_in_run, timeline};
+use super::utilization::Utilization;
 use super::utilization_meter::UtilizationMeter;
 use crate::cluster::node_stats::NodeReportRow;
 use crate::record::manifest::RunManifest;
@@ -38,82 +42,155 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
     let files = REPORT_FILES.into_iter().chain([request_csv::FILE_NAME, MANIFEST_FILE, TAGGED_LOG_FILE]);
     report.files = files.map(|name| record.directory.join(name).display().to_string()).collect();
     report.notes.extend(record.warnings.iter().cloned());
-    let election_messages = count_messages(&report, &record.manifest.cluster.usage);
-    let RunManifest { command: options, node_settings, merged_from, .. } = &record.manifest;
-    let paths = merged_from.iter().map(|run| format!(" {}", ShellSyntax::NATIVE.quote(&run.path)));
-    let merge = paths.reduce(|list, path| list + &path).map(|paths| format!("demo merge{paths}"));
-    let (command, options) = (options.as_ref().map(ToString::to_string).or(merge), options.clone());
-    RunReport {
-        base: report,
-        added: ReportAdditions { command, options, node_settings: node_settings.clone(), election_messages },
+    let manifest = &record.manifest;
+    let added = ReportAdditions {
+        election_messages: count_messages(&report, &manifest.cluster.usage),
+        command: repeat_command(manifest),
+        options: manifest.command.clone(),
+        node_settings: manifest.node_settings.clone(),
+    };
+    RunReport { base: report, added }
+}
+
+/// Returns the command that repeats the run, or the merge that produced it.
+fn repeat_command(manifest: &RunManifest) -> Option<String> {
+    if let Some(command) = &manifest.command {
+        return Some(command.to_string());
     }
+    if manifest.merged_from.is_empty() {
+        return None;
+    }
+    let paths: String =
+        manifest.merged_from.iter().map(|run| format!(" {}", ShellSyntax::NATIVE.quote(&run.path))).collect();
+    Some(format!("demo merge{paths}"))
 }
 
 pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &dyn RequestSource) -> LoadTestReport {
-    let start_ms = manifest.run.started_unix_ms;
-    let (mut builder, mut job_times, mut load) =
-        (StatisticsBuilder::default(), JobTimeSums::default(), OfferedLoad::default());
-    let timeline = || timeline(requests, manifest.conditions.warm_up());
-    let mut narrower = SilenceNarrower::new(&manifest.cluster.silences, start_ms);
-    let mut whole_run = Span::new((0.0, f64::INFINITY), 0);
-    for record in timeline().filter(ends_in_run) {
-        record.successful_node().inspect(|_| whole_run.record_response(record.finished.as_secs_f64()));
-        builder.add(&record);
-        load.add(&record);
-        if !record.is_warm_up {
-            job_times.add(&record);
-        }
-        narrower.add(&record);
-    }
-    let (end, mut statistics) = (builder.end(), builder.finish());
-    // Each request of an open loop stands for one interval of the schedule, however soon the last one completes.
-    let schedule_s = manifest.conditions.schedule_s(&manifest.run, statistics.requests);
-    let schedule = schedule_s.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    statistics.duration = statistics.duration.max(schedule.unwrap_or_default().min(MAX_DURATION));
+    let totals = FirstPass::run(manifest, requests);
+    let (mut failures, connection_losses) =
+        find_failures(manifest, events, &totals.quiet_periods, totals.observed_until_ms);
 
-    let end_ms = manifest.cluster.until_ms.max(start_ms.saturating_add(end.as_millis() as u64));
-    let (mut failures, connection_losses) = find_failures(manifest, events, &narrower.finish(end_ms), end_ms);
-    let full_load = load.full_load(manifest, end.as_secs_f64());
-    let (mut meter, mut backlog) = (UtilizationMeter::new(manifest, full_load), BacklogMeter::new(full_load));
-    let records = timeline().inspect(|record| meter.add(record)).filter(ends_in_run).inspect(|record| {
-        if manifest.run.rate.is_some() && record.successful_node().is_some() {
+    // In the second pass, both meters see the records as `measure_impact` reads them, which saves a third pass.
+    let full_load = totals.load.full_load(manifest, totals.end_s);
+    let mut utilization = UtilizationMeter::new(manifest, full_load);
+    let mut backlog = BacklogMeter::new(full_load);
+    let is_open_loop = manifest.run.rate.is_some();
+    let records = timeline(requests, manifest.conditions.warm_up()).inspect(|record| {
+        utilization.add(record);
+        if is_open_loop && ends_in_run(record) && record.successful_node().is_some() {
             backlog.add(record);
         }
     });
-    let periods = measure_impact(&mut failures, records, end.as_secs_f64(), &manifest.writes);
-    let duration_s = Some(statistics.duration.as_secs_f64()).filter(|seconds| *seconds > 0.0);
-    let requests_per_sec = duration_s.map_or(0.0, |seconds| load.responses as f64 / seconds);
-    let metrics = LoadTestMetrics { requests_per_sec, ..statistics.metrics() };
+    let periods = measure_impact(&mut failures, records.filter(ends_in_run), totals.end_s, &manifest.writes);
+
+    let duration_s = totals.statistics.duration.as_secs_f64();
+    let requests_per_sec = if duration_s > 0.0 { totals.load.responses as f64 / duration_s } else { 0.0 };
+    let metrics = LoadTestMetrics { requests_per_sec, ..totals.statistics.metrics() };
     let thresholds: Vec<MetricThreshold> = manifest.thresholds.iter().filter_map(|text| text.parse().ok()).collect();
     let mut report = LoadTestReport {
-        elections: extract_elections(events, start_ms),
+        elections: extract_elections(events, manifest.run.started_unix_ms),
         failures,
         connection_losses,
         periods,
-        longest_gap_ms: whole_run.ending_at(end.as_secs_f64()).longest_gap_ms(),
-        ..summarize_requests(manifest, &statistics, metrics, &thresholds)
+        longest_gap_ms: totals.longest_gap_ms,
+        ..summarize_requests(manifest, &totals.statistics, metrics, &thresholds)
     };
-    report.attempts.retries = load.retries;
-    report.concurrency = duration_s.map(|seconds| Concurrency {
-        mean_in_flight: load.in_flight.as_secs_f64() / seconds,
-        target_in_flight: manifest.target_in_flight,
-        // Views do not report their time on the node, and most requests of that workload are views.
-        on_node_fraction: job_times.on_node_fraction().filter(|_| manifest.run.operation != "share"),
-        job_time: job_times.means(),
-        peak_clients: manifest.conditions.ramp_s.and(manifest.target_in_flight).map(|_| load.peak_clients()),
-        limited_by: Bottleneck::Unknown,
-        explanation: String::new(),
-        utilization: meter.finish(&report),
-        backlog: backlog.finish(manifest.conditions.arrivals == "poisson"),
-    });
-    if let Some((verdict, run)) =
-        report.utilization().map(|usage| find_bottleneck(&report, usage)).zip(report.concurrency.as_mut())
-    {
-        (run.limited_by, run.explanation) = verdict;
+    report.attempts.retries = totals.load.retries;
+
+    if duration_s > 0.0 {
+        report.concurrency = Some(concurrency(manifest, &totals, utilization.finish(&report), &backlog));
+        fill_in_bottleneck(&mut report);
     }
-    report.notes.extend(notes(manifest, end.as_secs_f64()));
+    report.notes.extend(notes(manifest, totals.end_s));
     report.story = narrative::summarize(&report);
     report
+}
+
+/// The results of the first pass over the requests.
+struct FirstPass {
+    statistics: RequestStatistics,
+    job_times: JobTimeSums,
+    load: OfferedLoad,
+    quiet_periods: Vec<QuietPeriod>,
+    longest_gap_ms: Option<f64>,
+    /// When the last request completed, in seconds since the load started.
+    end_s: f64,
+    /// When both the load and the observation of the cluster had ended, on the run's clock.
+    observed_until_ms: u64,
+}
+
+impl FirstPass {
+    fn run(manifest: &RunManifest, requests: &dyn RequestSource) -> FirstPass {
+        let start_ms = manifest.run.started_unix_ms;
+        let mut builder = StatisticsBuilder::default();
+        let mut job_times = JobTimeSums::default();
+        let mut load = OfferedLoad::default();
+        let mut narrower = SilenceNarrower::new(&manifest.cluster.silences, start_ms);
+        let mut whole_run = Span::new(0.0, f64::INFINITY);
+        for record in timeline(requests, manifest.conditions.warm_up()).filter(ends_in_run) {
+            if record.successful_node().is_some() {
+                whole_run.record_response(record.finished.as_secs_f64());
+            }
+            builder.add(&record);
+            load.add(&record);
+            if !record.is_warm_up {
+                job_times.add(&record);
+            }
+            narrower.add(&record);
+        }
+
+        let end = builder.end();
+        let mut statistics = builder.finish();
+        // An open loop lasts at least as long as its schedule, even if its last request completes sooner.
+        if let Some(schedule_s) = manifest.conditions.schedule_s(&manifest.run, statistics.requests)
+            && let Ok(schedule) = Duration::try_from_secs_f64(schedule_s)
+        {
+            statistics.duration = statistics.duration.max(schedule.min(MAX_DURATION));
+        }
+
+        let end_s = end.as_secs_f64();
+        let observed_until_ms = manifest.cluster.until_ms.max(start_ms.saturating_add(end.as_millis() as u64));
+        FirstPass {
+            statistics,
+            job_times,
+            load,
+            quiet_periods: narrower.finish(observed_until_ms),
+            longest_gap_ms: whole_run.ending_at(end_s).longest_gap_ms(),
+            end_s,
+            observed_until_ms,
+        }
+    }
+}
+
+/// Returns the measurements from which `fill_in_bottleneck` later derives the bottleneck.
+fn concurrency(
+    manifest: &RunManifest,
+    totals: &FirstPass,
+    utilization: Utilization,
+    backlog: &BacklogMeter,
+) -> Concurrency {
+    let is_ramped_closed_loop = manifest.conditions.ramp_s.is_some() && manifest.target_in_flight.is_some();
+    Concurrency {
+        mean_in_flight: totals.load.total_service_time.as_secs_f64() / totals.statistics.duration.as_secs_f64(),
+        target_in_flight: manifest.target_in_flight,
+        // Most requests of the "share" workload are views, which do not report their time on the node.
+        on_node_fraction: if manifest.run.operation == "share" { None } else { totals.job_times.on_node_fraction() },
+        job_time: totals.job_times.means(),
+        peak_clients: is_ramped_closed_loop.then(|| totals.load.peak_clients()),
+        limited_by: Bottleneck::Unknown,
+        explanation: String::new(),
+        utilization,
+        backlog: backlog.finish(manifest.conditions.arrivals == "poisson"),
+    }
+}
+
+fn fill_in_bottleneck(report: &mut LoadTestReport) {
+    let Some(usage) = report.utilization() else { return };
+    let (bottleneck, explanation) = find_bottleneck(report, usage);
+    if let Some(concurrency) = &mut report.concurrency {
+        concurrency.limited_by = bottleneck;
+        concurrency.explanation = explanation;
+    }
 }
 
 /// Returns the parts of the report that do not depend on the cluster's history.
@@ -127,29 +204,15 @@ pub(super) fn summarize_requests(
         manifest.clone();
     for (index, row) in images.iter_mut().enumerate() {
         let (responses, bytes) = statistics.by_picture.get(&index).copied().unwrap_or_default();
-        (row.answers, row.mean_answer_bytes) = (responses, bytes.checked_div(responses));
+        row.answers = responses;
+        row.mean_answer_bytes = bytes.checked_div(responses);
     }
-    let mut nodes = cluster.nodes;
-    let unobserved =
-        statistics.by_node.keys().filter(|node| !manifest.cluster.nodes.iter().any(|row| row.node == **node));
-    nodes.extend(unobserved.map(|node| NodeReportRow { node: *node, ..NodeReportRow::default() }));
-    for row in &mut nodes {
-        row.answers = statistics.by_node.get(&row.node).map_or(0, |latencies| latencies.count());
-    }
+    let nodes = with_response_counts(cluster.nodes, statistics);
+
     let by_operation = statistics.by_operation.iter();
     LoadTestReport {
         schema_version: SCHEMA_VERSION,
-        totals: LoadTestTotals {
-            duration_s: statistics.duration.as_secs_f64(),
-            requests: statistics.requests,
-            planned: manifest.planned.unwrap_or(statistics.requests),
-            successful: statistics.successful,
-            failed: statistics.requests - statistics.successful,
-            wrong: statistics.wrong,
-            not_sent: statistics.not_sent,
-            bytes_in: statistics.bytes_in,
-            bytes_out: statistics.bytes_out,
-        },
+        totals: request_totals(manifest, statistics),
         load_balancing: LoadBalancingStats {
             decisions: statistics.decisions.clone(),
             jain_index: statistics.balance(nodes.len()),
@@ -188,14 +251,45 @@ pub(super) fn summarize_requests(
     }
 }
 
+fn request_totals(manifest: &RunManifest, statistics: &RequestStatistics) -> LoadTestTotals {
+    LoadTestTotals {
+        duration_s: statistics.duration.as_secs_f64(),
+        requests: statistics.requests,
+        planned: manifest.planned.unwrap_or(statistics.requests),
+        successful: statistics.successful,
+        failed: statistics.requests - statistics.successful,
+        wrong: statistics.wrong,
+        not_sent: statistics.not_sent,
+        bytes_in: statistics.bytes_in,
+        bytes_out: statistics.bytes_out,
+    }
+}
+
+/// Fills in each node's number of responses. Adds a row for any node that served requests but was never observed.
+fn with_response_counts(mut rows: Vec<NodeReportRow>, statistics: &RequestStatistics) -> Vec<NodeReportRow> {
+    for &node in statistics.by_node.keys() {
+        if !rows.iter().any(|row| row.node == node) {
+            rows.push(NodeReportRow { node, ..NodeReportRow::default() });
+        }
+    }
+    for row in &mut rows {
+        row.answers = statistics.by_node.get(&row.node).map_or(0, |latencies| latencies.count());
+    }
+    rows
+}
+
 fn notes(manifest: &RunManifest, end_s: f64) -> Vec<String> {
-    let overrun = manifest.conditions.duration_s.filter(|duration_s| end_s > duration_s * MAX_UNNOTED_OVERRUN);
-    let overrun = overrun.filter(|_| manifest.merged_from.is_empty()).map(|duration_s| {
-        format!(
+    let mut notes = Vec::new();
+    if let Some(duration_s) = manifest.conditions.duration_s
+        && end_s > duration_s * MAX_UNNOTED_OVERRUN
+        && manifest.merged_from.is_empty()
+    {
+        notes.push(format!(
             "the last requests completed {:.1} s after sending stopped; throughput includes that time, so use a longer \
              --duration to measure the steady state",
             end_s - duration_s
-        )
-    });
-    overrun.into_iter().chain(manifest.generator_limits.iter().map(|limit| limit.message.clone())).collect()
+        ));
+    }
+    notes.extend(manifest.generator_limits.iter().map(|limit| limit.message.clone()));
+    notes
 }

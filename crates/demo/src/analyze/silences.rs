@@ -1,5 +1,9 @@
 //! Decides what a node's silence means: that the node failed, that only the load generator could not reach it, or that
-//! nobody can tell.
+//! the cause is unknown.
+//!
+//! A silence is a period in which a node did not respond to status polls. The node may still have served requests, so
+//! [`SilenceNarrower`] first narrows each silence to a [`QuietPeriod`], in which it did not do that either. If there is
+//! evidence that the node failed, the quiet period then yields a [`Downtime`].
 
 use std::collections::BTreeMap;
 
@@ -17,7 +21,8 @@ const MIN_HEARTBEAT_GAP_MS: u64 = 200;
 const MAX_TRANSIT_MS: u64 = 1000;
 /// The default interval between heartbeats.
 const HEARTBEAT_INTERVAL_MS: u64 = 20;
-/// How many of a node's latest silences a response can narrow.
+/// How many of a node's latest silences a response can narrow. Silences overlap only in merged runs, where each load
+/// generator records its own.
 const MAX_OVERLAPPING: usize = 32;
 
 /// A period in which the load generator could not reach a node. Times are seconds since the load started.
@@ -49,7 +54,7 @@ pub(super) struct Downtime {
     pub error_ms: Option<u64>,
     /// The node was still running at this time.
     pub running_ms: u64,
-    /// The gap in its heartbeats, if that gave `from_ms`.
+    /// The gap in the node's heartbeats, if `from_ms` was taken from it.
     pub gap: Option<HeartbeatGap>,
     /// When its heartbeats resumed, if that was long before it responded again.
     pub resumed_ms: Option<u64>,
@@ -58,51 +63,76 @@ pub(super) struct Downtime {
 impl QuietPeriod {
     /// Returns the node's downtime if there is evidence that it failed. The observation ended at `end_ms`.
     pub fn downtime(&self, end_ms: u64) -> Option<Downtime> {
-        let Silence { restarted_ms, is_down, was_refused, heartbeat_gap, had_heartbeats, missed_ms, .. } = self.silence;
         let until_ms = self.until_ms.unwrap_or(end_ms);
-        let gap = heartbeat_gap.filter(|gap| {
-            gap.length_ms >= MIN_HEARTBEAT_GAP_MS && gap.from_ms < until_ms && gap.end_ms() > self.from_ms
-        });
-        let has_lost_peers = gap.is_some_and(|gap| gap.length_ms > MAX_HEARTBEAT_GAP_MS)
-            && (was_refused || until_ms >= self.from_ms + MIN_SILENCE_MS);
-        if !(has_lost_peers || restarted_ms.is_some() || (is_down && !had_heartbeats)) {
+        let gap = self.heartbeat_gap(until_ms);
+        if !self.shows_failure(gap, until_ms) {
             return None;
         }
-        // A refusal is no evidence of a failure, but it dates one.
-        let is_down = is_down || was_refused;
-        let has_responded = self.silence.from_ms < missed_ms;
-        let gap = gap.filter(|gap| gap.from_ms + MAX_TRANSIT_MS >= self.from_ms || !has_responded);
-        let resumed_ms =
-            gap.filter(|gap| gap.has_ended && gap.end_ms() + MIN_SILENCE_MS < until_ms).map(HeartbeatGap::end_ms);
-        if let Some(HeartbeatGap { from_ms, .. }) = gap {
+
+        if let Some(gap) = gap
+            && self.starts_at_failure(gap)
+        {
+            let resumed_early = gap.has_ended && gap.end_ms() + MIN_SILENCE_MS < until_ms;
             return Some(Downtime {
-                from_ms,
+                from_ms: gap.from_ms,
                 error_ms: Some(HEARTBEAT_INTERVAL_MS),
-                running_ms: from_ms,
-                gap,
-                resumed_ms,
+                running_ms: gap.from_ms,
+                gap: Some(gap),
+                resumed_ms: resumed_early.then(|| gap.end_ms()),
             });
         }
-        let running_ms = self.silence.from_ms.max(self.from_ms.saturating_sub(MAX_TRANSIT_MS));
-        // If nothing but the restart shows the failure, the link may have been down first.
-        let (from_ms, error_ms) = match restarted_ms.filter(|at_ms| !is_down && *at_ms > missed_ms + MIN_SILENCE_MS) {
-            Some(restarted_ms) => (restarted_ms, None),
-            None => {
-                let latest_ms = restarted_ms.filter(|_| !is_down).unwrap_or(missed_ms);
-                (self.from_ms, Some(latest_ms.abs_diff(self.from_ms).max(self.from_ms - self.silence.from_ms)))
-            }
-        };
-        Some(Downtime { from_ms, error_ms, running_ms, gap, resumed_ms })
+        Some(self.downtime_from_polls())
     }
-}
 
-/// A silence that is being split at each response.
-struct SplitSilence {
-    silence: Silence,
-    /// The start of the part that no response has ended yet.
-    open_ms: u64,
-    /// The start and end of the longest earlier part.
-    longest: Option<(u64, u64)>,
+    /// Returns the gap in the node's heartbeats, if it is long enough and overlaps this period.
+    fn heartbeat_gap(&self, until_ms: u64) -> Option<HeartbeatGap> {
+        let gap = self.silence.heartbeat_gap?;
+        if gap.length_ms < MIN_HEARTBEAT_GAP_MS {
+            return None;
+        }
+        let overlaps = gap.from_ms < until_ms && gap.end_ms() > self.from_ms;
+        overlaps.then_some(gap)
+    }
+
+    /// Whether the node restarted, failed on command, or was unreachable for both its peers and the load generator.
+    fn shows_failure(&self, gap: Option<HeartbeatGap>, until_ms: u64) -> bool {
+        let silence = &self.silence;
+        let failed_on_command = silence.is_down && !silence.had_heartbeats;
+        if failed_on_command || silence.restarted_ms.is_some() {
+            return true;
+        }
+        let has_lost_peers = gap.is_some_and(|gap| gap.length_ms > MAX_HEARTBEAT_GAP_MS);
+        has_lost_peers && (silence.was_refused || until_ms >= self.from_ms + MIN_SILENCE_MS)
+    }
+
+    /// Whether a heartbeat gap shows when the node failed. It does not if the node still responded well into the gap.
+    fn starts_at_failure(&self, gap: HeartbeatGap) -> bool {
+        let has_ever_responded = self.silence.from_ms < self.silence.missed_ms;
+        let responded_during_gap = has_ever_responded && self.from_ms > gap.from_ms + MAX_TRANSIT_MS;
+        !responded_during_gap
+    }
+
+    /// Estimates when the node failed from the load generator's own observations.
+    fn downtime_from_polls(&self) -> Downtime {
+        let silence = &self.silence;
+        let running_ms = silence.from_ms.max(self.from_ms.saturating_sub(MAX_TRANSIT_MS));
+
+        // A command to fail or a refused connection shows that the node was down by the first missed poll. Otherwise,
+        // the link may have failed first, and the node at any time up to its restart.
+        let was_down_at_missed_poll = silence.is_down || silence.was_refused;
+        let mut latest_failure_ms = silence.missed_ms;
+        if !was_down_at_missed_poll && let Some(restarted_ms) = silence.restarted_ms {
+            if restarted_ms > silence.missed_ms + MIN_SILENCE_MS {
+                return Downtime { from_ms: restarted_ms, error_ms: None, running_ms, gap: None, resumed_ms: None };
+            }
+            latest_failure_ms = restarted_ms;
+        }
+
+        // The node failed between the last poll that it answered and `latest_failure_ms`.
+        let since_last_poll_ms = self.from_ms - silence.from_ms;
+        let error_ms = latest_failure_ms.abs_diff(self.from_ms).max(since_last_poll_ms);
+        Downtime { from_ms: self.from_ms, error_ms: Some(error_ms), running_ms, gap: None, resumed_ms: None }
+    }
 }
 
 /// Narrows silences to quiet periods, in one pass over the requests.
@@ -122,32 +152,58 @@ impl SilenceNarrower {
                 longest: None,
             });
         }
-        by_node.values_mut().for_each(|splits| splits.sort_by_key(|split| split.silence.from_ms));
+        for splits in by_node.values_mut() {
+            splits.sort_by_key(|split| split.silence.from_ms);
+        }
         SilenceNarrower { start_ms, by_node }
     }
 
     pub fn add(&mut self, record: &LoadRequestRecord) {
-        let Some(splits) = record.successful_node().and_then(|node| self.by_node.get_mut(&node)) else { return };
+        let Some(node) = record.successful_node() else { return };
+        let Some(splits) = self.by_node.get_mut(&node) else { return };
         let at_ms = self.start_ms + record.finished.as_millis() as u64;
         let begun = splits.partition_point(|split| split.silence.from_ms < at_ms);
-        // Only the silences of merged runs overlap, and then no more of them than there were load generators.
-        for SplitSilence { silence, open_ms, longest } in splits[..begun].iter_mut().rev().take(MAX_OVERLAPPING) {
-            if at_ms > *open_ms && silence.until_ms.is_none_or(|until_ms| at_ms < until_ms) {
-                *longest = longest.filter(|(from, until)| until - from > at_ms - *open_ms).or(Some((*open_ms, at_ms)));
-                *open_ms = at_ms;
-            }
+        for split in splits[..begun].iter_mut().rev().take(MAX_OVERLAPPING) {
+            split.record_response(at_ms);
         }
     }
 
     /// Returns the periods in order of node and time. A silence that never ended lasts at least until `end_ms`.
     pub fn finish(self, end_ms: u64) -> Vec<QuietPeriod> {
-        let narrow = |SplitSilence { silence, open_ms, longest }| {
-            let last_ms = silence.until_ms.unwrap_or(end_ms).saturating_sub(open_ms);
-            match longest.filter(|(from, until)| until - from > last_ms) {
-                Some((from_ms, until_ms)) => QuietPeriod { silence, from_ms, until_ms: Some(until_ms) },
-                None => QuietPeriod { silence, from_ms: open_ms, until_ms: silence.until_ms },
+        self.by_node.into_values().flatten().map(|split| split.longest_part(end_ms)).collect()
+    }
+}
+
+/// A silence that is being split at each response.
+struct SplitSilence {
+    silence: Silence,
+    /// The start of the part that no response has ended yet.
+    open_ms: u64,
+    /// The start and end of the longest earlier part.
+    longest: Option<(u64, u64)>,
+}
+
+impl SplitSilence {
+    fn record_response(&mut self, at_ms: u64) {
+        let is_in_open_part = at_ms > self.open_ms && self.silence.until_ms.is_none_or(|until_ms| at_ms < until_ms);
+        if !is_in_open_part {
+            return;
+        }
+        let length_ms = at_ms - self.open_ms;
+        if self.longest.is_none_or(|(from_ms, until_ms)| length_ms >= until_ms - from_ms) {
+            self.longest = Some((self.open_ms, at_ms));
+        }
+        self.open_ms = at_ms;
+    }
+
+    fn longest_part(self, end_ms: u64) -> QuietPeriod {
+        let silence = self.silence;
+        let last_length_ms = silence.until_ms.unwrap_or(end_ms).saturating_sub(self.open_ms);
+        match self.longest {
+            Some((from_ms, until_ms)) if until_ms - from_ms > last_length_ms => {
+                QuietPeriod { silence, from_ms, until_ms: Some(until_ms) }
             }
-        };
-        self.by_node.into_values().flatten().map(narrow).collect()
+            _ => QuietPeriod { silence, from_ms: self.open_ms, until_ms: silence.until_ms },
+        }
     }
 }

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord, in_completion_order};
 use crate::record::metrics::LoadTestMetrics;
 
+/// The image index of a record whose image is not known.
+const UNKNOWN_IMAGE: usize = usize::MAX;
+
 /// Counts of job placement decisions, by decision maker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -18,7 +21,8 @@ pub struct PlacementCounts {
     pub total: u64,
     /// Placements made by the coordinator.
     pub by_coordinator: u64,
-    /// Placements made by clients, which choose if waiting for the coordinator would not pay, or if it is late.
+    /// Placements made by clients. A client chooses the node itself if asking the coordinator is not worth the wait, or
+    /// if the coordinator responds too late.
     pub by_clients: u64,
 }
 
@@ -88,12 +92,19 @@ impl RequestStatistics {
 
     pub fn from_records(records: &[LoadRequestRecord]) -> RequestStatistics {
         let mut builder = StatisticsBuilder::default();
-        in_completion_order(records).iter().for_each(|record| builder.add(record));
+        for record in &in_completion_order(records) {
+            builder.add(record);
+        }
         builder.finish()
     }
 
     fn add(&mut self, record: &LoadRequestRecord) {
         self.requests += 1;
+        self.add_attempts(record);
+        self.add_outcome(record);
+    }
+
+    fn add_attempts(&mut self, record: &LoadRequestRecord) {
         for attempt in &record.attempts {
             self.attempts += 1;
             if attempt.node.is_some() && record.kind.is_job() {
@@ -107,6 +118,9 @@ impl RequestStatistics {
                 *self.retries.entry(reason.clone()).or_default() += 1;
             }
         }
+    }
+
+    fn add_outcome(&mut self, record: &LoadRequestRecord) {
         if let Some(reason) = record.failure() {
             *self.failures.entry(reason.to_owned()).or_default() += 1;
             self.failed.record(record.latency());
@@ -126,15 +140,19 @@ impl RequestStatistics {
                 self.bytes_in += record.bytes_in;
                 self.bytes_out += bytes_out;
                 if record.kind.is_job() {
-                    let totals = self.by_picture.entry(record.picture).or_default();
-                    *totals = (totals.0 + 1, totals.1 + bytes_out);
+                    let (responses, bytes) = self.by_picture.entry(record.picture).or_default();
+                    *responses += 1;
+                    *bytes += bytes_out;
                 }
             }
             LoadRequestOutcome::Wrong { .. } => self.wrong += 1,
             LoadRequestOutcome::NotSent => self.not_sent += 1,
-            // A request can time out while it waits for the link. Rows estimated from a histogram have no image or attempts.
             LoadRequestOutcome::Failed { .. } => {
-                self.not_sent += u64::from(record.attempts.is_empty() && record.picture != usize::MAX);
+                // A request without attempts timed out while it waited for the link. The exception is a record that
+                // was estimated from a histogram, which has neither attempts nor an image.
+                if record.attempts.is_empty() && record.picture != UNKNOWN_IMAGE {
+                    self.not_sent += 1;
+                }
             }
         }
     }
@@ -205,7 +223,8 @@ impl StatisticsBuilder {
     }
 
     fn add_to_timeline(&mut self, record: &LoadRequestRecord) {
-        let (second, known_seconds) = (record.finished.as_secs(), self.statistics.seconds.len() as u64);
+        let second = record.finished.as_secs();
+        let known_seconds = self.statistics.seconds.len() as u64;
         if second >= known_seconds {
             self.close_current_second();
             let new_buckets = (known_seconds..=second).map(|t| TimelineBucket { t, ..TimelineBucket::default() });
@@ -213,20 +232,28 @@ impl StatisticsBuilder {
         }
         let bucket = &mut self.statistics.seconds[second as usize];
         let Some(node) = record.successful_node() else {
-            bucket.failed += u64::from(!record.is_warm_up);
+            if !record.is_warm_up {
+                bucket.failed += 1;
+            }
             return;
         };
         bucket.completed += 1;
         *bucket.by_node.entry(node).or_default() += 1;
-        if second + 1 >= known_seconds && !record.is_warm_up {
+        let is_in_last_bucket = second + 1 >= known_seconds;
+        if is_in_last_bucket && !record.is_warm_up {
             self.current_latencies.get_or_insert_with(LatencyDistribution::compact).record(record.latency());
         }
     }
 
     fn close_current_second(&mut self) {
         let summary = self.current_latencies.take().and_then(|latencies| latencies.summary());
-        if let Some((bucket, ms)) = self.statistics.seconds.last_mut().zip(summary) {
-            [bucket.p50, bucket.p95, bucket.p99, bucket.max] = [ms.p50, ms.p95, ms.p99, ms.max].map(Some);
+        if let Some(summary) = summary
+            && let Some(bucket) = self.statistics.seconds.last_mut()
+        {
+            bucket.p50 = Some(summary.p50);
+            bucket.p95 = Some(summary.p95);
+            bucket.p99 = Some(summary.p99);
+            bucket.max = Some(summary.max);
         }
     }
 }

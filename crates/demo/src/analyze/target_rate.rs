@@ -1,6 +1,9 @@
-//! Decides whether the cluster kept up with the schedule of an open loop.
+//! Decides whether the cluster kept up with an open loop, which sends requests on a schedule at a target rate.
+//!
+//! If the rate exceeds the cluster's capacity, requests pile up and the latency grows: an overload of 5% adds 0.05 s of
+//! latency per second. A rate counts as sustained only if the run rules out such growth.
 
-use super::report::LoadTestReport;
+use super::report::{Backlog, LoadTestReport};
 use crate::load::generator_limits::{GeneratorLimitHit, MAX_OPEN_LOOP_IN_FLIGHT};
 
 /// A target rate counts as sustained only if at least this fraction of the requests succeeded.
@@ -9,54 +12,117 @@ const MIN_SUSTAINED_SUCCESS_RATE: f64 = 0.99;
 const MIN_OVERLOAD: f64 = 0.05;
 /// Slower growth of the latency may be a drift of the job time.
 const MIN_GROWTH: f64 = MIN_OVERLOAD / 10.0;
-/// In a shorter run, the smallest overload delays even the last request by less than half a job.
+/// The shortest conclusive run, in multiples of the mean job time. In a shorter run, the smallest overload delays even
+/// the last request by less than half a job time.
 const MIN_JOB_TIMES: f64 = 0.5 / MIN_OVERLOAD;
 /// A rate does not count as sustained if responses paused for this much longer than a job explains.
 const MAX_SUSTAINED_GAP_S: f64 = 2.0;
+/// A pause between random arrivals counts as part of the schedule if it is expected once in this many runs.
+const RUNS_PER_RARE_PAUSE: f64 = 100.0;
+
+pub(super) enum RateVerdict {
+    Sustained,
+    NotSustained,
+    /// Holds advice on how to get a conclusive run.
+    Inconclusive(&'static str),
+}
 
 /// Returns whether the cluster sustained the rate of an open loop, or `None` if the run does not show it.
 pub(crate) fn is_rate_sustained(report: &LoadTestReport) -> Option<bool> {
-    judge_rate(report, report.run.rate?).ok()
+    match judge_rate(report, report.run.rate?) {
+        RateVerdict::Sustained => Some(true),
+        RateVerdict::NotSustained => Some(false),
+        RateVerdict::Inconclusive(_) => None,
+    }
 }
 
-/// Returns whether the cluster sustained `rate`, or else what would settle that.
-pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> Result<bool, &'static str> {
-    let longer = if report.run.operation == "share" { "use more --requests" } else { "use a longer --duration" };
-    let (metrics, conditions, limits) = (&report.metrics, &report.conditions, &report.generator_limits);
-    // An overloaded cluster fills all slots. Other limits are the load generator's own.
-    let is_overload = |hit: &GeneratorLimitHit| hit.name == "in_flight" && hit.limit >= MAX_OPEN_LOOP_IN_FLIGHT.into();
-    if report.run.partial || !limits.iter().all(is_overload) {
-        return Err("the load was not sent as planned, so remove the cause and repeat the run");
+pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
+    if let Some(remedy) = schedule_problem(report) {
+        return RateVerdict::Inconclusive(remedy);
     }
-    let parts = || report.merged_from.iter();
-    let delay_s = |start_ms: u64| start_ms.saturating_sub(report.run.started_unix_ms) as f64 / 1000.0;
-    if parts().any(|part| delay_s(part.started_unix_ms) > MIN_OVERLOAD * part.duration_s) {
-        return Err("start the merged runs together");
+    if report.metrics.success_rate < MIN_SUSTAINED_SUCCESS_RATE {
+        return RateVerdict::NotSustained;
     }
-    // With a number of requests, the clients of a ramp or a Poisson process end at different times.
-    if conditions.schedule_s(&report.run, report.totals.requests).ok_or("set a --duration")? <= conditions.ramp_end_s()
-    {
-        return Err("use a --duration that outlasts the ramp");
+
+    let run_longer = if report.run.operation == "share" { "use more --requests" } else { "use a longer --duration" };
+    let Some(backlog) = report.concurrency.as_ref().and_then(|concurrency| concurrency.backlog) else {
+        return RateVerdict::Inconclusive(run_longer);
+    };
+    if shows_overload(&backlog) {
+        return RateVerdict::NotSustained;
     }
-    if metrics.success_rate < MIN_SUSTAINED_SUCCESS_RATE {
-        return Ok(false);
+    if has_stalled(report, &backlog, rate) || !report.generator_limits.is_empty() {
+        return RateVerdict::Inconclusive(
+            "requests piled up for a while, so repeat the run without failures or other load",
+        );
     }
-    let backlog = report.concurrency.as_ref().and_then(|run| run.backlog).ok_or(longer)?;
-    // A late collapse fits no line, so its error is large. Its slope must instead exceed the smallest overload by as much again,
-    // which is the largest error that a steady run may have.
-    let has_collapsed = backlog.growth > 2.0 * MIN_OVERLOAD && backlog.growth * backlog.job_times > MIN_JOB_TIMES;
-    if backlog.growth - backlog.growth_error > MIN_GROWTH || has_collapsed {
-        return Ok(false);
+    if rules_out_overload(&backlog, rate) { RateVerdict::Sustained } else { RateVerdict::Inconclusive(run_longer) }
+}
+
+/// Returns advice if the load was not sent at the full rate for a known time.
+fn schedule_problem(report: &LoadTestReport) -> Option<&'static str> {
+    if report.run.partial || !report.generator_limits.iter().all(is_caused_by_overload) {
+        return Some("the load was not sent as planned, so remove the cause and repeat the run");
     }
-    // A gap in which no request waited is part of the schedule. Random arrivals pause for longer in 1 of 100 runs.
-    let intervals = if conditions.arrivals == "poisson" { (100.0 * report.totals.requests as f64).ln() } else { 1.0 };
-    let slowest = [&metrics.latency_ms, &report.failed_requests.latency_ms].into_iter().flatten().map(|ms| ms.max);
-    let stall_ms = slowest.fold(0.0, f64::max).min(report.longest_gap_ms.unwrap_or(0.0) - 1000.0 * intervals / rate);
-    let usual_ms = metrics.latency_ms.as_ref().map_or(0.0, |ms| ms.min).max(1000.0 * backlog.longest_work_s);
-    if stall_ms > 1000.0 * MAX_SUSTAINED_GAP_S + usual_ms || !limits.is_empty() {
-        return Err("requests piled up for a while, so repeat the run without failures or other load");
+    for part in &report.merged_from {
+        let delay_s = part.started_unix_ms.saturating_sub(report.run.started_unix_ms) as f64 / 1000.0;
+        if delay_s > MIN_OVERLOAD * part.duration_s {
+            return Some("start the merged runs together");
+        }
     }
-    let is_steady = backlog.growth + backlog.growth_error.max(MIN_OVERLOAD / 2.0) < MIN_OVERLOAD
-        && backlog.job_times >= MIN_JOB_TIMES;
-    if is_steady && rate < backlog.min_busy_rate * (1.0 + MIN_OVERLOAD) { Ok(true) } else { Err(longer) }
+    // With a ramp or Poisson arrivals, clients that send a fixed number of requests finish at different times. The
+    // schedule then has no known length.
+    let Some(schedule_s) = report.conditions.schedule_s(&report.run, report.totals.requests) else {
+        return Some("set a --duration");
+    };
+    if schedule_s <= report.conditions.ramp_end_s() {
+        return Some("use a --duration that outlasts the ramp");
+    }
+    None
+}
+
+/// An overloaded cluster drives the load generator to its maximum of requests in flight. Reaching any other limit says
+/// nothing about the cluster.
+fn is_caused_by_overload(hit: &GeneratorLimitHit) -> bool {
+    hit.name == "in_flight" && hit.limit >= MAX_OPEN_LOOP_IN_FLIGHT.into()
+}
+
+fn shows_overload(backlog: &Backlog) -> bool {
+    let grows_steadily = backlog.growth - backlog.growth_error > MIN_GROWTH;
+
+    // If the cluster collapses late in the run, the latency does not follow a line, and the large error hides the growth.
+    // This test therefore replaces the measured error with the largest one that a steady run may have: `MIN_OVERLOAD`.
+    let grows_steeply = backlog.growth > 2.0 * MIN_OVERLOAD;
+    let added_latency_in_job_times = backlog.growth * backlog.job_times;
+    let has_collapsed = grows_steeply && added_latency_in_job_times > MIN_JOB_TIMES;
+
+    grows_steadily || has_collapsed
+}
+
+fn rules_out_overload(backlog: &Backlog, rate: f64) -> bool {
+    let highest_growth = backlog.growth + backlog.growth_error.max(MIN_OVERLOAD / 2.0);
+    let is_long_enough = backlog.job_times >= MIN_JOB_TIMES;
+    let has_capacity = rate < backlog.min_busy_rate * (1.0 + MIN_OVERLOAD);
+    highest_growth < MIN_OVERLOAD && is_long_enough && has_capacity
+}
+
+/// Whether responses paused for much longer than the schedule and the time of a job explain.
+fn has_stalled(report: &LoadTestReport, backlog: &Backlog, rate: f64) -> bool {
+    // The longest pause of the schedule itself, in mean intervals. Among n Poisson arrivals, it is about ln(n).
+    let pause_intervals = if report.conditions.arrivals == "poisson" {
+        (RUNS_PER_RARE_PAUSE * report.totals.requests as f64).ln()
+    } else {
+        1.0
+    };
+    let scheduled_pause_ms = 1000.0 * pause_intervals / rate;
+    let unexplained_gap_ms = report.longest_gap_ms.unwrap_or(0.0) - scheduled_pause_ms;
+
+    // A gap is a stall only for as long as some request was waiting.
+    let latencies = report.metrics.latency_ms.iter().chain(&report.failed_requests.latency_ms);
+    let slowest_ms = latencies.map(|latency| latency.max).fold(0.0, f64::max);
+    let stall_ms = slowest_ms.min(unexplained_gap_ms);
+
+    let fastest_ms = report.metrics.latency_ms.as_ref().map_or(0.0, |latency| latency.min);
+    let job_ms = fastest_ms.max(1000.0 * backlog.longest_work_s);
+    stall_ms > 1000.0 * MAX_SUSTAINED_GAP_S + job_ms
 }

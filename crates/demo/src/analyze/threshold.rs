@@ -134,20 +134,16 @@ fn parse_metric(name: &str) -> Result<ThresholdMetric, String> {
 }
 
 fn parse_limit(metric: ThresholdMetric, text: &str) -> Result<f64, String> {
-    let parse_number = |digits: &str| {
-        digits
-            .trim()
-            .parse::<f64>()
-            .ok()
-            .filter(|value| value.is_finite() && *value >= 0.0)
-            .ok_or_else(|| format!("invalid limit \"{text}\"; hint: use a non-negative number"))
-    };
     match metric {
         ThresholdMetric::SuccessRate => {
             let ratio = match text.strip_suffix('%') {
-                // Dividing by 100 would round twice. Rounded once, the limit equals the quotient of the counts that match it.
-                Some(percent) => parse_number(&format!("{}e-2", parse_number(percent)?))?,
-                None => parse_number(text)?,
+                Some(digits) => {
+                    // Dividing by 100 would round a second time, so that 999 of 1,000 requests could miss a limit of
+                    // 99.9%. Parsing "99.9e-2" rounds only once.
+                    let percent = parse_number(digits, text)?;
+                    parse_number(&format!("{percent}e-2"), text)?
+                }
+                None => parse_number(text, text)?,
             };
             if ratio > 1.0 {
                 return Err(format!(
@@ -156,8 +152,16 @@ fn parse_limit(metric: ThresholdMetric, text: &str) -> Result<f64, String> {
             }
             Ok(ratio)
         }
-        ThresholdMetric::RequestsPerSecond => parse_number(text),
+        ThresholdMetric::RequestsPerSecond => parse_number(text, text),
         ThresholdMetric::Latency(_) => Ok(parse_duration(text)?.as_nanos() as f64 / 1e6),
+    }
+}
+
+/// Parses a non-negative number. `limit` is the text that the user entered, for the error message.
+fn parse_number(digits: &str, limit: &str) -> Result<f64, String> {
+    match digits.trim().parse::<f64>() {
+        Ok(value) if value.is_finite() && value >= 0.0 => Ok(value),
+        _ => Err(format!("invalid limit \"{limit}\"; hint: use a non-negative number")),
     }
 }
 

@@ -1,4 +1,5 @@
-//! Puts all requests of a run on one time axis, including those of the warm-up and those that failed.
+//! Puts all requests of a run on one time axis, including those of the warm-up and those that failed, and finds the
+//! period in which the load was at its full size.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,22 +15,32 @@ const FULL_LOAD: f64 = 0.9;
 const MIN_FULL_LOAD_S: f64 = 1.0;
 
 /// Returns the requests in order of completion. Times count from the end of the warm-up, and earlier ones are zero.
+///
+/// A warm-up request can complete after the warm-up. It is stored without waiting for verification, so it may precede
+/// measured requests that completed sooner. Such a request is held back here until its turn.
 pub(super) fn timeline(requests: &dyn RequestSource, warm_up: Duration) -> impl Iterator<Item = LoadRequestRecord> {
-    let is_relevant = |row: &LoadRequestRecord| !row.is_warm_up || row.outcome != LoadRequestOutcome::NotSent;
-    // The warm-up's rows are not held back for verification, so they are stored too early.
-    let (mut rows, mut early) = (requests.rows().filter(is_relevant).zip(0_u64..).peekable(), BTreeMap::new());
+    let is_unsent_warm_up = |row: &LoadRequestRecord| row.is_warm_up && row.outcome == LoadRequestOutcome::NotSent;
+    let mut rows = requests.rows().filter(move |row| !is_unsent_warm_up(row)).enumerate().peekable();
+    // Ordered by completion time, and then by stored position.
+    let mut held_back = BTreeMap::new();
     std::iter::from_fn(move || {
-        while let Some((mut row, number)) = rows.next_if(|(row, _)| row.is_warm_up) {
-            [row.intended, row.sent, row.finished] =
-                [row.intended, row.sent, row.finished].map(|time| time.saturating_sub(warm_up));
+        while let Some((position, mut row)) = rows.next_if(|(_, row)| row.is_warm_up) {
+            row.intended = row.intended.saturating_sub(warm_up);
+            row.sent = row.sent.saturating_sub(warm_up);
+            row.finished = row.finished.saturating_sub(warm_up);
             if row.finished.is_zero() {
                 return Some(row);
             }
-            early.insert((row.finished, number), row);
+            held_back.insert((row.finished, position), row);
         }
-        let next = rows.peek().map_or(Duration::MAX, |(row, _)| row.finished);
-        let due = early.first_entry().filter(|entry| entry.key().0 <= next);
-        due.map(|entry| entry.remove()).or_else(|| Some(rows.next()?.0))
+
+        let next_finished = rows.peek().map_or(Duration::MAX, |(_, row)| row.finished);
+        if let Some(earliest) = held_back.first_entry()
+            && earliest.get().finished <= next_finished
+        {
+            return Some(earliest.remove());
+        }
+        rows.next().map(|(_, row)| row)
     })
 }
 
@@ -38,52 +49,98 @@ pub(super) fn ends_in_run(record: &LoadRequestRecord) -> bool {
     !record.is_warm_up || !record.finished.is_zero()
 }
 
-/// The load that really ran.
+/// The load that the clients actually generated, which can differ from the requested load.
 #[derive(Default)]
 pub(super) struct OfferedLoad {
-    /// Each client's first send and last result.
-    clients: BTreeMap<u32, (Duration, Duration)>,
+    clients: BTreeMap<u32, ClientActivity>,
     last_send: Duration,
-    /// The sum of the service times.
-    pub in_flight: Duration,
+    pub total_service_time: Duration,
     pub responses: u64,
     pub retries: u64,
 }
 
+struct ClientActivity {
+    first_send: Duration,
+    last_result: Duration,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum ClientChange {
+    Start,
+    End,
+}
+
 impl OfferedLoad {
     pub fn add(&mut self, record: &LoadRequestRecord) {
-        self.clients.entry(record.client).or_insert((record.sent, record.finished)).1 = record.finished;
+        let first_activity = ClientActivity { first_send: record.sent, last_result: record.finished };
+        let client = self.clients.entry(record.client).or_insert(first_activity);
+        client.last_result = record.finished;
+
         self.last_send = self.last_send.max(record.intended);
-        self.in_flight += record.service_time();
-        self.retries += if record.is_warm_up { 0 } else { record.attempts.len().saturating_sub(1) as u64 };
-        self.responses += u64::from(record.successful_node().is_some());
+        self.total_service_time += record.service_time();
+        if !record.is_warm_up {
+            self.retries += record.attempts.len().saturating_sub(1) as u64;
+        }
+        if record.successful_node().is_some() {
+            self.responses += 1;
+        }
     }
 
-    /// Returns each time at which a client starts or ends, with the number of clients that ran just before or after it.
-    fn client_counts(&self) -> impl Iterator<Item = (f64, u32)> {
-        let mut changes: Vec<_> =
-            self.clients.values().flat_map(|(from, until)| [(*from, false), (*until, true)]).collect();
+    /// Returns each time at which a client starts or ends, with the number of running clients including that one.
+    fn client_counts(&self) -> Vec<(f64, u32)> {
+        let mut changes = Vec::new();
+        for client in self.clients.values() {
+            changes.push((client.first_send, ClientChange::Start));
+            changes.push((client.last_result, ClientChange::End));
+        }
+        // Sort by time. At equal times, starts come first.
         changes.sort_unstable();
-        changes.into_iter().scan(0_u32, |count, (at, is_end)| {
-            *count = if is_end { count.saturating_sub(1) } else { *count + 1 };
-            Some((at.as_secs_f64(), *count + u32::from(is_end)))
-        })
+
+        let mut counts = Vec::new();
+        let mut running = 0_u32;
+        for (at, change) in changes {
+            match change {
+                ClientChange::Start => {
+                    running += 1;
+                    counts.push((at.as_secs_f64(), running));
+                }
+                ClientChange::End => {
+                    running = running.saturating_sub(1);
+                    counts.push((at.as_secs_f64(), running + 1));
+                }
+            }
+        }
+        counts
     }
 
     /// Returns the largest number of clients that ran together.
     pub fn peak_clients(&self) -> u32 {
-        self.client_counts().map(|(_, count)| count).max().unwrap_or(0)
+        self.client_counts().into_iter().map(|(_, count)| count).max().unwrap_or(0)
     }
 
     /// Returns the period in which nearly all clients ran, or in which an open loop had its full rate, in seconds.
     pub fn full_load(&self, manifest: &RunManifest, end_s: f64) -> (f64, f64) {
-        let enough = FULL_LOAD * f64::from(self.peak_clients());
-        let times = self.client_counts().filter(|(_, count)| f64::from(*count) >= enough);
         let (from_s, until_s) = match manifest.run.rate {
             Some(_) => (manifest.conditions.ramp_end_s(), self.last_send.as_secs_f64()),
-            None => times.fold((end_s, 0.0), |(from_s, _), (at_s, _)| (from_s.min(at_s), at_s)),
+            None => self.period_near_peak(end_s),
         };
+        // Extend the period to the minimum length, as far as the run allows.
         let until_s = until_s.max(MIN_FULL_LOAD_S).min(end_s);
-        (from_s.min(until_s - MIN_FULL_LOAD_S).max(0.0), until_s)
+        let from_s = from_s.min(until_s - MIN_FULL_LOAD_S).max(0.0);
+        (from_s, until_s)
+    }
+
+    /// Returns the first and the last time at which nearly the peak number of clients ran.
+    fn period_near_peak(&self, end_s: f64) -> (f64, f64) {
+        let min_clients = FULL_LOAD * f64::from(self.peak_clients());
+        let mut from_s = end_s;
+        let mut until_s = 0.0;
+        for (at_s, count) in self.client_counts() {
+            if f64::from(count) >= min_clients {
+                from_s = from_s.min(at_s);
+                until_s = at_s;
+            }
+        }
+        (from_s, until_s)
     }
 }

@@ -1,4 +1,6 @@
-//! How busy each resource was. `docs/report.schema.json` describes the fields; `None` was not measured.
+//! How busy each resource was while the run was under full load, from `from_s` to `until_s`.
+//!
+//! Numbers of requests are means over that period, and shares run from 0 to 1. `None` means that a value was not measured.
 
 use image_cloud_base::id::NodeId;
 use serde::{Deserialize, Serialize};
@@ -8,16 +10,21 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Utilization {
     pub from_s: f64,
     pub until_s: f64,
+    /// Requests that were sent and had no result yet.
     pub in_flight: f64,
+    /// Requests in attempts that did not succeed.
     pub retrying: f64,
     pub nodes: Vec<NodeUtilization>,
+    /// The use of the processors of the load generator's computer.
     pub processors: Option<ProcessorShares>,
     pub cpu_quota: Option<QuotaUse>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct QuotaUse {
+    /// The CPU quota of the load generator's control group.
     pub cores: f64,
+    /// The share of the quota's periods in which it ran out.
     pub throttled: f64,
 }
 
@@ -25,17 +32,28 @@ pub(crate) struct QuotaUse {
 #[serde(default)]
 pub(crate) struct NodeUtilization {
     pub node: NodeId,
+    /// Whether the node runs on the load generator's computer.
     pub is_local: bool,
+    /// Whether the node was down for nearly the whole period.
     pub was_down: bool,
+    /// The failed requests of the whole run whose longest attempt was on this node.
     pub failed_requests: u64,
+    /// The share of the workers' time that was spent on jobs while the node was up.
     pub workers_busy: Option<f64>,
+    /// Requests waiting for a worker.
     pub queued: f64,
+    /// Requests in a simulated delay or an emulated round trip.
     pub simulated: f64,
     pub upload_bytes_per_s: f64,
     pub download_bytes_per_s: f64,
+    /// The used share of an emulated bandwidth, in the busier direction.
     pub link_busy: Option<f64>,
+    /// Requests in transfer, or waiting for the link.
     pub transferring: f64,
+    /// The part of `transferring` by which transfers were slower than the fastest one of their size.
     pub waiting_for_link: f64,
+    /// The part of `transferring` that an idle link would also need, without round trips. It includes the requests that
+    /// timed out before they were sent.
     pub sending: f64,
 }
 

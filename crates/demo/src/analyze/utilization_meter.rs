@@ -1,5 +1,8 @@
 //! Measures how busy the workers, the links and this computer's processors were under full load, and how many requests
 //! waited for them. By Little's law, that number is the total time of waiting divided by the length of the period.
+//!
+//! Waiting for a link cannot be observed directly. The fastest transfer of each size shows what an idle link needs, and
+//! any time beyond that counts as waiting.
 
 use std::collections::BTreeMap;
 
@@ -7,152 +10,306 @@ use image_cloud_base::id::NodeId;
 
 use super::report::LoadTestReport;
 use super::utilization::{NodeUtilization, ProcessorShares, QuotaUse, Utilization};
+use crate::cluster::node_stats::NodeConditions;
 use crate::cluster::usage::BusyTime;
 use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord};
 use crate::record::manifest::RunManifest;
 use crate::record::settings::value_for_node;
 
-/// A shorter measurement is unknown, because it has too few readings.
+/// A shorter measurement has too few readings, so its result counts as unknown.
 const MIN_MEASURED_MS: f64 = 450.0;
 
-/// Transfers whose sizes differ by less than this factor are compared directly.
+/// Transfers are grouped into size classes, each this factor larger than the previous one.
 const SIZE_STEP: f64 = 1.1;
 
-/// The transfers of one size on one link.
-#[derive(Default)]
-struct Transfers {
-    fastest_s: f64,
-    per_s: f64,
-    /// The number and the total time of those that started in the last third of the period.
-    late: (f64, f64),
-}
+/// Lower bounds for times that are used as divisors, in seconds.
+const MICROSECOND: f64 = 1e-6;
+const NANOSECOND: f64 = 1e-9;
+
+const BYTES_PER_MBIT: f64 = 125_000.0;
 
 pub(super) struct UtilizationMeter<'a> {
     manifest: &'a RunManifest,
+    /// The measured period, and the sums that do not belong to a node.
     sums: Utilization,
     nodes: BTreeMap<NodeId, NodeUtilization>,
-    /// By node and client machine, and then by the logarithm of the bytes in both directions.
-    transfers: BTreeMap<(NodeId, usize), BTreeMap<i32, Transfers>>,
+    /// Each node's links, by the index of the client machine at the other end.
+    links: BTreeMap<NodeId, BTreeMap<usize, Link>>,
     /// The mean number of requests that waited for the link until their deadline.
     unsent: f64,
+}
+
+/// The transfers between one client machine and one node, by size class.
+type Link = BTreeMap<i32, Transfers>;
+
+/// The transfers of one size class on one link.
+#[derive(Default)]
+struct Transfers {
+    fastest_s: f64,
+    /// Transfers per second.
+    rate: f64,
+    /// The number of late transfers: those that started in the last third of the period.
+    late_count: f64,
+    /// The total time of the late transfers.
+    late_s: f64,
+}
+
+/// The transfers on all links of one node, compared with what idle links would need.
+#[derive(Default)]
+struct TransferTotals {
+    /// Transfers per second.
+    rate: f64,
+    /// The mean number of requests that would be in transfer on idle links.
+    transferring_if_idle: f64,
+    /// The total time of the late transfers.
+    late_s: f64,
+    /// The time that the late transfers would take on idle links.
+    late_s_if_idle: f64,
 }
 
 impl<'a> UtilizationMeter<'a> {
     pub fn new(manifest: &'a RunManifest, (from_s, until_s): (f64, f64)) -> Self {
         let sums = Utilization { from_s, until_s, ..Utilization::default() };
-        UtilizationMeter { manifest, sums, nodes: BTreeMap::new(), transfers: BTreeMap::new(), unsent: 0.0 }
+        UtilizationMeter { manifest, sums, nodes: BTreeMap::new(), links: BTreeMap::new(), unsent: 0.0 }
     }
 
     pub fn add(&mut self, record: &LoadRequestRecord) {
-        let (Utilization { from_s, until_s, .. }, finished_s) = (&self.sums, record.finished.as_secs_f64());
-        let (length_s, is_inside) = ((until_s - from_s).max(1e-6), *from_s < finished_s && finished_s <= *until_s);
-        let in_flight = (finished_s.min(*until_s) - record.sent.as_secs_f64().max(*from_s)).max(0.0) / length_s;
-        let is_late = (until_s - length_s / 3.0..=*until_s).contains(&record.sent.as_secs_f64());
+        let start_s = record.sent.as_secs_f64().max(self.sums.from_s);
+        let end_s = record.finished.as_secs_f64().min(self.sums.until_s);
+        // The fraction of the period that the request covers is what it adds to the mean number in flight.
+        let in_flight = (end_s - start_s).max(0.0) / self.length_s();
         self.sums.in_flight += in_flight;
-        let LoadRequestOutcome::Answered { node, bytes_out, .. } = record.outcome else {
-            let longest = record.attempts.iter().filter_map(|attempt| Some((attempt.took, attempt.node?))).max();
-            if let Some((_, node)) = longest.filter(|_| !record.is_warm_up) {
-                self.nodes.entry(node).or_default().failed_requests += 1;
+        match record.outcome {
+            LoadRequestOutcome::Answered { node, bytes_out, .. } => {
+                self.add_success(record, node, bytes_out, in_flight);
             }
-            let is_unsent = record.attempts.is_empty() && record.failure() == Some("timeout");
-            *(if is_unsent { &mut self.unsent } else { &mut self.sums.retrying }) += in_flight;
-            return;
-        };
-        let sums = self.nodes.entry(node).or_default();
-        if is_inside {
-            sums.upload_bytes_per_s += record.bytes_in as f64 / length_s;
-            sums.download_bytes_per_s += bytes_out as f64 / length_s;
-        }
-        let Some(times) = record.times else { return };
-        let [placement, transfer, queue, work] =
-            [times.placement, times.transfer, times.queue, times.work].map(|time| time.as_secs_f64());
-        let per_s = in_flight / (placement + transfer + queue + work).max(1e-6);
-        sums.queued += per_s * queue;
-        sums.transferring += per_s * transfer;
-        self.sums.retrying += if record.attempts.len() > 1 { per_s * placement } else { 0.0 };
-        let clients_left = |left: &mut u32, clients| left.checked_sub(clients).map(|rest| *left = rest);
-        let machine = self.manifest.merged_from.iter().map(|run| run.clients).scan(record.client, clients_left).count();
-        let size = ((record.bytes_in + bytes_out + 1) as f64).log(SIZE_STEP) as i32;
-        let link = self.transfers.entry((node, machine)).or_default();
-        let transfers = link.entry(size).or_insert(Transfers { fastest_s: transfer, ..Transfers::default() });
-        (transfers.fastest_s, transfers.per_s) = (transfers.fastest_s.min(transfer), transfers.per_s + per_s);
-        if is_late {
-            transfers.late = (transfers.late.0 + 1.0, transfers.late.1 + transfer);
+            _ => self.add_failure(record, in_flight),
         }
     }
 
     pub fn finish(self, report: &LoadTestReport) -> Utilization {
         let nodes = report.nodes.iter().map(|row| self.node(report, row.node)).collect();
-        let quota = self.manifest.processors.quota_cores.zip(self.mean(&self.manifest.processors.throttled, &[]));
-        let cpu_quota = quota.map(|(cores, throttled)| QuotaUse { cores, throttled: throttled.min(1.0) });
-        Utilization { nodes, cpu_quota, processors: self.processors(), ..self.sums }
+        Utilization { nodes, cpu_quota: self.cpu_quota(), processors: self.processors(), ..self.sums }
+    }
+
+    fn length_s(&self) -> f64 {
+        (self.sums.until_s - self.sums.from_s).max(MICROSECOND)
+    }
+
+    fn add_failure(&mut self, record: &LoadRequestRecord, in_flight: f64) {
+        // The failure counts against the node of the longest attempt. A tie goes to the highest node ID.
+        let longest_attempt = record.attempts.iter().filter_map(|attempt| Some((attempt.took, attempt.node?))).max();
+        if !record.is_warm_up
+            && let Some((_, node)) = longest_attempt
+        {
+            self.nodes.entry(node).or_default().failed_requests += 1;
+        }
+        let is_unsent = record.attempts.is_empty() && record.failure() == Some("timeout");
+        if is_unsent {
+            self.unsent += in_flight;
+        } else {
+            self.sums.retrying += in_flight;
+        }
+    }
+
+    fn add_success(&mut self, record: &LoadRequestRecord, node: NodeId, bytes_out: u64, in_flight: f64) {
+        let Utilization { from_s, until_s, .. } = self.sums;
+        let length_s = self.length_s();
+        let finished_s = record.finished.as_secs_f64();
+        let node_sums = self.nodes.entry(node).or_default();
+        if from_s < finished_s && finished_s <= until_s {
+            node_sums.upload_bytes_per_s += record.bytes_in as f64 / length_s;
+            node_sums.download_bytes_per_s += bytes_out as f64 / length_s;
+        }
+
+        // Divide `in_flight` among the job's stages. `rate` is what this request adds to the requests per second.
+        let Some(times) = record.times else { return };
+        let placement_s = times.placement.as_secs_f64();
+        let transfer_s = times.transfer.as_secs_f64();
+        let queue_s = times.queue.as_secs_f64();
+        let total_s = placement_s + transfer_s + queue_s + times.work.as_secs_f64();
+        let rate = in_flight / total_s.max(MICROSECOND);
+        node_sums.queued += rate * queue_s;
+        node_sums.transferring += rate * transfer_s;
+        // The placement time includes any earlier attempts.
+        if record.attempts.len() > 1 {
+            self.sums.retrying += rate * placement_s;
+        }
+
+        let machine = self.machine_of(record.client);
+        let link = self.links.entry(node).or_default().entry(machine).or_default();
+        let size_class = ((record.bytes_in + bytes_out + 1) as f64).log(SIZE_STEP) as i32;
+        let transfers = link.entry(size_class).or_insert(Transfers { fastest_s: transfer_s, ..Transfers::default() });
+        transfers.fastest_s = transfers.fastest_s.min(transfer_s);
+        transfers.rate += rate;
+        let last_third = (until_s - length_s / 3.0)..=until_s;
+        if last_third.contains(&record.sent.as_secs_f64()) {
+            transfers.late_count += 1.0;
+            transfers.late_s += transfer_s;
+        }
+    }
+
+    /// Returns the index of a client's machine. A merged run numbers the clients of one machine after another.
+    fn machine_of(&self, mut client: u32) -> usize {
+        let mut machine = 0;
+        for run in &self.manifest.merged_from {
+            if client < run.clients {
+                break;
+            }
+            client -= run.clients;
+            machine += 1;
+        }
+        machine
     }
 
     fn node(&self, report: &LoadTestReport, node: NodeId) -> NodeUtilization {
-        let RunManifest { conditions, cluster, processors, .. } = self.manifest;
-        let (sums, index) = (self.nodes.get(&node).cloned().unwrap_or_default(), usize::from(node.0).wrapping_sub(1));
-        let (from_s, until_s) = (self.sums.from_s, self.sums.until_s);
-        let failures = report.failures.iter().filter(|failure| failure.node == node && !failure.is_partition());
-        let outages: Vec<_> = failures
-            .map(|failure| (failure.from_s.max(from_s), failure.active_again_s.unwrap_or(until_s).min(until_s)))
-            .collect();
-        let down_s: f64 = outages.iter().map(|(from, until)| (until - from).max(0.0)).sum();
-        let up_s = until_s - from_s - down_s;
-        let capacity = conditions.nodes.iter().find(|capacity| capacity.node == node);
-        let busy = cluster.usage.workers.get(&node).and_then(|time| self.mean(time, &outages));
+        let sums = self.nodes.get(&node).cloned().unwrap_or_default();
+        let outages = self.outages(report, node);
+        let down_s: f64 = outages.iter().map(|(from_s, until_s)| (until_s - from_s).max(0.0)).sum();
+        let up_s = self.sums.until_s - self.sums.from_s - down_s;
+        let was_barely_up = up_s * 1000.0 < 2.0 * MIN_MEASURED_MS;
 
-        // On an idle link, a transfer takes no longer than a larger one, or than a smaller one in proportion.
-        let (mut per_s, mut unhindered, mut late) = (0.0, 0.0, (0.0, 0.0));
-        for (_, link) in self.transfers.range((node, 0)..=(node, usize::MAX)) {
-            for (size, transfers) in link {
-                let bounds = link.iter().map(|(other, known)| known.fastest_s * SIZE_STEP.powi(size - other).max(1.0));
-                let idle_s = bounds.fold(f64::INFINITY, f64::min);
-                unhindered += transfers.per_s * idle_s;
-                late = (late.0 + transfers.late.0 * idle_s, late.1 + transfers.late.1);
-                per_s += transfers.per_s;
-            }
-        }
-        // Handshakes and slow start delay the first transfers on any link, so a wait counts only as far as it lasts.
-        let waiting = sums.transferring - unhindered.max(sums.transferring * late.0 / late.1.max(1e-9));
-        let simulated_ms =
-            [capacity.and_then(|capacity| capacity.delay_ms), value_for_node(&conditions.latency_ms, index)];
-        let rate = sums.upload_bytes_per_s.max(sums.download_bytes_per_s) * (until_s - from_s) / up_s.max(1e-6);
+        // Handshakes and slow start delay the first transfers on any link. The time without waiting is therefore also
+        // estimated from the late transfers alone, and the estimate that leaves less waiting is used.
+        let transfers = self.transfer_totals(node);
+        let late_estimate = sums.transferring * transfers.late_s_if_idle / transfers.late_s.max(NANOSECOND);
+        let waiting = sums.transferring - transfers.transferring_if_idle.max(late_estimate);
+        let sending = transfers.transferring_if_idle - transfers.rate * self.round_trip_s(node);
+
+        // An unsent request has no node, so each node gets an equal part.
         let unsent = self.unsent / report.nodes.len() as f64;
-        // A clock's error is half the fastest round trip.
-        let round_trip_s =
-            cluster.clocks.iter().find(|clock| clock.node == node).map_or(0.0, |clock| clock.error_ms as f64 / 500.0);
-        // The other machines of a merged run reach this computer's node over the network.
-        let is_one_machine = report.merged_from.is_empty() || processors.local_nodes.len() == report.nodes.len();
         NodeUtilization {
             node,
-            sending: (unhindered - per_s * round_trip_s).max(0.0) + unsent,
-            is_local: report.run.attached.is_empty() || (is_one_machine && processors.local_nodes.contains(&node)),
-            was_down: down_s > 0.0 && up_s * 1000.0 < 2.0 * MIN_MEASURED_MS,
-            workers_busy: busy.zip(capacity).map(|(busy, capacity)| (busy / f64::from(capacity.workers)).min(1.0)),
-            simulated: simulated_ms.iter().map(|ms| per_s * ms.unwrap_or(0) as f64 / 1000.0).sum(),
-            link_busy: value_for_node(&conditions.bandwidth_mbit, index).map(|mbit| (rate / mbit / 125_000.0).min(1.0)),
+            sending: sending.max(0.0) + unsent,
+            is_local: self.is_local(report, node),
+            was_down: down_s > 0.0 && was_barely_up,
+            workers_busy: self.workers_busy(node, &outages),
+            simulated: self.simulated_requests(node, transfers.rate),
+            link_busy: self.link_busy(node, &sums, up_s),
             transferring: sums.transferring + unsent,
             waiting_for_link: waiting.max(0.0) + unsent,
             ..sums
         }
     }
 
+    /// Returns the start and end of each failure in which the node could not run jobs, clipped to the period.
+    fn outages(&self, report: &LoadTestReport, node: NodeId) -> Vec<(f64, f64)> {
+        let Utilization { from_s, until_s, .. } = self.sums;
+        let mut outages = Vec::new();
+        for failure in report.failures.iter().filter(|failure| failure.node == node && !failure.is_partition()) {
+            let end_s = failure.active_again_s.unwrap_or(until_s);
+            outages.push((failure.from_s.max(from_s), end_s.min(until_s)));
+        }
+        outages
+    }
+
+    fn transfer_totals(&self, node: NodeId) -> TransferTotals {
+        let mut totals = TransferTotals::default();
+        let Some(links) = self.links.get(&node) else { return totals };
+        for link in links.values() {
+            for (&size_class, transfers) in link {
+                let idle_s = idle_transfer_s(link, size_class);
+                totals.transferring_if_idle += transfers.rate * idle_s;
+                totals.late_s_if_idle += transfers.late_count * idle_s;
+                totals.late_s += transfers.late_s;
+                totals.rate += transfers.rate;
+            }
+        }
+        totals
+    }
+
+    /// Returns the fastest round trip to a node, which is twice the error of its clock's measured offset.
+    fn round_trip_s(&self, node: NodeId) -> f64 {
+        let clock = self.manifest.cluster.clocks.iter().find(|clock| clock.node == node);
+        clock.map_or(0.0, |clock| 2.0 * clock.error_ms as f64 / 1000.0)
+    }
+
+    /// Whether all clients reached the node without a real network.
+    fn is_local(&self, report: &LoadTestReport, node: NodeId) -> bool {
+        let was_started_by_demo = report.run.attached.is_empty();
+        let local_nodes = &self.manifest.processors.local_nodes;
+        // The other machines of a merged run reach this computer's node over the network.
+        let is_one_machine = report.merged_from.is_empty() || local_nodes.len() == report.nodes.len();
+        was_started_by_demo || (is_one_machine && local_nodes.contains(&node))
+    }
+
+    fn node_conditions(&self, node: NodeId) -> Option<&NodeConditions> {
+        self.manifest.conditions.nodes.iter().find(|conditions| conditions.node == node)
+    }
+
+    fn workers_busy(&self, node: NodeId, outages: &[(f64, f64)]) -> Option<f64> {
+        let busy_time = self.manifest.cluster.usage.workers.get(&node)?;
+        let busy_workers = self.mean_busy(busy_time, outages)?;
+        let workers = self.node_conditions(node)?.workers;
+        Some((busy_workers / f64::from(workers)).min(1.0))
+    }
+
+    /// Returns the mean number of requests in a simulated delay or an emulated round trip, at `rate` requests per second.
+    fn simulated_requests(&self, node: NodeId, rate: f64) -> f64 {
+        let delay_ms = self.node_conditions(node).and_then(|conditions| conditions.delay_ms).unwrap_or(0);
+        let latency_ms = value_for_node(&self.manifest.conditions.latency_ms, node_index(node)).unwrap_or(0);
+        rate * delay_ms as f64 / 1000.0 + rate * latency_ms as f64 / 1000.0
+    }
+
+    /// Returns the share of an emulated bandwidth that the busier direction used while the node was up.
+    fn link_busy(&self, node: NodeId, node_sums: &NodeUtilization, up_s: f64) -> Option<f64> {
+        let bandwidth_mbit = value_for_node(&self.manifest.conditions.bandwidth_mbit, node_index(node))?;
+        let period_s = self.sums.until_s - self.sums.from_s;
+        let bytes = node_sums.upload_bytes_per_s.max(node_sums.download_bytes_per_s) * period_s;
+        let bytes_per_s = bytes / up_s.max(MICROSECOND);
+        Some((bytes_per_s / bandwidth_mbit / BYTES_PER_MBIT).min(1.0))
+    }
+
+    fn cpu_quota(&self) -> Option<QuotaUse> {
+        let cores = self.manifest.processors.quota_cores?;
+        let throttled = self.mean_busy(&self.manifest.processors.throttled, &[])?;
+        Some(QuotaUse { cores, throttled: throttled.min(1.0) })
+    }
+
     fn processors(&self) -> Option<ProcessorShares> {
-        let RunManifest { host, cluster, processors, .. } = self.manifest;
-        let share = |time: &BusyTime| Some((self.mean(time, &[])? / host.cores.max(1) as f64).min(1.0));
-        let load_generator = share(&processors.generator)?;
-        let nodes = processors.local_nodes.iter().filter_map(|node| share(cluster.usage.processors.get(node)?));
-        let nodes = nodes.fold(0.0, |sum, share| sum + share).min(1.0 - load_generator);
-        let other_programs = (1.0 - share(&processors.idle)? - nodes - load_generator).max(0.0);
+        let RunManifest { cluster, processors, .. } = self.manifest;
+        let load_generator = self.share_of_cores(&processors.generator)?;
+        let mut nodes = 0.0_f64;
+        for time in processors.local_nodes.iter().filter_map(|node| cluster.usage.processors.get(node)) {
+            nodes += self.share_of_cores(time).unwrap_or(0.0);
+        }
+        nodes = nodes.min(1.0 - load_generator);
+        let idle = self.share_of_cores(&processors.idle)?;
+        let other_programs = (1.0 - idle - nodes - load_generator).max(0.0);
         Some(ProcessorShares { nodes, load_generator, other_programs })
     }
 
-    /// Returns the mean number of busy workers or cores, except during `outages`.
-    fn mean(&self, time: &BusyTime, outages: &[(f64, f64)]) -> Option<f64> {
-        let at_ms = |at_s: f64| self.manifest.run.started_unix_ms as f64 + at_s * 1000.0;
-        let during = |&(from_s, until_s): &(f64, f64)| time.during(at_ms(from_s), at_ms(until_s));
-        let whole = during(&(self.sums.from_s, self.sums.until_s));
-        let (busy, covered) = outages.iter().map(during).fold(whole, |rest, part| (rest.0 - part.0, rest.1 - part.1));
-        (covered >= MIN_MEASURED_MS).then(|| busy.max(0.0) / covered)
+    fn share_of_cores(&self, time: &BusyTime) -> Option<f64> {
+        let busy_cores = self.mean_busy(time, &[])?;
+        let cores = self.manifest.host.cores.max(1) as f64;
+        Some((busy_cores / cores).min(1.0))
     }
+
+    /// Returns the mean number of busy workers or cores, except during `outages`.
+    fn mean_busy(&self, time: &BusyTime, outages: &[(f64, f64)]) -> Option<f64> {
+        let at_ms = |at_s: f64| self.manifest.run.started_unix_ms as f64 + at_s * 1000.0;
+        let (mut busy_ms, mut measured_ms) = time.during(at_ms(self.sums.from_s), at_ms(self.sums.until_s));
+        for &(from_s, until_s) in outages {
+            let (outage_busy_ms, outage_measured_ms) = time.during(at_ms(from_s), at_ms(until_s));
+            busy_ms -= outage_busy_ms;
+            measured_ms -= outage_measured_ms;
+        }
+        if measured_ms >= MIN_MEASURED_MS { Some(busy_ms.max(0.0) / measured_ms) } else { None }
+    }
+}
+
+/// Estimates the time of a transfer on an idle link. Every observed transfer gives an upper bound: a larger one gives
+/// its own time, and a smaller one gives its time multiplied by the ratio of the sizes.
+fn idle_transfer_s(link: &Link, size_class: i32) -> f64 {
+    let mut idle_s = f64::INFINITY;
+    for (other_class, transfers) in link {
+        let size_ratio = SIZE_STEP.powi(size_class - other_class);
+        idle_s = idle_s.min(transfers.fastest_s * size_ratio.max(1.0));
+    }
+    idle_s
+}
+
+/// Returns a node's position in a list of per-node settings. Node IDs start at 1.
+fn node_index(node: NodeId) -> usize {
+    usize::from(node.0).wrapping_sub(1)
 }

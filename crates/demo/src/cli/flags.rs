@@ -1,5 +1,7 @@
-//! Extends the command line of a single run with lists.
+//! Extends the command line of a single run for sweeps, which perform one run for each combination of listed values,
+//! e.g. `--clients 1,10,50`. An option that accepts such a list is an [`Axis`].
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 
 use clap::parser::ValueSource;
@@ -12,49 +14,78 @@ use crate::sweep::axis::{Axis, parse_client_list, parse_clients};
 use crate::sweep::plan::MAX_RUNS;
 
 pub const REPEAT: &str = "repeat";
+/// The options that affect only a run's output, and are therefore not needed to repeat it.
+const OUTPUT_OPTIONS: [&str; 4] = ["out", "exit", "keep_running", "no_progress"];
 
 /// Adds lists, `--repeat`, and `--attach` without a value to the command of a single run.
 pub fn with_lists(command: Command) -> Command {
-    let extend = |argument: Arg| {
-        let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
-        let value = argument.get_value_names().and_then(<[_]>::first).map_or("VALUE", |name| name.as_str());
-        let list_name: &str = format!("{value},...").leak();
-        let as_list = |argument: Arg| argument.action(ArgAction::Append).value_name(list_name);
-        match argument.get_id().as_str() {
-            "clients" => as_list(argument).value_parser(|text: &str| parse_clients(text).map(|list| list[0])),
-            id if Axis::ALL.iter().any(|axis| axis.name == id) => as_list(argument).value_delimiter(','),
-            "attach" => argument.num_args(0..=1).help(format!("{help} [default: the cluster that `client` uses]")),
-            _ => argument,
-        }
-    };
     let lists = Axis::ALL.map(|axis| format!("--{}", axis.name)).join(", ");
     let help = format!("Number of runs per combination; lists run every combination: {lists}");
     let repeat = Arg::new(REPEAT).long(REPEAT).value_name("N").value_parser(integer_parser(1..=MAX_RUNS)).help(help);
-    command.mut_args(extend).arg(repeat.conflicts_with("assist"))
+    command.mut_args(extend_option).arg(repeat.conflicts_with("assist"))
+}
+
+fn extend_option(argument: Arg) -> Arg {
+    match argument.get_id().as_str() {
+        // A comma in `--clients` may be a thousands separator, so Clap must not split at it. Clap keeps only the first
+        // number, and the sweep reads the whole list from the raw text.
+        "clients" => accept_list(argument).value_parser(|text: &str| parse_clients(text).map(|list| list[0])),
+        id if Axis::ALL.iter().any(|axis| axis.name == id) => accept_list(argument).value_delimiter(','),
+        "attach" => {
+            let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
+            argument.num_args(0..=1).help(format!("{help} [default: the cluster that `client` uses]"))
+        }
+        _ => argument,
+    }
+}
+
+/// Lets an option be repeated, and shows its value as a list in the help.
+fn accept_list(argument: Arg) -> Arg {
+    let value_name = match argument.get_value_names() {
+        Some([first, ..]) => first.as_str(),
+        _ => "VALUE",
+    };
+    // Clap needs a `&'static str`.
+    let list_name: &str = format!("{value_name},...").leak();
+    argument.action(ArgAction::Append).value_name(list_name)
 }
 
 /// Returns a warning if a value of `--clients` is one number but could have been meant as a list.
 pub fn ambiguity_warning(matches: &ArgMatches) -> Option<String> {
-    matches.get_raw("clients")?.filter_map(OsStr::to_str).find_map(|text| {
-        match (&parse_clients(text).ok()?[..], &parse_client_list(text).ok()?[..]) {
-            ([number], [first, second]) => Some(format_warning(format!(
+    for text in matches.get_raw("clients")?.filter_map(OsStr::to_str) {
+        if let Ok([number]) = parse_clients(text).as_deref()
+            && let Ok([first, second]) = parse_client_list(text).as_deref()
+        {
+            return Some(format_warning(format!(
                 "--clients {text} means {number} clients; hint: for a sweep, write --clients {first} --clients {second}"
-            ))),
-            _ => None,
+            )));
         }
-    })
+    }
+    None
 }
 
 /// Returns the options that were given, except those that only concern the output.
 pub fn given_options(command: &Command, matches: &ArgMatches) -> RunCommand {
-    let option = |argument: &Arg| {
+    let mut options = BTreeMap::new();
+    for argument in command.get_arguments() {
         let id = argument.get_id().as_str();
-        let is_output = ["out", "exit", "keep_running", "no_progress"].contains(&id);
-        matches.value_source(id).filter(|source| *source == ValueSource::CommandLine && !is_output)?;
-        let lists =
-            matches.get_raw_occurrences(id)?.map(|values| Vec::from_iter(values.map(OsStr::to_string_lossy)).join(","));
-        let values = lists.filter(|list| argument.get_action().takes_values() && !list.is_empty());
-        Some((argument.get_long()?.to_owned(), values.collect()))
-    };
-    RunCommand(command.get_arguments().filter_map(option).collect())
+        let is_given = matches.value_source(id) == Some(ValueSource::CommandLine);
+        if !is_given || OUTPUT_OPTIONS.contains(&id) {
+            continue;
+        }
+        let Some(occurrences) = matches.get_raw_occurrences(id) else { continue };
+        let Some(long_name) = argument.get_long() else { continue };
+
+        // Each occurrence of the option becomes one comma-separated list.
+        let mut lists = Vec::new();
+        for occurrence in occurrences {
+            let values: Vec<_> = occurrence.map(OsStr::to_string_lossy).collect();
+            let list = values.join(",");
+            if argument.get_action().takes_values() && !list.is_empty() {
+                lists.push(list);
+            }
+        }
+        options.insert(long_name.to_owned(), lists);
+    }
+    RunCommand(options)
 }

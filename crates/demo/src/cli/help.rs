@@ -31,6 +31,7 @@ Examples:
 Run `demo --help` for all options, or `demo <COMMAND> --help` for details.
 ";
 
+/// Each heading, with the space-separated names of the options that appear under it.
 pub const HEADINGS: &[(&str, &str)] = &[
     ("Load", "clients requests duration rate arrivals warm-up ramp timeout op images seed repeat"),
     ("Failures", "failures fail-for down"),

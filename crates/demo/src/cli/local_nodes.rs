@@ -1,4 +1,7 @@
-//! The running cluster: the target of `--attach`, and a notice when a run does not use it.
+//! Finds a cluster that is already running. With `--attach`, this module fills in the cluster's addresses and secrets.
+//! Without `--attach`, it warns that the demo will not use the nodes that run on this computer.
+
+use std::path::PathBuf;
 
 use image_cloud_base::config::secrets::{
     ADMIN_TOKEN_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE, cluster_name_from_ca, read_certificates,
@@ -12,11 +15,15 @@ use image_cloud_client::selection::ClusterOptions;
 use crate::run::options::DemoArguments;
 use crate::run::setup::SetupError;
 
+/// A single lost packet can make a probe time out, so a node is probed several times.
+const PROBE_ATTEMPTS: usize = 3;
+
 /// Returns a notice if configured nodes are running. Only loopback addresses of nodes with local data are probed.
 pub fn running_notice() -> Option<String> {
     let config = ClusterOptions::from_env().load_local().ok()?.config;
     let is_local = |node: &&ConfiguredNode| node.http.is_loopback() && config.node_directory(node.id).exists();
-    let running = match config.nodes.iter().filter(is_local).filter(|node| is_listening(&node.http)).count() {
+    let running_count = config.nodes.iter().filter(is_local).filter(|node| is_listening(&node.http)).count();
+    let running = match running_count {
         0 => return None,
         1 => "1 node is".to_owned(),
         count => format!("{count} nodes are"),
@@ -28,8 +35,10 @@ pub fn running_notice() -> Option<String> {
     ))
 }
 
-/// Returns a whole command, because many options of a run need the demo's own nodes. It names the cluster, because
-/// `--attach` alone would prefer one that was joined later.
+/// Returns the command that tests the local cluster.
+///
+/// The user's other options are left out, because many of them conflict with `--attach`. The command names the cluster
+/// if possible, because `--attach` alone would prefer a cluster that the user joined more recently.
 fn attach_command(config: &ClusterConfig) -> String {
     let authorities = read_certificates(&credentials_directory(config).join(CA_CERT_FILE)).unwrap_or_default();
     if let [ca] = &authorities[..]
@@ -40,9 +49,8 @@ fn attach_command(config: &ClusterConfig) -> String {
     "demo --attach".to_owned()
 }
 
-/// Repeats the probe, because one lost packet outlasts it.
 fn is_up(url: &str) -> bool {
-    (0..3).any(|_| is_reachable(url))
+    (0..PROBE_ATTEMPTS).any(|_| is_reachable(url))
 }
 
 /// Fills in what `--attach` implies: the cluster's addresses and its secrets, unless they are given.
@@ -58,28 +66,43 @@ pub fn complete_attach(arguments: &mut DemoArguments, cluster: Option<String>) -
     if has_addresses {
         options.nodes.clone_from(attach);
     }
+    // The errors are worded for `client`, whose `--nodes` is the demo's `--attach`.
     let selection =
         options.select().map_err(|error| SetupError::Usage(error.to_string().replace("--nodes", "--attach")))?;
     if let Some(note) = &selection.note {
         diagnostic!("note: {note}");
     }
-    let hints = selection.hints();
+    let other_cluster_hints = selection.hints();
     *attach = selection.nodes.into_iter().map(|node| node.url).collect();
+
+    // Explicit addresses are used as they are, unless they need a CA certificate that the user did not give.
     let is_plaintext = attach.iter().all(|url| url.starts_with("http:"));
     if has_addresses && (is_plaintext || ca.is_some()) {
         return Ok(());
     }
-    if (is_plaintext || !hints.is_empty()) && !attach.iter().any(|url| is_up(url)) {
+
+    let knows_other_clusters = !other_cluster_hints.is_empty();
+    let should_probe = is_plaintext || knows_other_clusters;
+    if should_probe && !attach.iter().any(|url| is_up(url)) {
         let start = if is_plaintext { "with `cloud-node up`" } else { "on their computers" };
         return Err(SetupError::Unavailable(format!(
             "no node is running at {}; hint: start the nodes {start}, run `client join` with a join code, or \
-             specify a cluster with --attach URL{hints}",
+             specify a cluster with --attach URL{other_cluster_hints}",
             attach.join(", ")
         )));
     }
-    for (path, file) in [(cluster_key, CLUSTER_KEY_FILE), (admin_token_file, ADMIN_TOKEN_FILE), (ca, CA_CERT_FILE)] {
-        *path =
-            path.take().or(selection.secrets.as_ref().map(|secrets| secrets.join(file)).filter(|path| path.exists()));
+
+    if let Some(secrets) = &selection.secrets {
+        default_to_existing(cluster_key, secrets.join(CLUSTER_KEY_FILE));
+        default_to_existing(admin_token_file, secrets.join(ADMIN_TOKEN_FILE));
+        default_to_existing(ca, secrets.join(CA_CERT_FILE));
     }
     Ok(())
+}
+
+/// Sets an option that the user did not give to `default`, if that file exists.
+fn default_to_existing(option: &mut Option<PathBuf>, default: PathBuf) {
+    if option.is_none() && default.exists() {
+        *option = Some(default);
+    }
 }

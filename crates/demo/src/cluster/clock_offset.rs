@@ -1,4 +1,4 @@
-//! Pure estimate of a node's clock offset.
+//! Estimates how far a node's clock is ahead of the run's clock, which is the clock of the load generator.
 //!
 //! A node reads its clock between the moment when a query is sent and the moment when the response arrives, so each
 //! query bounds the offset. The bounds of all queries are intersected, which lets the fastest ones decide. Unlike an
@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use image_cloud_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Old bounds widen at this rate, because two clocks drift apart.
+/// Old bounds widen by this fraction of their age, because two clocks drift apart.
 const MAX_DRIFT: f64 = 200e-6;
 
 /// A node's wall clock, compared with the run's clock.
@@ -29,7 +29,7 @@ pub(crate) struct Exchange {
     pub received_ms: u64,
 }
 
-/// Bounds on an offset, as of `at_ms`.
+/// Bounds on an offset in milliseconds, as of `at_ms`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OffsetBounds {
     low: f64,
@@ -44,22 +44,22 @@ impl OffsetBounds {
         let low = *clock.start() as f64 - exchange.received_ms as f64 - 1.0;
         let high = *clock.end() as f64 - exchange.sent_ms as f64 + 1.0;
         let measured = OffsetBounds { low, high, at_ms: exchange.received_ms };
-        let narrowed = previous.map(|previous| {
-            let drift = measured.at_ms.saturating_sub(previous.at_ms) as f64 * MAX_DRIFT;
-            OffsetBounds { low: low.max(previous.low - drift), high: high.min(previous.high + drift), ..measured }
-        });
-        // The bounds contradict each other if a clock was set or a computer slept.
-        narrowed.filter(|bounds| bounds.low <= bounds.high).unwrap_or(measured)
+        let Some(previous) = previous else { return measured };
+
+        let drift = measured.at_ms.saturating_sub(previous.at_ms) as f64 * MAX_DRIFT;
+        let narrowed =
+            OffsetBounds { low: low.max(previous.low - drift), high: high.min(previous.high + drift), ..measured };
+        // The bounds contradict each other if a clock was set or a computer slept. Only the new ones are valid then.
+        if narrowed.low <= narrowed.high { narrowed } else { measured }
     }
 
+    /// Picks an offset within the bounds. Its error is the distance to the farther bound.
     pub fn estimate(self, node: NodeId) -> NodeClock {
         // Most clocks are synchronized, so assume no offset unless one was measured.
-        let offset = if (self.low..=self.high).contains(&0.0) { 0.0 } else { self.low.midpoint(self.high).round() };
-        NodeClock {
-            node,
-            offset_ms: offset as i64,
-            error_ms: (offset - self.low).max(self.high - offset).ceil() as u64,
-        }
+        let may_be_synchronized = (self.low..=self.high).contains(&0.0);
+        let offset = if may_be_synchronized { 0.0 } else { self.low.midpoint(self.high).round() };
+        let error = f64::max(offset - self.low, self.high - offset);
+        NodeClock { node, offset_ms: offset as i64, error_ms: error.ceil() as u64 }
     }
 }
 

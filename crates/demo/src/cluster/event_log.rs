@@ -1,21 +1,28 @@
-//! Pure ordering of the lines that the demo prints while it runs. Events arrive out of order: each node is polled
-//! separately, and a failed node reports its own failure only after it recovers.
+//! Turns the nodes' events into the lines that the demo prints while it runs, in order and without duplicates.
+//!
+//! Events arrive out of order: each node is polled separately, and a failed node reports its own failure only after it
+//! recovers. Several nodes may also report the same failure, so the log remembers which nodes it has shown as down.
 
 use std::collections::BTreeMap;
 
 use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::narration;
 use image_cloud_base::protocol::status::NodeState;
 
 use crate::format::{format_ms, printable, seconds_since};
 
+/// A node's `Recovered` event and its change to Active belong to the same recovery if they are closer than this.
+const SAME_RECOVERY_MS: u64 = 100;
+const LINE_WIDTH: usize = 80;
+
 /// Holds lines back until no earlier line can arrive from a reachable node.
 #[derive(Debug, Default)]
 pub(crate) struct EventLog {
     pending: Vec<PendingLine>,
-    /// The nodes whose failure has been shown, with its time if that is known.
-    down: BTreeMap<NodeId, Option<u64>>,
+    /// The nodes that have been shown as down.
+    down: BTreeMap<NodeId, Outage>,
     /// The coordinator at the previous poll.
     pub coordinator: Option<NodeId>,
 }
@@ -28,6 +35,15 @@ struct PendingLine {
     has_waited: bool,
 }
 
+/// What is known about a node that has been shown as down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outage {
+    /// The node is stopping, or does not respond to a peer. It may turn out to be running.
+    Suspected,
+    /// The node is known to have failed at this time.
+    Confirmed { since_ms: u64 },
+}
+
 impl EventLog {
     /// Adds a line without its timestamp.
     pub(crate) fn add(&mut self, at_unix_ms: u64, text: String) {
@@ -36,20 +52,14 @@ impl EventLog {
 
     /// Adds a failure that the demo has injected. The node's own report of it is then omitted.
     pub(crate) fn add_failure(&mut self, at_unix_ms: u64, node: NodeId) {
-        // An earlier suspicion may have been wrong.
-        self.down.retain(|other, since| *other != node || since.is_some());
-        if let Some(text) = self.mark_down(node, Some(at_unix_ms), "failed (simulated)") {
+        // An earlier suspicion may have been wrong, so it must not suppress this line.
+        if self.is_suspected(node) {
+            self.down.remove(&node);
+        }
+        let line = self.mark_down(node, Outage::Confirmed { since_ms: at_unix_ms }, "failed (simulated)");
+        if let Some(text) = line {
             self.add(at_unix_ms, text);
         }
-    }
-
-    /// Returns the line for a failure, unless it has been shown.
-    fn mark_down(&mut self, node: NodeId, since: Option<u64>, what: &str) -> Option<String> {
-        let role = if self.coordinator == Some(node) { "; it was the coordinator" } else { "" };
-        let is_new = !self.down.contains_key(&node);
-        let known = self.down.entry(node).or_default();
-        *known = since.or(*known);
-        is_new.then(|| format!("node {node} {what}{role}"))
     }
 
     /// Adds the events of one poll.
@@ -61,74 +71,126 @@ impl EventLog {
         }
     }
 
-    /// Describes an event without its time. Returns `None` if it is minor, or if another line says the same.
+    /// Describes an event without its time, and updates which nodes are down. `polled` holds all events of the same
+    /// poll. Returns `None` if the event is minor, or if another line says the same.
     pub(crate) fn describe(&mut self, event: &NodeEvent, polled: &[NodeEvent]) -> Option<String> {
         use NodeEventKind::{
             Administered, CoordinatorKnown, Elected, HandedOver, PeerBack, PeerSilent, Recovered, StateChanged,
             Suspected,
         };
-        let (node, elapsed) = (event.node, |since: u64| event.at_unix_ms.saturating_sub(since) as f64);
+        let node = event.node;
         match &event.what {
             StateChanged { to: NodeState::Failed, why, .. } => {
                 // The reason states the planned length, but the demo may end a failure earlier.
                 let why = if why.starts_with("simulated") { "simulated" } else { why };
-                self.mark_down(node, Some(event.at_unix_ms), &format!("failed ({})", printable(why)))
+                let outage = Outage::Confirmed { since_ms: event.at_unix_ms };
+                self.mark_down(node, outage, &format!("failed ({})", printable(why)))
             }
-            StateChanged { to: NodeState::Stopping, .. } => self.mark_down(node, None, "is stopping"),
-            StateChanged { to: NodeState::Recovering, .. } => {
-                let length =
-                    self.down.remove(&node).flatten().map(|since| format!(" after {} down", format_ms(elapsed(since))));
-                Some(format!("node {node} is recovering{}", length.unwrap_or_default()))
-            }
+            StateChanged { to: NodeState::Stopping, .. } => self.mark_down(node, Outage::Suspected, "is stopping"),
+            StateChanged { to: NodeState::Recovering, .. } => Some(self.mark_recovering(event)),
             StateChanged { to: NodeState::Active, why, .. } => {
                 self.down.remove(&node);
-                let is_synced = polled.iter().any(|next| {
-                    next.node == node
-                        && next.at_unix_ms.abs_diff(event.at_unix_ms) < 100
-                        && matches!(next.what, Recovered { .. })
-                });
-                (!is_synced).then(|| format!("node {node} is active: {}", printable(why)))
+                if has_recovered_event(event, polled) {
+                    return None;
+                }
+                Some(format!("node {node} is active: {}", printable(why)))
             }
             _ if event.state == NodeState::Failed => None,
             Recovered { from, entries, took_ms } => Some(narration::recovery(node, *from, *entries, *took_ms)),
-            Elected(result) => {
-                let previous = result.vacancy.map(|vacancy| vacancy.node).or(self.coordinator.replace(node));
-                // The report has the exact time, from the failed node's own events.
-                let failed_at = previous.and_then(|previous| *self.down.get(&previous)?);
-                let after = failed_at
-                    .map(|since| format!(" after about {}", format_ms((elapsed(since) / 10.0).round() * 10.0)));
-                Some(narration::election(result, &after.unwrap_or_default()))
+            Elected(result) => Some(self.mark_elected(event, result)),
+            PeerSilent { peer, .. } => self.mark_down(*peer, Outage::Suspected, "stopped responding"),
+            PeerBack { peer } if self.is_suspected(*peer) => {
+                self.down.remove(peer);
+                Some(event.what.to_string())
             }
-            PeerSilent { peer, .. } => self.mark_down(*peer, None, "stopped responding"),
-            PeerBack { peer } if self.down.get(peer) == Some(&None) => {
-                self.down.remove(peer).map(|_| event.what.to_string())
-            }
-            Suspected { coordinator, .. } => self.mark_down(coordinator.node, None, "stopped responding"),
-            // The node or its coordinator was only cut off or slow.
+            Suspected { coordinator, .. } => self.mark_down(coordinator.node, Outage::Suspected, "stopped responding"),
+            // Both the node and its coordinator are running. If one is suspected, it was only partitioned or slow.
             CoordinatorKnown { coordinator } if event.state == NodeState::Active => {
-                let node = [node, coordinator.node].into_iter().find(|node| self.down.get(node) == Some(&None))?;
-                self.down.remove(&node).map(|_| format!("node {node} is reachable again"))
+                let suspect = [node, coordinator.node].into_iter().find(|id| self.is_suspected(*id))?;
+                self.down.remove(&suspect);
+                Some(format!("node {suspect} is reachable again"))
             }
             PeerBack { .. } | CoordinatorKnown { .. } | HandedOver { .. } | Administered { .. } => None,
             kind => Some(printable(&format!("node {node}: {kind}"))),
         }
     }
 
-    /// Returns, in order, the lines up to `polled_unix_ms`, which is when the last poll started.
+    /// Removes and returns, in order, the lines up to `polled_unix_ms`, which is when the last poll started. A later
+    /// line waits for at most one poll, so that a clock that is ahead cannot hold it back.
     pub(crate) fn release(&mut self, polled_unix_ms: u64, start_unix_ms: u64) -> Vec<String> {
         self.pending.sort_by_key(|line| line.at_unix_ms);
         let last_due = self.pending.iter().rposition(|line| line.has_waited || line.at_unix_ms <= polled_unix_ms);
-        let due = self.pending.drain(..last_due.map_or(0, |index| index + 1));
+        let due_count = last_due.map_or(0, |index| index + 1);
+        let due = self.pending.drain(..due_count);
         let lines = due.map(|line| format_line(start_unix_ms, line.at_unix_ms, &line.text)).collect();
-        self.pending.iter_mut().for_each(|line| line.has_waited = true);
+        for line in &mut self.pending {
+            line.has_waited = true;
+        }
         lines
     }
+
+    fn is_suspected(&self, node: NodeId) -> bool {
+        self.down.get(&node) == Some(&Outage::Suspected)
+    }
+
+    /// Records an outage and returns its line, unless the node has already been shown as down.
+    fn mark_down(&mut self, node: NodeId, outage: Outage, what: &str) -> Option<String> {
+        if let Some(known) = self.down.get_mut(&node) {
+            if matches!(outage, Outage::Confirmed { .. }) {
+                *known = outage;
+            }
+            return None;
+        }
+        self.down.insert(node, outage);
+        let role = if self.coordinator == Some(node) { "; it was the coordinator" } else { "" };
+        Some(format!("node {node} {what}{role}"))
+    }
+
+    /// Ends the outage of the event's node, and returns the line for that.
+    fn mark_recovering(&mut self, event: &NodeEvent) -> String {
+        let outage = self.down.remove(&event.node);
+        let after = match outage {
+            Some(Outage::Confirmed { since_ms }) => {
+                let down_ms = event.at_unix_ms.saturating_sub(since_ms) as f64;
+                format!(" after {} down", format_ms(down_ms))
+            }
+            _ => String::new(),
+        };
+        format!("node {} is recovering{after}", event.node)
+    }
+
+    /// Records the event's node as the coordinator, and returns the text for its election.
+    fn mark_elected(&mut self, event: &NodeEvent, result: &ElectionResult) -> String {
+        let predecessor = result.vacancy.map(|vacancy| vacancy.node).or(self.coordinator);
+        self.coordinator = Some(event.node);
+
+        let after = match predecessor.and_then(|node| self.down.get(&node)) {
+            Some(&Outage::Confirmed { since_ms }) => {
+                // This is an estimate. The final report has the exact time, from the failed node's own events.
+                let failover_ms = event.at_unix_ms.saturating_sub(since_ms) as f64;
+                let rounded_ms = (failover_ms / 10.0).round() * 10.0;
+                format!(" after about {}", format_ms(rounded_ms))
+            }
+            _ => String::new(),
+        };
+        narration::election(result, &after)
+    }
+}
+
+/// Returns whether a node's change to Active comes with a `Recovered` event, whose line already says that it is active.
+fn has_recovered_event(activation: &NodeEvent, polled: &[NodeEvent]) -> bool {
+    polled.iter().any(|event| {
+        event.node == activation.node
+            && event.at_unix_ms.abs_diff(activation.at_unix_ms) < SAME_RECOVERY_MS
+            && matches!(event.what, NodeEventKind::Recovered { .. })
+    })
 }
 
 /// Puts the time since the start of the load in front of `text`.
 pub(crate) fn format_line(start_unix_ms: u64, at_unix_ms: u64, text: &str) -> String {
     let seconds = seconds_since(start_unix_ms, at_unix_ms);
-    narration::align(&if seconds < 0.0 { "start".to_owned() } else { format!("{seconds:.1} s") }, text, 80)
+    let time = if seconds < 0.0 { "start".to_owned() } else { format!("{seconds:.1} s") };
+    narration::align(&time, text, LINE_WIDTH)
 }
 
 #[cfg(test)]

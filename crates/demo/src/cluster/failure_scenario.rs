@@ -5,8 +5,8 @@
 //! A timed run uses the same percentages of its duration. A fixed failure duration overrides the 20% span.
 //!
 //! A node that simulates a failure ignores the network, so the demo's own nodes receive the recover command on stdin.
-//! That is not possible for an attached cluster, so the fail command includes a duration estimated from the progress so
-//! far.
+//! That is not possible for an attached cluster, which the demo did not start. There, the fail command includes a
+//! duration estimated from the progress so far.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,6 +16,8 @@ use image_cloud_base::protocol::status::NodeState;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
+/// Number of failures in the scenario.
+const FAILURE_COUNT: u64 = 2;
 /// Minimum duration of a scenario failure.
 pub const MIN_FAILURE_DURATION: Duration = Duration::from_secs(1);
 /// Maximum duration of a scenario failure.
@@ -107,10 +109,7 @@ impl FailureScenario {
     /// Follows elapsed time instead of completed requests if `run_duration` is set, and makes every failure last
     /// exactly `fail_for` if that is set.
     pub fn with_timing(self, run_duration: Option<Duration>, fail_for: Option<Duration>) -> Self {
-        let span = |run: Duration| {
-            (run * FAILURE_SPAN_PERCENT as u32 / 100).clamp(MIN_TIMED_FAILURE_DURATION, MAX_FAILURE_DURATION)
-        };
-        let fixed_duration = fail_for.or(run_duration.map(span));
+        let fixed_duration = fail_for.or(run_duration.map(Self::timed_failure_duration));
         // With a known duration, the node ends its own failure.
         let ending = if fixed_duration.is_some() { FailureEndTrigger::Estimated } else { self.settings.ending };
         let settings = FailureScenarioSettings { ending, ..self.settings };
@@ -131,11 +130,7 @@ impl FailureScenario {
             FailureScenarioPhase::Failing { completed_failures, node, since, duration } => {
                 let elapsed = observed.now.saturating_sub(since);
                 let is_over = match self.settings.ending {
-                    FailureEndTrigger::OnCommand => {
-                        let is_span_complete = self.percent_done(observed)
-                            >= Self::start_percent(completed_failures) + FAILURE_SPAN_PERCENT;
-                        elapsed >= MAX_FAILURE_DURATION || (elapsed >= MIN_FAILURE_DURATION && is_span_complete)
-                    }
+                    FailureEndTrigger::OnCommand => self.is_recovery_due(completed_failures, elapsed, observed),
                     FailureEndTrigger::Estimated => elapsed >= duration,
                 };
                 if !is_over {
@@ -152,19 +147,12 @@ impl FailureScenario {
     }
 
     fn try_start_failure(&mut self, completed_failures: u64, observed: &ScenarioObservation) -> Vec<FailureCommand> {
-        let is_due = completed_failures < 2 && self.percent_done(observed) >= Self::start_percent(completed_failures);
-        // A failure would have no effect once all requests have completed.
-        let is_too_late = observed.done >= self.settings.total
-            || (self.run_duration.is_some() && self.percent_done(observed) >= LAST_TIMED_START_PERCENT);
-        if !is_due || is_too_late || !observed.all_active() {
+        let is_due = completed_failures < FAILURE_COUNT
+            && self.percent_done(observed) >= Self::start_percent(completed_failures);
+        if !is_due || self.is_too_late(observed) || !observed.all_active() {
             return Vec::new();
         }
-        let victim = if completed_failures == 0 {
-            observed.coordinator
-        } else {
-            let others = || observed.nodes.keys().copied().filter(|node| Some(*node) != self.last_failed);
-            others().find(|node| Some(*node) != observed.coordinator).or_else(|| others().next())
-        };
+        let victim = if completed_failures == 0 { observed.coordinator } else { self.second_victim(observed) };
         let Some(node) = victim else { return Vec::new() };
         let duration = match self.settings.ending {
             FailureEndTrigger::OnCommand => MAX_FAILURE_DURATION,
@@ -172,6 +160,34 @@ impl FailureScenario {
         };
         self.phase = FailureScenarioPhase::Failing { completed_failures, node, since: observed.now, duration };
         vec![FailureCommand::Fail { node, duration }]
+    }
+
+    /// Returns whether a failure that starts now would affect too few requests.
+    fn is_too_late(&self, observed: &ScenarioObservation) -> bool {
+        if observed.done >= self.settings.total {
+            return true;
+        }
+        self.run_duration.is_some() && self.percent_done(observed) >= LAST_TIMED_START_PERCENT
+    }
+
+    /// Picks a node that has not failed yet, preferring one that is not the coordinator.
+    fn second_victim(&self, observed: &ScenarioObservation) -> Option<NodeId> {
+        let mut candidates = observed.nodes.keys().copied().filter(|node| Some(*node) != self.last_failed);
+        let follower = candidates.clone().find(|node| Some(*node) != observed.coordinator);
+        follower.or_else(|| candidates.next())
+    }
+
+    /// Returns whether to end a failure that has lasted for `elapsed`.
+    fn is_recovery_due(&self, completed_failures: u64, elapsed: Duration, observed: &ScenarioObservation) -> bool {
+        let end_percent = Self::start_percent(completed_failures) + FAILURE_SPAN_PERCENT;
+        let is_span_complete = self.percent_done(observed) >= end_percent;
+        let required = if is_span_complete { MIN_FAILURE_DURATION } else { MAX_FAILURE_DURATION };
+        elapsed >= required
+    }
+
+    fn timed_failure_duration(run_duration: Duration) -> Duration {
+        let span = run_duration * FAILURE_SPAN_PERCENT as u32 / 100;
+        span.clamp(MIN_TIMED_FAILURE_DURATION, MAX_FAILURE_DURATION)
     }
 
     const fn start_percent(completed_failures: u64) -> u64 {
@@ -189,13 +205,15 @@ impl FailureScenario {
     fn estimate_duration(&self, observed: &ScenarioObservation) -> Duration {
         let nodes = observed.nodes.len().max(2) as f64;
         let span_requests = self.settings.total as f64 * FAILURE_SPAN_PERCENT as f64 / 100.0;
-        let seconds = observed.now.as_secs_f64() / observed.done.max(1) as f64 * span_requests * nodes / (nodes - 1.0);
+        let seconds_per_request = observed.now.as_secs_f64() / observed.done.max(1) as f64;
+        let seconds_with_all_nodes = seconds_per_request * span_requests;
+        let seconds = seconds_with_all_nodes * nodes / (nodes - 1.0);
         Duration::from_millis((seconds * 1000.0) as u64).clamp(MIN_FAILURE_DURATION, MAX_FAILURE_DURATION)
     }
 }
 
-/// Random failures after the report: every 30 seconds, each Active node has a 20% chance of failing for 10 to 20
-/// seconds.
+/// Schedules random failures for a cluster that keeps running after the report. Every 30 seconds, each Active node has
+/// a 20% chance of failing for 10 to 20 seconds.
 #[derive(Debug)]
 pub struct RandomFailureScheduler {
     rng: Xoshiro256PlusPlus,
@@ -232,7 +250,8 @@ impl RandomFailureScheduler {
 
     /// Like [`Self::step`], but never takes a second node down, which could cost the quorum during a user's experiment.
     pub(crate) fn step_singly(&mut self, observed: &ScenarioObservation) -> Option<FailureCommand> {
-        self.step(observed).into_iter().next().filter(|_| observed.all_active())
+        let commands = self.step(observed);
+        if observed.all_active() { commands.into_iter().next() } else { None }
     }
 }
 

@@ -1,5 +1,8 @@
-//! Pure record of what the nodes reported and when they did not respond. It holds evidence; the analysis draws the
-//! conclusions.
+//! Records what the nodes reported and when they did not respond, without any I/O.
+//!
+//! A period in which a node does not respond to the load generator is a *silence*. The node may be down, or only
+//! unreachable from here. The history collects evidence on which it was: refused connections, restarts, and the
+//! heartbeats that the node's peers still receive from it. The analysis draws the conclusions after the run.
 //!
 //! Times are milliseconds on the run's clock, which starts at the load generator's Unix time and then advances
 //! monotonically.
@@ -10,7 +13,7 @@ use std::time::Duration;
 use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus, PeerStatus};
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_client::api::node_poll::ClockedStatus;
 use image_cloud_client::api::{NodeStatusResult, confirmed_coordinator};
 use serde::{Deserialize, Serialize};
@@ -24,10 +27,331 @@ use super::usage::ClusterUsage;
 const MAX_RECORDS: usize = 50_000;
 /// A shorter silence is retained only if the node was down or refused connections.
 const MIN_RETAINED_MS: u64 = 1000;
-/// The clock of a node that sends only the `Date` header can be this far from its estimate.
+/// An event's time is unreliable if it needs a larger correction than this. Smaller ones are normal for a node whose
+/// clock is known only from the `Date` header.
 const MAX_CORRECTION_MS: u64 = 3000;
 /// A node counts as running while its heartbeats are no further apart than this.
 pub(crate) const MAX_HEARTBEAT_GAP_MS: u64 = 1500;
+
+/// Everything that the load generator has learned about a cluster.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterHistory {
+    nodes: BTreeMap<NodeId, NodeHistory>,
+    events: Vec<NodeEvent>,
+    /// The terms whose coordinator is named in `events`.
+    known_terms: BTreeSet<Term>,
+    silences: Vec<Silence>,
+    /// Whether events or silences were lost.
+    has_gaps: bool,
+    /// When the load test started, if it has.
+    load_start_ms: Option<u64>,
+    node_load: NodeLoadRecorder,
+    usage: ClusterUsage,
+}
+
+impl ClusterHistory {
+    /// Records that a query that was sent at `sent_ms` has failed or is overdue.
+    pub fn query_missed(&mut self, node: NodeId, address: &str, sent_ms: u64, was_refused: bool) {
+        let history = self.nodes.entry(node).or_default();
+        if history.address.is_empty() {
+            address.clone_into(&mut history.address);
+        }
+        history.is_overdue = true;
+
+        // A refusal at another address is no evidence: one that peers advertise may never have worked from here.
+        let is_known_address = history.address == address;
+        let silence = history.ensure_silence(node, sent_ms);
+        if was_refused && is_known_address {
+            silence.was_refused = true;
+        }
+    }
+
+    /// Records that a node has accepted a command to fail.
+    pub fn failure_injected(&mut self, node: NodeId, at_ms: u64) {
+        let history = self.nodes.entry(node).or_default();
+        let silence = history.ensure_silence(node, at_ms);
+        silence.is_down = true;
+        history.injected_ms = at_ms;
+    }
+
+    /// Records a node's status, including what it says about its peers' heartbeats.
+    pub fn status_received(&mut self, address: &str, response: ClockedStatus, exchange: Exchange) {
+        let ClockedStatus { status, clock, counters } = response;
+        let Exchange { sent_ms, received_ms } = exchange;
+        let node = status.node;
+
+        // Only an Active node's reports count, because one that has just come back has received no heartbeats yet.
+        if status.state == NodeState::Active {
+            for peer in &status.peers {
+                let peer_history = self.nodes.entry(peer.node).or_default();
+                peer_history.record_heartbeat(sent_ms, peer.last_seen_ms, &status);
+            }
+        }
+        if let Some(start_ms) = self.load_start_ms {
+            let elapsed = Duration::from_millis(received_ms.saturating_sub(start_ms));
+            self.node_load.record(elapsed, node, status.load);
+        }
+
+        let history = self.nodes.entry(node).or_default();
+        let has_restarted = history.has_restarted(&status, sent_ms);
+        if has_restarted {
+            let silence = history.ensure_silence(node, sent_ms);
+            silence.restarted_ms = Some(received_ms.saturating_sub(status.uptime_ms));
+        }
+        if let Some(clock) = clock {
+            history.offset = Some(OffsetBounds::narrow(history.offset, exchange, &clock));
+        }
+
+        self.usage.record(received_ms, &status, counters, has_restarted);
+        // A node's first status is its own baseline, so that earlier work is not counted. A new process counts from
+        // zero.
+        let previous = history.last.as_ref().map_or(&status, |last| &last.status);
+        let baseline = if has_restarted { None } else { Some(previous) };
+        history.meter.add(baseline, &status);
+
+        address.clone_into(&mut history.address);
+        history.last = Some(ReceivedStatus { status, received_ms });
+        self.end_silence(node, exchange);
+    }
+
+    /// Ends a node's silence because it has responded, and notes when it is Active again.
+    fn end_silence(&mut self, node: NodeId, Exchange { sent_ms, received_ms }: Exchange) {
+        let history = self.nodes.entry(node).or_default();
+        // The response to a query from before an injected failure does not show that the node has recovered.
+        if sent_ms <= history.injected_ms {
+            return;
+        }
+
+        if let Some(silence) = history.silence_to_retain(received_ms) {
+            history.recovering_from = Some(self.silences.len());
+            if self.silences.len() < MAX_RECORDS {
+                self.silences.push(Silence { until_ms: Some(received_ms), ..silence });
+            } else {
+                self.has_gaps = true;
+            }
+        }
+        history.current_silence = None;
+        history.is_overdue = false;
+        history.answered_ms = Some(sent_ms);
+
+        if history.reachable_state() == Some(NodeState::Active)
+            && let Some(index) = history.recovering_from
+        {
+            history.recovering_from = None;
+            if let Some(silence) = self.silences.get_mut(index) {
+                silence.active_ms = Some(received_ms);
+            }
+        }
+    }
+
+    /// Returns the event after which to continue reading a node's events.
+    pub fn last_event(&self, node: NodeId) -> Option<NodeEvent> {
+        self.nodes.get(&node)?.last_event.clone()
+    }
+
+    /// Records a node's new events, and converts their times to the run's clock.
+    pub fn events_received(&mut self, node: NodeId, events: &mut [NodeEvent], exchange: Exchange) {
+        let history = self.nodes.entry(node).or_default();
+        if let Some(previous) = &history.last_event
+            && let Some(first) = events.first()
+            && first.seq > previous.seq + 1
+        {
+            self.has_gaps = true;
+        }
+        if let Some(last) = events.last() {
+            history.last_event = Some(last.clone());
+        }
+
+        self.convert_event_times(node, events, exchange);
+        for event in events {
+            self.add_event(event.clone());
+        }
+        self.end_silence(node, exchange);
+        self.add_missing_coordinator_event(node);
+    }
+
+    /// Converts the times of a node's new events from its own clock to the run's clock, and marks the events as read.
+    fn convert_event_times(&mut self, node: NodeId, events: &mut [NodeEvent], exchange: Exchange) {
+        let history = self.nodes.entry(node).or_default();
+        let offset_ms = history.offset.map_or(0, |bounds| bounds.estimate(node).offset_ms);
+        for event in events {
+            let estimated_ms = event.at_unix_ms.saturating_add_signed(offset_ms.saturating_neg());
+            // Whatever the clocks say, the event happened after everything that was read earlier, and before this
+            // response arrived.
+            let corrected_ms = estimated_ms.max(history.unread_from_ms).min(exchange.received_ms);
+            event.at_unix_ms = corrected_ms;
+            history.unread_from_ms = corrected_ms;
+
+            // A large correction means that a clock was set or a computer slept, so the event's time is lost.
+            let is_time_lost = estimated_ms.abs_diff(corrected_ms) > MAX_CORRECTION_MS;
+            let latest_ms = estimated_ms.max(corrected_ms);
+            let may_be_during_load = self.load_start_ms.is_some_and(|start_ms| latest_ms > start_ms);
+            if is_time_lost && may_be_during_load {
+                self.has_gaps = true;
+            }
+        }
+        history.unread_from_ms = history.unread_from_ms.max(exchange.sent_ms);
+    }
+
+    /// Adds an event for the coordinator in a node's last status, if no event names that coordinator. This happens
+    /// because a node retains only its recent events.
+    fn add_missing_coordinator_event(&mut self, node: NodeId) {
+        if let Some(history) = self.nodes.get(&node)
+            && let Some(last) = &history.last
+            && let Some(coordinator) = last.status.coordinator
+            && !self.known_terms.contains(&coordinator.term)
+        {
+            self.add_event_for(node, last.received_ms, NodeEventKind::CoordinatorKnown { coordinator });
+        }
+    }
+
+    fn add_event(&mut self, event: NodeEvent) {
+        if let Some(coordinator) = confirmed_by(&event) {
+            self.known_terms.insert(coordinator.term);
+        }
+        if self.events.len() < MAX_RECORDS {
+            self.events.push(event);
+        } else {
+            self.has_gaps = true;
+        }
+    }
+
+    /// Records and returns an event on behalf of a node that has responded before. Its sequence number is 0.
+    pub fn add_event_for(&mut self, node: NodeId, at_ms: u64, what: NodeEventKind) -> Option<NodeEvent> {
+        let status = self.nodes.get(&node)?.last_status()?;
+        let state = match what {
+            NodeEventKind::StateChanged { to, .. } => to,
+            _ => status.state,
+        };
+        let event = NodeEvent { seq: 0, at_unix_ms: at_ms, node, term: status.term, state, what };
+        self.add_event(event.clone());
+        Some(event)
+    }
+
+    /// Returns the coordinators since the start of the load whose own report of their election is missing, each with
+    /// the event that first named it.
+    pub fn unreported_elections(&self) -> BTreeMap<ElectedCoordinator, NodeEvent> {
+        let mut evidence: BTreeMap<ElectedCoordinator, &NodeEvent> = BTreeMap::new();
+        for event in &self.events {
+            let Some(coordinator) = confirmed_by(event) else { continue };
+            let best = evidence.entry(coordinator).or_insert(event);
+            if is_better_evidence(event, best) {
+                *best = event;
+            }
+        }
+
+        // The coordinators are ordered by term. Start with the one that was in office when the load started.
+        let start_ms = self.load_start_ms.unwrap_or(0);
+        let initial = evidence.values().rposition(|event| event.at_unix_ms < start_ms).unwrap_or(0);
+        let unreported = evidence.into_iter().skip(initial).filter(|(_, event)| !is_election_report(event));
+        unreported.map(|(coordinator, event)| (coordinator, event.clone())).collect()
+    }
+
+    /// Replaces the missing reports of elections with their records from the replicated log.
+    pub fn add_election_records(&mut self, records: Vec<ElectionResult>) {
+        let mut unreported = self.unreported_elections();
+        for record in records {
+            if let Some(first_mention) = unreported.remove(&record.coordinator) {
+                let ElectedCoordinator { term, node } = record.coordinator;
+                let what = NodeEventKind::Elected(record);
+                self.add_event(NodeEvent { seq: 0, node, term, state: NodeState::Active, what, ..first_mention });
+            }
+        }
+    }
+
+    /// Resets the load, CPU and memory measurements when the load test starts.
+    pub fn start_load(&mut self, at_ms: u64) {
+        self.load_start_ms = Some(at_ms);
+        self.node_load = NodeLoadRecorder::default();
+        for history in self.nodes.values_mut() {
+            history.meter = NodeMeter::default();
+        }
+    }
+
+    /// Returns each node that has ever responded, with its state if it is reachable.
+    pub fn states(&self) -> BTreeMap<NodeId, Option<NodeState>> {
+        let known = self.nodes.iter().filter(|(_, history)| history.last.is_some());
+        known.map(|(node, history)| (*node, history.reachable_state())).collect()
+    }
+
+    /// Returns whether every reachable node's events up to `at_ms` have been read.
+    pub fn has_events_until(&self, at_ms: u64) -> bool {
+        let mut reachable = self.nodes.values().filter(|history| history.reachable_status().is_some());
+        reachable.all(|history| history.unread_from_ms >= at_ms)
+    }
+
+    pub fn is_reachable(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).and_then(NodeHistory::reachable_status).is_some()
+    }
+
+    pub fn coordinator(&self) -> Option<ElectedCoordinator> {
+        let statuses: Vec<&NodeStatus> = self.nodes.values().filter_map(NodeHistory::reachable_status).collect();
+        confirmed_coordinator(&statuses)
+    }
+
+    pub fn events(&self) -> &[NodeEvent] {
+        &self.events
+    }
+
+    fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.nodes.values().filter_map(NodeHistory::last_status)
+    }
+
+    /// Returns the result of each node's last query.
+    pub fn status_results(&self) -> Vec<NodeStatusResult> {
+        self.nodes
+            .iter()
+            .map(|(node, history)| NodeStatusResult {
+                address: history.address.clone(),
+                node: Some(*node),
+                result: history.reachable_status().cloned().ok_or_else(|| "no response".to_owned()),
+            })
+            .collect()
+    }
+
+    pub fn node_conditions(&self) -> Vec<NodeConditions> {
+        self.statuses()
+            .map(|status| NodeConditions { node: status.node, workers: status.workers, delay_ms: None })
+            .collect()
+    }
+
+    /// Summarizes the history up to `now_ms`, including the silences that have not ended.
+    pub fn observations(&self, now_ms: u64) -> ClusterObservations {
+        let coordinator = self.coordinator().map(|elected| elected.node);
+        let start_ms = self.load_start_ms.unwrap_or(now_ms);
+        let mut rows = Vec::new();
+        let mut clocks = Vec::new();
+        for (&node, history) in &self.nodes {
+            let was_queried = !history.address.is_empty();
+            if !was_queried {
+                continue;
+            }
+            let measured_ms = history.last.as_ref().map_or(0, |last| last.received_ms.saturating_sub(start_ms));
+            rows.push(NodeReportRow {
+                node,
+                address: history.address.trim_start_matches("http://").to_owned(),
+                state: history.reachable_state(),
+                is_coordinator: coordinator == Some(node),
+                ..history.meter.row(measured_ms)
+            });
+            if let Some(bounds) = history.offset {
+                clocks.push(bounds.estimate(node));
+            }
+        }
+
+        let ongoing = self.nodes.values().filter_map(|history| history.silence_to_retain(now_ms));
+        ClusterObservations {
+            cluster_id: self.statuses().find_map(|status| status.cluster_id.clone()),
+            nodes: rows,
+            node_load: self.node_load.history(),
+            usage: self.usage.clone(),
+            clocks,
+            silences: self.silences.iter().copied().chain(ongoing).collect(),
+            until_ms: now_ms,
+            has_gaps: self.has_gaps,
+        }
+    }
+}
 
 /// What a run observed of its cluster, apart from the events.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -86,6 +410,7 @@ impl Silence {
     }
 }
 
+/// A period in which no peer reported a heartbeat from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatGap {
     pub from_ms: u64,
@@ -100,38 +425,70 @@ impl HeartbeatGap {
     }
 }
 
+/// What is known about one node.
 #[derive(Debug, Default)]
 struct NodeHistory {
+    /// The address at which the node last responded, or else the first one tried. Empty if it was never queried.
     address: String,
-    /// The last status, and when it arrived.
-    last: Option<(NodeStatus, u64)>,
-    /// When the last query that it answered was sent.
+    last: Option<ReceivedStatus>,
+    /// When the last query that the node answered was sent.
     answered_ms: Option<u64>,
-    /// The current silence.
-    waiting: Option<Silence>,
+    current_silence: Option<Silence>,
+    /// Whether a query has failed or become overdue during the current silence.
     is_overdue: bool,
-    /// Responses to queries sent up to this time say nothing about a failure that was injected then.
+    /// When the node last accepted a command to fail, or 0.
     injected_ms: u64,
-    /// The index of the silence after which the node has not been Active yet.
-    recovering: Option<usize>,
-    /// The last heartbeat that any peer reported.
+    /// The index in [`ClusterHistory::silences`] of the silence after which the node has not been Active yet.
+    recovering_from: Option<usize>,
+    /// The time of the node's last heartbeat that any peer reported, or 0 before the first report.
     last_heartbeat_ms: u64,
     offset: Option<OffsetBounds>,
     /// The last event, as the node reported it.
     last_event: Option<NodeEvent>,
-    /// No event that is still unread is older than this.
+    /// All of the node's events before this time have been read.
     unread_from_ms: u64,
     meter: NodeMeter,
 }
 
+#[derive(Debug)]
+struct ReceivedStatus {
+    status: NodeStatus,
+    received_ms: u64,
+}
+
 impl NodeHistory {
-    fn reachable_status(&self) -> Option<&NodeStatus> {
-        self.last.as_ref().filter(|_| !self.is_overdue).map(|(status, _)| status)
+    fn last_status(&self) -> Option<&NodeStatus> {
+        self.last.as_ref().map(|last| &last.status)
     }
 
-    fn wait(&mut self, node: NodeId, at_ms: u64) -> &mut Silence {
+    fn reachable_status(&self) -> Option<&NodeStatus> {
+        if self.is_overdue { None } else { self.last_status() }
+    }
+
+    fn reachable_state(&self) -> Option<NodeState> {
+        self.reachable_status().map(|status| status.state)
+    }
+
+    /// Returns whether `status`, which was requested at `sent_ms`, comes from a new process.
+    fn has_restarted(&self, status: &NodeStatus, sent_ms: u64) -> bool {
+        let started_ms = sent_ms.saturating_sub(status.uptime_ms);
+        let Some(last) = &self.last else {
+            return self.current_silence.is_some_and(|silence| started_ms > silence.missed_ms);
+        };
+        if status.uptime_ms < last.status.uptime_ms {
+            return true;
+        }
+        // Neither sign is enough alone. The start seems later after a computer has slept, because the uptime stands
+        // still. The CPU time drops to zero if it cannot be measured.
+        let started_after_last_status = started_ms > last.received_ms;
+        let has_lower_counts = status.cpu_ms < last.status.cpu_ms || status.jobs_done < last.status.jobs_done;
+        started_after_last_status && has_lower_counts
+    }
+
+    /// Returns the current silence, starting one at `at_ms` if there is none.
+    fn ensure_silence(&mut self, node: NodeId, at_ms: u64) -> &mut Silence {
         let from_ms = self.answered_ms.unwrap_or(at_ms);
-        self.waiting.get_or_insert(Silence {
+        self.current_silence.get_or_insert(Silence {
             node,
             from_ms,
             missed_ms: at_ms,
@@ -141,273 +498,66 @@ impl NodeHistory {
     }
 
     /// Returns the current silence as of `at_ms`, if it is worth keeping.
-    fn silence(&self, at_ms: u64) -> Option<Silence> {
-        let silence = self.waiting?;
+    fn silence_to_retain(&self, at_ms: u64) -> Option<Silence> {
+        let silence = self.current_silence?;
         let length_ms = at_ms.saturating_sub(silence.missed_ms);
-        let is_long = length_ms >= MIN_RETAINED_MS;
-        // A node that is failing sends heartbeats for a moment longer, but one that has exited does not.
-        let proof_ms =
-            if silence.was_refused && !silence.is_down { length_ms / 2 } else { u64::MAX }.min(MIN_RETAINED_MS);
-        let had_heartbeats = silence.had_heartbeats
-            && self.last_heartbeat_ms > silence.missed_ms + proof_ms
-            && at_ms.saturating_sub(self.last_heartbeat_ms) <= MAX_HEARTBEAT_GAP_MS;
-        (silence.restarted_ms.is_some() || (self.is_overdue && (is_long || silence.is_down || silence.was_refused)))
-            .then_some(Silence { had_heartbeats, ..silence })
+        let is_significant = length_ms >= MIN_RETAINED_MS || silence.is_down || silence.was_refused;
+        let is_retained = silence.restarted_ms.is_some() || (self.is_overdue && is_significant);
+        if !is_retained {
+            return None;
+        }
+
+        // A failing node sends heartbeats for a moment longer, so only those after a grace period show that it kept
+        // running. A node that has exited stops immediately, so the period can be shorter if an exit is suspected.
+        let may_have_exited = silence.was_refused && !silence.is_down;
+        let grace_ms = if may_have_exited { (length_ms / 2).min(MIN_RETAINED_MS) } else { MIN_RETAINED_MS };
+        let has_heartbeat_after_grace = self.last_heartbeat_ms > silence.missed_ms + grace_ms;
+        let has_recent_heartbeat = at_ms.saturating_sub(self.last_heartbeat_ms) <= MAX_HEARTBEAT_GAP_MS;
+        let had_heartbeats = silence.had_heartbeats && has_heartbeat_after_grace && has_recent_heartbeat;
+        Some(Silence { had_heartbeats, ..silence })
     }
 
-    /// Records how old a peer's last heartbeat from this node was, at `at_ms` or later.
+    /// Records what a peer, the `reporter`, said about this node in response to a query sent at `at_ms`. `age_ms` is
+    /// the age of its last heartbeat from this node, or `None` if it has received none.
     fn record_heartbeat(&mut self, at_ms: u64, age_ms: Option<u64>, reporter: &NodeStatus) {
         let previous_ms = self.last_heartbeat_ms;
-        if age_ms.is_some() || previous_ms == 0 {
-            self.last_heartbeat_ms = previous_ms.max(at_ms.saturating_sub(age_ms.unwrap_or(reporter.uptime_ms)));
+        if let Some(age_ms) = age_ms {
+            self.last_heartbeat_ms = previous_ms.max(at_ms.saturating_sub(age_ms));
+        } else if previous_ms == 0 {
+            // No heartbeat is known at all, so count from when the reporter started.
+            self.last_heartbeat_ms = at_ms.saturating_sub(reporter.uptime_ms);
         }
-        let Some(silence) = &mut self.waiting else { return };
-        silence.had_heartbeats &=
-            self.last_heartbeat_ms.saturating_sub(previous_ms.max(silence.from_ms)) <= MAX_HEARTBEAT_GAP_MS;
-        if let Some(gap) = &mut silence.heartbeat_gap {
-            gap.has_ended |= self.last_heartbeat_ms > gap.end_ms();
+
+        let Some(silence) = &mut self.current_silence else { return };
+        let interval_start_ms = previous_ms.max(silence.from_ms);
+        let heartbeat_interval_ms = self.last_heartbeat_ms.saturating_sub(interval_start_ms);
+        if heartbeat_interval_ms > MAX_HEARTBEAT_GAP_MS {
+            silence.had_heartbeats = false;
         }
-        // A peer without heartbeats from a majority may be the one that is cut off. That would not explain a refusal.
-        let is_recent = |peer: &&PeerStatus| peer.last_seen_ms.is_some_and(|age_ms| age_ms <= MAX_HEARTBEAT_GAP_MS);
-        let has_majority = 2 * (reporter.peers.iter().filter(is_recent).count() + 1) > reporter.peers.len() + 1;
-        // Another peer may have a more recent heartbeat.
+        if let Some(gap) = &mut silence.heartbeat_gap
+            && self.last_heartbeat_ms > gap.end_ms()
+        {
+            gap.has_ended = true;
+        }
+
+        // A reporter without a majority may itself be partitioned. It is believed only if this node has also refused
+        // connections, which such a partition would not explain.
+        let is_credible = is_connected_to_majority(reporter) || silence.was_refused;
+        // The gap can be shorter than `age_ms`, because another peer may have reported a more recent heartbeat.
         let length_ms = at_ms.saturating_sub(self.last_heartbeat_ms).min(reporter.uptime_ms);
-        if (has_majority || silence.was_refused) && silence.heartbeat_gap.is_none_or(|gap| length_ms > gap.length_ms) {
+        let is_longest = silence.heartbeat_gap.is_none_or(|gap| length_ms > gap.length_ms);
+        if is_credible && is_longest {
             silence.heartbeat_gap = Some(HeartbeatGap { from_ms: self.last_heartbeat_ms, length_ms, has_ended: false });
         }
     }
 }
 
-/// Everything that the load generator has learned about a cluster.
-#[derive(Debug, Default)]
-pub(crate) struct ClusterHistory {
-    nodes: BTreeMap<NodeId, NodeHistory>,
-    events: Vec<NodeEvent>,
-    /// The terms whose coordinator is named in `events`.
-    known_terms: BTreeSet<Term>,
-    silences: Vec<Silence>,
-    has_gaps: bool,
-    load_start_ms: Option<u64>,
-    node_load: NodeLoadRecorder,
-    usage: ClusterUsage,
-}
-
-impl ClusterHistory {
-    /// Records that a query that was sent at `sent_ms` has failed or is overdue.
-    pub fn query_missed(&mut self, node: NodeId, address: &str, sent_ms: u64, was_refused: bool) {
-        let history = self.nodes.entry(node).or_default();
-        if history.address.is_empty() {
-            address.clone_into(&mut history.address);
-        }
-        history.is_overdue = true;
-        // An address that its peers advertise may never have worked from here.
-        history.wait(node, sent_ms).was_refused |= was_refused && history.address == address;
-    }
-
-    /// Records that a node has accepted a command to fail.
-    pub fn failure_injected(&mut self, node: NodeId, at_ms: u64) {
-        let history = self.nodes.entry(node).or_default();
-        history.wait(node, at_ms).is_down = true;
-        history.injected_ms = at_ms;
-    }
-
-    pub fn status_received(&mut self, address: &str, response: ClockedStatus, exchange: Exchange) {
-        let (ClockedStatus { status, clock, counters }, Exchange { sent_ms, received_ms }) = (response, exchange);
-        // A node that has just come back has no heartbeats from its peers yet.
-        for peer in status.peers.iter().filter(|_| status.state == NodeState::Active) {
-            self.nodes.entry(peer.node).or_default().record_heartbeat(sent_ms, peer.last_seen_ms, &status);
-        }
-        if let Some(start_ms) = self.load_start_ms {
-            self.node_load.record(
-                Duration::from_millis(received_ms.saturating_sub(start_ms)),
-                status.node,
-                status.load,
-            );
-        }
-        let history = self.nodes.entry(status.node).or_default();
-        let started_ms = sent_ms.saturating_sub(status.uptime_ms);
-        let has_restarted = match &history.last {
-            // Neither sign is enough alone: the uptime stands still while a computer sleeps, and the CPU time is zero
-            // if it cannot be measured.
-            Some((last, at_ms)) => {
-                let has_lower_counts = status.cpu_ms < last.cpu_ms || status.jobs_done < last.jobs_done;
-                status.uptime_ms < last.uptime_ms || (started_ms > *at_ms && has_lower_counts)
-            }
-            None => history.waiting.is_some_and(|silence| started_ms > silence.missed_ms),
-        };
-        if has_restarted {
-            history.wait(status.node, sent_ms).restarted_ms = Some(received_ms.saturating_sub(status.uptime_ms));
-        }
-        if let Some(clock) = clock {
-            history.offset = Some(OffsetBounds::narrow(history.offset, exchange, &clock));
-        }
-        self.usage.record(received_ms, &status, counters, has_restarted);
-        let previous = history.last.as_ref().map_or(&status, |(last, _)| last);
-        history.meter.add((!has_restarted).then_some(previous), &status);
-        address.clone_into(&mut history.address);
-        let node = status.node;
-        history.last = Some((status, received_ms));
-        self.end_silence(node, exchange);
-    }
-
-    fn end_silence(&mut self, node: NodeId, Exchange { sent_ms, received_ms }: Exchange) {
-        let history = self.nodes.entry(node).or_default();
-        if sent_ms <= history.injected_ms {
-            return;
-        }
-        if let Some(silence) = history.silence(received_ms) {
-            history.recovering = Some(self.silences.len());
-            self.has_gaps |= !push_bounded(&mut self.silences, Silence { until_ms: Some(received_ms), ..silence });
-        }
-        (history.waiting, history.is_overdue, history.answered_ms) = (None, false, Some(sent_ms));
-        if history.reachable_status().is_some_and(|status| status.state == NodeState::Active)
-            && let Some(silence) = history.recovering.take().and_then(|index| self.silences.get_mut(index))
-        {
-            silence.active_ms = Some(received_ms);
-        }
-    }
-
-    /// Returns the event after which to continue reading a node's events.
-    pub fn last_event(&self, node: NodeId) -> Option<NodeEvent> {
-        self.nodes.get(&node)?.last_event.clone()
-    }
-
-    /// Records a node's new events, and converts their times to the run's clock.
-    pub fn events_received(&mut self, node: NodeId, events: &mut [NodeEvent], exchange: Exchange) {
-        let history = self.nodes.entry(node).or_default();
-        let next_seq = history.last_event.as_ref().map(|event| event.seq + 1);
-        self.has_gaps |= events.first().zip(next_seq).is_some_and(|(first, next_seq)| first.seq > next_seq);
-        history.last_event = events.last().cloned().or(history.last_event.take());
-        let offset_ms = history.offset.map_or(0, |bounds| bounds.estimate(node).offset_ms);
-        for event in events.iter_mut() {
-            // Whatever the clocks say, an event follows the previous one and the previous query, and precedes this one.
-            let at_ms = event.at_unix_ms.saturating_add_signed(offset_ms.saturating_neg());
-            event.at_unix_ms = at_ms.max(history.unread_from_ms).min(exchange.received_ms);
-            history.unread_from_ms = event.at_unix_ms;
-            // A clock was set or a computer slept, so the event's time is lost.
-            self.has_gaps |= Some(at_ms.max(event.at_unix_ms)) > self.load_start_ms.or(Some(u64::MAX))
-                && at_ms.abs_diff(event.at_unix_ms) > MAX_CORRECTION_MS;
-        }
-        history.unread_from_ms = history.unread_from_ms.max(exchange.sent_ms);
-        let reported = history.last.as_ref().and_then(|(status, at_ms)| Some((status.coordinator?, *at_ms)));
-        events.iter().for_each(|event| self.add_event(event.clone()));
-        self.end_silence(node, exchange);
-        // A node retains only its recent events, which may not name the coordinator.
-        if let Some((coordinator, at_ms)) = reported.filter(|(known, _)| !self.known_terms.contains(&known.term)) {
-            self.add_event_for(node, at_ms, NodeEventKind::CoordinatorKnown { coordinator });
-        }
-    }
-
-    fn add_event(&mut self, event: NodeEvent) {
-        self.known_terms.extend(confirmed_by(&event).map(|coordinator| coordinator.term));
-        self.has_gaps |= !push_bounded(&mut self.events, event);
-    }
-
-    /// Records and returns an event on behalf of a node that has responded before. Its sequence number is 0.
-    pub fn add_event_for(&mut self, node: NodeId, at_ms: u64, what: NodeEventKind) -> Option<NodeEvent> {
-        let (status, _) = self.nodes.get(&node)?.last.as_ref()?;
-        let state = if let NodeEventKind::StateChanged { to, .. } = what { to } else { status.state };
-        let event = NodeEvent { seq: 0, at_unix_ms: at_ms, node, term: status.term, state, what };
-        self.add_event(event.clone());
-        Some(event)
-    }
-
-    /// Returns the coordinators since the start of the load whose own report of their election is missing, each with
-    /// the event that first named it.
-    pub fn unreported_elections(&self) -> BTreeMap<ElectedCoordinator, NodeEvent> {
-        let mut named: BTreeMap<ElectedCoordinator, &NodeEvent> = BTreeMap::new();
-        let rank = |event: &NodeEvent| (!matches!(event.what, NodeEventKind::Elected(_)), event.at_unix_ms);
-        for (coordinator, event) in self.events.iter().filter_map(|event| Some((confirmed_by(event)?, event))) {
-            let best = named.entry(coordinator).or_insert(event);
-            *best = std::cmp::min_by_key(*best, event, |event| rank(event));
-        }
-        let initial = named.values().rposition(|event| Some(event.at_unix_ms) < self.load_start_ms).unwrap_or(0);
-        let unreported = named.into_iter().skip(initial).filter(|(_, event)| rank(event).0);
-        unreported.map(|(coordinator, event)| (coordinator, event.clone())).collect()
-    }
-
-    /// Replaces the missing reports of elections with their records from the replicated log.
-    pub fn add_election_records(&mut self, records: Vec<ElectionResult>) {
-        let mut unreported = self.unreported_elections();
-        for record in records {
-            if let Some(named) = unreported.remove(&record.coordinator) {
-                let (ElectedCoordinator { term, node }, what) = (record.coordinator, NodeEventKind::Elected(record));
-                self.add_event(NodeEvent { seq: 0, node, term, state: NodeState::Active, what, ..named });
-            }
-        }
-    }
-
-    /// Resets the load, CPU and memory measurements at the start of the load.
-    pub fn start_load(&mut self, at_ms: u64) {
-        (self.load_start_ms, self.node_load) = (Some(at_ms), NodeLoadRecorder::default());
-        self.nodes.values_mut().for_each(|history| history.meter = NodeMeter::default());
-    }
-
-    /// Returns each node that has ever responded, with its state if it is reachable.
-    pub fn states(&self) -> BTreeMap<NodeId, Option<NodeState>> {
-        let known = self.nodes.iter().filter(|(_, history)| history.last.is_some());
-        known.map(|(node, history)| (*node, history.reachable_status().map(|status| status.state))).collect()
-    }
-
-    /// Returns whether every reachable node's events up to `at_ms` have been read.
-    pub fn has_events_until(&self, at_ms: u64) -> bool {
-        self.nodes.values().all(|history| history.reachable_status().is_none() || history.unread_from_ms >= at_ms)
-    }
-
-    pub fn is_reachable(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).and_then(NodeHistory::reachable_status).is_some()
-    }
-
-    pub fn coordinator(&self) -> Option<ElectedCoordinator> {
-        confirmed_coordinator(&self.nodes.values().filter_map(NodeHistory::reachable_status).collect::<Vec<_>>())
-    }
-
-    pub fn events(&self) -> &[NodeEvent] {
-        &self.events
-    }
-
-    fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
-        self.nodes.values().filter_map(|history| history.last.as_ref()).map(|(status, _)| status)
-    }
-
-    /// Returns the result of each node's last query.
-    pub fn status_results(&self) -> Vec<NodeStatusResult> {
-        let result = |(node, history): (&NodeId, &NodeHistory)| NodeStatusResult {
-            address: history.address.clone(),
-            node: Some(*node),
-            result: history.reachable_status().cloned().ok_or_else(|| "no response".to_owned()),
-        };
-        self.nodes.iter().map(result).collect()
-    }
-
-    pub fn node_conditions(&self) -> Vec<NodeConditions> {
-        let conditions =
-            |status: &NodeStatus| NodeConditions { node: status.node, workers: status.workers, delay_ms: None };
-        self.statuses().map(conditions).collect()
-    }
-
-    pub fn observations(&self, now_ms: u64) -> ClusterObservations {
-        let (coordinator, start_ms) = (self.coordinator(), self.load_start_ms.unwrap_or(now_ms));
-        let row = |(node, history): (&NodeId, &NodeHistory)| NodeReportRow {
-            node: *node,
-            address: history.address.trim_start_matches("http://").to_owned(),
-            state: history.reachable_status().map(|status| status.state),
-            is_coordinator: coordinator.is_some_and(|coordinator| coordinator.node == *node),
-            ..history.meter.row(history.last.as_ref().map_or(0, |(_, at_ms)| at_ms.saturating_sub(start_ms)))
-        };
-        let queried = || self.nodes.iter().filter(|(_, history)| !history.address.is_empty());
-        let ongoing = self.nodes.values().filter_map(|history| history.silence(now_ms));
-        ClusterObservations {
-            cluster_id: self.statuses().find_map(|status| status.cluster_id.clone()),
-            nodes: queried().map(row).collect(),
-            node_load: self.node_load.history(),
-            usage: self.usage.clone(),
-            clocks: queried().filter_map(|(node, history)| Some(history.offset?.estimate(*node))).collect(),
-            silences: self.silences.iter().copied().chain(ongoing).collect(),
-            until_ms: now_ms,
-            has_gaps: self.has_gaps,
-        }
-    }
+/// Returns whether a node forms a majority with the peers from which it has recent heartbeats.
+fn is_connected_to_majority(status: &NodeStatus) -> bool {
+    let heartbeat_ages = status.peers.iter().filter_map(|peer| peer.last_seen_ms);
+    let connected_peers = heartbeat_ages.filter(|age_ms| *age_ms <= MAX_HEARTBEAT_GAP_MS).count();
+    let cluster_size = status.peers.len() + 1;
+    connected_peers + 1 > cluster_size / 2
 }
 
 /// Returns the coordinator that an event confirms, if any.
@@ -419,9 +569,15 @@ pub(crate) fn confirmed_by(event: &NodeEvent) -> Option<ElectedCoordinator> {
     }
 }
 
-/// Returns `false` if there is no room.
-fn push_bounded<T>(records: &mut Vec<T>, record: T) -> bool {
-    let has_room = records.len() < MAX_RECORDS;
-    records.extend(has_room.then_some(record));
-    has_room
+/// Returns whether an event is a coordinator's own report of its election.
+fn is_election_report(event: &NodeEvent) -> bool {
+    matches!(event.what, NodeEventKind::Elected(_))
+}
+
+/// Compares two events that name the same coordinator. Its own report is the best evidence, then the earliest event.
+fn is_better_evidence(event: &NodeEvent, other: &NodeEvent) -> bool {
+    if is_election_report(event) != is_election_report(other) {
+        return is_election_report(event);
+    }
+    event.at_unix_ms < other.at_unix_ms
 }

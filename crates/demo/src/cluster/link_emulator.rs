@@ -1,5 +1,8 @@
 //! Emulates slow network links with a TCP relay in front of each node, so that it needs neither root nor a particular
 //! operating system. It adds latency and limits bandwidth, but loses no packets.
+//!
+//! The relay reads each connection in chunks. Each direction of a link sends one chunk at a time, which takes as long
+//! as the bandwidth requires. The chunk is then in flight for half a round trip before the relay delivers it.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,60 +14,39 @@ use image_cloud_base::timer::sleep_precisely_until;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-/// Connections take turns on a link in chunks of this duration, within these sizes.
+/// Connections take turns on a link in chunks that take this long to send, within the size limits below.
 const CHUNK_TIME: Duration = Duration::from_millis(2);
-const CHUNK_BYTES: (usize, usize) = (1500, 64 << 10);
+const MIN_CHUNK_BYTES: usize = 1500;
+const MAX_CHUNK_BYTES: usize = 64 << 10;
+const BYTES_PER_MBIT: f64 = 125_000.0;
 
 /// The number of chunks that one connection can have in flight in each direction, like a TCP window.
 const WINDOW_CHUNKS: usize = 256;
 
-/// A connection that had no data for this long was idle. Any other continues where its last chunk ended, however late
-/// its timer has fired.
+/// A connection that has waited this long for data counts as idle.
 const MIN_IDLE_TIME: Duration = Duration::from_millis(1);
 /// Limits the burst after a late timer, e.g. after a suspend.
 const MAX_BACKLOG: Duration = Duration::from_millis(50);
 
 /// A small receive buffer lets a sender see the progress of its upload.
 const RECEIVE_BUFFER_BYTES: u32 = 128 << 10;
+const LISTEN_BACKLOG: u32 = 4096;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// The two directions of a link, as indices into [`Link::free_at`].
+const UPLOAD: usize = 0;
+const DOWNLOAD: usize = 1;
 
 /// The properties of one link.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LinkShape {
     pub round_trip: Duration,
-    /// In each direction, shared by all connections. `None` is unlimited.
+    /// The bandwidth in each direction, shared by all connections. `None` is unlimited.
     pub mbit_per_s: Option<f64>,
-}
-
-#[derive(Debug)]
-struct Link {
-    shape: LinkShape,
-    /// When each direction has sent all the chunks that it has accepted.
-    free_at: [MonotonicTime; 2],
-}
-
-impl Link {
-    fn chunk_bytes(&self) -> usize {
-        let bytes = self.shape.mbit_per_s.map_or(f64::MAX, |mbit| mbit * 125_000.0 * CHUNK_TIME.as_secs_f64());
-        (bytes as usize).clamp(CHUNK_BYTES.0, CHUNK_BYTES.1)
-    }
-
-    /// Returns when a chunk that has been waiting since `ready_at` has been sent, and when it arrives.
-    fn send(
-        &mut self,
-        now: MonotonicTime,
-        ready_at: MonotonicTime,
-        direction: usize,
-        bytes: usize,
-    ) -> (MonotonicTime, MonotonicTime) {
-        let seconds = self.shape.mbit_per_s.map_or(0.0, |mbit| bytes as f64 / (mbit * 125_000.0));
-        let sent_at = self.free_at[direction].max(ready_at) + Duration::from_secs_f64(seconds);
-        self.free_at[direction] = sent_at;
-        (sent_at, sent_at.max(now) + self.shape.round_trip / 2)
-    }
 }
 
 /// The link to one node. It runs on a thread of its own until it is dropped.
@@ -73,6 +55,7 @@ pub struct EmulatedLink {
     /// The address at which clients reach the node through this link.
     pub address: SocketAddr,
     link: Arc<Mutex<Link>>,
+    /// Dropping this sender stops the thread.
     _stop: oneshot::Sender<()>,
 }
 
@@ -85,29 +68,27 @@ impl EmulatedLink {
         let socket = TcpSocket::new_v4()?;
         socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
-        let (address, (stop, stopped)) = (socket.local_addr()?, oneshot::channel());
+        let address = socket.local_addr()?;
+
+        let (stop, stopped) = oneshot::channel();
         let link = Arc::new(Mutex::new(Link { shape, free_at: Default::default() }));
-        let (shared_link, (ready, is_ready)) = (link.clone(), std::sync::mpsc::channel());
-        let serve = move || -> io::Result<()> {
-            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-                let listener = socket.listen(4096)?;
-                let _ = ready.send(());
-                tokio::spawn(async move {
-                    loop {
-                        match listener.accept().await {
-                            Ok((client, _)) => _ = tokio::spawn(relay(client, node, shared_link.clone())),
-                            // The process may be out of file descriptors.
-                            Err(_) => sleep(Duration::from_millis(10)).await,
-                        }
-                    }
-                });
+        let shared_link = link.clone();
+        let (ready_sender, ready_receiver) = std::sync::mpsc::channel();
+        let thread = std::thread::Builder::new().name("link".to_owned()).spawn(move || -> io::Result<()> {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(async {
+                let listener = socket.listen(LISTEN_BACKLOG)?;
+                let _ = ready_sender.send(());
+                tokio::spawn(accept_connections(listener, node, shared_link));
                 let _ = stopped.await;
                 Ok(())
             })
-        };
-        let thread = std::thread::Builder::new().name("link".to_owned()).spawn(serve)?;
-        if is_ready.recv().is_err() {
-            thread.join().map_err(|_| io::Error::other("the link's thread panicked"))??;
+        })?;
+
+        if ready_receiver.recv().is_err() {
+            // The thread has exited before it could listen, so return its error.
+            let thread_result = thread.join().map_err(|_| io::Error::other("the link's thread panicked"))?;
+            thread_result?;
         }
         Ok(EmulatedLink { address, link, _stop: stop })
     }
@@ -117,14 +98,65 @@ impl EmulatedLink {
     }
 }
 
-async fn relay(client: TcpStream, node: SocketAddr, link: Arc<Mutex<Link>>) -> io::Result<()> {
-    let node = TcpStream::connect(node).await?;
+/// The state that all connections through one link share.
+#[derive(Debug)]
+struct Link {
+    shape: LinkShape,
+    /// When each direction has sent all the chunks that it has accepted.
+    free_at: [MonotonicTime; 2],
+}
+
+impl Link {
+    fn chunk_bytes(&self) -> usize {
+        let Some(mbit_per_s) = self.shape.mbit_per_s else { return MAX_CHUNK_BYTES };
+        let bytes = mbit_per_s * BYTES_PER_MBIT * CHUNK_TIME.as_secs_f64();
+        (bytes as usize).clamp(MIN_CHUNK_BYTES, MAX_CHUNK_BYTES)
+    }
+
+    /// Reserves the link for a chunk that has been waiting since `ready_at`. Returns two times: when its last byte is
+    /// sent, and when it arrives.
+    fn send(
+        &mut self,
+        now: MonotonicTime,
+        ready_at: MonotonicTime,
+        direction: usize,
+        bytes: usize,
+    ) -> (MonotonicTime, MonotonicTime) {
+        let seconds = match self.shape.mbit_per_s {
+            Some(mbit_per_s) => bytes as f64 / (mbit_per_s * BYTES_PER_MBIT),
+            None => 0.0,
+        };
+        let starts_at = self.free_at[direction].max(ready_at);
+        let sent_at = starts_at + Duration::from_secs_f64(seconds);
+        self.free_at[direction] = sent_at;
+        let arrives_at = sent_at.max(now) + self.shape.round_trip / 2;
+        (sent_at, arrives_at)
+    }
+}
+
+async fn accept_connections(listener: TcpListener, node: SocketAddr, link: Arc<Mutex<Link>>) {
+    loop {
+        match listener.accept().await {
+            Ok((client, _)) => {
+                tokio::spawn(relay(client, node, link.clone()));
+            }
+            // The process may be out of file descriptors.
+            Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Connects a client to the node, and forwards data until both directions have ended.
+async fn relay(client: TcpStream, node_address: SocketAddr, link: Arc<Mutex<Link>>) -> io::Result<()> {
+    let node = TcpStream::connect(node_address).await?;
     client.set_nodelay(true)?;
     node.set_nodelay(true)?;
-    let ((from_client, to_client), (from_node, to_node)) = (client.into_split(), node.into_split());
-    // A node that rejects an upload closes early, and its response must still arrive.
+    let (from_client, to_client) = client.into_split();
+    let (from_node, to_node) = node.into_split();
+    // An error in one direction does not cancel the other: a node that rejects an upload closes early, and its response
+    // must still arrive.
     let (upload, download) =
-        tokio::join!(forward(from_client, to_node, &link, 0), forward(from_node, to_client, &link, 1));
+        tokio::join!(forward(from_client, to_node, &link, UPLOAD), forward(from_node, to_client, &link, DOWNLOAD));
     upload.and(download)
 }
 
@@ -137,18 +169,25 @@ async fn forward(
 ) -> io::Result<()> {
     let (sender, mut in_flight) = mpsc::channel(WINDOW_CHUNKS);
     let send = async move {
-        let (mut last_sent_at, mut woken_at) = (now(), now());
+        let mut last_sent_at = now();
+        let mut woken_at = now();
         while from.readable().await.is_ok() {
             let mut chunk = Vec::with_capacity(link.lock().chunk_bytes());
-            let Ok(bytes @ 1..) = from.read_buf(&mut chunk).await else { break };
-            let ready_at =
-                if now().since(woken_at) < MIN_IDLE_TIME { last_sent_at.max(now() - MAX_BACKLOG) } else { now() };
+            let bytes = match from.read_buf(&mut chunk).await {
+                Ok(0) | Err(_) => break,
+                Ok(bytes) => bytes,
+            };
+
+            // A busy connection continues from the end of its last chunk, so that a late timer costs no bandwidth.
+            let was_idle = now().since(woken_at) >= MIN_IDLE_TIME;
+            let ready_at = if was_idle { now() } else { last_sent_at.max(now() - MAX_BACKLOG) };
             let (sent_at, arrives_at) = link.lock().send(now(), ready_at, direction, bytes);
             if sender.send((arrives_at, chunk)).await.is_err() {
                 break;
             }
             sleep_precisely_until(sent_at).await;
-            (last_sent_at, woken_at) = (sent_at, now());
+            last_sent_at = sent_at;
+            woken_at = now();
         }
     };
     let deliver = async move {
@@ -158,7 +197,8 @@ async fn forward(
         }
         Ok(())
     };
-    tokio::join!(send, deliver).1
+    let ((), delivery_result) = tokio::join!(send, deliver);
+    delivery_result
 }
 
 #[cfg(test)]

@@ -14,11 +14,12 @@ use std::time::Duration;
 
 use image_cloud_base::cli::print_error;
 use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
-use image_cloud_base::config::{ClusterConfig, ConfiguredNode, FailureConfig, JobsConfig};
+use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, FailureConfig, JobsConfig};
 use image_cloud_base::fs::mark_temporary;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_all};
 use image_cloud_base::platform::process::own_program;
+use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::task::spawn;
 use image_cloud_client::ClientSettings;
 use image_cloud_client::node_runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
@@ -39,6 +40,9 @@ const CONFIG_FILE: &str = "cluster.toml";
 const LOCK_FILE: &str = "demo.lock";
 /// Grace period before a stopping node is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node's seed is the run's seed times this factor, plus the node's ID.
+const NODE_SEED_FACTOR: u64 = 1_000_003;
+const EXIT_USAGE: u8 = 2;
 
 /// An error starting the cluster or controlling one of its nodes.
 #[derive(Debug, Error)]
@@ -53,11 +57,6 @@ pub enum LocalClusterError {
     NotReady(String),
     #[error(transparent)]
     Secrets(#[from] SecretsError),
-}
-
-fn system_error(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> LocalClusterError {
-    let context = context.into();
-    |source| LocalClusterError::System { what: context, source }
 }
 
 /// Settings for a new cluster.
@@ -86,45 +85,6 @@ pub enum NodeLogEcho {
     On,
     /// Write to the log files only.
     Off,
-}
-
-/// A shared handle to the cluster, which the live page also uses to kill and restart nodes.
-#[derive(Clone, Debug)]
-pub struct SharedLocalCluster(Arc<Mutex<LocalCluster>>);
-
-impl SharedLocalCluster {
-    /// Locks the cluster. Hold the guard only briefly.
-    pub fn lock(&self) -> MutexGuard<'_, LocalCluster> {
-        self.0.lock()
-    }
-
-    /// Returns a function that kills a node and restarts it after `restart_delay` if the cluster still exists. The
-    /// function holds only a weak reference to the cluster.
-    pub fn killer(
-        &self,
-        restart_delay: Duration,
-    ) -> impl Fn(NodeId) -> Result<(), LocalClusterError> + Send + Sync + 'static {
-        let cluster = Arc::downgrade(&self.0);
-        move |node| {
-            let Some(shared) = cluster.upgrade().map(SharedLocalCluster) else { return Ok(()) };
-            shared.lock().kill(node)?;
-            let cluster = cluster.clone();
-            spawn(async move {
-                tokio::time::sleep(restart_delay).await;
-                let result = cluster.upgrade().map(|shared| SharedLocalCluster(shared).lock().restart(node));
-                if let Some(Err(error)) = result {
-                    log::warn!("cannot restart node {node} after killing it: {error}");
-                }
-            });
-            Ok(())
-        }
-    }
-}
-
-impl From<LocalCluster> for SharedLocalCluster {
-    fn from(cluster: LocalCluster) -> Self {
-        SharedLocalCluster(Arc::new(Mutex::new(cluster)))
-    }
 }
 
 /// A cluster of local node processes. Dropping it stops the nodes and removes their directory.
@@ -161,24 +121,22 @@ impl LocalCluster {
         Self::start_configured(plan, node_jobs, NodeSettings::default())
     }
 
+    /// Like [`start_with_jobs`](LocalCluster::start_with_jobs), with settings from the user's configuration.
     pub(crate) fn start_configured(
         plan: &LocalClusterSettings,
         node_jobs: &[JobsConfig],
         settings: NodeSettings,
     ) -> Result<LocalCluster, LocalClusterError> {
-        let node = |id: u16| {
-            let addresses = find_free_addresses().ok_or(LocalClusterError::NoPorts)?;
-            Ok(ConfiguredNode { id: NodeId(id), http: addresses.http, peer: Some(addresses.peer) })
-        };
-        let nodes = (1..=plan.nodes).map(node).collect::<Result<_, LocalClusterError>>()?;
+        let nodes = allocate_nodes(plan.nodes)?;
         let log = match plan.echo {
             NodeLogEcho::On => CombinedNodeLog::new(std::io::stderr()),
             NodeLogEcho::Off => CombinedNodeLog::new(std::io::sink()),
         };
         let log = log.map_err(system_error("spawning the log thread"))?;
+
         let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{}", plan.run_id));
         let lock = create_locked_directory(&directory).map_err(system_error(directory.display().to_string()))?;
-        // Raft still syncs its log, because that time is part of the results.
+        // Skip disk syncs in this directory. Raft still syncs its log, because that time is part of the results.
         mark_temporary(&directory);
         let config = ClusterConfig {
             data: directory.join(DATA_DIRECTORY),
@@ -195,20 +153,40 @@ impl LocalCluster {
                 return Err(error.into());
             }
         };
+
         // From here on, an early return drops the cluster, which cleans up.
-        let (plan, processes) = (plan.clone(), NodeProcesses::default());
-        let mut cluster = LocalCluster { directory, config, plan, log, secrets, processes, lock: Some(lock) };
-        write_config(&cluster.directory.join(CONFIG_FILE), &cluster.config)?;
-        for (id, jobs) in (1..).map(NodeId).zip(node_jobs) {
-            let config = ClusterConfig { jobs: jobs.clone(), ..cluster.config.clone() };
-            write_config(&node_config_path(&cluster.directory, id), &config)?;
-        }
-        for id in (1..=cluster.plan.nodes).map(NodeId) {
-            let file = cluster.log_path(id);
-            File::create(&file).map_err(system_error(file.display().to_string()))?;
-            cluster.restart(id)?;
-        }
+        let mut cluster = LocalCluster {
+            directory,
+            config,
+            plan: plan.clone(),
+            log,
+            secrets,
+            processes: NodeProcesses::default(),
+            lock: Some(lock),
+        };
+        cluster.write_configs(node_jobs)?;
+        cluster.start_nodes()?;
         Ok(cluster)
+    }
+
+    /// Writes the shared configuration file, and one for each node with individual job settings.
+    fn write_configs(&self, node_jobs: &[JobsConfig]) -> Result<(), LocalClusterError> {
+        write_config(&self.directory.join(CONFIG_FILE), &self.config)?;
+        for (id, jobs) in (1..).map(NodeId).zip(node_jobs) {
+            let config = ClusterConfig { jobs: jobs.clone(), ..self.config.clone() };
+            write_config(&node_config_path(&self.directory, id), &config)?;
+        }
+        Ok(())
+    }
+
+    /// Starts every node with an empty log file.
+    fn start_nodes(&mut self) -> Result<(), LocalClusterError> {
+        for id in (1..=self.plan.nodes).map(NodeId) {
+            let path = self.log_path(id);
+            File::create(&path).map_err(system_error(path.display().to_string()))?;
+            self.restart(id)?;
+        }
+        Ok(())
     }
 
     /// Starts a node, or restarts a killed one with its existing data. Output is appended to its log file.
@@ -218,7 +196,7 @@ impl LocalCluster {
     pub fn restart(&mut self, node: NodeId) -> Result<(), LocalClusterError> {
         let path = self.log_path(node);
         let file = OpenOptions::new().append(true).open(&path).map_err(system_error(path.display().to_string()))?;
-        let seed = self.plan.seed.wrapping_mul(1_000_003).wrapping_add(u64::from(node.0));
+        let seed = self.plan.seed.wrapping_mul(NODE_SEED_FACTOR).wrapping_add(u64::from(node.0));
         let program = own_program().map_err(system_error("locating the current executable"))?;
         let mut command = Command::new(&program);
         command
@@ -242,7 +220,7 @@ impl LocalCluster {
         ClientSettings::from_node_secrets(&self.config, &self.secrets, seed)
     }
 
-    /// Returns the cluster key, which the demo uses to verify sealed images.
+    /// Returns the cluster key, which the demo uses to verify encrypted images.
     pub fn key(&self) -> &ClusterKeyBytes {
         &self.secrets.cluster_key
     }
@@ -268,7 +246,8 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the node is not running or cannot be killed.
     pub fn kill(&mut self, node: NodeId) -> Result<(), LocalClusterError> {
-        self.processes.kill(node).map(|_| ()).map_err(system_error(format!("killing node {node}")))
+        self.processes.kill(node).map_err(system_error(format!("killing node {node}")))?;
+        Ok(())
     }
 
     /// Returns the cluster's private temporary directory.
@@ -303,24 +282,95 @@ impl Drop for LocalCluster {
     }
 }
 
+/// A shared handle to the cluster, which the live page also uses to kill and restart nodes.
+#[derive(Clone, Debug)]
+pub struct SharedLocalCluster(Arc<Mutex<LocalCluster>>);
+
+impl SharedLocalCluster {
+    /// Locks the cluster. Hold the guard only briefly.
+    pub fn lock(&self) -> MutexGuard<'_, LocalCluster> {
+        self.0.lock()
+    }
+
+    /// Returns a function that kills a node and restarts it after `restart_delay` if the cluster still exists. The
+    /// function holds only a weak reference to the cluster.
+    pub fn killer(
+        &self,
+        restart_delay: Duration,
+    ) -> impl Fn(NodeId) -> Result<(), LocalClusterError> + Send + Sync + 'static {
+        let weak = Arc::downgrade(&self.0);
+        move |node| {
+            let Some(cluster) = weak.upgrade() else { return Ok(()) };
+            cluster.lock().kill(node)?;
+            let weak = weak.clone();
+            spawn(async move {
+                tokio::time::sleep(restart_delay).await;
+                let result = match weak.upgrade() {
+                    Some(cluster) => cluster.lock().restart(node),
+                    None => return,
+                };
+                if let Err(error) = result {
+                    log::warn!("cannot restart node {node} after killing it: {error}");
+                }
+            });
+            Ok(())
+        }
+    }
+}
+
+impl From<LocalCluster> for SharedLocalCluster {
+    fn from(cluster: LocalCluster) -> Self {
+        SharedLocalCluster(Arc::new(Mutex::new(cluster)))
+    }
+}
+
+/// Returns a function for `map_err` that adds `context` to an I/O error.
+fn system_error(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> LocalClusterError {
+    let context = context.into();
+    |source| LocalClusterError::System { what: context, source }
+}
+
+/// Assigns free loopback ports to the nodes 1 to `count`.
+fn allocate_nodes(count: u16) -> Result<Vec<ConfiguredNode>, LocalClusterError> {
+    let mut nodes = Vec::new();
+    for id in 1..=count {
+        let addresses = find_free_addresses().ok_or(LocalClusterError::NoPorts)?;
+        nodes.push(ConfiguredNode { id: NodeId(id), http: addresses.http, peer: Some(addresses.peer) });
+    }
+    Ok(nodes)
+}
+
 /// Returns the path of the configuration that replaces the shared one for a node with individual settings.
 fn node_config_path(directory: &Path, id: NodeId) -> PathBuf {
     directory.join(format!("cluster-{id}.toml"))
 }
 
-/// TOML holds only UTF-8, so a node takes its exact paths from its arguments.
+/// Writes a configuration file. Paths are converted lossily, because TOML holds only UTF-8. A node takes the exact
+/// paths from its arguments.
 fn write_config(path: &Path, config: &ClusterConfig) -> Result<(), LocalClusterError> {
     let mut config = config.clone();
     config.data = config.data.display().to_string().into();
     config.jobs.cover = config.jobs.cover.map(|cover| cover.display().to_string().into());
-    let text = toml::to_string(&config).map_err(std::io::Error::other);
-    text.and_then(|text| fs::write(path, text)).map_err(system_error(path.display().to_string()))
+    let result = match toml::to_string(&config) {
+        Ok(text) => fs::write(path, text),
+        Err(error) => Err(std::io::Error::other(error)),
+    };
+    result.map_err(system_error(path.display().to_string()))
 }
 
 fn create_locked_directory(directory: &Path) -> std::io::Result<File> {
     create_new_private_directory(directory)?;
-    let lock = File::create(directory.join(LOCK_FILE)).and_then(|file| file.lock().map(|()| file));
-    lock.inspect_err(|_| remove_directory(directory))
+    let lock = create_locked_file(&directory.join(LOCK_FILE));
+    if lock.is_err() {
+        remove_directory(directory);
+    }
+    lock
+}
+
+fn create_locked_file(path: &Path) -> std::io::Result<File> {
+    let file = File::create(path)?;
+    file.lock()?;
+    Ok(file)
 }
 
 /// Whether the demo that created `directory` has exited. Another node may already have removed the lock file.
@@ -342,7 +392,8 @@ fn remove_directory(directory: &Path) {
 /// Runs this process as a node. Called when the first argument is [`NODE_ARGUMENT`]. `arguments` are the remaining
 /// ones: node ID, seed, the directory and an optional cover image.
 pub fn run_as_node(arguments: &[String]) -> ExitCode {
-    run_node_process(&Vec::from_iter(arguments.iter().map(OsString::from)))
+    let arguments: Vec<OsString> = arguments.iter().map(OsString::from).collect();
+    run_node_process(&arguments)
 }
 
 /// Like [`run_as_node`], for paths that need not be UTF-8.
@@ -350,7 +401,7 @@ pub(crate) fn run_node_process(arguments: &[OsString]) -> ExitCode {
     daemon::init_logging(None);
     let Some(NodeArguments { id, seed, directory, cover }) = NodeArguments::parse(arguments) else {
         print_error(format!("{NODE_ARGUMENT} is for internal use; hint: run `cloud-node` instead"));
-        return ExitCode::from(2);
+        return ExitCode::from(EXIT_USAGE);
     };
     mark_temporary(directory);
     let code = run_node(directory, id, seed, cover);
@@ -383,25 +434,22 @@ impl NodeArguments<'_> {
 }
 
 fn run_node(directory: &Path, id: NodeId, seed: u64, cover: Option<PathBuf>) -> ExitCode {
-    let individual = Some(node_config_path(directory, id)).filter(|path| path.exists());
-    let config = ClusterConfig::load(Some(&individual.unwrap_or_else(|| directory.join(CONFIG_FILE))));
-    let config = config.and_then(|config| Ok((config.node(id)?.addresses(), config)));
-    let (addresses, mut config) = match config {
+    let (mut config, addresses) = match load_node_config(directory, id) {
         Ok(loaded) => loaded,
         Err(error) => {
             print_error(&error);
-            return ExitCode::from(2);
+            return ExitCode::from(EXIT_USAGE);
         }
     };
     config.data = directory.join(DATA_DIRECTORY);
     if cover.is_some() {
         config.jobs.cover = cover;
     }
-    let first_start = BootstrapMode::Everybody;
+
     let options = NodeOptions {
         id,
         config,
-        first_start,
+        first_start: BootstrapMode::Everybody,
         place: addresses,
         home: None,
         secrets_from: None,
@@ -415,6 +463,15 @@ fn run_node(directory: &Path, id: NodeId, seed: u64, cover: Option<PathBuf>) -> 
             ExitCode::FAILURE
         }
     }
+}
+
+/// Loads a node's individual configuration if it has one, or else the shared one. Also returns the node's addresses.
+fn load_node_config(directory: &Path, id: NodeId) -> Result<(ClusterConfig, MemberAddresses), ConfigError> {
+    let individual_path = node_config_path(directory, id);
+    let path = if individual_path.exists() { individual_path } else { directory.join(CONFIG_FILE) };
+    let config = ClusterConfig::load(Some(&path))?;
+    let addresses = config.node(id)?.addresses();
+    Ok((config, addresses))
 }
 
 #[cfg(test)]

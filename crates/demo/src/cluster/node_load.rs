@@ -14,7 +14,7 @@ pub(crate) const MAX_POINTS: usize = 600;
 /// Each node's load over time, for the report.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeLoadHistory {
-    /// Length of each interval in seconds. The first interval starts with the load.
+    /// Length of each interval in seconds. The first interval starts with the load test.
     pub interval_s: u64,
     /// Mean load in each interval, in jobs per worker. `None` if the node was unreachable throughout the interval.
     pub by_node: BTreeMap<NodeId, Vec<Option<f64>>>,
@@ -26,42 +26,66 @@ impl Default for NodeLoadHistory {
     }
 }
 
-/// The sum and number of each node's load samples in one interval.
-#[derive(Debug, Default)]
-struct LoadSums(BTreeMap<NodeId, (f64, u32)>);
-
-impl Merge for LoadSums {
-    fn merge(&mut self, other: LoadSums) {
-        for (node, (sum, count)) in other.0 {
-            let total = self.0.entry(node).or_default();
-            *total = (total.0 + sum, total.1 + count);
-        }
-    }
-}
-
 /// Accumulates load samples into a [`NodeLoadHistory`].
 #[derive(Debug)]
-pub(crate) struct NodeLoadRecorder(BoundedSeries<LoadSums>);
+pub(crate) struct NodeLoadRecorder {
+    series: BoundedSeries<IntervalLoads>,
+}
 
 impl Default for NodeLoadRecorder {
     fn default() -> Self {
-        NodeLoadRecorder(BoundedSeries::new(Duration::from_secs(1), MAX_POINTS))
+        NodeLoadRecorder { series: BoundedSeries::new(Duration::from_secs(1), MAX_POINTS) }
     }
 }
 
 impl NodeLoadRecorder {
-    /// Records a node's load, `at` after the load started.
+    /// Records a node's load. `at` is the time since the load test started.
     pub fn record(&mut self, at: Duration, node: NodeId, load: NodeLoad) {
-        self.0.record(at, LoadSums([(node, (f64::from(load), 1))].into()));
+        let sample = LoadSamples { sum: f64::from(load), count: 1 };
+        self.series.record(at, IntervalLoads { by_node: BTreeMap::from([(node, sample)]) });
     }
 
     pub fn history(&self) -> NodeLoadHistory {
-        let buckets = self.0.buckets();
-        let nodes: BTreeSet<NodeId> = buckets.iter().flat_map(|sums| sums.0.keys().copied()).collect();
-        let mean = |(sum, count): &(f64, u32)| (sum / f64::from(*count) * 100.0).round() / 100.0;
-        let series = |node| (node, buckets.iter().map(|sums| sums.0.get(&node).map(mean)).collect());
-        NodeLoadHistory { interval_s: self.0.interval().as_secs(), by_node: nodes.into_iter().map(series).collect() }
+        let intervals = self.series.buckets();
+        let nodes: BTreeSet<NodeId> = intervals.iter().flat_map(|loads| loads.by_node.keys().copied()).collect();
+        let mut by_node = BTreeMap::new();
+        for node in nodes {
+            let means = intervals.iter().map(|loads| loads.mean(node)).collect();
+            by_node.insert(node, means);
+        }
+        NodeLoadHistory { interval_s: self.series.interval().as_secs(), by_node }
     }
+}
+
+/// Each node's load samples in one interval.
+#[derive(Debug, Default)]
+struct IntervalLoads {
+    by_node: BTreeMap<NodeId, LoadSamples>,
+}
+
+impl IntervalLoads {
+    /// Returns a node's mean load, rounded to two decimals.
+    fn mean(&self, node: NodeId) -> Option<f64> {
+        let samples = self.by_node.get(&node)?;
+        let mean = samples.sum / f64::from(samples.count);
+        Some((mean * 100.0).round() / 100.0)
+    }
+}
+
+impl Merge for IntervalLoads {
+    fn merge(&mut self, other: IntervalLoads) {
+        for (node, samples) in other.by_node {
+            let total = self.by_node.entry(node).or_default();
+            total.sum += samples.sum;
+            total.count += samples.count;
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct LoadSamples {
+    sum: f64,
+    count: u32,
 }
 
 #[cfg(test)]

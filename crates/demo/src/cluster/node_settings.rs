@@ -1,7 +1,7 @@
 //! The part of the user's configuration that applies to the demo's own nodes. It has no addresses, data or secrets.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 use clap::ValueEnum;
@@ -24,41 +24,22 @@ pub(crate) struct NodeSettings {
 impl NodeSettings {
     /// Reads the file and the variables that `cloud-node` would read. Also returns warnings about unused settings.
     pub fn load(variable: impl Fn(&str) -> Option<OsString>) -> Result<(NodeSettings, Vec<String>), ConfigError> {
-        type Setter = fn(&mut ClusterConfig, &str) -> Option<()>;
-        let setters: [(&str, &str, Setter); 4] = [
-            ("CLOUD_STRATEGY", "bully or raft", |config, text| {
-                ValueEnum::from_str(text, false).ok().map(|name| config.election.strategy = name)
-            }),
-            ("CLOUD_WORKERS", "a number", |config, text| text.parse().ok().map(|count| config.jobs.workers = count)),
-            ("CLOUD_SIMULATED_DELAY_MS", "a number", |config, text| {
-                text.parse().ok().map(|ms| config.jobs.simulated_delay_ms = ms)
-            }),
-            ("CLOUD_FAILURES", "true or false", |config, text| {
-                text.parse().ok().map(|on: bool| config.failures.random |= on)
-            }),
-        ];
-        let variable = |name| variable(name).filter(|text| !text.is_empty());
-        let path = |name| variable(name).map(PathBuf::from).map(expand_tilde);
-        let mut config = ClusterConfig::load(path("CLOUD_CONFIG").as_deref())?;
-        config.jobs.cover = path("CLOUD_COVER").or(config.jobs.cover);
-        for (name, expected, set) in setters {
-            if let Some(text) = variable(name).filter(|text| set(&mut config, &text.to_string_lossy()).is_none()) {
-                return Err(ConfigError::Variable(format!("{name}: {text:?} is not valid; hint: use {expected}")));
-            }
-        }
+        let non_empty_variable = |name: &str| variable(name).filter(|text| !text.is_empty());
+        let config_path = non_empty_variable("CLOUD_CONFIG").map(PathBuf::from).map(expand_tilde);
+        let mut config = ClusterConfig::load(config_path.as_deref())?;
+        apply_variables(&mut config, &non_empty_variable)?;
+
         config.validate()?;
-        if let Some(cover) = config.jobs.cover.as_ref().filter(|path| !path.is_file()) {
+        if let Some(cover) = &config.jobs.cover
+            && !cover.is_file()
+        {
             return Err(ConfigError::Contradiction(format!(
                 "jobs.cover: {} does not exist; hint: name an image file",
                 cover.display()
             )));
         }
-        let unused = |config: &ClusterConfig| json!({"http": config.http, "log": config.log});
-        let unused = differences(&unused(&config), &unused(&ClusterConfig::default())).into_keys();
-        let warnings = unused
-            .map(|key| format!("the demo's own nodes ignore {key}"))
-            .chain(config.origins.warning().map(String::from))
-            .collect();
+
+        let warnings = unused_setting_warnings(&config);
         let ClusterConfig { election, jobs, failures, recovery, limits, .. } = config;
         Ok((NodeSettings { election, jobs, failures, recovery, limits }, warnings))
     }
@@ -70,21 +51,77 @@ impl NodeSettings {
 
     /// Returns the settings that differ from the defaults, by key.
     pub fn changed(&self) -> BTreeMap<String, Value> {
-        differences(&serde_json::to_value(self).unwrap_or_default(), &json!(NodeSettings::default()))
+        let settings = serde_json::to_value(self).unwrap_or_default();
+        let defaults = json!(NodeSettings::default());
+        differences(&settings, &defaults)
     }
 }
 
-/// JSON holds only UTF-8. A process that opens the cover gets its exact path separately.
+/// Overrides the file's settings with those from environment variables.
+fn apply_variables(config: &mut ClusterConfig, variable: &dyn Fn(&str) -> Option<OsString>) -> Result<(), ConfigError> {
+    if let Some(path) = variable("CLOUD_COVER") {
+        config.jobs.cover = Some(expand_tilde(PathBuf::from(path)));
+    }
+    if let Some(text) = variable("CLOUD_STRATEGY") {
+        let ignore_case = false;
+        let parsed = ValueEnum::from_str(&text.to_string_lossy(), ignore_case);
+        config.election.strategy = parsed.map_err(|_| invalid_variable("CLOUD_STRATEGY", &text, "bully or raft"))?;
+    }
+    if let Some(text) = variable("CLOUD_WORKERS") {
+        let parsed = text.to_string_lossy().parse();
+        config.jobs.workers = parsed.map_err(|_| invalid_variable("CLOUD_WORKERS", &text, "a number"))?;
+    }
+    if let Some(text) = variable("CLOUD_SIMULATED_DELAY_MS") {
+        let parsed = text.to_string_lossy().parse();
+        config.jobs.simulated_delay_ms =
+            parsed.map_err(|_| invalid_variable("CLOUD_SIMULATED_DELAY_MS", &text, "a number"))?;
+    }
+    if let Some(text) = variable("CLOUD_FAILURES") {
+        let parsed = text.to_string_lossy().parse::<bool>();
+        let is_enabled = parsed.map_err(|_| invalid_variable("CLOUD_FAILURES", &text, "true or false"))?;
+        // The variable can enable random failures, but cannot disable them.
+        if is_enabled {
+            config.failures.random = true;
+        }
+    }
+    Ok(())
+}
+
+fn invalid_variable(name: &str, text: &OsStr, expected: &str) -> ConfigError {
+    ConfigError::Variable(format!("{name}: {text:?} is not valid; hint: use {expected}"))
+}
+
+fn unused_setting_warnings(config: &ClusterConfig) -> Vec<String> {
+    let ignored = differences(&ignored_sections(config), &ignored_sections(&ClusterConfig::default()));
+    let mut warnings: Vec<String> = ignored.keys().map(|key| format!("the demo's own nodes ignore {key}")).collect();
+    if let Some(warning) = config.origins.warning() {
+        warnings.push(warning.into());
+    }
+    warnings
+}
+
+fn ignored_sections(config: &ClusterConfig) -> Value {
+    json!({"http": config.http, "log": config.log})
+}
+
+/// Serializes the cover image's path lossily, because JSON holds only UTF-8. A process that opens the image gets its
+/// exact path separately.
 fn serialize_jobs<S: Serializer>(jobs: &JobsConfig, serializer: S) -> Result<S::Ok, S::Error> {
     let cover = jobs.cover.as_ref().map(|cover| cover.display().to_string().into());
     JobsConfig { cover, ..jobs.clone() }.serialize(serializer)
 }
 
+/// Compares two JSON objects of sections, and returns the values that differ from `defaults`, by `section.key`.
 fn differences(sections: &Value, defaults: &Value) -> BTreeMap<String, Value> {
     let mut changed = BTreeMap::new();
-    for (section, values) in sections.as_object().into_iter().flatten() {
-        let values = values.as_object().into_iter().flatten().filter(|(key, value)| defaults[section][key] != **value);
-        changed.extend(values.map(|(key, value)| (format!("{section}.{key}"), value.clone())));
+    let Some(sections) = sections.as_object() else { return changed };
+    for (section, values) in sections {
+        let Some(values) = values.as_object() else { continue };
+        for (key, value) in values {
+            if defaults[section][key] != *value {
+                changed.insert(format!("{section}.{key}"), value.clone());
+            }
+        }
     }
     changed
 }

@@ -61,18 +61,19 @@ pub(super) struct NodeMeter {
 }
 
 impl NodeMeter {
-    /// Adds a status. `previous` is the last status of the same process.
+    /// Adds the increase of each counter since `previous`, which is the last status of the same process. Without one,
+    /// the counters are added in full.
     pub fn add(&mut self, previous: Option<&NodeStatus>, status: &NodeStatus) {
-        let delta = |count: fn(&NodeStatus) -> u64| count(status).saturating_sub(previous.map_or(0, count));
         let sums = &mut self.sums;
-        sums.usage.cpu_ms += delta(|status| status.cpu_ms);
-        sums.jobs_done += delta(|status| status.jobs_done);
-        sums.jobs_refused += delta(|status| status.jobs_refused);
-        sums.repeats_answered += delta(|status| status.repeats_answered);
-        sums.placements += delta(|status| status.placements);
+        sums.usage.cpu_ms += increase(previous, status, |status| status.cpu_ms);
+        sums.jobs_done += increase(previous, status, |status| status.jobs_done);
+        sums.jobs_refused += increase(previous, status, |status| status.jobs_refused);
+        sums.repeats_answered += increase(previous, status, |status| status.repeats_answered);
+        sums.placements += increase(previous, status, |status| status.placements);
         sums.load_max = sums.load_max.max(status.load);
         sums.usage.memory_max_bytes = sums.usage.memory_max_bytes.max(status.memory_bytes);
-        (self.load_sum, self.samples) = (self.load_sum + f64::from(status.load), self.samples + 1);
+        self.load_sum += f64::from(status.load);
+        self.samples += 1;
     }
 
     /// Returns the counters and means of statuses that span `elapsed_ms`.
@@ -82,4 +83,9 @@ impl NodeMeter {
         row.usage.cpu_cores = if elapsed_ms > 0 { row.usage.cpu_ms as f64 / elapsed_ms as f64 } else { 0.0 };
         row
     }
+}
+
+fn increase(previous: Option<&NodeStatus>, current: &NodeStatus, counter: fn(&NodeStatus) -> u64) -> u64 {
+    let before = previous.map_or(0, counter);
+    counter(current).saturating_sub(before)
 }

@@ -1,4 +1,8 @@
 //! Observes a cluster for a run or a tour: its current state, its events, and the lines to print about them.
+//!
+//! The observer joins three parts: a `NodePoller` queries the nodes, a `ClusterHistory` records their responses, and an
+//! `EventLog` orders the lines to print. Times are on the run's clock, which starts at this computer's Unix time and
+//! then advances monotonically.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,47 +26,16 @@ use super::node_stats::NodeConditions;
 /// Time allowed for the nodes to start and elect a coordinator.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How old the observations that are shared with the live page or a client may get before they are refreshed.
 const MAX_SHARED_AGE_MS: u64 = 1000;
+/// Time allowed for collecting the last events and election records.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The cluster's state at the last poll.
-#[derive(Clone, Debug, Default)]
-pub struct PolledClusterState {
-    /// Every node that has ever responded, with its state, or `None` if it missed the last poll.
-    pub nodes: BTreeMap<NodeId, Option<NodeState>>,
-    /// The confirmed coordinator with the highest term reported by any node.
-    pub coordinator: Option<ElectedCoordinator>,
-}
-
-impl PolledClusterState {
-    /// Returns whether at least `expected` nodes have responded, all are Active, and one of them is the coordinator.
-    pub fn is_settled(&self, expected: usize) -> bool {
-        let active = self.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
-        let has_coordinator = self.coordinator.is_some_and(|leadership| self.nodes.contains_key(&leadership.node));
-        active >= expected && active == self.nodes.len() && has_coordinator
-    }
-
-    /// Formats the nodes for the progress bar, omitting the `Active` state: `1  2*  3 unreachable`.
-    pub fn compact_line(&self) -> String {
-        self.line().replace(&format!(" {}", NodeState::Active), "")
-    }
-
-    /// Formats the nodes and their states on one line. An asterisk marks the coordinator.
-    pub fn line(&self) -> String {
-        let states = self.nodes.iter().map(|(node, state)| {
-            let mark = if self.coordinator.is_some_and(|leadership| leadership.node == *node) { "*" } else { "" };
-            let state = state.map_or_else(|| "unreachable".to_owned(), |state| state.to_string());
-            format!("{node}{mark} {state}")
-        });
-        states.collect::<Vec<_>>().join("  ")
-    }
-}
 
 /// Observes the nodes of one cluster for the demo. All times are on the run's clock.
 pub struct DemoClusterObserver {
     poller: Arc<NodePoller>,
-    /// Held during a poll, so that a concurrent one waits for responses too.
-    turn: tokio::sync::Mutex<()>,
+    /// Serializes polls. A concurrent poll would skip the nodes with open queries, and return without their responses.
+    poll_lock: tokio::sync::Mutex<()>,
     event_log: Mutex<EventLog>,
     created_ms: u64,
 }
@@ -77,7 +50,7 @@ impl DemoClusterObserver {
         Ok(DemoClusterObserver {
             created_ms: poller.now_ms(),
             poller,
-            turn: tokio::sync::Mutex::default(),
+            poll_lock: tokio::sync::Mutex::default(),
             event_log: Mutex::default(),
         })
     }
@@ -97,7 +70,7 @@ impl DemoClusterObserver {
 
     /// Polls all nodes once and returns the new events, oldest first.
     pub async fn poll(&self) -> Vec<NodeEvent> {
-        let _turn = self.turn.lock().await;
+        let _guard = self.poll_lock.lock().await;
         self.poller.poll().await;
         let mut events = std::mem::take(&mut self.poller.state.lock().new_events);
         events.sort_by_key(|event| event.at_unix_ms);
@@ -106,17 +79,26 @@ impl DemoClusterObserver {
 
     /// Yields the latest observations for the live page. It polls the nodes only if nothing else has done so recently.
     pub(crate) fn shared_polls(self: Arc<Self>) -> BoxStream<'static, ClusterPollResult> {
-        let next = |(observer, seen): (Arc<Self>, usize)| async move {
-            if observer.poller.state.lock().polled_ms + MAX_SHARED_AGE_MS < observer.now_ms() {
-                let _turn = observer.turn.lock().await;
+        let polls = stream::unfold((self, 0), |(observer, seen_events)| async move {
+            let polled_ms = observer.poller.state.lock().polled_ms;
+            let is_stale = observer.now_ms() > polled_ms + MAX_SHARED_AGE_MS;
+            if is_stale {
+                let _guard = observer.poll_lock.lock().await;
                 observer.poller.poll().await;
             }
-            let reports = observer.history().status_results();
-            let events = observer.history().events()[seen..].to_vec();
-            let (overview, seen) = (ClusterOverview::from_reports(&reports), seen + events.len());
-            Some((ClusterPollResult { reports, overview, events }, (observer, seen)))
-        };
-        stream::unfold((self, 0), next).boxed()
+            let result = observer.latest_poll_result(seen_events);
+            let next_state = (observer, seen_events + result.events.len());
+            Some((result, next_state))
+        });
+        polls.boxed()
+    }
+
+    /// Returns the latest statuses, with the events that follow the first `seen_events`.
+    fn latest_poll_result(&self, seen_events: usize) -> ClusterPollResult {
+        let reports = self.history().status_results();
+        let events = self.history().events()[seen_events..].to_vec();
+        let overview = ClusterOverview::from_reports(&reports);
+        ClusterPollResult { reports, overview, events }
     }
 
     /// Polls all nodes once and returns the lines to print, in chronological order. Times are relative to
@@ -127,8 +109,9 @@ impl DemoClusterObserver {
         let events = self.poll().await;
         let mut event_log = self.event_log.lock();
         event_log.coordinator = coordinator;
-        // A node that was down at first reports its whole history when it returns.
-        event_log.add_events(&events[events.partition_point(|event| event.at_unix_ms < self.created_ms)..]);
+        // Skip the events from before this observer: a node that was down at first reports its whole history later.
+        let first_recent = events.partition_point(|event| event.at_unix_ms < self.created_ms);
+        event_log.add_events(&events[first_recent..]);
         event_log.release(polled_ms, start_unix_ms)
     }
 
@@ -148,16 +131,21 @@ impl DemoClusterObserver {
         let coordinator = self.history().coordinator().map(|elected| elected.node);
         let mut event_log = self.event_log.lock();
         event_log.coordinator = coordinator;
-        event_log.add_failure(sent_ms.midpoint(self.now_ms()), node);
+        // The node failed at some point between the command and its response.
+        let failed_ms = sent_ms.midpoint(self.now_ms());
+        event_log.add_failure(failed_ms, node);
     }
 
     /// Records a failure event on behalf of a killed node. `reason` is the reason to display.
     pub fn record_kill(&self, node: NodeId, reason: &str) {
         let mut state = self.poller.state.lock();
-        let from = state.history.states().get(&node).copied().flatten().unwrap_or(NodeState::Active);
+        let last_known_state = state.history.states().get(&node).copied().flatten();
+        let from = last_known_state.unwrap_or(NodeState::Active);
         let what = NodeEventKind::StateChanged { from, to: NodeState::Failed, why: reason.to_owned() };
         let event = state.history.add_event_for(node, self.now_ms(), what);
-        state.new_events.extend(event);
+        if let Some(event) = event {
+            state.new_events.push(event);
+        }
     }
 
     /// Waits until [`poll`](Self::poll), which another task calls, has read the events so far. Then fetches the records
@@ -190,7 +178,7 @@ impl DemoClusterObserver {
         self.wait_until(|state| state.is_settled(expected), on_poll).await
     }
 
-    /// Gives the client each node that joins or moves, for as long as this runs.
+    /// Keeps adding the reachable nodes to `client`, so that it finds those that join or change address. Never returns.
     pub(crate) async fn share_nodes_with(self: Arc<Self>, client: Cluster) {
         loop {
             let reports = self.history().status_results();
@@ -202,6 +190,7 @@ impl DemoClusterObserver {
         }
     }
 
+    /// Like [`wait_until_settled`](Self::wait_until_settled), but polls until `is_ready` accepts the cluster's state.
     pub(crate) async fn wait_until(
         &self,
         is_ready: impl Fn(&PolledClusterState) -> bool,
@@ -236,7 +225,7 @@ impl DemoClusterObserver {
         PolledClusterState { nodes: history.states(), coordinator: history.coordinator() }
     }
 
-    /// Resets the load, CPU and memory measurements at the start of the load.
+    /// Resets the load, CPU and memory measurements when the load test starts.
     pub fn start_measuring(&self) {
         self.history().start_load(self.now_ms());
     }
@@ -256,10 +245,49 @@ impl DemoClusterObserver {
     }
 }
 
+/// The cluster's state at the last poll.
+#[derive(Clone, Debug, Default)]
+pub struct PolledClusterState {
+    /// Every node that has ever responded, with its state, or `None` if it missed the last poll.
+    pub nodes: BTreeMap<NodeId, Option<NodeState>>,
+    /// The confirmed coordinator with the highest term reported by any node.
+    pub coordinator: Option<ElectedCoordinator>,
+}
+
+impl PolledClusterState {
+    /// Returns whether at least `expected` nodes have responded, all are Active, and one of them is the coordinator.
+    pub fn is_settled(&self, expected: usize) -> bool {
+        let active = self.nodes.values().filter(|state| **state == Some(NodeState::Active)).count();
+        let has_coordinator = self.coordinator.is_some_and(|elected| self.nodes.contains_key(&elected.node));
+        active >= expected && active == self.nodes.len() && has_coordinator
+    }
+
+    /// Formats the nodes for the progress bar, omitting the `Active` state: `1  2*  3 unreachable`.
+    pub fn compact_line(&self) -> String {
+        self.line().replace(&format!(" {}", NodeState::Active), "")
+    }
+
+    /// Formats the nodes and their states on one line. An asterisk marks the coordinator.
+    pub fn line(&self) -> String {
+        let coordinator = self.coordinator.map(|elected| elected.node);
+        let mut labels = Vec::new();
+        for (&node, state) in &self.nodes {
+            let mark = if coordinator == Some(node) { "*" } else { "" };
+            let state_name = match state {
+                Some(state) => state.to_string(),
+                None => "unreachable".to_owned(),
+            };
+            labels.push(format!("{node}{mark} {state_name}"));
+        }
+        labels.join("  ")
+    }
+}
+
 /// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
 /// start of the load.
 pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
-    EventLog::default().describe(event, &[]).map(|text| format_line(start_unix_ms, event.at_unix_ms, &text))
+    let text = EventLog::default().describe(event, &[])?;
+    Some(format_line(start_unix_ms, event.at_unix_ms, &text))
 }
 
 #[cfg(test)]

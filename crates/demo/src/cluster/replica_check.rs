@@ -1,4 +1,4 @@
-//! Replica consistency check.
+//! Checks that the replicas are consistent: nodes that have applied the same log entries must have the same state.
 
 use std::time::Duration;
 

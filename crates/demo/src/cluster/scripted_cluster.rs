@@ -18,7 +18,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Dropping it stops the nodes.
+/// Local nodes together with the clients that talk to them. Dropping it stops the nodes.
 pub struct ScriptedCluster {
     /// The node processes.
     pub local: LocalCluster,
@@ -41,9 +41,12 @@ impl ScriptedCluster {
             logs: logs.to_owned(),
             echo: NodeLogEcho::Off,
         };
-        let jobs =
-            loads.iter().map(|&simulated_load| JobsConfig { workers: 1, simulated_load, ..JobsConfig::default() });
-        let local = LocalCluster::start_with_jobs(&plan, &jobs.collect::<Vec<_>>())?;
+        let jobs: Vec<JobsConfig> = loads
+            .iter()
+            .map(|&simulated_load| JobsConfig { workers: 1, simulated_load, ..JobsConfig::default() })
+            .collect();
+        let local = LocalCluster::start_with_jobs(&plan, &jobs)?;
+
         let settings = local.client_settings(seed);
         let connect = |settings| Cluster::new(settings).context("cannot set up the client");
         let status_client = connect(ClientSettings { query_timeout: STATUS_TIMEOUT, ..settings.clone() })?;
@@ -94,6 +97,7 @@ impl ScriptedCluster {
     }
 }
 
+/// Returns the coordinator if all nodes are Active and report the same one.
 fn agreed_coordinator(statuses: &[NodeStatus]) -> Option<ElectedCoordinator> {
     let coordinator = statuses.first()?.coordinator?;
     let agrees = |status: &NodeStatus| status.state == NodeState::Active && status.coordinator == Some(coordinator);

@@ -1,4 +1,7 @@
-//! Pure record of the nodes' counters over time: busy workers, processor time and election messages.
+//! Records the nodes' counters over time: busy workers, processor time and election messages.
+//!
+//! A node reports totals since its process started. This module records the increases between polls, so that the
+//! record continues across restarts.
 
 use std::collections::BTreeMap;
 
@@ -7,87 +10,138 @@ use image_cloud_base::protocol::node_counters::{MessageCounts, NodeCounters};
 use image_cloud_base::protocol::status::NodeStatus;
 use serde::{Deserialize, Serialize};
 
-/// Points are at least this fraction of the elapsed time apart, so a day needs fewer than a thousand.
+/// Readings are kept at least 1/`RESOLUTION` of the elapsed time apart, so a day needs fewer than a thousand.
 const RESOLUTION: u64 = 100;
 const MAX_MESSAGE_SAMPLES: usize = 50_000;
 
 /// A node in its first term that has run for less than this has sent only the messages of the first election.
 const MAX_STARTUP_MS: u64 = 30_000;
 
-/// Readings of a growing total: the time on the run's clock and the total, both in milliseconds.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct BusyTime(Vec<(u64, u64)>);
-
-impl BusyTime {
-    pub fn add(&mut self, at_ms: u64, increase_ms: u64) {
-        let total = self.0.last().map_or(0, |(_, total)| total.saturating_add(increase_ms));
-        if let [first, .., previous, last] = self.0[..]
-            && last.0.abs_diff(previous.0) < last.0.abs_diff(first.0) / RESOLUTION
-        {
-            self.0.pop();
-        }
-        self.0.push((at_ms, total));
-    }
-
-    /// Returns the increase in a period, and how much of the period the readings cover.
-    pub fn during(&self, from_ms: f64, until_ms: f64) -> (f64, f64) {
-        self.0.windows(2).fold((0.0, 0.0), |(increase, covered), pair| {
-            let (start, end) = (pair[0].0 as f64, pair[1].0 as f64);
-            let overlap = (end.min(until_ms) - start.max(from_ms)).max(0.0);
-            (
-                increase + pair[1].1.saturating_sub(pair[0].1) as f64 * overlap / (end - start).max(1.0),
-                covered + overlap,
-            )
-        })
-    }
-
-    /// Converts the readings to another clock.
-    pub fn shift(&mut self, by_ms: i64) {
-        self.0.iter_mut().for_each(|(at_ms, _)| *at_ms = at_ms.saturating_add_signed(by_ms));
-    }
-}
-
-/// The election messages that a node sent between two polls.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MessageSample {
-    pub period_ms: [u64; 2],
-    pub counts: MessageCounts,
-}
-
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterUsage {
-    /// Lacks the nodes that do not report their counters.
+    /// How long each node's workers were busy. Nodes that do not report their counters are missing.
     pub workers: BTreeMap<NodeId, BusyTime>,
+    /// Each node's processor time.
     pub processors: BTreeMap<NodeId, BusyTime>,
     pub messages: Vec<MessageSample>,
-    /// The time, the processor time and the counters of each node's last status.
+    /// The totals in each node's last status.
     #[serde(skip)]
-    last: BTreeMap<NodeId, (u64, u64, NodeCounters)>,
+    last: BTreeMap<NodeId, NodeTotals>,
 }
 
 impl ClusterUsage {
+    /// Records how much a node's counters have grown since its previous status.
     pub fn record(&mut self, at_ms: u64, status: &NodeStatus, counters: Option<NodeCounters>, has_restarted: bool) {
-        let last = self.last.insert(status.node, (at_ms, status.cpu_ms, counters.clone().unwrap_or_default()));
-        let is_dated = last.is_some() || (status.term.0 <= 1 && status.uptime_ms < MAX_STARTUP_MS);
-        let at_start = (at_ms.saturating_sub(status.uptime_ms), 0, NodeCounters::default());
-        let (from_ms, cpu_ms, before) = last.filter(|_| !has_restarted).unwrap_or(at_start);
-        self.processors.entry(status.node).or_default().add(at_ms, status.cpu_ms.saturating_sub(cpu_ms));
-        let Some(NodeCounters { worker_busy_ms, election_messages: mut counts }) = counters else { return };
-        self.workers.entry(status.node).or_default().add(at_ms, worker_busy_ms.saturating_sub(before.worker_busy_ms));
-        counts.retain(|name, count| {
-            *count = count.saturating_sub(before.election_messages.get(name).copied().unwrap_or(0));
-            *count > 0
-        });
-        if is_dated && !counts.is_empty() && self.messages.len() < MAX_MESSAGE_SAMPLES {
-            self.messages.push(MessageSample { period_ms: [from_ms, at_ms], counts });
+        let totals = NodeTotals { at_ms, cpu_ms: status.cpu_ms, counters: counters.clone().unwrap_or_default() };
+        let previous = self.last.insert(status.node, totals);
+        let has_previous = previous.is_some();
+        let before = match previous {
+            Some(previous) if !has_restarted => previous,
+            // All totals were zero when the process started.
+            _ => NodeTotals { at_ms: at_ms.saturating_sub(status.uptime_ms), ..NodeTotals::default() },
+        };
+
+        let cpu_ms = status.cpu_ms.saturating_sub(before.cpu_ms);
+        self.processors.entry(status.node).or_default().add(at_ms, cpu_ms);
+
+        let Some(counters) = counters else { return };
+        let busy_ms = counters.worker_busy_ms.saturating_sub(before.counters.worker_busy_ms);
+        self.workers.entry(status.node).or_default().add(at_ms, busy_ms);
+
+        let mut counts = counters.election_messages;
+        for (name, count) in &mut counts {
+            let count_before = before.counters.election_messages.get(name).copied().unwrap_or(0);
+            *count = count.saturating_sub(count_before);
+        }
+        counts.retain(|_, count| *count > 0);
+
+        // The messages in a node's first status could be from any earlier election, unless the node has just started.
+        let has_just_started = status.term.0 <= 1 && status.uptime_ms < MAX_STARTUP_MS;
+        let is_period_known = has_previous || has_just_started;
+        if is_period_known && !counts.is_empty() && self.messages.len() < MAX_MESSAGE_SAMPLES {
+            self.messages.push(MessageSample { period_ms: [before.at_ms, at_ms], counts });
         }
     }
 
     /// Converts the record to another clock.
     pub fn shift(&mut self, by_ms: i64) {
-        self.workers.values_mut().chain(self.processors.values_mut()).for_each(|time| time.shift(by_ms));
-        let times = self.messages.iter_mut().flat_map(|sample| &mut sample.period_ms);
-        times.for_each(|at_ms| *at_ms = at_ms.saturating_add_signed(by_ms));
+        for busy_time in self.workers.values_mut().chain(self.processors.values_mut()) {
+            busy_time.shift(by_ms);
+        }
+        for sample in &mut self.messages {
+            for at_ms in &mut sample.period_ms {
+                *at_ms = at_ms.saturating_add_signed(by_ms);
+            }
+        }
+    }
+}
+
+/// The totals of one node at one time.
+#[derive(Clone, Debug, Default)]
+struct NodeTotals {
+    at_ms: u64,
+    cpu_ms: u64,
+    counters: NodeCounters,
+}
+
+/// The election messages that a node sent between two polls.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MessageSample {
+    /// The start and end of the period.
+    pub period_ms: [u64; 2],
+    pub counts: MessageCounts,
+}
+
+/// Readings of a growing total of busy time. Each is a pair of the time on the run's clock and the total by then, both
+/// in milliseconds.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct BusyTime(Vec<(u64, u64)>);
+
+impl BusyTime {
+    /// Adds a reading that exceeds the last one by `increase_ms`. The first reading is the baseline, with a total of 0.
+    pub fn add(&mut self, at_ms: u64, increase_ms: u64) {
+        let total = match self.0.last() {
+            Some((_, last_total)) => last_total.saturating_add(increase_ms),
+            None => 0,
+        };
+        if self.is_last_reading_too_close() {
+            self.0.pop();
+        }
+        self.0.push((at_ms, total));
+    }
+
+    /// Returns whether the last reading follows the previous one too closely to be kept.
+    fn is_last_reading_too_close(&self) -> bool {
+        let [(first_ms, _), .., (previous_ms, _), (last_ms, _)] = self.0[..] else { return false };
+        let min_spacing_ms = last_ms.abs_diff(first_ms) / RESOLUTION;
+        last_ms.abs_diff(previous_ms) < min_spacing_ms
+    }
+
+    /// Returns the busy time in a period, and how much of the period the readings cover, both in milliseconds. The
+    /// total is assumed to grow evenly between two readings.
+    pub fn during(&self, from_ms: f64, until_ms: f64) -> (f64, f64) {
+        let mut busy_ms = 0.0;
+        let mut covered_ms = 0.0;
+        for pair in self.0.windows(2) {
+            let (start_ms, start_total) = pair[0];
+            let (end_ms, end_total) = pair[1];
+            let increase_ms = end_total.saturating_sub(start_total) as f64;
+            let length_ms = (end_ms as f64 - start_ms as f64).max(1.0);
+
+            let overlap_start_ms = f64::max(start_ms as f64, from_ms);
+            let overlap_end_ms = f64::min(end_ms as f64, until_ms);
+            let overlap_ms = (overlap_end_ms - overlap_start_ms).max(0.0);
+            busy_ms += increase_ms * overlap_ms / length_ms;
+            covered_ms += overlap_ms;
+        }
+        (busy_ms, covered_ms)
+    }
+
+    /// Converts the readings to another clock.
+    pub fn shift(&mut self, by_ms: i64) {
+        for (at_ms, _) in &mut self.0 {
+            *at_ms = at_ms.saturating_add_signed(by_ms);
+        }
     }
 }

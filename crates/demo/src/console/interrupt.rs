@@ -26,11 +26,12 @@ pub(crate) fn listen_with_parent() -> std::io::Result<ShutdownSignalWatcher> {
     listen_with(|sender| {
         std::thread::spawn(move || {
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-            sender.send_modify(|first| *first = first.or(Some(ShutdownSignal::Terminated)));
+            request_termination(&sender);
         });
     })
 }
 
+/// Installs the signal handlers. `add_source` gets a sender with which it can report signals from another source.
 fn listen_with(
     add_source: impl FnOnce(watch::Sender<Option<ShutdownSignal>>),
 ) -> std::io::Result<ShutdownSignalWatcher> {
@@ -38,18 +39,30 @@ fn listen_with(
     let (sender, receiver) = watch::channel(None);
     add_source(sender.clone());
     if !ignores_hangup() {
-        let (mut hangup, sender) = (Signal::listen(SignalKind::Hangup)?, sender.clone());
+        let mut hangup = Signal::listen(SignalKind::Hangup)?;
+        let sender = sender.clone();
         spawn(async move {
             hangup.recv().await;
-            sender.send_modify(|first| *first = first.or(Some(ShutdownSignal::Terminated)));
+            request_termination(&sender);
         });
     }
     spawn(async move {
+        let first = signals.next().await;
         // If all receivers are gone, the run is already over.
-        let _ = sender.send(Some(signals.next().await));
-        std::process::exit(i32::from(signals.next().await.exit_code()));
+        let _ = sender.send(Some(first));
+        let second = signals.next().await;
+        std::process::exit(i32::from(second.exit_code()));
     });
     Ok(ShutdownSignalWatcher(receiver))
+}
+
+/// Broadcasts SIGTERM, unless a signal has already been received.
+fn request_termination(sender: &watch::Sender<Option<ShutdownSignal>>) {
+    sender.send_modify(|received| {
+        if received.is_none() {
+            *received = Some(ShutdownSignal::Terminated);
+        }
+    });
 }
 
 impl ShutdownSignalWatcher {
@@ -59,12 +72,17 @@ impl ShutdownSignalWatcher {
 
     /// Returns a watcher that also treats the completion of `source` as Ctrl-C.
     pub(crate) fn or(&self, source: impl Future<Output = ()> + Send + 'static) -> ShutdownSignalWatcher {
-        let (signals, (sender, receiver)) = (ShutdownSignalWatcher(self.0.clone()), watch::channel(None));
+        let signals = ShutdownSignalWatcher(self.0.clone());
+        let (sender, receiver) = watch::channel(None);
         spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
                 result = signals.run_until_interrupted(source) => {
-                    sender.send_replace(Some(result.err().unwrap_or(ShutdownSignal::Interrupted)));
+                    let signal = match result {
+                        Ok(()) => ShutdownSignal::Interrupted,
+                        Err(signal) => signal,
+                    };
+                    sender.send_replace(Some(signal));
                 }
             }
         });
@@ -77,16 +95,18 @@ impl ShutdownSignalWatcher {
     /// Returns the signal that interrupted the work.
     pub async fn run_until_interrupted<T>(&self, work: impl Future<Output = T>) -> Result<T, ShutdownSignal> {
         let mut signals = self.0.clone();
-        let signal = async {
-            let signal = signals.wait_for(Option::is_some).await.ok().and_then(|signal| *signal);
-            match signal {
-                Some(signal) => signal,
-                None => std::future::pending().await,
+        let interruption = async {
+            if let Ok(received) = signals.wait_for(Option::is_some).await
+                && let Some(signal) = *received
+            {
+                return signal;
             }
+            // All senders are gone, so no signal can arrive.
+            std::future::pending().await
         };
         tokio::select! {
             biased;
-            signal = signal => Err(signal),
+            signal = interruption => Err(signal),
             output = work => Ok(output),
         }
     }

@@ -1,6 +1,7 @@
 //! Progress output during a run: a progress bar on a terminal, plain lines otherwise. Both go to stderr, leaving stdout
 //! for results.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use image_cloud_base::cli::fit_terminal;
@@ -9,7 +10,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::queued_terminal::QueuedTerminal;
 
-/// The default of `indicatif`.
+/// How often the bar is redrawn at most. This is the default of `indicatif`.
 const FRAMES_PER_SECOND: u8 = 20;
 
 /// Whether to draw the progress bar.
@@ -41,11 +42,11 @@ impl ProgressDisplay {
     }
 
     fn with_length(total: u64, duration: Option<Duration>, visibility: ProgressBarVisibility) -> ProgressDisplay {
-        let target = match visibility {
-            ProgressBarVisibility::Shown if !ProgressDrawTarget::stderr().is_hidden() => {
-                ProgressDrawTarget::term_like_with_hz(Box::new(QueuedTerminal::default()), FRAMES_PER_SECOND)
-            }
-            _ => ProgressDrawTarget::hidden(),
+        let is_drawn = visibility == ProgressBarVisibility::Shown && !ProgressDrawTarget::stderr().is_hidden();
+        let target = if is_drawn {
+            ProgressDrawTarget::term_like_with_hz(Box::new(QueuedTerminal::default()), FRAMES_PER_SECOND)
+        } else {
+            ProgressDrawTarget::hidden()
         };
         let bar = ProgressBar::with_draw_target(Some(total), target);
         let template =
@@ -71,24 +72,32 @@ impl ProgressDisplay {
             Some(duration) => {
                 let elapsed = self.bar.elapsed();
                 self.bar.set_position(elapsed.min(duration).as_millis() as u64);
-                self.bar.set_prefix(match elapsed < duration {
-                    true => format!("{}/{} s  {done} done", elapsed.as_secs(), duration.as_secs_f64()),
-                    false => format!("finishing  {done} done"),
-                });
+                let prefix = if elapsed < duration {
+                    format!("{}/{} s  {done} done", elapsed.as_secs(), duration.as_secs_f64())
+                } else {
+                    format!("finishing  {done} done")
+                };
+                self.bar.set_prefix(prefix);
             }
         }
         self.bar.set_message(message);
     }
 
-    /// Estimates the time that a run with a number of requests still needs. `None` for a timed or a short run.
+    /// Estimates how long the remaining requests will take. Returns `None` for a timed run or a short one.
     pub(crate) fn time_left(&self, elapsed: Duration, done: u64) -> Option<Duration> {
-        /// Connections on a slow link take a few seconds to reach their speed.
+        /// An earlier estimate would be wrong: connections on a slow link take a few seconds to reach their speed.
         const MIN_ELAPSED: Duration = Duration::from_secs(10);
-        /// The default demo takes less, and needs the room for its nodes.
+        /// Shorter runs, such as the default demo, use the space beside the bar for the nodes' states instead.
         const MIN_TOTAL: Duration = Duration::from_secs(60);
-        let total = self.bar.length().filter(|_| self.duration.is_none() && elapsed >= MIN_ELAPSED)?;
-        let estimate = Duration::try_from_secs_f64(elapsed.as_secs_f64() * total as f64 / done as f64).ok()?;
-        (estimate > MIN_TOTAL).then(|| estimate.saturating_sub(elapsed))
+
+        if self.duration.is_some() || elapsed < MIN_ELAPSED {
+            return None;
+        }
+        let total_requests = self.bar.length()?;
+        let total_seconds = elapsed.as_secs_f64() * total_requests as f64 / done as f64;
+        // The conversion fails if no request has completed yet.
+        let total_time = Duration::try_from_secs_f64(total_seconds).ok()?;
+        if total_time > MIN_TOTAL { Some(total_time.saturating_sub(elapsed)) } else { None }
     }
 
     pub(crate) fn is_visible(&self) -> bool {
@@ -103,7 +112,13 @@ impl ProgressDisplay {
 /// Measures requests per second over a sliding window of one second.
 #[derive(Debug, Default)]
 pub struct RequestRateMeter {
-    samples: std::collections::VecDeque<(Duration, u64)>,
+    samples: VecDeque<ProgressSample>,
+}
+
+#[derive(Debug)]
+struct ProgressSample {
+    elapsed: Duration,
+    done: u64,
 }
 
 impl RequestRateMeter {
@@ -111,18 +126,16 @@ impl RequestRateMeter {
 
     /// Records that `done` requests have completed by `elapsed`, and returns the current rate.
     pub fn record(&mut self, elapsed: Duration, done: u64) -> f64 {
-        self.samples.push_back((elapsed, done));
+        self.samples.push_back(ProgressSample { elapsed, done });
         // Keep one sample that is at least a window old, so that the samples span the full window.
-        while self
-            .samples
-            .get(1)
-            .is_some_and(|(second_oldest, _)| elapsed.saturating_sub(*second_oldest) >= Self::WINDOW)
+        while let Some(second_oldest) = self.samples.get(1)
+            && elapsed.saturating_sub(second_oldest.elapsed) >= Self::WINDOW
         {
             self.samples.pop_front();
         }
-        let (first_at, first_done) = self.samples[0];
-        let seconds = elapsed.saturating_sub(first_at).as_secs_f64();
-        if seconds > 0.0 { done.saturating_sub(first_done) as f64 / seconds } else { 0.0 }
+        let oldest = &self.samples[0];
+        let seconds = elapsed.saturating_sub(oldest.elapsed).as_secs_f64();
+        if seconds > 0.0 { done.saturating_sub(oldest.done) as f64 / seconds } else { 0.0 }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Draws the progress bar through the queued stderr.
+//! Draws the progress bar through [`QueuedStderr`], so that a blocked terminal does not stall the run.
 
 use std::io::{self, Write};
 
@@ -7,11 +7,18 @@ use image_cloud_base::terminal::terminal_width;
 use indicatif::TermLike;
 use parking_lot::Mutex;
 
-/// Collects a frame, and queues it as one record.
+const DEFAULT_WIDTH: u16 = 80;
+/// Returns the cursor to the start of the line, and erases the line.
+const CLEAR_LINE: &str = "\r\u{1b}[2K";
+
+/// Collects the output of one redraw, and queues it in one piece when it is flushed.
 #[derive(Debug, Default)]
-pub(super) struct QueuedTerminal(Mutex<String>);
+pub(super) struct QueuedTerminal {
+    frame: Mutex<String>,
+}
 
 impl QueuedTerminal {
+    /// Writes the ANSI escape sequence that moves the cursor. `direction` is the sequence's final letter.
     fn move_cursor(&self, count: usize, direction: char) -> io::Result<()> {
         if count == 0 { Ok(()) } else { self.write_str(&format!("\u{1b}[{count}{direction}")) }
     }
@@ -19,7 +26,7 @@ impl QueuedTerminal {
 
 impl TermLike for QueuedTerminal {
     fn width(&self) -> u16 {
-        terminal_width().unwrap_or(80)
+        terminal_width().unwrap_or(DEFAULT_WIDTH)
     }
 
     fn move_cursor_up(&self, count: usize) -> io::Result<()> {
@@ -43,15 +50,17 @@ impl TermLike for QueuedTerminal {
     }
 
     fn write_str(&self, text: &str) -> io::Result<()> {
-        self.0.lock().push_str(text);
+        self.frame.lock().push_str(text);
         Ok(())
     }
 
     fn clear_line(&self) -> io::Result<()> {
-        self.write_str("\r\u{1b}[2K")
+        self.write_str(CLEAR_LINE)
     }
 
     fn flush(&self) -> io::Result<()> {
-        QueuedStderr.write_all(std::mem::take(&mut *self.0.lock()).as_bytes())
+        let mut frame = self.frame.lock();
+        let text = std::mem::take(&mut *frame);
+        QueuedStderr.write_all(text.as_bytes())
     }
 }

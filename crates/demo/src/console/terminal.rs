@@ -34,8 +34,8 @@ pub fn paint(text: &str, style: TerminalTextStyle, color: ColorMode) -> String {
     }
     let code = match style {
         TerminalTextStyle::Bold => "1",
-        TerminalTextStyle::Good => "32",
-        TerminalTextStyle::Bad => "1;31",
+        TerminalTextStyle::Good => "32",  // Green.
+        TerminalTextStyle::Bad => "1;31", // Bold red.
     };
     format!("\u{1b}[{code}m{text}\u{1b}[0m")
 }
@@ -65,8 +65,12 @@ pub fn print(text: &str) -> bool {
 pub(crate) fn error_reason(error: impl Display) -> String {
     let message = split_hints(error);
     let line = message.lines().next().unwrap_or_default();
-    let after_address = line.strip_prefix("node at ").and_then(|rest| rest.split_once(": "));
-    after_address.map_or(line, |(_, reason)| reason).to_owned()
+    if let Some(rest) = line.strip_prefix("node at ")
+        && let Some((_address, reason)) = rest.split_once(": ")
+    {
+        return reason.to_owned();
+    }
+    line.to_owned()
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! The limits that all clients of a run share: its duration and shape, the requests in flight and the verification
 //! sample.
+//!
+//! A *timed run* has a `--duration` instead of a number of requests. In the open-loop model, where clients send on a
+//! schedule, each request in flight holds one of a fixed number of *slots*.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,24 +46,31 @@ impl SharedClientLimits {
     }
 
     pub(crate) fn with_shape(duration: Option<Duration>, max_in_flight: usize, shape: LoadShape) -> Arc<Self> {
-        let (slots, delayed, sampled) = (Arc::new(Semaphore::new(max_in_flight)), 0.into(), 0.into());
-        Arc::new(SharedClientLimits { duration, shape, is_warm_up: false, slots, delayed, sampled })
+        Arc::new(SharedClientLimits {
+            duration,
+            shape,
+            is_warm_up: false,
+            slots: Arc::new(Semaphore::new(max_in_flight)),
+            delayed: AtomicU64::new(0),
+            sampled: AtomicU64::new(0),
+        })
     }
 
-    /// Returns the limits of the warm-up that precedes this load, and shares its slots.
+    /// Returns the limits of the warm-up that precedes this load. Both use the same slots.
     pub(crate) fn for_warm_up(&self) -> Arc<SharedClientLimits> {
+        // Inverting the seed's bits gives the warm-up different random arrivals than the measured load.
         let poisson_seed = self.shape.poisson_seed.map(|seed| !seed);
         Arc::new(SharedClientLimits {
             duration: Some(self.shape.head_start),
             shape: LoadShape { head_start: Duration::ZERO, poisson_seed, ..self.shape },
             is_warm_up: true,
             slots: self.slots.clone(),
-            delayed: 0.into(),
-            sampled: 0.into(),
+            delayed: AtomicU64::new(0),
+            sampled: AtomicU64::new(0),
         })
     }
 
-    /// Shortens a time since the start to the duration of a timed run.
+    /// Caps `elapsed`, a time since the start of the load, at the duration of a timed run.
     pub(super) fn clamp(&self, elapsed: Duration) -> Duration {
         elapsed.min(self.duration.unwrap_or(Duration::MAX))
     }
@@ -80,15 +90,22 @@ impl SharedClientLimits {
         start: MonotonicTime,
         intended: MonotonicTime,
     ) -> Option<OwnedSemaphorePermit> {
-        // A timer for a time that has passed would limit a client to one request per millisecond.
-        match intended.since(now()) {
-            Duration::ZERO => tokio::task::yield_now().await,
-            _ => sleep_precisely_until(intended).await,
+        if intended.since(now()).is_zero() {
+            // The request is already due. A timer would limit the client to one request per millisecond.
+            tokio::task::yield_now().await;
+        } else {
+            sleep_precisely_until(intended).await;
         }
+
         let slot = self.wait_for_slot(start, intended).await?;
-        let is_too_late =
-            now().since(intended) > MAX_SEND_DELAY || self.is_over(now().since(start).saturating_sub(LATE_SEND_WINDOW));
-        (!is_too_late).then_some(slot)
+        if now().since(intended) > MAX_SEND_DELAY {
+            return None;
+        }
+        let elapsed = now().since(start);
+        if self.is_over(elapsed.saturating_sub(LATE_SEND_WINDOW)) {
+            return None;
+        }
+        Some(slot)
     }
 
     async fn wait_for_slot(&self, start: MonotonicTime, intended: MonotonicTime) -> Option<OwnedSemaphorePermit> {
@@ -96,20 +113,35 @@ impl SharedClientLimits {
             return Some(slot);
         }
         self.delayed.fetch_add(1, Ordering::Relaxed);
-        let too_late = intended + MAX_SEND_DELAY;
-        let deadline = self.duration.map_or(too_late, |duration| too_late.min(start + duration));
-        let time_left = Some(deadline.since(now())).filter(|time_left| !time_left.is_zero())?;
-        tokio::time::timeout(time_left, self.slots.clone().acquire_owned()).await.ok()?.ok()
+
+        let mut deadline = intended + MAX_SEND_DELAY;
+        if let Some(duration) = self.duration {
+            deadline = deadline.min(start + duration);
+        }
+        let time_left = deadline.since(now());
+        if time_left.is_zero() {
+            return None;
+        }
+        let acquired = tokio::time::timeout(time_left, self.slots.clone().acquire_owned()).await.ok()?;
+        acquired.ok()
     }
 
-    /// Returns whether to verify a response. A timed run does not know its number of requests, so it spreads a sample
-    /// over its duration.
+    /// Decides whether to verify a response. A timed run does not know its `total` number of requests, so it spreads a
+    /// sample over its duration instead.
     pub(super) fn selects(&self, verify: ResponseVerifyMode, record: &LoadRequestRecord, total: u64) -> bool {
-        let (ResponseVerifyMode::Sample(size), Some(duration)) = (verify, self.duration) else {
-            return verify.includes(record.index, total);
-        };
-        let due = ((record.finished.div_duration_f64(duration) * size as f64).ceil() as u64).min(size);
-        let take_one = |sampled: u64| (sampled < due).then_some(sampled + 1);
-        self.sampled.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_one).is_ok()
+        if let ResponseVerifyMode::Sample(size) = verify
+            && let Some(duration) = self.duration
+        {
+            let progress = record.finished.div_duration_f64(duration);
+            let due_by_now = (progress * size as f64).ceil() as u64;
+            return self.try_add_to_sample(due_by_now.min(size));
+        }
+        verify.includes(record.index, total)
+    }
+
+    /// Counts one more sampled response. Returns `false` instead if the sample already has `limit` responses.
+    fn try_add_to_sample(&self, limit: u64) -> bool {
+        let increment = |sampled: u64| if sampled < limit { Some(sampled + 1) } else { None };
+        self.sampled.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).is_ok()
     }
 }

@@ -1,9 +1,15 @@
 //! Load-generating clients, one actor each.
 //!
-//! An actor owns its sequence of requests, their pacing, and the requests that are open. In the closed-loop model, it
-//! sends the next request when one finishes. In the open-loop model, a timer sends on a fixed schedule, and latency is
-//! measured from the scheduled time. Each request runs as a task on the thread pool, which keeps image copies off the
-//! actors' thread.
+//! A client sends its planned requests in order, in one of two models:
+//!
+//! - **Closed loop:** it sends the next request when one finishes.
+//! - **Open loop:** it sends each request at a scheduled time, without waiting for responses, and latency is measured
+//!   from that time. A request also needs a *slot*, one of the permits that limit how many requests are in flight.
+//!
+//! The actor only decides when to send. Each request runs as a task on the thread pool, which keeps image copies off
+//! the actors' thread. Whenever a request finishes or a wait ends, the actor calls `advance` to take its next step.
+//!
+//! After a stop signal, the client sends nothing more, and interrupts the requests that outlast a grace period.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -21,25 +27,37 @@ use super::request_plan::PlannedRequest;
 use super::request_task::{LoadTestContext, LoadTestTarget, RequestArrivalModel};
 use super::share_workload;
 
-/// How long open requests may take to finish after a stop signal.
+/// How long requests in flight may take to finish after a stop signal.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// A client actor.
+/// A client actor. `S` is the target of the load: the cluster, or a fake in tests.
 pub struct LoadTestClient<S> {
     index: u32,
     load: Arc<LoadTestContext<S>>,
     limits: Arc<SharedClientLimits>,
     schedule: ClientSchedule,
-    /// The sequence number of the next request, or `None` after the last.
+    /// The position of the next request among this client's requests. `None` before the start and after the last one.
     next_sequence: Option<u32>,
-    /// The open requests by index. Dropping a sender interrupts its request.
-    open: BTreeMap<u64, oneshot::Sender<()>>,
-    /// What the next request is waiting for: its time or a free slot.
-    pacing: Option<SpawnHandle>,
-    /// Waits for the stop signal, and then for the grace period.
-    stopping: Option<SpawnHandle>,
-    /// Dropped when the last request has finished.
+    /// The requests in flight, by their index in the run.
+    in_flight: BTreeMap<u64, InFlightRequest>,
+    /// Set while the next request waits for its send time or for a slot.
+    pending_send: Option<SpawnHandle>,
+    /// The future that waits for the stop signal or, after the signal, the timer of the grace period.
+    stop_watcher: Option<SpawnHandle>,
+    /// One channel for each caller of [`SendAllRequests`]. Dropping the sender tells the caller that the client is
+    /// done.
     waiters: Vec<oneshot::Sender<()>>,
+}
+
+struct InFlightRequest {
+    /// Dropping this sender interrupts the request's task.
+    keep_alive: Option<oneshot::Sender<()>>,
+}
+
+/// What a client has to send next.
+enum NextRequest {
+    ClosedLoop(PlannedRequest),
+    OpenLoop { planned: PlannedRequest, due: MonotonicTime },
 }
 
 impl<S: LoadTestTarget> Actor for LoadTestClient<S> {
@@ -62,13 +80,16 @@ impl<S: LoadTestTarget> Handler<SendAllRequests> for LoadTestClient<S> {
     fn handle(&mut self, _: SendAllRequests, context: &mut Context<Self>) -> Self::Result {
         let (waiter, finished) = oneshot::channel();
         self.waiters.push(waiter);
-        if self.waiters.len() == 1 {
+
+        // If the client is already sending, another caller only waits for it to finish.
+        let is_first_caller = self.waiters.len() == 1;
+        if is_first_caller {
             self.next_sequence = Some(0);
             self.watch_stop_signal(context);
             self.wait_for_start(context);
             self.advance(context);
         }
-        Box::pin(finished.map(drop))
+        Box::pin(sender_dropped(finished))
     }
 }
 
@@ -76,7 +97,7 @@ impl<S: LoadTestTarget> Handler<RequestFinished> for LoadTestClient<S> {
     type Result = ();
 
     fn handle(&mut self, RequestFinished(index): RequestFinished, context: &mut Context<Self>) {
-        self.open.remove(&index);
+        self.in_flight.remove(&index);
         self.advance(context);
     }
 }
@@ -89,113 +110,203 @@ impl<S: LoadTestTarget> LoadTestClient<S> {
 
     /// Creates a client that shares `limits` with the other clients of the run.
     pub fn with_limits(client_index: u32, load: Arc<LoadTestContext<S>>, limits: Arc<SharedClientLimits>) -> Self {
-        let (open, waiters) = (BTreeMap::new(), Vec::new());
-        let (index, schedule) = (client_index, limits.shape.schedule(client_index, load.plan.clients));
-        let (next_sequence, pacing, stopping) = (None, None, None);
-        LoadTestClient { index, load, limits, schedule, next_sequence, open, pacing, stopping, waiters }
+        let schedule = limits.shape.schedule(client_index, load.plan.clients);
+        LoadTestClient {
+            index: client_index,
+            load,
+            limits,
+            schedule,
+            next_sequence: None,
+            in_flight: BTreeMap::new(),
+            pending_send: None,
+            stop_watcher: None,
+            waiters: Vec::new(),
+        }
     }
 
-    /// Holds a closed-loop client back until its turn in the ramp.
+    /// Holds a closed-loop client back until its start time. With `--ramp`, the clients start one after another.
     fn wait_for_start(&mut self, context: &mut Context<Self>) {
-        let delay = (self.load.start + self.limits.clamp(self.schedule.start())).since(now());
+        let starts_at = self.load.start + self.limits.clamp(self.schedule.start());
+        let delay = starts_at.since(now());
         if self.load.model == RequestArrivalModel::Closed && !delay.is_zero() {
-            self.pacing = Some(context.run_later(delay, |client, context| {
-                client.pacing = None;
+            let timer = context.run_later(delay, |client, context| {
+                client.pending_send = None;
                 client.advance(context);
-            }));
+            });
+            self.pending_send = Some(timer);
+        }
+    }
+
+    /// Sends requests until the client has to wait or has none left. Notifies the waiters once all have finished.
+    fn advance(&mut self, context: &mut Context<Self>) {
+        while self.pending_send.is_none() {
+            match self.plan_next_request() {
+                Some(NextRequest::ClosedLoop(planned)) => {
+                    if self.in_flight.len() >= self.closed_loop_concurrency() {
+                        break;
+                    }
+                    self.send(planned, None, None, context);
+                }
+                Some(NextRequest::OpenLoop { planned, due }) => self.send_when_due(planned, due, context),
+                None => {
+                    self.next_sequence = None;
+                    break;
+                }
+            }
+        }
+
+        let has_sent_all = self.next_sequence.is_none() && self.pending_send.is_none();
+        if has_sent_all && self.in_flight.is_empty() {
+            if let Some(watcher) = self.stop_watcher.take() {
+                context.cancel_future(watcher);
+            }
+            self.waiters.clear();
+        }
+    }
+
+    /// Returns how many requests the client keeps in flight in a closed loop.
+    fn closed_loop_concurrency(&self) -> usize {
+        // With `--op share`, the client is a user whose concurrent requests race for a limited number of views.
+        if self.load.share.is_some() { share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT as usize } else { 1 }
+    }
+
+    /// Returns the request at `next_sequence`, or `None` if the plan is exhausted, the run was stopped or its time is
+    /// up. In an open loop, each call uses up one send time of the schedule.
+    fn plan_next_request(&mut self) -> Option<NextRequest> {
+        let load = &self.load;
+        let sequence = self.next_sequence?;
+        if sequence >= load.plan.requests_each || *load.stop.borrow() {
+            return None;
+        }
+
+        let planned = load.plan.request(self.index, sequence);
+        match load.model {
+            RequestArrivalModel::Closed => {
+                if self.limits.is_over(now().since(load.start)) {
+                    return None;
+                }
+                Some(NextRequest::ClosedLoop(planned))
+            }
+            RequestArrivalModel::Open { rate } => {
+                let due = load.start + self.schedule.next_arrival(rate);
+                if self.limits.is_over(due.since(load.start)) {
+                    return None;
+                }
+                Some(NextRequest::OpenLoop { planned, due })
+            }
+        }
+    }
+
+    /// Sends an open-loop request once it is due and has a slot, or skips it if it gets no slot in time.
+    fn send_when_due(&mut self, planned: PlannedRequest, due: MonotonicTime, context: &mut Context<Self>) {
+        let limits = self.limits.clone();
+        let start = self.load.start;
+        let wait_for_slot = async move { limits.take_slot(start, due).await };
+        let pending_send = wait_for_slot
+            .into_actor(self)
+            .map(move |slot, client, context| client.send_or_skip(planned, due, slot, context));
+        self.pending_send = Some(context.spawn(pending_send));
+    }
+
+    /// Continues with an open-loop request whose wait for a slot has ended.
+    fn send_or_skip(
+        &mut self,
+        planned: PlannedRequest,
+        due: MonotonicTime,
+        slot: Option<OwnedSemaphorePermit>,
+        context: &mut Context<Self>,
+    ) {
+        // A stop signal may have canceled the wait just as it ended.
+        if self.pending_send.is_none() {
+            return;
+        }
+        self.pending_send = None;
+
+        if slot.is_some() {
+            self.send(planned, Some(due), slot, context);
+        } else {
+            self.skip(planned, due, context);
+        }
+        self.advance(context);
+    }
+
+    /// Starts the task of a request. Only an open-loop request has a `due` time and a `slot`.
+    fn send(
+        &mut self,
+        planned: PlannedRequest,
+        due: Option<MonotonicTime>,
+        slot: Option<OwnedSemaphorePermit>,
+        context: &mut Context<Self>,
+    ) {
+        self.increment_sequence();
+        let index = planned.index;
+        let (keep_alive, interrupted) = oneshot::channel();
+        self.in_flight.insert(index, InFlightRequest { keep_alive: Some(keep_alive) });
+
+        let load = self.load.clone();
+        let limits = self.limits.clone();
+        let actor = context.address();
+        tokio::spawn(async move {
+            let request = load.run_request(planned, due, &limits, sender_dropped(interrupted));
+            // The actor must get `RequestFinished` even after a panic, or the run would never end.
+            let _ = AssertUnwindSafe(request).catch_unwind().await;
+
+            // Release these first: other requests wait for the slot, and the run ends only once `load` is dropped.
+            drop(slot);
+            drop(load);
+            // The actor outlives its requests, so this fails only if the whole actor system has stopped.
+            let _ = actor.send(RequestFinished(index)).await;
+        });
+    }
+
+    /// Records an open-loop request as not sent. The actor handles no messages until the record is queued.
+    fn skip(&mut self, planned: PlannedRequest, due: MonotonicTime, context: &mut Context<Self>) {
+        self.increment_sequence();
+        let load = self.load.clone();
+        let limits = self.limits.clone();
+        let record = async move { load.record_not_sent(&planned, due, &limits).await };
+        context.wait(record.into_actor(self));
+    }
+
+    fn increment_sequence(&mut self) {
+        if let Some(sequence) = &mut self.next_sequence {
+            *sequence += 1;
         }
     }
 
     fn watch_stop_signal(&mut self, context: &mut Context<Self>) {
         let mut stop = self.load.stop.clone();
+        // The result is `false` if the channel closes without a stop signal.
         let signal = async move { stop.wait_for(|stopped| *stopped).await.is_ok() };
-        let stop_sending = |is_stopped, client: &mut Self, context: &mut Context<Self>| {
+        let watcher = signal.into_actor(self).map(|is_stopped, client, context| {
             if is_stopped {
-                client.pacing.take().map(|handle| context.cancel_future(handle));
-                let interrupt = |client: &mut Self, _: &mut Context<Self>| {
-                    client.open.values_mut().for_each(|sender| *sender = oneshot::channel().0);
-                };
-                client.stopping = Some(context.run_later(STOP_GRACE_PERIOD, interrupt));
-                client.advance(context);
+                client.stop_sending(context);
             }
-        };
-        self.stopping = Some(context.spawn(signal.into_actor(self).map(stop_sending)));
-    }
-
-    /// Sends the requests that are due, and reports completion after the last one.
-    fn advance(&mut self, context: &mut Context<Self>) {
-        // With `--op share`, several requests of one recipient race for its views.
-        let lanes = if self.load.share.is_some() { share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT } else { 1 };
-        while self.pacing.is_none() {
-            let Some((planned, due)) = self.next_request() else { break };
-            match due {
-                None if self.open.len() >= lanes as usize => break,
-                None => self.send(planned, None, context),
-                Some(due) => self.pace(planned, due, context),
-            }
-        }
-        if self.next_sequence.is_none() && self.open.is_empty() && self.pacing.is_none() {
-            self.stopping.take().map(|handle| context.cancel_future(handle));
-            self.waiters.clear();
-        }
-    }
-
-    /// Returns the next request, with its scheduled time in an open loop. Ends the sequence if there is none.
-    fn next_request(&mut self) -> Option<(PlannedRequest, Option<MonotonicTime>)> {
-        let load = &self.load;
-        let sequence =
-            self.next_sequence.take().filter(|next| *next < load.plan.requests_each && !*load.stop.borrow())?;
-        let planned = load.plan.request(self.index, sequence);
-        let due = match load.model {
-            RequestArrivalModel::Closed => None,
-            RequestArrivalModel::Open { rate } => Some(load.start + self.schedule.next_arrival(rate)),
-        };
-        self.next_sequence = (!self.limits.is_over(due.unwrap_or_else(now).since(load.start))).then_some(sequence);
-        self.next_sequence.map(|_| (planned, due))
-    }
-
-    /// Sends an open-loop request once it is due and has a slot, or records that it could not be sent in time.
-    fn pace(&mut self, planned: PlannedRequest, due: MonotonicTime, context: &mut Context<Self>) {
-        let (limits, start) = (self.limits.clone(), self.load.start);
-        let slot = async move { limits.take_slot(start, due).await };
-        let proceed = move |slot: Option<_>, client: &mut Self, context: &mut Context<Self>| {
-            // A stop signal may have canceled the wait just as it ended.
-            if client.pacing.take().is_none() {
-                return;
-            }
-            match slot {
-                Some(slot) => client.send(planned, Some((due, slot)), context),
-                None => {
-                    client.next_sequence = client.next_sequence.map(|sequence| sequence + 1);
-                    let (load, limits) = (client.load.clone(), client.limits.clone());
-                    context.wait(async move { load.record_not_sent(&planned, due, &limits).await }.into_actor(client));
-                }
-            }
-            client.advance(context);
-        };
-        self.pacing = Some(context.spawn(slot.into_actor(self).map(proceed)));
-    }
-
-    fn send(
-        &mut self,
-        planned: PlannedRequest,
-        schedule: Option<(MonotonicTime, OwnedSemaphorePermit)>,
-        context: &mut Context<Self>,
-    ) {
-        self.next_sequence = self.next_sequence.map(|sequence| sequence + 1);
-        let (index, (interrupt, interrupted)) = (planned.index, oneshot::channel());
-        self.open.insert(index, interrupt);
-        let (load, limits, actor) = (self.load.clone(), self.limits.clone(), context.address());
-        tokio::spawn(async move {
-            let (due, slot) = schedule.unzip();
-            // Even a bug in recording the request must not keep the run from ending.
-            let _ =
-                AssertUnwindSafe(load.run_request(planned, due, &limits, interrupted.map(drop))).catch_unwind().await;
-            drop((slot, load));
-            // The actor outlives its requests, unless the whole system has stopped.
-            let _ = actor.send(RequestFinished(index)).await;
         });
+        self.stop_watcher = Some(context.spawn(watcher));
     }
+
+    /// Cancels the request that is waiting to be sent, and starts the grace period for those in flight.
+    fn stop_sending(&mut self, context: &mut Context<Self>) {
+        if let Some(pending_send) = self.pending_send.take() {
+            context.cancel_future(pending_send);
+        }
+        let timer = context.run_later(STOP_GRACE_PERIOD, |client, _| client.interrupt_requests());
+        self.stop_watcher = Some(timer);
+        self.advance(context);
+    }
+
+    /// Interrupts all requests in flight. Each stays in `in_flight` until its task has recorded the interruption.
+    fn interrupt_requests(&mut self) {
+        for request in self.in_flight.values_mut() {
+            drop(request.keep_alive.take());
+        }
+    }
+}
+
+/// Waits until the sender of a channel is dropped.
+async fn sender_dropped(receiver: oneshot::Receiver<()>) {
+    let _ = receiver.await;
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The load generator's own limits: requests in flight, open files, verification and pauses. A run either fits them or
-//! says that it did not, so that nobody mistakes the generator's limit for the cluster's.
+//! The load generator's own limits: requests in flight, open files, verification and pauses. The report names each
+//! limit that a run hit, so that nobody mistakes the generator's limit for the cluster's.
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::sync::Arc;
@@ -36,7 +36,8 @@ const MAX_PAUSES: usize = 10_000;
 /// A limit of the load generator that affected the results.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GeneratorLimitHit {
-    /// `in_flight`, `open_files`, `verification` or `paused`.
+    /// `in_flight`, `open_files`, `verification`, `paused` or `machine_lost`.
+    // The full path to `str` keeps Serde from borrowing the field from its input.
     #[serde(deserialize_with = "static_text::deserialize")]
     pub name: &'static core::primitive::str,
     pub limit: u64,
@@ -49,9 +50,10 @@ pub struct GeneratorLimitHit {
 impl GeneratorLimitHit {
     /// Describes open-loop requests that could not be sent on schedule.
     pub fn in_flight(limit: u32, delayed: u64) -> GeneratorLimitHit {
-        let next_step = match limit < MAX_OPEN_LOOP_IN_FLIGHT {
-            true => format!("Raise the open file limit ({OPEN_FILE_LIMIT_SETTING}) or lower --rate."),
-            false => "Lower --rate.".to_owned(),
+        let next_step = if limit < MAX_OPEN_LOOP_IN_FLIGHT {
+            format!("Raise the open file limit ({OPEN_FILE_LIMIT_SETTING}) or lower --rate.")
+        } else {
+            "Lower --rate.".to_owned()
         };
         let message = format!(
             "The load generator reached its limit of {limit} requests in flight, and sent {delayed} late or not at \
@@ -76,7 +78,7 @@ impl GeneratorLimitHit {
         GeneratorLimitHit { name: MACHINE_LOST, limit: 0, requests: None, message }
     }
 
-    /// Whether it held the load back, which a lost machine did not.
+    /// Returns whether this limit slowed the load down. A lost machine only means that records are missing.
     pub(crate) fn limits_load(&self) -> bool {
         self.name != MACHINE_LOST
     }
@@ -106,30 +108,42 @@ pub fn files_needed(in_flight: u32, nodes: usize) -> u64 {
 
 /// Returns the open-loop limit on requests in flight, given a limit of `open_files`.
 pub fn open_loop_in_flight(clients: u32, nodes: usize, open_files: u64) -> u32 {
-    let affordable = open_files.saturating_sub(files_needed(0, nodes)) / u64::from(CONNECTIONS_PER_REQUEST);
-    affordable.clamp(1, MAX_OPEN_LOOP_IN_FLIGHT.max(clients).into()) as u32
+    let files_for_requests = open_files.saturating_sub(files_needed(0, nodes));
+    let affordable = files_for_requests / u64::from(CONNECTIONS_PER_REQUEST);
+    let maximum = MAX_OPEN_LOOP_IN_FLIGHT.max(clients);
+    affordable.clamp(1, maximum.into()) as u32
 }
 
 /// What the probes of a [`GeneratorMonitor`] have found.
 #[derive(Default)]
 struct ProbeResults {
-    /// The last probe's time on the monotonic clock, and the system's uptime in seconds.
-    last: (MonotonicTime, u64),
+    last_probe_at: MonotonicTime,
+    /// The system's uptime at the last probe, rounded down to seconds. Zero if it could not be read.
+    last_uptime_s: u64,
+    /// The start and end of each pause.
     pauses: Vec<(MonotonicTime, MonotonicTime)>,
     paused_for: Duration,
     is_out_of_files: bool,
 }
 
 impl ProbeResults {
+    /// Records a probe, and also a pause if the probe is late.
     fn record(&mut self, at: MonotonicTime, uptime_s: u64) {
-        let (previous, previous_uptime_s) = std::mem::replace(&mut self.last, (at, uptime_s));
-        // The monotonic clock may stand still while the computer sleeps, and the wall clock can be set. The uptime is
-        // rounded down, or zero if it cannot be read.
-        let asleep_s = if previous_uptime_s > 0 { uptime_s.saturating_sub(previous_uptime_s + 1) } else { 0 };
-        let elapsed = at.since(previous).max(Duration::from_secs(asleep_s));
+        let previous_at = self.last_probe_at;
+        let previous_uptime_s = self.last_uptime_s;
+        self.last_probe_at = at;
+        self.last_uptime_s = uptime_s;
+
+        // The monotonic clock may stand still while the computer sleeps, and the wall clock can be set, so the uptime
+        // serves as a second clock. One second of its increase may be due to rounding, and does not count.
+        let uptime_increase_s = if previous_uptime_s > 0 { uptime_s.saturating_sub(previous_uptime_s + 1) } else { 0 };
+        let elapsed = at.since(previous_at).max(Duration::from_secs(uptime_increase_s));
         if elapsed >= PROBE_INTERVAL + MIN_PAUSE {
+            // On average, a pause starts halfway between two probes.
             self.paused_for += elapsed - PROBE_INTERVAL / 2;
-            self.pauses.extend((self.pauses.len() < MAX_PAUSES).then_some((previous, at)));
+            if self.pauses.len() < MAX_PAUSES {
+                self.pauses.push((previous_at, at));
+            }
         }
     }
 }
@@ -144,15 +158,24 @@ pub(crate) struct GeneratorMonitor {
 
 impl GeneratorMonitor {
     pub fn start() -> GeneratorMonitor {
+        // Each pipe holds two file descriptors.
         let reserve = (0..REPORT_RESERVE_FILES / 2).filter_map(|_| io::pipe().ok()).collect();
-        let results = Arc::new(Mutex::new(ProbeResults { last: (now(), System::uptime()), ..ProbeResults::default() }));
+        let results = Arc::new(Mutex::new(ProbeResults {
+            last_probe_at: now(),
+            last_uptime_s: System::uptime(),
+            ..ProbeResults::default()
+        }));
         let shared = results.clone();
         let probe = spawn(async move {
             loop {
                 tokio::time::sleep(PROBE_INTERVAL).await;
                 let mut results = shared.lock();
                 results.record(now(), System::uptime());
-                results.is_out_of_files |= io::pipe().is_err_and(|error| is_out_of_files(&error));
+                if let Err(error) = io::pipe()
+                    && is_out_of_files(&error)
+                {
+                    results.is_out_of_files = true;
+                }
             }
         });
         GeneratorMonitor { _reserve: reserve, results, probe }
@@ -163,9 +186,16 @@ impl GeneratorMonitor {
         self.probe.abort();
         let mut results = self.results.lock();
         results.record(now(), System::uptime());
-        let files = results.is_out_of_files.then(|| GeneratorLimitHit::open_files(open_file_limit()));
-        let paused = (!results.pauses.is_empty()).then(|| GeneratorLimitHit::paused(results.paused_for));
-        (files.into_iter().chain(paused).collect(), std::mem::take(&mut results.pauses))
+
+        let mut limits_hit = Vec::new();
+        if results.is_out_of_files {
+            limits_hit.push(GeneratorLimitHit::open_files(open_file_limit()));
+        }
+        if !results.pauses.is_empty() {
+            limits_hit.push(GeneratorLimitHit::paused(results.paused_for));
+        }
+        let pauses = std::mem::take(&mut results.pauses);
+        (limits_hit, pauses)
     }
 }
 

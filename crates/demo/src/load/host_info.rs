@@ -50,6 +50,7 @@ pub struct HostMachineSpecs {
     pub cores: usize,
     /// Total memory in bytes.
     pub memory_bytes: u64,
+    // The full path to `str` keeps Serde from borrowing the field from its input.
     #[serde(deserialize_with = "static_text::deserialize")]
     pub os: &'static core::primitive::str,
 }

@@ -54,15 +54,18 @@ const MAX_TOTAL_BYTES: u64 = 1 << 30;
 /// # Errors
 /// Returns only [`InputImageError::Encoding`].
 pub fn generate(seed: u64) -> Result<Vec<InputImage>, InputImageError> {
-    let generated = generate_photos(seed)?.into_iter().zip(1..);
-    Ok(generated
-        .map(|(photograph, number)| {
-            let (format, extension) =
-                if photograph.format == ImageFileFormat::Jpeg { ("jpeg", "jpg") } else { ("png", "png") };
-            let (size, bytes) = (photograph.size, photograph.bytes.into());
-            InputImage { name: format!("demo-{number}.{extension}"), format, size, takes_label: true, bytes }
-        })
-        .collect())
+    let mut images = Vec::new();
+    for (index, photo) in generate_photos(seed)?.into_iter().enumerate() {
+        let (format, extension) = if photo.format == ImageFileFormat::Jpeg { ("jpeg", "jpg") } else { ("png", "png") };
+        images.push(InputImage {
+            name: format!("demo-{}.{extension}", index + 1),
+            format,
+            size: photo.size,
+            takes_label: true,
+            bytes: photo.bytes.into(),
+        });
+    }
+    Ok(images)
 }
 
 /// Images loaded from the user's directory.
@@ -96,53 +99,76 @@ pub(crate) fn load_usable(
     limits: &ImageSizeLimits,
     skip: &mut dyn FnMut(String, &'static str),
 ) -> Result<Vec<InputImage>, InputImageError> {
-    let read_error = |source| InputImageError::Directory { path: directory.to_owned(), source };
-    let mut paths = fs::read_dir(directory)
-        .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>())
-        .map_err(read_error)?;
-    paths.sort();
-    paths.retain(|path| path.is_file());
-    let (mut images, mut room) = (Vec::new(), MAX_TOTAL_BYTES);
+    let paths =
+        sorted_files(directory).map_err(|source| InputImageError::Directory { path: directory.to_owned(), source })?;
+    let mut images = Vec::new();
+    let mut bytes_left = MAX_TOTAL_BYTES;
     for path in &paths {
         // Nodes reject names with control characters, and terminals would interpret them.
         let name = path.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, "?");
-        match read_image(path, sanitize_name(&name), mix, limits, room) {
+        match read_image(path, sanitize_name(&name), mix, limits, bytes_left) {
             Ok(image) => {
-                room -= image.bytes.len() as u64;
+                bytes_left -= image.bytes.len() as u64;
                 images.push(image);
             }
             Err(reason) => skip(name, reason),
         }
     }
-    match (images.is_empty(), directory.to_owned()) {
-        (false, _) => Ok(images),
-        (true, path) if mix == OperationMix::Label => Err(InputImageError::NoneToLabel { path }),
-        (true, path) => Err(InputImageError::Empty { path, skipped: paths.len() }),
+    if !images.is_empty() {
+        return Ok(images);
+    }
+
+    let path = directory.to_owned();
+    if mix == OperationMix::Label {
+        Err(InputImageError::NoneToLabel { path })
+    } else {
+        Err(InputImageError::Empty { path, skipped: paths.len() })
     }
 }
 
-/// Checks a file's type and size before it reads the rest.
+fn sorted_files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        paths.push(entry?.path());
+    }
+    paths.sort();
+    paths.retain(|path| path.is_file());
+    Ok(paths)
+}
+
+/// Reads an image of at most `bytes_left` bytes, or returns the reason to skip the file.
 fn read_image(
     path: &Path,
     name: String,
     mix: OperationMix,
     limits: &ImageSizeLimits,
-    room: u64,
+    bytes_left: u64,
 ) -> Result<InputImage, &'static str> {
     /// Covers every signature, including the list of brands in a HEIF file.
     const PREFIX_BYTES: u64 = 4096;
-    let (unreadable, mut bytes) = (|_| "unreadable", Vec::new());
+    let unreadable = |_| "unreadable";
     let file = File::open(path).map_err(unreadable)?;
-    let size = file.metadata().map_err(unreadable)?.len();
-    (&file).take(size.min(PREFIX_BYTES)).read_to_end(&mut bytes).map_err(unreadable)?;
+    let file_size = file.metadata().map_err(unreadable)?.len();
+
+    // Check the type and size first, so that an unusable file is not read in full.
+    let mut bytes = Vec::new();
+    let mut prefix = (&file).take(file_size.min(PREFIX_BYTES));
+    prefix.read_to_end(&mut bytes).map_err(unreadable)?;
     let media_type = ImageFileFormat::detect(&bytes).ok_or("not an image")?.media_type();
-    match size {
-        _ if has_sealed_prefix(&bytes) => return Err("already encrypted"),
-        size if size > limits.original_bytes => return Err("over the size limit"),
-        size if size > room => return Err("beyond the first 1 GiB of images"),
-        size => bytes.reserve_exact(size as usize - bytes.len()),
+    if has_sealed_prefix(&bytes) {
+        return Err("already encrypted");
     }
-    file.take(size - bytes.len() as u64).read_to_end(&mut bytes).map_err(unreadable)?;
+    if file_size > limits.original_bytes {
+        return Err("over the size limit");
+    }
+    if file_size > bytes_left {
+        return Err("beyond the first 1 GiB of images");
+    }
+
+    let unread = file_size - bytes.len() as u64;
+    bytes.reserve_exact(unread as usize);
+    file.take(unread).read_to_end(&mut bytes).map_err(unreadable)?;
+
     let takes_label = matches!(mix, OperationMix::Label | OperationMix::Mix)
         && capacity(&bytes, limits).is_ok_and(|capacity| capacity.label_bytes >= MIN_LABEL_CAPACITY_BYTES);
     if mix == OperationMix::Label && !takes_label {

@@ -1,11 +1,16 @@
 //! The pure schedule of a client: when it starts in a closed loop, and when each request is due in an open loop.
+//!
+//! A closed-loop client sends a request whenever its previous one finishes, so only its start is scheduled. Open-loop
+//! clients take turns to send at a given total rate. During a *ramp*, the number of clients or the rate rises linearly
+//! from zero. A schedule depends on the client's *rank*, its position among the clients of all machines, so several
+//! machines together send exactly what one machine would.
 
 use std::time::Duration;
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-/// The clients that one machine runs. Machines take the clients of a run in turn.
+/// The clients that one machine runs. The clients of a run are assigned to the machines round-robin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MachineShare {
     /// The machine's zero-based position.
@@ -16,10 +21,12 @@ pub(crate) struct MachineShare {
 }
 
 impl MachineShare {
+    /// Returns the share of a machine that runs all clients.
     pub fn whole(all_clients: u32) -> MachineShare {
         MachineShare { index: 0, machines: 1, all_clients }
     }
 
+    /// Returns the number of clients on this machine.
     pub fn clients(self) -> u32 {
         self.all_clients.saturating_sub(self.index).div_ceil(self.machines)
     }
@@ -40,7 +47,7 @@ impl MachineShare {
 pub(crate) struct LoadShape {
     /// The time in which the load rises from zero.
     pub ramp: Duration,
-    /// The part of the ramp that a warm-up has already covered.
+    /// The length of the warm-up. The ramp starts with the warm-up, so the measured load starts this far into it.
     pub head_start: Duration,
     /// Makes the arrivals of an open loop a Poisson process.
     pub poisson_seed: Option<u64>,
@@ -52,22 +59,39 @@ impl LoadShape {
     pub fn schedule(self, client: u32, clients: u32) -> ClientSchedule {
         let share = self.share.unwrap_or(MachineShare::whole(clients));
         let rank = share.rank(client);
-        let random = |seed: u64| Xoshiro256PlusPlus::seed_from_u64(seed ^ u64::from(rank).rotate_right(20));
-        let mut schedule =
-            ClientSchedule { shape: self, share, rank, random: self.poisson_seed.map(random), position: 0.0 };
-        schedule.position = schedule.random_gap().unwrap_or(rank.into());
+        // Mixing the rank into the seed's high bits gives each client its own random sequence.
+        let client_bits = u64::from(rank).rotate_right(20);
+        let random = self.poisson_seed.map(|seed| Xoshiro256PlusPlus::seed_from_u64(seed ^ client_bits));
+        let mut schedule = ClientSchedule { shape: self, share, rank, random, position: f64::from(rank) };
+        if let Some(gap) = schedule.random_gap() {
+            schedule.position = gap;
+        }
         schedule
     }
 
-    /// Returns when the load has sent as much as it sends in `full_s` seconds at its full rate.
-    fn time_of(self, full_s: f64) -> Duration {
-        let (ramp, head_start) = (self.ramp.as_secs_f64(), self.head_start.min(self.ramp).as_secs_f64());
-        let sent = full_s + if ramp > 0.0 { head_start * head_start / (2.0 * ramp) } else { 0.0 };
-        let time = if sent < ramp / 2.0 { (2.0 * ramp * sent).sqrt() } else { sent + ramp / 2.0 };
-        Duration::from_secs_f64((time - head_start).max(0.0))
+    /// Returns when a request is due that would be due after `unramped_s` seconds without a ramp.
+    fn apply_ramp(self, unramped_s: f64) -> Duration {
+        let ramp_s = self.ramp.as_secs_f64();
+        let head_start_s = self.head_start.min(self.ramp).as_secs_f64();
+
+        // Work is measured in seconds of sending at the full rate. Because the rate rises linearly, the first t seconds
+        // of the ramp do t² / (2 × ramp_s) of work.
+        let ramp_work = ramp_s / 2.0;
+        let warm_up_work = if ramp_s > 0.0 { head_start_s * head_start_s / (2.0 * ramp_s) } else { 0.0 };
+        let work = unramped_s + warm_up_work;
+
+        let since_ramp_start_s = if work < ramp_work {
+            // This is the formula above, solved for t.
+            (2.0 * ramp_s * work).sqrt()
+        } else {
+            // A complete ramp delays all later requests by half its length.
+            work + ramp_s / 2.0
+        };
+        Duration::from_secs_f64((since_ramp_start_s - head_start_s).max(0.0))
     }
 }
 
+/// The send times of one client, relative to the start of the load.
 pub(crate) struct ClientSchedule {
     shape: LoadShape,
     share: MachineShare,
@@ -80,18 +104,30 @@ pub(crate) struct ClientSchedule {
 impl ClientSchedule {
     /// Returns when the client sends its first request in a closed loop.
     pub fn start(&self) -> Duration {
-        (self.shape.ramp * self.rank / self.share.all_clients).saturating_sub(self.shape.head_start)
+        let since_ramp_start = self.shape.ramp * self.rank / self.share.all_clients;
+        since_ramp_start.saturating_sub(self.shape.head_start)
     }
 
-    /// Returns when the next request of an open loop is due. `rate` is that of this machine.
+    /// Returns when the next request of an open loop is due, and moves on to the one after it. `rate` is this machine's
+    /// part of the total rate, in requests per second.
     pub fn next_arrival(&mut self, rate: f64) -> Duration {
-        let due = self.shape.time_of(self.position * self.share.fraction() / rate);
-        self.position += self.random_gap().unwrap_or(self.share.all_clients.into());
+        let sent_by_this_machine = self.position * self.share.fraction();
+        let due = self.shape.apply_ramp(sent_by_this_machine / rate);
+
+        // With uniform arrivals, every client sends one request per round.
+        let uniform_gap = f64::from(self.share.all_clients);
+        let gap = self.random_gap().unwrap_or(uniform_gap);
+        self.position += gap;
         due
     }
 
+    /// Draws the distance to the client's next `position` for Poisson arrivals. Returns `None` for uniform arrivals.
     fn random_gap(&mut self) -> Option<f64> {
-        Some(-(1.0 - self.random.as_mut()?.random::<f64>()).ln() * f64::from(self.share.all_clients))
+        let generator = self.random.as_mut()?;
+        let uniform: f64 = generator.random();
+        let exponential = -(1.0 - uniform).ln();
+        let mean_gap = f64::from(self.share.all_clients);
+        Some(exponential * mean_gap)
     }
 }
 

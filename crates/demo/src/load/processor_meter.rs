@@ -18,9 +18,11 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProcessorUsage {
+    /// The CPU time of the load generator's process.
     pub generator: BusyTime,
-    /// The time of all cores, including those that the load generator may not use.
+    /// The idle time of all cores, including those that the load generator may not use.
     pub idle: BusyTime,
+    /// The CPU quota of the process's control group, if it has one.
     pub quota_cores: Option<f64>,
     /// The periods in which the CPU quota ran out.
     pub throttled: BusyTime,
@@ -28,54 +30,96 @@ pub(crate) struct ProcessorUsage {
     pub local_nodes: BTreeSet<NodeId>,
 }
 
-pub(crate) struct ProcessorMeter(mpsc::Sender<()>, JoinHandle<ProcessorUsage>);
+/// Takes samples on its own thread until [`finish`](Self::finish) is called.
+pub(crate) struct ProcessorMeter {
+    /// Dropping this sender stops the thread.
+    stop: mpsc::Sender<()>,
+    thread: JoinHandle<ProcessorUsage>,
+}
 
 impl ProcessorMeter {
     /// `now_ms` reads the run's clock.
     pub fn start(now_ms: impl Fn() -> u64 + Send + 'static) -> std::io::Result<ProcessorMeter> {
         let (stop, stopped) = mpsc::channel();
-        let measure = move || {
-            let (mut system, mut usage, pid) =
-                (System::new(), ProcessorUsage::default(), Pid::from_u32(std::process::id()));
-            let mut last = (now_ms(), 0, system_idle_time());
-            let mut last_quota = cpu_quota();
-            loop {
-                let (at_ms, idle_time) = (now_ms(), system_idle_time());
-                let idle_ms = match idle_time.zip(last.2) {
-                    Some((total, earlier)) => Some(total.saturating_sub(earlier).as_millis() as u64),
-                    None => idle_cores(&mut system).map(|cores| (cores * (at_ms - last.0) as f32) as u64),
-                };
-                let kind = ProcessRefreshKind::nothing().without_tasks().with_cpu();
-                system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, kind);
-                if let Some((process, idle_ms)) = system.process(pid).zip(idle_ms) {
-                    let cpu_ms = process.accumulated_cpu_time();
-                    usage.generator.add(at_ms, cpu_ms.saturating_sub(last.1));
-                    usage.idle.add(at_ms, idle_ms);
-                    last = (at_ms, cpu_ms, idle_time);
-                }
-                if let Some(earlier) = last_quota
-                    && let Some(quota) = cpu_quota()
-                {
-                    usage.throttled.add(at_ms, quota.throttled.saturating_sub(earlier.throttled).as_millis() as u64);
-                    (usage.quota_cores, last_quota) = (Some(quota.cores), Some(quota));
-                }
-                if stopped.recv_timeout(SAMPLE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
-                    return usage;
-                }
-            }
-        };
-        Ok(ProcessorMeter(stop, thread::Builder::new().name("processors".to_owned()).spawn(measure)?))
+        let builder = thread::Builder::new().name("processors".to_owned());
+        let thread = builder.spawn(move || sample_until_stopped(&now_ms, &stopped))?;
+        Ok(ProcessorMeter { stop, thread })
     }
 
     pub fn finish(self) -> ProcessorUsage {
-        drop(self.0);
-        self.1.join().unwrap_or_default()
+        drop(self.stop);
+        self.thread.join().unwrap_or_default()
     }
+}
+
+/// The cumulative counters at one time.
+struct Sample {
+    at_ms: u64,
+    /// The CPU time of this process.
+    cpu_ms: u64,
+    /// The idle time of all cores. Only Windows reports it; elsewhere it is derived from the CPU usage.
+    idle_time: Option<Duration>,
+}
+
+fn sample_until_stopped(now_ms: &dyn Fn() -> u64, stopped: &mpsc::Receiver<()>) -> ProcessorUsage {
+    let mut system = System::new();
+    let mut usage = ProcessorUsage::default();
+    let pid = Pid::from_u32(std::process::id());
+    let mut last = Sample { at_ms: now_ms(), cpu_ms: 0, idle_time: system_idle_time() };
+    let mut last_quota = cpu_quota();
+    loop {
+        let at_ms = now_ms();
+        let idle_time = system_idle_time();
+        let idle_ms = idle_ms_since(&last, at_ms, idle_time, &mut system);
+        if let Some(cpu_ms) = process_cpu_ms(&mut system, pid)
+            && let Some(idle_ms) = idle_ms
+        {
+            usage.generator.add(at_ms, cpu_ms.saturating_sub(last.cpu_ms));
+            usage.idle.add(at_ms, idle_ms);
+            last = Sample { at_ms, cpu_ms, idle_time };
+        }
+
+        if let Some(earlier) = last_quota
+            && let Some(quota) = cpu_quota()
+        {
+            let throttled = quota.throttled.saturating_sub(earlier.throttled);
+            usage.throttled.add(at_ms, throttled.as_millis() as u64);
+            usage.quota_cores = Some(quota.cores);
+            last_quota = Some(quota);
+        }
+
+        match stopped.recv_timeout(SAMPLE_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => {}
+            Ok(()) | Err(RecvTimeoutError::Disconnected) => return usage,
+        }
+    }
+}
+
+fn process_cpu_ms(system: &mut System, pid: Pid) -> Option<u64> {
+    let kind = ProcessRefreshKind::nothing().without_tasks().with_cpu();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, kind);
+    Some(system.process(pid)?.accumulated_cpu_time())
+}
+
+/// Returns the idle time of all cores between the `last` sample and `at_ms`.
+fn idle_ms_since(last: &Sample, at_ms: u64, idle_time: Option<Duration>, system: &mut System) -> Option<u64> {
+    if let Some(total) = idle_time
+        && let Some(earlier) = last.idle_time
+    {
+        return Some(total.saturating_sub(earlier).as_millis() as u64);
+    }
+    let cores = idle_cores(system)?;
+    let elapsed_ms = at_ms - last.at_ms;
+    Some((cores * elapsed_ms as f32) as u64)
 }
 
 /// Returns the mean number of idle cores since the previous call.
 fn idle_cores(system: &mut System) -> Option<f32> {
     system.refresh_cpu_usage();
     let cores = system.cpus().len();
-    (cores > 0).then(|| cores as f32 * (1.0 - system.global_cpu_usage() / 100.0))
+    if cores == 0 {
+        return None;
+    }
+    let idle_fraction = 1.0 - system.global_cpu_usage() / 100.0;
+    Some(cores as f32 * idle_fraction)
 }

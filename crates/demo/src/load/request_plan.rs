@@ -29,7 +29,7 @@ pub struct LoadTestPlan {
     pub clients: u32,
     pub requests_each: u32,
     pub mix: OperationMix,
-    /// Number of input images, all of which can be sealed.
+    /// Number of input images, all of which can be sealed (encrypted).
     pub pictures: usize,
     /// Indices of the images that can also be labeled.
     pub labelled: Vec<usize>,
@@ -58,34 +58,46 @@ impl LoadTestPlan {
     /// clients, so that all clients send at the same rate in the open-loop model.
     pub fn request(&self, client: u32, sequence: u32) -> PlannedRequest {
         let index = u64::from(sequence) * u64::from(self.clients) + u64::from(client);
+
+        // Pick the image pseudorandomly so that no client or node always gets the same one.
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"image-cloud demo request");
         hasher.update(&self.seed.to_le_bytes());
         hasher.update(&index.to_le_bytes());
         let choice_hash = hasher.finalize();
+        let random_bytes = choice_hash.as_bytes()[..8].try_into().expect("the slice is exactly 8 bytes long");
+        let random = u64::from_le_bytes(random_bytes);
+
+        // Only the request ID also depends on the run ID.
         hasher.update(self.run_id.as_bytes());
-        let id_hash = hasher.finalize();
-        let mut id = [0; 16];
-        id.copy_from_slice(&id_hash.as_bytes()[..16]);
-        // Pick the image pseudorandomly so that no client or node always gets the same one.
-        let random =
-            u64::from_le_bytes(choice_hash.as_bytes()[..8].try_into().expect("the slice is exactly 8 bytes long"));
-        let pick_index = |count: usize| (random % count.max(1) as u64) as usize;
-        let is_label = match self.mix {
+        let mut id = RequestId([0; 16]);
+        id.0.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
+
+        if self.is_label_request(index) && !self.labelled.is_empty() {
+            let picture = self.labelled[pick_index(random, self.labelled.len())];
+            let usernames = vec![format!("client-{}", client + 1), "alice".to_owned(), "bob".to_owned()];
+            let work = JobSpec::Label(ImageLabel { usernames, quota: index + 1 });
+            PlannedRequest { index, client, id, picture, work }
+        } else {
+            let picture = pick_index(random, self.pictures);
+            let work = JobSpec::Seal(SealedImageEncoding::Compact);
+            PlannedRequest { index, client, id, picture, work }
+        }
+    }
+
+    fn is_label_request(&self, index: u64) -> bool {
+        match self.mix {
             // With `--op share`, the clients follow `ShareWorkloadPlan` and use only this request's ID and image.
             OperationMix::Seal | OperationMix::Share => false,
             OperationMix::Label => true,
             OperationMix::Mix => !index.is_multiple_of(2),
-        };
-        let (image_index, work) = match self.labelled.get(pick_index(self.labelled.len())) {
-            Some(image_index) if is_label => {
-                let usernames = vec![format!("client-{}", client + 1), "alice".to_owned(), "bob".to_owned()];
-                (*image_index, JobSpec::Label(ImageLabel { usernames, quota: index + 1 }))
-            }
-            _ => (pick_index(self.pictures), JobSpec::Seal(SealedImageEncoding::Compact)),
-        };
-        PlannedRequest { index, client, id: RequestId(id), picture: image_index, work }
+        }
     }
+}
+
+/// Maps a random number to an index below `count`, or to zero if `count` is zero.
+fn pick_index(random: u64, count: usize) -> usize {
+    (random % count.max(1) as u64) as usize
 }
 
 #[cfg(test)]

@@ -27,18 +27,19 @@ pub struct LoadRequestRecord {
     /// Every attempt, in order.
     pub attempts: Vec<RequestAttemptRecord>,
     pub outcome: LoadRequestOutcome,
-    /// How the time of a job with a response divides, if its node reported that.
+    /// The breakdown of a job's latency into phases, if the node that responded reported its timings.
     pub times: Option<JobTimes>,
-    /// Whether it belongs to the warm-up, which has its own numbers and times and is left out of the statistics.
+    /// Whether the request belongs to the warm-up, which is left out of the statistics. The indices and times of such
+    /// requests count from the start of the warm-up.
     pub is_warm_up: bool,
 }
 
 /// The kind of request. Views are split by result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadRequestKind {
-    /// A seal job.
+    /// A job that encrypts an image.
     Seal,
-    /// A label job.
+    /// A job that embeds user names and a view quota in an image.
     Label,
     /// A granted view: the key was released.
     View,
@@ -85,6 +86,13 @@ pub struct RequestAttemptRecord {
     pub took: Duration,
     /// Why the attempt failed, if it did.
     pub failure: Option<String>,
+}
+
+impl RequestAttemptRecord {
+    /// An attempt that was canceled because an earlier one succeeded does not count as failed.
+    fn has_failed(&self) -> bool {
+        self.failure.as_deref().is_some_and(|code| code != "cancelled")
+    }
 }
 
 /// The final result of a request.
@@ -135,12 +143,9 @@ impl LoadRequestRecord {
         }
     }
 
-    /// Returns the node of each failed attempt. An attempt that was canceled because an earlier one succeeded did not
-    /// fail.
+    /// Returns the node of each failed attempt.
     pub fn failed_nodes(&self) -> impl Iterator<Item = NodeId> {
-        let has_failed =
-            |attempt: &&RequestAttemptRecord| attempt.failure.as_deref().is_some_and(|code| code != "cancelled");
-        self.attempts.iter().filter(has_failed).filter_map(|attempt| attempt.node)
+        self.attempts.iter().filter(|attempt| attempt.has_failed()).filter_map(|attempt| attempt.node)
     }
 
     /// Returns the failure code, or `None` if the request succeeded.

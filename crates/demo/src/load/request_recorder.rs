@@ -28,7 +28,9 @@ impl RecordSink for Vec<LoadRequestRecord> {
 }
 
 /// The recording thread.
-pub(crate) struct RequestRecorder<S>(JoinHandle<ReorderBuffer<S>>);
+pub(crate) struct RequestRecorder<S> {
+    thread: JoinHandle<ReorderBuffer<S>>,
+}
 
 impl<S: RecordSink> RequestRecorder<S> {
     /// Starts the thread, and returns the channel for the clients' records.
@@ -43,8 +45,10 @@ impl<S: RecordSink> RequestRecorder<S> {
             let mut buffer = ReorderBuffer { sink, verdicts, held: BTreeMap::new() };
             while let Some(record) = receiver.blocking_recv() {
                 if record.is_warm_up {
-                    let latency = record.successful_node().map(|_| record.latency());
-                    record_warm_up(&live_stats, latency, record.finished.checked_sub(warm_up));
+                    let latency = if record.successful_node().is_some() { Some(record.latency()) } else { None };
+                    let time_after_warm_up = record.finished.checked_sub(warm_up);
+                    record_warm_up(&live_stats, latency, time_after_warm_up);
+                    // Warm-up records are neither verified nor measured, so they bypass the buffer.
                     buffer.sink.accept(record);
                 } else {
                     live_stats.record(record.successful_node().map(|node| (node, record.latency())));
@@ -53,13 +57,14 @@ impl<S: RecordSink> RequestRecorder<S> {
             }
             buffer
         })?;
-        Ok((sender, RequestRecorder(thread)))
+        Ok((sender, RequestRecorder { thread }))
     }
 
     /// Blocks until all senders are dropped, and returns the sink, or `None` if the thread panicked. Call this after
     /// verification has finished.
     pub fn finish(self) -> Option<S> {
-        self.0.join().ok().map(ReorderBuffer::finish)
+        let buffer = self.thread.join().ok()?;
+        Some(buffer.finish())
     }
 }
 
@@ -72,16 +77,19 @@ struct ReorderBuffer<S> {
 }
 
 impl<S: RecordSink> ReorderBuffer<S> {
+    /// Adds a record, and releases those older than the reorder window, up to the first that awaits its verdict.
     fn push(&mut self, record: LoadRequestRecord) {
         let newest = record.finished;
         self.held.insert((record.finished, record.index), record);
         while let Some(oldest) = self.held.first_entry()
             && oldest.get().finished + REORDER_WINDOW <= newest
         {
-            match self.verdicts.take(oldest.get().index) {
-                Verdict::Pending => break,
-                verdict => self.sink.accept(with_verdict(oldest.remove(), verdict)),
+            let verdict = self.verdicts.take(oldest.get().index);
+            if verdict == Verdict::Pending {
+                break;
             }
+            let released = oldest.remove();
+            self.sink.accept(with_verdict(released, verdict));
         }
     }
 
@@ -96,7 +104,9 @@ impl<S: RecordSink> ReorderBuffer<S> {
 }
 
 fn with_verdict(mut record: LoadRequestRecord, verdict: Verdict) -> LoadRequestRecord {
-    if let (Verdict::Wrong(why), Some(node)) = (verdict, record.successful_node()) {
+    if let Verdict::Wrong(why) = verdict
+        && let Some(node) = record.successful_node()
+    {
         record.outcome = LoadRequestOutcome::Wrong { node, why };
     }
     record

@@ -3,6 +3,7 @@
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures::FutureExt;
 use image_cloud_base::time::{MonotonicTime, now};
@@ -23,12 +24,12 @@ pub trait LoadTestTarget: Send + Sync + 'static {
     /// Runs one logical request, including retries.
     fn run(&self, job: Job) -> impl Future<Output = Result<JobOutput, FailedRequestError>> + Send;
 
-    /// Like `run`, but also returns how the request's time divides, if that is known.
+    /// Like `run`, but also returns the breakdown of the request's latency into phases, if that is known.
     fn run_timed(
         &self,
         job: Job,
     ) -> impl Future<Output = Result<(JobOutput, Option<JobTimes>), FailedRequestError>> + Send {
-        self.run(job).map(|result| Ok((result?, None)))
+        self.run(job).map(|result| result.map(|output| (output, None)))
     }
 }
 
@@ -42,7 +43,9 @@ impl LoadTestTarget for Cluster {
             Ok(output) => return Ok(output),
             Err(error) => FailedRequestError::from(error),
         };
-        if let Some(link) = self.link_status().describe_congestion().filter(|_| error.reason == "timeout") {
+        if let Some(link) = self.link_status().describe_congestion()
+            && error.reason == "timeout"
+        {
             error.detail += &format!("; {link}, too little for this load and --timeout");
         }
         Err(error)
@@ -102,7 +105,8 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         limits: &SharedClientLimits,
         interrupted: impl Future<Output = ()>,
     ) {
-        let (index, mut record) = (planned.index, self.new_record(&planned, limits));
+        let index = planned.index;
+        let mut record = self.new_record(&planned, limits);
         let result = tokio::select! {
             biased;
             result = AssertUnwindSafe(self.send(planned, &mut record)).catch_unwind() => {
@@ -112,20 +116,13 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         };
         record.finished = now().since(self.start);
         record.intended = due.map_or(record.sent, |due| due.since(self.start));
-        let (attempts, check) = match result {
-            Ok(WorkloadResponse { kind, node, job_time, bytes_in, bytes_out, attempts, check }) => {
-                (record.kind, record.bytes_in) = (kind, bytes_in);
-                record.outcome = LoadRequestOutcome::Answered { node, job_time, bytes_out };
-                (attempts, check.filter(|_| limits.selects(self.verify, &record, self.plan.total())))
-            }
-            Err(FailedRequestError { reason, detail, attempts }) => {
-                record.outcome = LoadRequestOutcome::Failed { reason, detail };
-                (attempts, None)
-            }
-        };
-        let attempt =
-            |JobAttempt { node, placed_by, took, failure, .. }| RequestAttemptRecord { node, placed_by, took, failure };
-        record.attempts = attempts.into_iter().map(attempt).collect();
+
+        let mut check = store_outcome(&mut record, result);
+        if check.is_some() && !limits.selects(self.verify, &record, self.plan.total()) {
+            check = None;
+        }
+
+        // Announce the verification before recording, so that the recorder waits for its verdict.
         if check.is_some() {
             self.queue.verdicts.announce(index);
         }
@@ -147,31 +144,44 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
 
     async fn record(&self, record: LoadRequestRecord) {
         self.counters.done.fetch_add(1, Ordering::Relaxed);
-        self.counters.failed.fetch_add(record.failure().is_some().into(), Ordering::Relaxed);
+        if record.failure().is_some() {
+            self.counters.failed.fetch_add(1, Ordering::Relaxed);
+        }
         let _ = self.records.send(record).await;
     }
 
+    /// Sends the request. Updates `record` along the way, so that it is accurate even if the request is interrupted.
     async fn send(
         &self,
         planned: PlannedRequest,
         record: &mut LoadRequestRecord,
     ) -> Result<WorkloadResponse, FailedRequestError> {
         if let Some(share) = &self.share {
-            let operation = share.next(planned.client, (planned.index / u64::from(self.plan.clients)) as u32).await?;
-            // A recipient's wait for the first image is not part of its latency.
+            // Convert the request's index in the run to its position among this client's requests.
+            let sequence = (planned.index / u64::from(self.plan.clients)) as u32;
+            let operation = share.next(planned.client, sequence).await?;
+            // `next` may have waited for another client to share an image, which does not count as latency.
             record.sent = now().since(self.start);
             if matches!(operation, ShareOperation::View(_)) {
                 record.kind = LoadRequestKind::View;
             }
             return share.send(operation, &planned).await;
         }
-        let (PlannedRequest { id, work, .. }, picture) = (planned, self.pictures[record.picture].clone());
+
+        let PlannedRequest { id, work, .. } = planned;
+        let picture = self.pictures[record.picture].clone();
         let job = Job { id, image: picture.bytes.clone(), name: picture.name.clone(), work: work.clone() };
-        let (JobOutput { image, node, job_time, attempts, .. }, times) = self.service.run_timed(job).await?;
+        let (output, times) = self.service.run_timed(job).await?;
         record.times = times;
-        let (kind, bytes_in, bytes_out) = (record.kind, record.bytes_in, image.len() as u64);
-        let check = Some(SealedImageCheck { sealed: image, picture, work, key: None });
-        Ok(WorkloadResponse { kind, node, job_time, bytes_in, bytes_out, attempts, check })
+        Ok(WorkloadResponse {
+            kind: record.kind,
+            node: output.node,
+            job_time: output.job_time,
+            bytes_in: record.bytes_in,
+            bytes_out: output.image.len() as u64,
+            attempts: output.attempts,
+            check: Some(SealedImageCheck { sealed: output.image, picture, work, key: None }),
+        })
     }
 
     /// Returns the record of a request that has not been sent yet.
@@ -194,9 +204,40 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
     }
 }
 
+/// Stores a request's outcome and attempts in its record. Returns the part of the response that can be verified.
+fn store_outcome(
+    record: &mut LoadRequestRecord,
+    result: Result<WorkloadResponse, FailedRequestError>,
+) -> Option<SealedImageCheck> {
+    match result {
+        Ok(WorkloadResponse { kind, node, job_time, bytes_in, bytes_out, attempts, check }) => {
+            record.kind = kind;
+            record.bytes_in = bytes_in;
+            record.outcome = LoadRequestOutcome::Answered { node, job_time, bytes_out };
+            record.attempts = attempts.into_iter().map(attempt_record).collect();
+            check
+        }
+        Err(FailedRequestError { reason, detail, attempts }) => {
+            record.outcome = LoadRequestOutcome::Failed { reason, detail };
+            record.attempts = attempts.into_iter().map(attempt_record).collect();
+            None
+        }
+    }
+}
+
+fn attempt_record(attempt: JobAttempt) -> RequestAttemptRecord {
+    let JobAttempt { node, placed_by, took, failure, .. } = attempt;
+    RequestAttemptRecord { node, placed_by, took, failure }
+}
+
 /// Describes a request that the load generator gave up. Its attempts are unknown, and count as one.
 fn abandoned(reason: &str, detail: &str) -> FailedRequestError {
-    let (placed_by, failure, zero) = (JobPlacementSource::Client, Some(reason.to_owned()), std::time::Duration::ZERO);
-    let attempts = vec![JobAttempt { node: None, placed_by, took: zero, announce: zero, failure }];
+    let attempts = vec![JobAttempt {
+        node: None,
+        placed_by: JobPlacementSource::Client,
+        took: Duration::ZERO,
+        announce: Duration::ZERO,
+        failure: Some(reason.to_owned()),
+    }];
     FailedRequestError { reason: reason.to_owned(), detail: detail.to_owned(), attempts }
 }

@@ -40,19 +40,26 @@ impl ResponseVerifyMode {
             ResponseVerifyMode::All => true,
             ResponseVerifyMode::None => false,
             ResponseVerifyMode::Sample(sample_size) if sample_size >= total => true,
-            // Take one request from each of `size` equal stretches. A fixed position within the stretches would always
-            // select the same operation or client.
-            ResponseVerifyMode::Sample(size) => {
-                let [index, size, total] = [index, size, total].map(u128::from);
-                let stretch = index * size / total;
-                let [first, end] = [stretch, stretch + 1].map(|stretch| (stretch * total).div_ceil(size.max(1)));
-                let random = blake3::hash(&stretch.to_le_bytes()).as_bytes()[..8]
-                    .iter()
-                    .fold(0, |sum, byte| sum << 8 | u128::from(*byte));
-                size > 0 && index == first + random % (end - first)
-            }
+            ResponseVerifyMode::Sample(0) => false,
+            ResponseVerifyMode::Sample(sample_size) => is_in_sample(index.into(), sample_size.into(), total.into()),
         }
     }
+}
+
+/// Divides the `total` requests into `sample_size` equal ranges, and selects one pseudorandom request from each. A
+/// fixed position within the ranges would always select the same operation or client.
+fn is_in_sample(index: u128, sample_size: u128, total: u128) -> bool {
+    let range_number = index * sample_size / total;
+    let range_start = (range_number * total).div_ceil(sample_size);
+    let range_end = ((range_number + 1) * total).div_ceil(sample_size);
+
+    let hash = blake3::hash(&range_number.to_le_bytes());
+    let mut random_bytes = [0; 8];
+    random_bytes.copy_from_slice(&hash.as_bytes()[..8]);
+    let random = u128::from(u64::from_be_bytes(random_bytes));
+
+    let selected = range_start + random % (range_end - range_start);
+    index == selected
 }
 
 impl std::str::FromStr for ResponseVerifyMode {
@@ -100,8 +107,9 @@ pub trait ResponseChecker: Send + Sync + 'static {
     /// # Errors
     /// Returns a one-line reason if unsealing fails or the result differs from the original.
     fn opens(&self, key: &DataKey, image: &InputImage, sealed: &[u8]) -> Result<(), String> {
-        let unsealed = unseal_with_data_key(sealed, key, &ImageSizeLimits::default());
-        compare_bytes(&unsealed.map_err(|error| format!("the key does not decrypt the image: {error}"))?, &image.bytes)
+        let unsealed = unseal_with_data_key(sealed, key, &ImageSizeLimits::default())
+            .map_err(|error| format!("the key does not decrypt the image: {error}"))?;
+        compare_bytes(&unsealed, &image.bytes)
     }
 }
 
@@ -114,6 +122,7 @@ pub struct VerificationJob {
     pub work: JobSpec,
     /// The input image.
     pub picture: InputImage,
+    /// The image that the cluster returned.
     pub answer: Bytes,
     /// The key released to a recipient, if any, which is then used to unseal the image.
     pub key: Option<DataKey>,
@@ -159,7 +168,8 @@ impl VerdictBoard {
     /// Posts the result for an announced response.
     pub fn post(&self, index: u64, result: Result<(), String>) {
         let mut verdicts = self.0.lock();
-        if let (Some(_), Err(reason)) = (verdicts.open.remove(&index), result) {
+        let was_announced = verdicts.open.remove(&index).is_some();
+        if was_announced && let Err(reason) = result {
             verdicts.open.insert(index, Verdict::Wrong(reason));
             verdicts.wrong_count += 1;
         }
@@ -180,6 +190,7 @@ impl VerdictBoard {
     }
 }
 
+/// A job, and its part of the queue's memory budget, which is released when the job is done.
 type QueuedVerification = (VerificationJob, OwnedSemaphorePermit);
 
 /// A handle for submitting responses to the workers. Clones share one queue.
@@ -197,8 +208,9 @@ pub struct VerificationWorkers {
 
 /// Returns the number of verification threads for a computer.
 ///
-/// The scheduler shares the processors among threads. Verifying an image costs about as much as encrypting it, so it
-/// keeps up only with as many threads as the local nodes and the clients have together.
+/// Verifying an image costs about as much as encrypting it, and the operating system divides CPU time evenly among
+/// threads. To keep up, verification needs as many threads as the local nodes and the clients, which each have about
+/// one per core.
 pub(crate) fn worker_count(cores: usize) -> usize {
     (cores * 2).max(4)
 }
@@ -214,18 +226,20 @@ pub fn spawn_workers(
     let (sender, receiver) = mpsc::channel::<QueuedVerification>(MAX_QUEUE_LENGTH);
     let receiver = Arc::new(Mutex::new(receiver));
     let verdicts = VerdictBoard::default();
-    let threads = (0..count)
-        .map(|number| {
-            let (checker, receiver, verdicts) = (checker.clone(), receiver.clone(), verdicts.clone());
-            std::thread::Builder::new()
-                .name(format!("check-{}", number + 1))
-                .spawn(move || run_worker(checker.as_ref(), &receiver, &verdicts))
-        })
-        .collect::<Result<_, _>>()?;
-    Ok((
-        VerificationQueue { sender, memory_budget: Arc::new(Semaphore::new(MAX_QUEUE_KIB as usize)), verdicts },
-        VerificationWorkers { threads },
-    ))
+    let mut threads = Vec::new();
+    for number in 1..=count {
+        let checker = checker.clone();
+        let receiver = receiver.clone();
+        let verdicts = verdicts.clone();
+        let thread = std::thread::Builder::new()
+            .name(format!("check-{number}"))
+            .spawn(move || run_worker(checker.as_ref(), &receiver, &verdicts))?;
+        threads.push(thread);
+    }
+
+    let memory_budget = Arc::new(Semaphore::new(MAX_QUEUE_KIB as usize));
+    let queue = VerificationQueue { sender, memory_budget, verdicts };
+    Ok((queue, VerificationWorkers { threads }))
 }
 
 fn run_worker(
@@ -235,16 +249,12 @@ fn run_worker(
 ) -> VerificationResults {
     let mut results = VerificationResults::default();
     loop {
-        // One worker blocks on the channel while the others block on the mutex, which is equivalent.
+        // Blocking while holding the lock is harmless: the other workers need it only to wait for a job themselves.
         let next = receiver.lock().blocking_recv();
         let Some((job, _permit)) = next else { return results };
         let started_at = now();
         // Treat a panic as an incorrect response. Left uncaught, it would discard this worker's earlier results.
-        let run_check = || match &job.key {
-            Some(key) => checker.opens(key, &job.picture, &job.answer),
-            None => checker.check(&job.work, &job.picture, &job.answer),
-        };
-        let verdict = catch_unwind(AssertUnwindSafe(run_check))
+        let verdict = catch_unwind(AssertUnwindSafe(|| verify(checker, &job)))
             .unwrap_or_else(|_| Err("the checker panicked on this response".to_owned()));
         results.work += now().since(started_at);
         results.checked += 1;
@@ -257,11 +267,19 @@ fn run_worker(
     }
 }
 
+fn verify(checker: &dyn ResponseChecker, job: &VerificationJob) -> Result<(), String> {
+    match &job.key {
+        Some(key) => checker.opens(key, &job.picture, &job.answer),
+        None => checker.check(&job.work, &job.picture, &job.answer),
+    }
+}
+
 impl VerificationQueue {
     /// Queues a response for verification and returns the time spent blocked by backpressure.
     pub async fn submit(&self, job: VerificationJob) -> Duration {
         let started_at = now();
-        let size_kib = max_capacity(job.answer.len() as u64).div_ceil(1024).clamp(1, u64::from(MAX_QUEUE_KIB)) as u32;
+        let buffer_bytes = max_capacity(job.answer.len() as u64);
+        let size_kib = buffer_bytes.div_ceil(1024).clamp(1, u64::from(MAX_QUEUE_KIB)) as u32;
         let is_full = self.sender.capacity() == 0 || self.memory_budget.available_permits() < size_kib as usize;
         if let Ok(permit) = self.memory_budget.clone().acquire_many_owned(size_kib).await {
             // The send cannot fail: workers exit only after all queue handles, including this one, are dropped.

@@ -29,6 +29,12 @@ pub struct WriteProbeSample {
     pub is_done: bool,
 }
 
+impl WriteProbeSample {
+    fn latency(&self) -> Duration {
+        self.finished.saturating_sub(self.sent)
+    }
+}
+
 /// Consecutive writes, represented by the slowest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteProbeGroup {
@@ -41,18 +47,26 @@ pub struct WriteProbeGroup {
 
 impl From<WriteProbeSample> for WriteProbeGroup {
     fn from(sample: WriteProbeSample) -> WriteProbeGroup {
-        WriteProbeGroup { slowest: sample, done: sample.is_done.into(), failed: (!sample.is_done).into() }
+        if sample.is_done {
+            WriteProbeGroup { slowest: sample, done: 1, failed: 0 }
+        } else {
+            WriteProbeGroup { slowest: sample, done: 0, failed: 1 }
+        }
     }
 }
 
 impl Merge for Option<WriteProbeGroup> {
     fn merge(&mut self, other: Self) {
-        let latency = |sample: &WriteProbeSample| sample.finished.saturating_sub(sample.sent);
-        *self = self.iter().copied().chain(other).reduce(|left, right| WriteProbeGroup {
-            slowest: std::cmp::max_by_key(left.slowest, right.slowest, latency),
-            done: left.done + right.done,
-            failed: left.failed + right.failed,
-        });
+        let Some(other) = other else { return };
+        let Some(group) = self else {
+            *self = Some(other);
+            return;
+        };
+        if other.slowest.latency() >= group.slowest.latency() {
+            group.slowest = other.slowest;
+        }
+        group.done += other.done;
+        group.failed += other.failed;
     }
 }
 
@@ -96,9 +110,10 @@ impl WriteProbe {
     pub fn finish_grouped(self) -> Vec<WriteProbeGroup> {
         self.task.abort();
         let mut history = self.history.lock();
-        let (sent, finished) = (history.next_write, now().since(self.load_start));
-        if finished.saturating_sub(sent) > PENDING_WRITE_TIMEOUT {
-            history.record(WriteProbeSample { sent, finished, is_done: false });
+        let pending =
+            WriteProbeSample { sent: history.next_write, finished: now().since(self.load_start), is_done: false };
+        if pending.latency() > PENDING_WRITE_TIMEOUT {
+            history.record(pending);
         }
         history.groups.buckets().iter().flatten().copied().collect()
     }

@@ -4,6 +4,9 @@ use std::io::{self, BufRead, Read};
 
 /// No line that the demo writes comes close to this length.
 const MAX_LINE_BYTES: u64 = 4 << 20;
+const CHECKSUM_HEX_DIGITS: usize = 32;
+/// Stands in for a line that is not UTF-8.
+const REPLACEMENT_CHARACTER: &str = "\u{fffd}";
 
 #[derive(Debug, Default)]
 pub(super) struct LineChecksum(blake3::Hasher);
@@ -14,7 +17,7 @@ impl LineChecksum {
     }
 
     pub fn finish(&self) -> String {
-        self.0.finalize().to_hex()[..32].to_owned()
+        self.0.finalize().to_hex()[..CHECKSUM_HEX_DIGITS].to_owned()
     }
 }
 
@@ -24,8 +27,13 @@ pub(crate) fn lines(mut reader: impl BufRead) -> impl Iterator<Item = io::Result
     std::iter::from_fn(move || {
         line.clear();
         let result = reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line);
-        let text =
-            |length| (length > 0).then(|| str::from_utf8(line.trim_ascii_end()).unwrap_or("\u{fffd}").to_owned());
-        result.map(text).transpose()
+        match result {
+            Ok(0) => None,
+            Ok(_) => {
+                let text = str::from_utf8(line.trim_ascii_end()).unwrap_or(REPLACEMENT_CHARACTER);
+                Some(Ok(text.to_owned()))
+            }
+            Err(error) => Some(Err(error)),
+        }
     })
 }

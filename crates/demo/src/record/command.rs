@@ -6,7 +6,8 @@ use std::fmt;
 use image_cloud_base::cli::ShellSyntax;
 use serde::{Deserialize, Serialize};
 
-/// The values of each option, by its long name. A flag has none. Secrets are never arguments.
+/// The values of each option, by its long name. A flag has no values. The command is safe to record, because secrets
+/// are never passed as arguments.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RunCommand(pub BTreeMap<String, Vec<String>>);
 
@@ -27,14 +28,20 @@ impl fmt::Display for RunCommand {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut words = vec!["demo".to_owned()];
         for (option, values) in &self.0 {
-            words.extend(values.is_empty().then(|| format!("--{option}")));
+            if values.is_empty() {
+                words.push(format!("--{option}"));
+            }
             for value in values {
-                match value.starts_with('-') {
-                    true => words.push(format!("--{option}={value}")),
-                    false => words.extend([format!("--{option}"), value.clone()]),
+                if value.starts_with('-') {
+                    // As a separate word, the value would be parsed as an option.
+                    words.push(format!("--{option}={value}"));
+                } else {
+                    words.push(format!("--{option}"));
+                    words.push(value.clone());
                 }
             }
         }
-        formatter.write_str(&Vec::from_iter(words.iter().map(|word| ShellSyntax::NATIVE.quote(word))).join(" "))
+        let quoted: Vec<_> = words.iter().map(|word| ShellSyntax::NATIVE.quote(word)).collect();
+        formatter.write_str(&quoted.join(" "))
     }
 }

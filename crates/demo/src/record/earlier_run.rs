@@ -1,4 +1,8 @@
 //! Reuses an output directory: replaces the files of an earlier run, and no others.
+//!
+//! The directory may also hold the user's own files, so a run is recognized by its files' contents. A finished run has
+//! its events and reports. A killed run has only `requests.csv` and the node logs. A run on several machines also has
+//! *parts*: one directory per machine, with that machine's own record.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -10,7 +14,112 @@ use super::run_record::{EVENTS_FILE, MANIFEST_FILE, read_json};
 
 /// The subdirectory of a run that holds each machine's own record.
 pub(crate) const PARTS: &str = "machines";
+/// The first bytes of every `requests.csv`.
+const REQUESTS_HEADER_START: &[u8] = b"request,client,operation,";
 
+/// Returns whether `directory` holds an earlier run. Fails if a new run would overwrite any other file.
+pub(crate) fn check(directory: &Path) -> Result<bool, String> {
+    let has_requests = has_requests(directory);
+    // A single file may be a copy among the user's own files, so the events must exist too. A run writes them before
+    // any report.
+    let is_finished_run = (has_requests || has_report(directory)) && directory.join(EVENTS_FILE).is_file();
+    if is_finished_run {
+        return Ok(true);
+    }
+    if has_requests {
+        // A killed run has written none of the other files.
+        check_unused(directory, run_files().filter(|name| *name != request_csv::FILE_NAME))?;
+        return Ok(true);
+    }
+    check_unused(directory, run_files())?;
+    Ok(false)
+}
+
+/// Fails if `directory` has a non-empty file with one of these names.
+pub(crate) fn check_unused<'a>(directory: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), String> {
+    for name in names {
+        let path = directory.join(name);
+        let has_content = path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0);
+        if has_content {
+            return Err(format!(
+                "{} already exists, and would be overwritten; hint: move it, or choose another --out DIR",
+                path.display()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Prepares for a run that writes the logs of `nodes` nodes. It may overwrite the logs of a finished run. Any other log
+/// may be the user's, so it is renamed, e.g. to `node-1.log.1`.
+pub(crate) fn rotate_logs(directory: &Path, nodes: u16) -> std::io::Result<()> {
+    let was_killed = directory.join(request_csv::FILE_NAME).is_file() && !has_report(directory);
+    let first_unknown_node = logged_nodes(directory).saturating_add(1);
+    for node in first_unknown_node..u64::MAX {
+        let log = directory.join(format!("node-{node}.log"));
+        let is_needed = node <= u64::from(nodes);
+        // A killed run may have had more nodes than the new one.
+        let should_rotate = is_needed || (was_killed && log.is_file());
+        if !should_rotate {
+            break;
+        }
+        if log.is_file() {
+            rename_with_unused_number(&log)?;
+        }
+    }
+    Ok(())
+}
+
+fn rename_with_unused_number(log: &Path) -> std::io::Result<()> {
+    let mut candidates = (1..u32::MAX).map(|number| log.with_added_extension(number.to_string()));
+    let unused = candidates.find(|path| !path.exists()).unwrap_or_default();
+    fs::rename(log, unused)
+}
+
+/// Removes an earlier run, except for what the new run is already writing: the logs of the first `nodes` nodes, and
+/// `own_part`. Errors are ignored, because writing a file's replacement reports them.
+pub(crate) fn remove(directory: &Path, nodes: usize, own_part: Option<&Path>) {
+    remove_parts(&directory.join(PARTS), own_part);
+    let has_earlier_run = check(directory) == Ok(true);
+    if !has_earlier_run {
+        return;
+    }
+
+    let surplus_nodes = (nodes as u64 + 1)..=logged_nodes(directory);
+    for path in list_directory(directory) {
+        if let Some(node) = node_of_log(&path)
+            && surplus_nodes.contains(&node)
+        {
+            let _ = fs::remove_file(path);
+        }
+    }
+    for name in run_files() {
+        let _ = fs::remove_file(directory.join(name));
+    }
+}
+
+fn remove_parts(parts_directory: &Path, own_part: Option<&Path>) {
+    for path in list_directory(parts_directory) {
+        if Some(path.as_path()) == own_part || !is_part(&path) {
+            continue;
+        }
+        remove(&path, 0, None);
+        // Each directory is removed only if it is empty.
+        if fs::remove_dir(path).is_ok() {
+            let _ = fs::remove_dir(parts_directory);
+        }
+    }
+}
+
+/// Distinguishes a part from a run that the user has put beside the parts. A part has a numbered name such as
+/// `2-laptop`, and has requests but no report.
+fn is_part(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let is_numbered = name.split_once('-').is_some_and(|(number, _)| number.parse::<u8>().is_ok());
+    is_numbered && !path.is_symlink() && !has_report(path) && has_requests(path)
+}
+
+/// Returns the names of the files that a run writes, apart from the node logs.
 fn run_files() -> impl Iterator<Item = &'static str> {
     REPORT_FILES.into_iter().chain([request_csv::FILE_NAME, MANIFEST_FILE, TAGGED_LOG_FILE])
 }
@@ -19,71 +128,32 @@ fn has_report(directory: &Path) -> bool {
     read_json(&directory.join("report.json")).is_ok_and(|report| report.pointer("/run/id").is_some())
 }
 
-/// A run that was killed has only these, and its logs.
 fn has_requests(directory: &Path) -> bool {
-    let mut start = [0; 25];
-    let read = File::open(directory.join(request_csv::FILE_NAME)).and_then(|mut file| file.read_exact(&mut start));
-    read.is_ok() && start == *b"request,client,operation,"
+    let Ok(mut file) = File::open(directory.join(request_csv::FILE_NAME)) else { return false };
+    let mut start = [0; REQUESTS_HEADER_START.len()];
+    let result = file.read_exact(&mut start);
+    result.is_ok() && start == REQUESTS_HEADER_START
 }
 
-/// Returns whether a new run would replace one, or an error if it would overwrite anything else.
-pub(crate) fn check(directory: &Path) -> Result<bool, String> {
-    let has_requests = has_requests(directory);
-    // A single file may be a copy among the user's own. A run writes its events before any report.
-    let is_whole = (has_requests || has_report(directory)) && directory.join(EVENTS_FILE).is_file();
-    let is_replaced = |name: &str| is_whole || (has_requests && name == request_csv::FILE_NAME);
-    check_unused(directory, run_files().filter(|name| !is_replaced(name))).map(|()| is_whole || has_requests)
-}
-
-pub(crate) fn check_unused<'a>(directory: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), String> {
-    let has_content = |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0);
-    let Some(path) = names.map(|name| directory.join(name)).find(has_content) else { return Ok(()) };
-    Err(format!(
-        "{} already exists, and would be overwritten; hint: move it, or choose another --out DIR",
-        path.display()
-    ))
-}
-
-/// Returns the number of nodes whose logs belong to a finished run. An attached run has none.
+/// Returns the number of nodes whose logs belong to a finished run. A run that attached to an existing cluster has no
+/// node logs.
 fn logged_nodes(directory: &Path) -> u64 {
-    let run = read_json(&directory.join("report.json")).unwrap_or_default()["run"].clone();
-    run["nodes"].as_u64().filter(|_| run["attached"][0].is_null()).unwrap_or(0)
+    let Ok(report) = read_json(&directory.join("report.json")) else { return 0 };
+    let run = &report["run"];
+    let first_attached_address = &run["attached"][0];
+    if first_attached_address.is_null() { run["nodes"].as_u64().unwrap_or(0) } else { 0 }
 }
 
-/// Makes room for the logs of `nodes` nodes. Those of no finished run may be the user's, so they get a number appended.
-pub(crate) fn rotate_logs(directory: &Path, nodes: u16) -> std::io::Result<()> {
-    let was_killed = directory.join(request_csv::FILE_NAME).is_file() && !has_report(directory);
-    let logs = (logged_nodes(directory).saturating_add(1)..u64::MAX)
-        .map(|node| (node, directory.join(format!("node-{node}.log"))));
-    let logs = logs.take_while(|(node, log)| *node <= nodes.into() || (was_killed && log.is_file()));
-    for (_, log) in logs.filter(|(_, log)| log.is_file()) {
-        let unused =
-            (1..u32::MAX).map(|number| log.with_added_extension(number.to_string())).find(|path| !path.exists());
-        fs::rename(&log, unused.unwrap_or_default())?;
-    }
-    Ok(())
+/// Returns the node ID in a file name such as `node-3.log`.
+fn node_of_log(path: &Path) -> Option<u64> {
+    let name = path.file_name()?.to_string_lossy();
+    name.strip_prefix("node-")?.strip_suffix(".log")?.parse().ok()
 }
 
-/// Removes an earlier run, except for the logs of the first `nodes` nodes and a machine's record, which the new run is
-/// already writing. If a file cannot be removed, writing its replacement reports the reason.
-pub(crate) fn remove(directory: &Path, nodes: usize, own_part: Option<&Path>) {
-    let entries = |directory: &Path| directory.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    let name = |path: &PathBuf| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    // A run that the user has put beside the parts has a report, or a name other than a label such as `2-laptop`.
-    let has_label =
-        |part: &PathBuf| name(part).split_once('-').is_some_and(|(position, _)| position.parse::<u8>().is_ok());
-    let is_earlier = |part: &PathBuf| Some(part.as_path()) != own_part && !part.is_symlink() && !has_report(part);
-    for part in entries(&directory.join(PARTS)).filter(has_label).filter(is_earlier).filter(|part| has_requests(part)) {
-        remove(&part, 0, None);
-        let _ = fs::remove_dir(part).and_then(|()| fs::remove_dir(directory.join(PARTS)));
-    }
-    if check(directory) == Ok(true) {
-        let node_of = |log: &PathBuf| name(log).strip_prefix("node-")?.strip_suffix(".log")?.parse().ok();
-        let earlier_nodes = logged_nodes(directory);
-        let logs = entries(directory)
-            .filter(|log| node_of(log).is_some_and(|node| (nodes as u64 + 1..=earlier_nodes).contains(&node)));
-        logs.chain(run_files().map(|name| directory.join(name))).for_each(|path| _ = fs::remove_file(path));
-    }
+/// Returns the paths in a directory, ignoring errors.
+fn list_directory(directory: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = directory.read_dir().into_iter().flatten();
+    entries.filter_map(Result::ok).map(|entry| entry.path())
 }
 
 #[cfg(test)]

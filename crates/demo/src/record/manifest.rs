@@ -23,15 +23,15 @@ use crate::load::write_probe::WriteProbeGroup;
 pub(crate) struct RunManifest {
     pub tool: ToolVersion,
     pub host: HostMachineSpecs,
-    /// The run as it was requested. `run` and `conditions` say what that meant for its cluster.
+    /// The run as it was requested. `run` and `conditions` hold the settings that were actually used.
     pub spec: Value,
-    /// `None` before 0.6.0, and for runs that were merged by hand.
+    /// The command line that repeats the run. `None` before 0.6.0, and for runs that were merged by hand.
     pub command: Option<RunCommand>,
     /// The settings of the demo's own nodes that differ from the defaults.
     pub node_settings: BTreeMap<String, Value>,
     pub run: LoadTestSettings,
     pub conditions: RunConditions,
-    /// `None` for a timed run.
+    /// The planned number of requests. `None` for a timed run.
     pub planned: Option<u64>,
     /// The number of requests that a closed loop tries to keep in flight.
     pub target_in_flight: Option<u32>,
@@ -46,6 +46,7 @@ pub(crate) struct RunManifest {
     /// The start and end of each period in which the load generator did not run.
     pub pauses_ms: Vec<(u64, u64)>,
     pub writes: Vec<WriteProbeGroup>,
+    /// The result of reconciling the view counts of shared images, if the run shared any.
     pub rights: Option<ViewReconciliationTotals>,
     pub notes: Vec<String>,
     pub merged_from: Vec<MergedRunSummary>,

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct LoadTestMetrics {
     /// Fraction of all requests that got a correct response, from 0 to 1.
     pub success_rate: f64,
-    /// Correct responses per second, from the first send to the last result. Includes those that a warm-up left open.
+    /// Correct responses per second, from the first send to the last result. Includes responses to warm-up requests
+    /// that were still in flight when the warm-up ended.
     pub requests_per_sec: f64,
     /// Latency of successful requests, or `None` if there were none.
     pub latency_ms: Option<LatencyPercentilesMs>,

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::platform::fs::{DIRECTORY_LOCK_FILE, is_displaced, open_directory_lock};
 
-/// Released on drop, or when the process is killed.
+/// An exclusive lock on an output directory. It is released on drop, or when the process is killed.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct OutputLock {
+    /// The handle that holds the lock, or `None` if it could not be opened.
     file: Option<File>,
     directory: PathBuf,
     /// Whether the directory was created for the lock. It is removed again if the command writes nothing.
@@ -19,7 +20,7 @@ impl OutputLock {
     /// Fails only if another command holds the lock. A file system without locks stays usable, and an inaccessible
     /// directory is reported by the first write.
     pub(crate) fn acquire(directory: &Path) -> Result<OutputLock, String> {
-        let is_created = !directory.exists() && fs::create_dir_all(directory).is_ok();
+        let is_created = if directory.exists() { false } else { fs::create_dir_all(directory).is_ok() };
         let file = open_directory_lock(directory).ok();
         if let Some(file) = &file
             && !try_claim(file, directory)
@@ -42,12 +43,12 @@ impl OutputLock {
 
 impl Drop for OutputLock {
     fn drop(&mut self) {
-        // Remove the file while it is locked, so that it cannot be the next command's lock.
+        // Remove the file before unlocking it. Otherwise, this could remove a file that the next command has locked.
         if let Some(path) = lock_file(&self.directory)
-            && let Some(file) = self.file.take()
+            && self.file.is_some()
         {
             let _ = fs::remove_file(path);
-            drop(file);
+            self.file = None;
         }
         if self.is_created {
             // This fails unless the directory is empty.
@@ -61,9 +62,13 @@ fn try_claim(file: &File, directory: &Path) -> bool {
     if let Err(TryLockError::WouldBlock) = file.try_lock() {
         return false;
     }
-    lock_file(directory).is_none_or(|path| !is_displaced(file, &path))
+    match lock_file(directory) {
+        Some(path) => !is_displaced(file, &path),
+        None => true,
+    }
 }
 
+/// Returns the path of the lock file, or `None` on platforms that lock the directory itself.
 fn lock_file(directory: &Path) -> Option<PathBuf> {
     DIRECTORY_LOCK_FILE.map(|name| directory.join(name))
 }

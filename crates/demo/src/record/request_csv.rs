@@ -29,7 +29,7 @@ pub(crate) trait RequestSource: Send {
         Box::new(self.rows().filter(|record| !record.is_warm_up))
     }
 
-    /// Describes why the records are not completely stored, or could not be read, if so.
+    /// Returns a message if some records could not be stored or read back.
     fn problem(&self) -> Option<String> {
         None
     }
@@ -52,6 +52,8 @@ pub(crate) struct RequestCsv {
     /// The rows that follow those in the file.
     unwritten: String,
     checksum: LineChecksum,
+    /// When the request that caused the last flush finished. It starts at `Duration::MAX`, so that the first row is
+    /// flushed immediately.
     last_flush: Duration,
     write_error: Option<io::Error>,
     /// Whether the rows that were read back differ from those that were written.
@@ -76,9 +78,11 @@ impl RequestCsv {
         for (line, number) in checksum::lines(BufReader::new(&csv.file)).zip(1_u64..) {
             let line = line?;
             csv.checksum.add(line.as_bytes());
-            let is_valid = match number {
-                1 => line.starts_with("request,") && HEADER.starts_with(&line),
-                _ => csv.format.parse(&line).is_some_and(|record| record.finished <= max_end),
+            let is_valid = if number == 1 {
+                // Earlier releases wrote only the first columns of the header.
+                line.starts_with("request,") && HEADER.starts_with(&line)
+            } else {
+                csv.format.parse(&line).is_some_and(|record| record.finished <= max_end)
             };
             if !is_valid {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("line {number} is not valid")));
@@ -124,9 +128,14 @@ impl RequestCsv {
         self.checksum.finish()
     }
 
+    /// Returns a reader over the file from its start, followed by the rows that are still in memory.
     fn contents(&self) -> impl BufRead {
-        self.is_damaged.set(self.is_damaged.get() || (self.written > 0 && (&self.file).rewind().is_err()));
-        BufReader::new((&self.file).take(self.written).chain(self.unwritten.as_bytes()))
+        let mut file = &self.file;
+        if self.written > 0 && !self.is_damaged.get() {
+            let rewound = file.rewind();
+            self.is_damaged.set(rewound.is_err());
+        }
+        BufReader::new(file.take(self.written).chain(self.unwritten.as_bytes()))
     }
 }
 
@@ -136,7 +145,9 @@ impl RecordSink for RequestCsv {
         // Writing to a string cannot fail.
         let _ = self.format.write(&mut self.unwritten, &record);
         self.checksum.add(&self.unwritten.as_bytes()[start..]);
-        if self.unwritten.len() >= FLUSH_BYTES || record.finished.abs_diff(self.last_flush) >= FLUSH_INTERVAL {
+
+        let since_last_flush = record.finished.abs_diff(self.last_flush);
+        if self.unwritten.len() >= FLUSH_BYTES || since_last_flush >= FLUSH_INTERVAL {
             self.last_flush = record.finished;
             self.flush();
         }
@@ -145,17 +156,24 @@ impl RecordSink for RequestCsv {
 
 impl RequestSource for RequestCsv {
     fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
-        let records = checksum::lines(self.contents()).skip(1).map_while(|row| {
+        let rows_after_header = checksum::lines(self.contents()).skip(1);
+        let records = rows_after_header.map_while(|row| {
             let record = row.ok().and_then(|row| self.format.parse(&row));
-            self.is_damaged.set(self.is_damaged.get() || record.is_none());
+            if record.is_none() {
+                self.is_damaged.set(true);
+            }
             record
         });
         Box::new(records)
     }
 
     fn problem(&self) -> Option<String> {
-        let (path, mut stored) = (self.path.display(), LineChecksum::default());
-        checksum::lines(self.contents()).map_while(Result::ok).for_each(|line| stored.add(line.as_bytes()));
+        let mut stored = LineChecksum::default();
+        for line in checksum::lines(self.contents()).map_while(Result::ok) {
+            stored.add(line.as_bytes());
+        }
+
+        let path = self.path.display();
         if self.is_damaged.get() || stored.finish() != self.checksum() {
             return Some(format!("{path} is unreadable or was modified while in use, so the report is incomplete"));
         }

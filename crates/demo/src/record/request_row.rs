@@ -1,6 +1,8 @@
 //! Pure conversion between a request's record and its row in `requests.csv`. docs/demo.md describes the columns.
+//!
+//! Rows from earlier releases end sooner, so the columns after `image` are optional when parsing. Requests and clients
+//! are numbered from 1 in the file, and from 0 in a record.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt::{self, Display, Write};
 use std::time::Duration;
@@ -14,124 +16,57 @@ use crate::load::request_record::{LoadRequestKind, LoadRequestOutcome, LoadReque
 pub(super) const HEADER: &str = "request,client,operation,outcome,node,start_s,end_s,latency_ms,service_time_ms,\
     job_time_ms,attempts,placed_by,failed_nodes,bytes_in,bytes_out,error,image,attempt_log,error_detail,\
     placement_ms,transfer_ms,queue_ms,work_ms,warm_up\n";
+const COLUMN_COUNT: usize = 24;
+/// Times have microsecond precision, whether they are written in seconds or in milliseconds.
+const SECOND_DECIMALS: usize = 6;
+const MILLISECOND_DECIMALS: usize = 3;
+/// The image index of a record whose row names none of the run's images.
+const UNKNOWN_IMAGE: usize = usize::MAX;
+/// A spreadsheet evaluates a cell that starts with one of these characters.
 const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 /// Bounds the memory that a damaged row can claim.
 const MAX_ATTEMPTS: usize = 100_000;
 
-/// Quotes text for a CSV cell. Control characters are replaced, and text that a spreadsheet would evaluate as a formula
-/// gets a leading apostrophe. That includes text after a semicolon, which separates cells in many locales.
-fn text_cell(text: &str) -> String {
-    let printable = text.replace(char::is_control, "\u{fffd}");
-    let escape = |part: &str| {
-        let is_formula =
-            part.trim_start_matches(|ch: char| ch.is_whitespace() || ch == '"').starts_with(FORMULA_STARTS);
-        format!("{}{}", if is_formula { "'" } else { "" }, part.replace('"', "\"\""))
-    };
-    format!("\"{}\"", printable.split(';').map(escape).collect::<Vec<_>>().join(";"))
-}
-
-fn unquote(cell: &str) -> String {
-    cell.strip_prefix('"').and_then(|cell| cell.strip_suffix('"')).unwrap_or(cell).replace("\"\"", "\"")
-}
-
-/// Formats a duration with microsecond precision, in seconds (6 decimals) or milliseconds (3 decimals).
-struct Decimal(Duration, usize);
-
-impl Display for Decimal {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (micros, decimals) = (self.0.as_micros() as u64, self.1);
-        let unit = 10_u64.pow(decimals as u32);
-        write!(formatter, "{}.{:0decimals$}", micros / unit, micros % unit)
-    }
-}
-
-fn parse_decimal(cell: &str, decimals: usize) -> Option<Duration> {
-    let [whole @ .., b'.'] = &cell.as_bytes()[..cell.len().checked_sub(decimals)?] else { return None };
-    let micros = parse_digits(parse_digits(0, whole)?, &cell.as_bytes()[whole.len() + 1..]);
-    micros.map(Duration::from_micros)
-}
-
-/// Appends digits to a number. This and [`split_cells`] work on bytes, which makes reading a row three times as fast.
-fn parse_digits(mut number: u64, mut digits: &[u8]) -> Option<u64> {
-    while let [digit @ b'0'..=b'9', rest @ ..] = digits {
-        (number, digits) = (number.checked_mul(10)?.checked_add(u64::from(digit - b'0'))?, rest);
-        if digits.is_empty() {
-            return Some(number);
-        }
-    }
-    None
-}
-
-fn parse_number<T: TryFrom<u64>>(cell: &str) -> Option<T> {
-    parse_digits(0, cell.as_bytes())?.try_into().ok()
-}
-
-/// Returns a row's cells with their quotes. Those that it lacks are `None`.
-fn split_cells(row: &str) -> [Option<&str>; 24] {
-    let (bytes, mut cells, mut start) = (row.as_bytes(), [None; 24], 0);
-    for cell in &mut cells {
-        let (mut end, mut is_quoted) = (start, false);
-        while end < bytes.len() && (is_quoted || bytes[end] != b',') {
-            is_quoted ^= bytes[end] == b'"';
-            end += 1;
-        }
-        (*cell, start) = (row.get(start..end), end + 1);
-    }
-    cells
-}
-
-/// Formats a value, or an empty cell.
-struct Optional<T>(Option<T>);
-
-impl<T: Display> Display for Optional<T> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.as_ref().map_or(Ok(()), |value| value.fmt(formatter))
-    }
-}
-
 /// Writes and parses the rows of one run, whose records refer to images by index.
 #[derive(Debug)]
 pub(super) struct RowFormat {
+    /// The quoted name of each image.
     image_cells: Vec<String>,
+    /// The index of each name in `image_cells`.
     image_indices: HashMap<String, usize>,
 }
 
 impl RowFormat {
     pub fn new<'a>(image_names: impl Iterator<Item = &'a str>) -> RowFormat {
         let image_cells: Vec<String> = image_names.map(text_cell).collect();
-        RowFormat { image_indices: image_cells.iter().cloned().zip(0..).collect(), image_cells }
+        let image_indices = image_cells.iter().enumerate().map(|(index, cell)| (cell.clone(), index)).collect();
+        RowFormat { image_cells, image_indices }
     }
 
+    /// Appends a record's row, with the columns in the order of [`HEADER`].
     pub fn write(&self, out: &mut String, record: &LoadRequestRecord) -> fmt::Result {
-        let (seconds, millis) = (|time| Decimal(time, 6), |time| Decimal(time, 3));
-        let (outcome, node, job_time, bytes_out, detail) = match &record.outcome {
-            LoadRequestOutcome::Answered { node, job_time, bytes_out } => {
-                ("success", Some(node), Some(millis(*job_time)), Some(bytes_out), None)
-            }
-            LoadRequestOutcome::Wrong { node, why } => ("wrong", Some(node), None, None, Some(text_cell(why))),
-            LoadRequestOutcome::Failed { detail, .. } => ("failed", None, None, None, Some(text_cell(detail))),
-            LoadRequestOutcome::NotSent => ("not_sent", None, None, None, None),
-        };
+        let OutcomeCells { outcome, node, job_time, bytes_out, detail } = OutcomeCells::new(&record.outcome);
         write!(out, "{},{},{},{outcome},{},", record.index + 1, record.client + 1, record.kind.name(), Optional(node))?;
         write!(out, "{},{},", seconds(record.intended), seconds(record.finished))?;
         write!(out, "{},{},{},", millis(record.latency()), millis(record.service_time()), Optional(job_time))?;
-        let placement = record.attempts.last().filter(|attempt| attempt.node.is_some() && record.kind.is_job());
-        write!(out, "{},{},", record.attempts.len(), placement.map_or("", |attempt| attempt.placed_by.as_str()))?;
-        for (position, node) in record.failed_nodes().enumerate() {
-            write!(out, "{}{node}", if position == 0 { "" } else { " " })?;
-        }
-        // A view is not a request for the planned image.
-        let image = Optional(self.image_cells.get(record.picture).filter(|_| record.kind.is_job()));
-        let error = Optional(record.failure().map(text_cell));
-        write!(out, ",{},{},{error},{image},", record.bytes_in, Optional(bytes_out))?;
-        for (position, RequestAttemptRecord { node, placed_by, took, failure }) in record.attempts.iter().enumerate() {
-            // A node chooses the error code, so keep it from ending the entry or the cell.
-            let is_unsafe = |ch: char| !ch.is_ascii_alphanumeric() && ch != '_';
-            let result = failure.as_ref().map_or(Cow::Borrowed("ok"), |code| code.replace(is_unsafe, "_").into());
+
+        let placed_by = match record.attempts.last() {
+            Some(attempt) if attempt.node.is_some() && record.kind.is_job() => attempt.placed_by.as_str(),
+            _ => "",
+        };
+        write!(out, "{},{placed_by},", record.attempts.len())?;
+        for (position, failed_node) in record.failed_nodes().enumerate() {
             let separator = if position == 0 { "" } else { " " };
-            write!(out, "{separator}{}/{}/{}/{result}", Optional(*node), placed_by.as_str(), millis(*took))?;
+            write!(out, "{separator}{failed_node}")?;
         }
+
+        // Only a job uses the image that was planned for the request. A view of a shared image does not.
+        let image = if record.kind.is_job() { self.image_cells.get(record.picture) } else { None };
+        let error = record.failure().map(text_cell);
+        write!(out, ",{},{},{},{},", record.bytes_in, Optional(bytes_out), Optional(error), Optional(image))?;
+        write_attempt_log(out, &record.attempts)?;
         write!(out, ",{}", Optional(detail))?;
+
         match record.times {
             Some(JobTimes { placement, transfer, queue, work, .. }) => {
                 write!(out, ",{},{},{},{}", millis(placement), millis(transfer), millis(queue), millis(work))?;
@@ -141,47 +76,109 @@ impl RowFormat {
         writeln!(out, ",{}", u8::from(record.is_warm_up))
     }
 
+    /// Parses a row. Returns `None` if a required cell is missing or invalid.
     pub fn parse(&self, row: &str) -> Option<LoadRequestRecord> {
-        let [request, client, operation, outcome, node, start, end, _, rest @ ..] = split_cells(row);
-        let [service_time, job_time, attempts, placed_by, failed_nodes, rest @ ..] = rest;
-        let [bytes_in, bytes_out, error, image, attempt_log, detail, times @ .., warm_up] = rest;
-        let (node, detail) = (parse_node(node?), || detail.map(unquote).unwrap_or_default());
+        // Name the cells in the order of `HEADER`.
+        let [request, client, operation, outcome, node, start, end, _latency, rest @ ..] = split_cells(row);
+        let [service_time, job_time, attempt_count, placed_by, failed_nodes, rest @ ..] = rest;
+        let [bytes_in, bytes_out, error, image, attempt_log, detail, rest @ ..] = rest;
+        let [placement, transfer, queue, work, warm_up] = rest;
+
+        let node = parse_node(node?);
+        let detail = detail.unwrap_or_default();
         let outcome = match outcome? {
             "success" => LoadRequestOutcome::Answered {
                 node: node?,
-                job_time: parse_decimal(job_time?, 3)?,
+                job_time: parse_decimal(job_time?, MILLISECOND_DECIMALS)?,
                 bytes_out: parse_number::<u32>(bytes_out?)?.into(),
             },
-            "wrong" => LoadRequestOutcome::Wrong { node: node?, why: detail() },
-            "failed" => LoadRequestOutcome::Failed { reason: unquote(error?), detail: detail() },
+            "wrong" => LoadRequestOutcome::Wrong { node: node?, why: unquote(detail) },
+            "failed" => LoadRequestOutcome::Failed { reason: unquote(error?), detail: unquote(detail) },
             "not_sent" => LoadRequestOutcome::NotSent,
             _ => return None,
         };
-        let finished = parse_decimal(end?, 6)?;
+        let attempts = match attempt_log {
+            Some(log) => log.split_ascii_whitespace().map(parse_attempt).collect::<Option<_>>()?,
+            None => infer_attempts(parse_number(attempt_count?)?, placed_by?, failed_nodes?, node)?,
+        };
+        let times = match placement {
+            None | Some("") => None,
+            Some(placement) => Some(parse_times(placement, transfer?, queue?, work?)?),
+        };
+
+        let intended = parse_decimal(start?, SECOND_DECIMALS)?;
+        let finished = parse_decimal(end?, SECOND_DECIMALS)?;
+        let service_time = parse_decimal(service_time?, MILLISECOND_DECIMALS)?;
+        if intended > finished {
+            return None;
+        }
         Some(LoadRequestRecord {
             index: parse_number::<u64>(request?)?.checked_sub(1)?,
             client: parse_number::<u32>(client?)?.checked_sub(1)?,
             kind: LoadRequestKind::from_name(operation?)?,
-            picture: self.image_indices.get(image?).copied().unwrap_or(usize::MAX),
-            intended: parse_decimal(start?, 6).filter(|start| *start <= finished)?,
-            sent: finished.checked_sub(parse_decimal(service_time?, 3)?)?,
+            picture: self.image_indices.get(image?).copied().unwrap_or(UNKNOWN_IMAGE),
+            intended,
+            sent: finished.checked_sub(service_time)?,
             finished,
             bytes_in: parse_number::<u32>(bytes_in?)?.into(),
-            attempts: match attempt_log {
-                Some(log) => log.split_ascii_whitespace().map(parse_attempt).collect::<Option<_>>()?,
-                None => infer_attempts(parse_number(attempts?)?, placed_by?, failed_nodes?, node)?,
-            },
+            attempts,
             outcome,
-            times: if times[0].is_none_or(str::is_empty) { None } else { Some(parse_times(times)?) },
+            times,
             is_warm_up: warm_up == Some("1"),
         })
     }
 }
 
-fn parse_times(cells: [Option<&str>; 4]) -> Option<JobTimes> {
-    let [placement, transfer, queue, work] = cells.map(|cell| parse_decimal(cell?, 3));
+/// The cells that depend on a request's outcome. `None` is an empty cell.
+#[derive(Default)]
+struct OutcomeCells {
+    outcome: &'static str,
+    node: Option<NodeId>,
+    job_time: Option<Decimal>,
+    bytes_out: Option<u64>,
+    detail: Option<String>,
+}
+
+impl OutcomeCells {
+    fn new(outcome: &LoadRequestOutcome) -> Self {
+        match outcome {
+            LoadRequestOutcome::Answered { node, job_time, bytes_out } => Self {
+                outcome: "success",
+                node: Some(*node),
+                job_time: Some(millis(*job_time)),
+                bytes_out: Some(*bytes_out),
+                detail: None,
+            },
+            LoadRequestOutcome::Wrong { node, why } => {
+                Self { outcome: "wrong", node: Some(*node), detail: Some(text_cell(why)), ..Self::default() }
+            }
+            LoadRequestOutcome::Failed { detail, .. } => {
+                Self { outcome: "failed", detail: Some(text_cell(detail)), ..Self::default() }
+            }
+            LoadRequestOutcome::NotSent => Self { outcome: "not_sent", ..Self::default() },
+        }
+    }
+}
+
+/// Writes one `node/placed_by/milliseconds/result` entry per attempt, separated by spaces.
+fn write_attempt_log(out: &mut String, attempts: &[RequestAttemptRecord]) -> fmt::Result {
+    for (position, RequestAttemptRecord { node, placed_by, took, failure }) in attempts.iter().enumerate() {
+        // The error code comes from a node, so replace any character that could end the entry or the cell.
+        let is_unsafe = |ch: char| !ch.is_ascii_alphanumeric() && ch != '_';
+        let error_code = failure.as_ref().map(|code| code.replace(is_unsafe, "_"));
+        let result = error_code.as_deref().unwrap_or("ok");
+        let separator = if position == 0 { "" } else { " " };
+        write!(out, "{separator}{}/{}/{}/{result}", Optional(*node), placed_by.as_str(), millis(*took))?;
+    }
+    Ok(())
+}
+
+fn parse_times(placement: &str, transfer: &str, queue: &str, work: &str) -> Option<JobTimes> {
     let mut times = JobTimes::default();
-    (times.placement, times.transfer, times.queue, times.work) = (placement?, transfer?, queue?, work?);
+    times.placement = parse_decimal(placement, MILLISECOND_DECIMALS)?;
+    times.transfer = parse_decimal(transfer, MILLISECOND_DECIMALS)?;
+    times.queue = parse_decimal(queue, MILLISECOND_DECIMALS)?;
+    times.work = parse_decimal(work, MILLISECOND_DECIMALS)?;
     Some(times)
 }
 
@@ -197,35 +194,151 @@ fn parse_source(text: &str) -> JobPlacementSource {
     }
 }
 
+/// Parses one entry that [`write_attempt_log`] wrote.
 fn parse_attempt(entry: &str) -> Option<RequestAttemptRecord> {
     let mut parts = entry.split('/');
-    let [node, placed_by, took, result] = std::array::from_fn(|_| parts.next());
-    Some(RequestAttemptRecord {
-        node: parse_node(node?),
-        placed_by: parse_source(placed_by?),
-        took: parse_decimal(took?, 3)?,
-        failure: Some(result?).filter(|result| *result != "ok").map(str::to_owned),
-    })
+    let node = parse_node(parts.next()?);
+    let placed_by = parse_source(parts.next()?);
+    let took = parse_decimal(parts.next()?, MILLISECOND_DECIMALS)?;
+    let failure = match parts.next()? {
+        "ok" => None,
+        error_code => Some(error_code.to_owned()),
+    };
+    Some(RequestAttemptRecord { node, placed_by, took, failure })
 }
 
-/// Infers the attempts of a row without an attempt log.
+/// Infers the attempts of a row without an attempt log. If a node responded, the last attempt went to that node. All
+/// other attempts failed, on the nodes that `failed_nodes` lists.
 fn infer_attempts(
     count: usize,
     placed_by: &str,
-    failed: &str,
-    last: Option<NodeId>,
+    failed_nodes: &str,
+    responder: Option<NodeId>,
 ) -> Option<Vec<RequestAttemptRecord>> {
-    let mut failed_nodes = failed.split_ascii_whitespace().map(parse_node);
-    let attempt = |number| {
-        let responder = last.filter(|_| number == count);
-        RequestAttemptRecord {
-            node: responder.or_else(|| failed_nodes.next().flatten()),
-            placed_by: parse_source(placed_by),
-            took: Duration::ZERO,
-            failure: responder.is_none().then(|| "unknown".to_owned()),
+    if count > MAX_ATTEMPTS {
+        return None;
+    }
+    let placed_by = parse_source(placed_by);
+    let took = Duration::ZERO;
+    let mut failed_nodes = failed_nodes.split_ascii_whitespace();
+    let mut attempts = Vec::with_capacity(count);
+    for number in 1..=count {
+        if number == count && responder.is_some() {
+            attempts.push(RequestAttemptRecord { node: responder, placed_by, took, failure: None });
+        } else {
+            let node = failed_nodes.next().and_then(parse_node);
+            attempts.push(RequestAttemptRecord { node, placed_by, took, failure: Some("unknown".to_owned()) });
         }
-    };
-    (count <= MAX_ATTEMPTS).then(|| (1..=count).map(attempt).collect())
+    }
+    Some(attempts)
+}
+
+/// Quotes text for a CSV cell. Control characters are replaced, and text that a spreadsheet would evaluate as a formula
+/// gets a leading apostrophe. That includes text after a semicolon, which separates cells in many locales.
+fn text_cell(text: &str) -> String {
+    let printable = text.replace(char::is_control, "\u{fffd}");
+    let parts: Vec<String> = printable.split(';').map(escape_text).collect();
+    format!("\"{}\"", parts.join(";"))
+}
+
+fn escape_text(text: &str) -> String {
+    let trimmed = text.trim_start_matches(|ch: char| ch.is_whitespace() || ch == '"');
+    let prefix = if trimmed.starts_with(FORMULA_STARTS) { "'" } else { "" };
+    format!("{prefix}{}", text.replace('"', "\"\""))
+}
+
+fn unquote(cell: &str) -> String {
+    let inside_quotes = cell.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    inside_quotes.unwrap_or(cell).replace("\"\"", "\"")
+}
+
+/// Formats a duration as its microseconds, with a decimal point before the last `decimals` digits.
+struct Decimal {
+    time: Duration,
+    decimals: usize,
+}
+
+impl Display for Decimal {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Decimal { time, decimals } = *self;
+        let micros = time.as_micros() as u64;
+        let micros_per_unit = 10_u64.pow(decimals as u32);
+        write!(formatter, "{}.{:0decimals$}", micros / micros_per_unit, micros % micros_per_unit)
+    }
+}
+
+fn seconds(time: Duration) -> Decimal {
+    Decimal { time, decimals: SECOND_DECIMALS }
+}
+
+fn millis(time: Duration) -> Decimal {
+    Decimal { time, decimals: MILLISECOND_DECIMALS }
+}
+
+/// Parses what [`Decimal`] writes. The cell must have exactly `decimals` digits after the point.
+fn parse_decimal(cell: &str, decimals: usize) -> Option<Duration> {
+    let bytes = cell.as_bytes();
+    let point = bytes.len().checked_sub(decimals + 1)?;
+    if bytes[point] != b'.' {
+        return None;
+    }
+    let whole = append_digits(0, &bytes[..point])?;
+    let micros = append_digits(whole, &bytes[point + 1..])?;
+    Some(Duration::from_micros(micros))
+}
+
+/// Appends decimal digits to a number, e.g. `34` to 12 gives 1234. Returns `None` if `digits` is empty, contains
+/// anything else, or overflows the number.
+///
+/// This and [`split_cells`] work on bytes, which makes reading a row three times as fast.
+fn append_digits(mut number: u64, mut digits: &[u8]) -> Option<u64> {
+    while let [digit @ b'0'..=b'9', rest @ ..] = digits {
+        let value = u64::from(digit - b'0');
+        number = number.checked_mul(10)?.checked_add(value)?;
+        if rest.is_empty() {
+            return Some(number);
+        }
+        digits = rest;
+    }
+    None
+}
+
+fn parse_number<T: TryFrom<u64>>(cell: &str) -> Option<T> {
+    append_digits(0, cell.as_bytes())?.try_into().ok()
+}
+
+/// Returns a row's cells with their quotes. The cells beyond the end of the row are `None`.
+fn split_cells(row: &str) -> [Option<&str>; COLUMN_COUNT] {
+    let bytes = row.as_bytes();
+    let mut cells = [None; COLUMN_COUNT];
+    let mut start = 0;
+    for cell in &mut cells {
+        let mut end = start;
+        let mut is_quoted = false;
+        while end < bytes.len() {
+            match bytes[end] {
+                b',' if !is_quoted => break,
+                b'"' => is_quoted = !is_quoted,
+                _ => {}
+            }
+            end += 1;
+        }
+        *cell = row.get(start..end);
+        start = end + 1;
+    }
+    cells
+}
+
+/// Formats a value, or an empty cell.
+struct Optional<T>(Option<T>);
+
+impl<T: Display> Display for Optional<T> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Some(value) => value.fmt(formatter),
+            None => Ok(()),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -14,34 +14,26 @@ use super::settings::InputImageStats;
 const RUNS_DIR: &str = "runs";
 /// Marks `runs/latest` as a copy of a run, which the next run may delete.
 const COPY_MARKER_FILE: &str = ".copy";
+const SECONDS_PER_DAY: u64 = 86_400;
 
 /// The files written after the load for every report, complete or partial, in the order the report lists them.
 pub const REPORT_FILES: [&str; 7] =
     ["report.html", "report.txt", "report.json", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl"];
 
-/// Like `run.hlog`, with further histograms by operation and node. Some readers ignore their tags, and add them all up.
+/// Like `run.hlog`, with further histograms that are tagged by operation and node. They need a separate file, because
+/// some tools ignore the tags and would add all histograms up.
 pub(crate) const TAGGED_LOG_FILE: &str = "tagged.hlog";
 
 /// Returns a run ID: the UTC start time plus four hex digits that distinguish runs started in the same second.
 pub fn run_id(unix_ms: u64, pid: u32) -> String {
     let digest = blake3::hash(format!("{unix_ms} {pid}").as_bytes()).to_hex();
-    let (year, month, day) = civil_from_days(unix_ms / 86_400_000);
-    let seconds = unix_ms / 1000 % 86_400;
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    let unix_seconds = unix_ms / 1000;
+    let (year, month, day) = civil_from_days(unix_seconds / SECONDS_PER_DAY);
+    let second_of_day = unix_seconds % SECONDS_PER_DAY;
+    let hour = second_of_day / 3600;
+    let minute = second_of_day / 60 % 60;
+    let second = second_of_day % 60;
     format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{}", &digest[..4])
-}
-
-/// Converts days since the Unix epoch to a Gregorian date, using the algorithm from Howard Hinnant's "chrono-compatible
-/// low-level date algorithms".
-fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let shifted = days + 719_468;
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    (year_of_era + era * 400 + u64::from(month <= 2), month, day)
 }
 
 /// Creates the run directory: the one the user specified, or a new one under `runs/`.
@@ -49,7 +41,10 @@ fn civil_from_days(days: u64) -> (u64, u64, u64) {
 /// # Errors
 /// Fails if the directory cannot be created.
 pub fn create(requested: Option<&Path>, run_id: &str) -> Result<PathBuf> {
-    let directory = requested.map_or_else(|| Path::new(RUNS_DIR).join(run_id), Path::to_path_buf);
+    let directory = match requested {
+        Some(directory) => directory.to_path_buf(),
+        None => Path::new(RUNS_DIR).join(run_id),
+    };
     fs::create_dir_all(&directory).map_err(|error| {
         anyhow!("cannot create the run directory {}: {error}; hint: choose another with --out DIR", directory.display())
     })?;
@@ -78,12 +73,13 @@ fn replace_latest(runs: &Path, run_id: &str, link: fn(&Path, &Path) -> io::Resul
     if latest.join(COPY_MARKER_FILE).exists() {
         remove_dir_all(&latest)?;
     }
-    link(Path::new(run_id), &latest).or_else(|error| {
-        // This fails if `latest` is the user's own directory.
-        fs::create_dir(&latest).map_err(|_| error)?;
+    if let Err(link_error) = link(Path::new(run_id), &latest) {
+        // This fails if `latest` is the user's own directory, which must not be overwritten.
+        fs::create_dir(&latest).map_err(|_| link_error)?;
         File::create(latest.join(COPY_MARKER_FILE))?;
-        copy_contents(&runs.join(run_id), &latest)
-    })
+        copy_contents(&runs.join(run_id), &latest)?;
+    }
+    Ok(())
 }
 
 fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
@@ -98,6 +94,40 @@ fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Converts days since the Unix epoch to a Gregorian year, month and day, using the algorithm from Howard Hinnant's
+/// "chrono-compatible low-level date algorithms".
+///
+/// The calendar repeats every 400 years, which is called an era. The algorithm starts each year on March 1, so that a
+/// leap day is the last day of its year.
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
+    /// The days from 0000-03-01 to 1970-01-01.
+    const DAYS_BEFORE_EPOCH: u64 = 719_468;
+    const DAYS_PER_ERA: u64 = 146_097;
+    const DAYS_PER_CENTURY: u64 = 36_524;
+    /// From March on, the lengths of the months repeat: 31, 30, 31, 30, 31.
+    const DAYS_PER_FIVE_MONTHS: u64 = 153;
+
+    let days_since_year_zero = days + DAYS_BEFORE_EPOCH;
+    let era = days_since_year_zero / DAYS_PER_ERA;
+    let day_of_era = days_since_year_zero % DAYS_PER_ERA;
+
+    // Every fourth year has a leap day. The last year of a century has none, unless it also ends the era.
+    let leap_days = day_of_era / (4 * 365) - day_of_era / DAYS_PER_CENTURY + day_of_era / (DAYS_PER_ERA - 1);
+    let year_of_era = (day_of_era - leap_days) / 365;
+    let days_before_year = 365 * year_of_era + year_of_era / 4 - year_of_era / 100;
+    let day_of_year = day_of_era - days_before_year;
+
+    // Adding 2 makes the divisions round to the actual month boundaries.
+    let months_since_march = (5 * day_of_year + 2) / DAYS_PER_FIVE_MONTHS;
+    let days_before_month = (DAYS_PER_FIVE_MONTHS * months_since_march + 2) / 5;
+    let day = day_of_year - days_before_month + 1;
+
+    let year = era * 400 + year_of_era;
+    let month = months_since_march + 3;
+    // Months 13 and 14 are January and February of the next calendar year.
+    if month > 12 { (year + 1, month - 12, day) } else { (year, month, day) }
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Writes and reads the three files from which a report is computed: `run.json`, `requests.csv` and `events.jsonl`.
+//!
+//! `run.json` is written last, and holds the checksums of all three. Damage to the manifest or the requests makes a run
+//! unreadable. Damage to the events only causes a warning.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
@@ -22,6 +25,72 @@ pub(crate) const EVENTS_FILE: &str = "events.jsonl";
 pub const SCHEMA_VERSION: u32 = 1;
 /// The longest run that can be read, which bounds the memory of its timeline.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(31 * 86_400);
+const CHECKSUM_MISMATCH: &str = "it is incomplete or was modified";
+
+const EXIT_FAILURE: u8 = 1;
+const EXIT_NOT_FOUND: u8 = 3;
+const EXIT_INVALID_DATA: u8 = 6;
+
+/// A recorded run.
+pub(crate) struct RunRecord {
+    pub directory: PathBuf,
+    pub manifest: RunManifest,
+    /// The nodes' events, on the run's clock.
+    pub events: Vec<NodeEvent>,
+    pub requests: Box<dyn RequestSource>,
+    /// What is missing or inexact, naming the file concerned.
+    pub warnings: Vec<String>,
+}
+
+impl RunRecord {
+    /// Completes the directory of a run whose requests are in `csv`. Returns the record even if writing fails.
+    pub fn write(
+        directory: &Path,
+        manifest: RunManifest,
+        events: Vec<NodeEvent>,
+        mut csv: RequestCsv,
+    ) -> (RunRecord, anyhow::Result<()>) {
+        csv.flush();
+        let mut result = write_events_and_manifest(directory, &manifest, &events, &csv);
+        let mut warnings = Vec::new();
+        if let Some(problem) = csv.problem() {
+            // Missing requests take precedence over an error from writing the other files.
+            result = Err(anyhow!(
+                "{problem}; hint: free disk space or choose another directory with --out DIR, then repeat the run"
+            ));
+            warnings.push(problem);
+        }
+        let record = RunRecord { directory: directory.to_owned(), manifest, events, requests: Box::new(csv), warnings };
+        (record, result)
+    }
+
+    /// Reads and checks a run's directory.
+    pub fn read(directory: &Path) -> Result<RunRecord, RecordedRunError> {
+        let manifest_path = directory.join(MANIFEST_FILE);
+        let corrupt = |error| RecordedRunError::damaged(&manifest_path, error);
+        let file = ManifestFile::deserialize(read_json(&manifest_path)?).map_err(corrupt)?;
+        let actual_checksum = checksum_of(&file.manifest, [&file.requests_checksum, &file.events_checksum]);
+        if actual_checksum != file.manifest_checksum {
+            return Err(RecordedRunError::damaged(&manifest_path, CHECKSUM_MISMATCH));
+        }
+        let mut manifest = RunManifest::deserialize(file.manifest).map_err(corrupt)?;
+
+        let csv_path = directory.join(request_csv::FILE_NAME);
+        let csv = RequestCsv::open(directory, &manifest.images, MAX_DURATION)
+            .map_err(|error| RecordedRunError::from_io(&csv_path, error))?;
+        if csv.checksum() != file.requests_checksum {
+            return Err(RecordedRunError::damaged(&csv_path, CHECKSUM_MISMATCH));
+        }
+
+        let (events, damage) = read_events(directory, Some(&file.events_checksum));
+        let mut warnings = Vec::new();
+        if let Some(error) = &damage {
+            manifest.cluster.has_gaps = true;
+            warnings.push(describe_damaged_events(error));
+        }
+        Ok(RunRecord { directory: directory.to_owned(), manifest, events, requests: Box::new(csv), warnings })
+    }
+}
 
 /// An error from loading a recorded run.
 #[derive(Debug, thiserror::Error)]
@@ -56,9 +125,9 @@ impl RecordedRunError {
 
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            RecordedRunError::NotFound(_) => 3,
-            RecordedRunError::File { .. } => 1,
-            RecordedRunError::Damaged { .. } | RecordedRunError::OtherFormat { .. } => 6,
+            RecordedRunError::NotFound(_) => EXIT_NOT_FOUND,
+            RecordedRunError::File { .. } => EXIT_FAILURE,
+            RecordedRunError::Damaged { .. } | RecordedRunError::OtherFormat { .. } => EXIT_INVALID_DATA,
         }
     }
 }
@@ -67,138 +136,123 @@ impl RecordedRunError {
 #[derive(Serialize, Deserialize)]
 struct ManifestFile {
     schema_version: u32,
-    /// Also covers the other checksums, so that damage to them is not blamed on their files.
+    /// Covers the manifest and the two checksums below, so that a damaged checksum is not mistaken for a damaged file.
     manifest_checksum: String,
     requests_checksum: String,
     events_checksum: String,
     manifest: Value,
 }
 
-/// A recorded run.
-pub(crate) struct RunRecord {
-    pub directory: PathBuf,
-    pub manifest: RunManifest,
-    /// The nodes' events, on the run's clock.
-    pub events: Vec<NodeEvent>,
-    pub requests: Box<dyn RequestSource>,
-    /// What is missing or inexact, naming the file concerned.
-    pub warnings: Vec<String>,
+fn write_events_and_manifest(
+    directory: &Path,
+    manifest: &RunManifest,
+    events: &[NodeEvent],
+    csv: &RequestCsv,
+) -> anyhow::Result<()> {
+    let events_checksum = write_events(directory, events)?;
+    let manifest = serde_json::to_value(manifest)?;
+    let requests_checksum = csv.checksum();
+    let manifest_checksum = checksum_of(&manifest, [&requests_checksum, &events_checksum]);
+    let file = ManifestFile {
+        schema_version: SCHEMA_VERSION,
+        manifest_checksum,
+        requests_checksum,
+        events_checksum,
+        manifest,
+    };
+    write_file(&directory.join(MANIFEST_FILE), |out| writeln!(out, "{}", serde_json::to_string(&file)?))
 }
 
-impl RunRecord {
-    /// Completes the directory of a run whose requests are in `csv`. Returns the record even if writing fails.
-    pub fn write(
-        directory: &Path,
-        manifest: RunManifest,
-        events: Vec<NodeEvent>,
-        mut csv: RequestCsv,
-    ) -> (RunRecord, anyhow::Result<()>) {
-        csv.flush();
-        let result = write_events(directory, &events).and_then(|events_checksum| {
-            let manifest = serde_json::to_value(&manifest)?;
-            let requests_checksum = csv.checksum();
-            let manifest_checksum = checksum_of(&manifest, [&requests_checksum, &events_checksum]);
-            let file = ManifestFile {
-                schema_version: SCHEMA_VERSION,
-                manifest_checksum,
-                requests_checksum,
-                events_checksum,
-                manifest,
-            };
-            write_file(&directory.join(MANIFEST_FILE), |out| writeln!(out, "{}", serde_json::to_string(&file)?))
-        });
-        let warnings = Vec::from_iter(csv.problem());
-        let problem = warnings.first().map(|problem| {
-            anyhow!("{problem}; hint: free disk space or choose another directory with --out DIR, then repeat the run")
-        });
-        let record = RunRecord { directory: directory.to_owned(), manifest, events, requests: Box::new(csv), warnings };
-        (record, problem.map_or(result, Err))
-    }
-
-    /// Reads and checks a run's directory.
-    pub fn read(directory: &Path) -> Result<RunRecord, RecordedRunError> {
-        const MODIFIED: &str = "it is incomplete or was modified";
-        let path = directory.join(MANIFEST_FILE);
-        let corrupt = |error| RecordedRunError::damaged(&path, error);
-        let file = ManifestFile::deserialize(read_json(&path)?).map_err(corrupt)?;
-        if checksum_of(&file.manifest, [&file.requests_checksum, &file.events_checksum]) != file.manifest_checksum {
-            return Err(RecordedRunError::damaged(&path, MODIFIED));
-        }
-        let mut manifest = RunManifest::deserialize(file.manifest).map_err(corrupt)?;
-        let path = directory.join(request_csv::FILE_NAME);
-        let csv = RequestCsv::open(directory, &manifest.images, MAX_DURATION);
-        let csv = csv.map_err(|error| RecordedRunError::from_io(&path, error))?;
-        if csv.checksum() != file.requests_checksum {
-            return Err(RecordedRunError::damaged(&path, MODIFIED));
-        }
-        let (events, damage) = read_events(directory, Some(&file.events_checksum));
-        manifest.cluster.has_gaps |= damage.is_some();
-        let warnings = damage.iter().map(describe_damaged_events).collect();
-        Ok(RunRecord { directory: directory.to_owned(), manifest, events, requests: Box::new(csv), warnings })
-    }
-}
-
-/// Returns a checksum that does not depend on whitespace, or on the last digits of fractions, which parsing can change.
-fn checksum_of(value: &Value, file_checksums: [&str; 2]) -> String {
-    fn add(checksum: &mut LineChecksum, value: &Value) {
-        match value {
-            Value::Array(items) => items.iter().for_each(|item| add(checksum, item)),
-            Value::Object(fields) => fields.iter().for_each(|(name, field)| {
-                checksum.add(name.as_bytes());
-                add(checksum, field);
-            }),
-            Value::Number(number) if number.is_f64() => {
-                checksum.add(&number.as_f64().map_or(0.0, |exact| exact as f32).to_le_bytes());
-            }
-            other => checksum.add(other.to_string().as_bytes()),
-        }
-    }
+/// Computes [`ManifestFile::manifest_checksum`]. It does not depend on how the JSON is formatted.
+fn checksum_of(manifest: &Value, file_checksums: [&str; 2]) -> String {
     let mut checksum = LineChecksum::default();
-    file_checksums.iter().for_each(|text| checksum.add(text.as_bytes()));
-    add(&mut checksum, value);
+    for file_checksum in file_checksums {
+        checksum.add(file_checksum.as_bytes());
+    }
+    add_json(&mut checksum, manifest);
     checksum.finish()
+}
+
+fn add_json(checksum: &mut LineChecksum, value: &Value) {
+    match value {
+        Value::Array(items) => {
+            for item in items {
+                add_json(checksum, item);
+            }
+        }
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                checksum.add(name.as_bytes());
+                add_json(checksum, field);
+            }
+        }
+        Value::Number(number) if number.is_f64() => {
+            // Parsing can change the last digits of a fraction, so they must not count.
+            let rounded = number.as_f64().unwrap_or(0.0) as f32;
+            checksum.add(&rounded.to_le_bytes());
+        }
+        other => checksum.add(other.to_string().as_bytes()),
+    }
 }
 
 /// Reads a JSON file and checks its schema version.
 pub(crate) fn read_json(path: &Path) -> Result<Value, RecordedRunError> {
     let file = File::open(path).map_err(|error| RecordedRunError::from_io(path, error))?;
-    let json: Value = serde_json::from_reader(BufReader::new(file)).map_err(|error| match error.is_io() {
-        true => RecordedRunError::from_io(path, error.into()),
-        false => RecordedRunError::damaged(path, error),
-    })?;
-    match &json["schema_version"] {
-        version if *version == SCHEMA_VERSION => Ok(json),
-        version => Err(RecordedRunError::OtherFormat { path: path.to_owned(), found: version.to_string() }),
+    let json: Value = match serde_json::from_reader(BufReader::new(file)) {
+        Ok(json) => json,
+        Err(error) if error.is_io() => return Err(RecordedRunError::from_io(path, error.into())),
+        Err(error) => return Err(RecordedRunError::damaged(path, error)),
+    };
+    let version = &json["schema_version"];
+    if *version != SCHEMA_VERSION {
+        return Err(RecordedRunError::OtherFormat { path: path.to_owned(), found: version.to_string() });
     }
+    Ok(json)
 }
 
 /// Returns the valid events of a run, and the reason if others may be missing.
-pub(crate) fn read_events(directory: &Path, expected: Option<&str>) -> (Vec<NodeEvent>, Option<RecordedRunError>) {
-    let path = directory.join(EVENTS_FILE);
-    let (mut events, mut checksum, mut corrupt) = (Vec::new(), LineChecksum::default(), (0, 0));
-    let result = File::open(&path).and_then(|file| {
-        for (line, number) in checksum::lines(BufReader::new(file)).zip(1_u64..) {
-            let line = line?;
-            checksum.add(line.as_bytes());
-            match serde_json::from_str(&line) {
-                Ok(event) => events.push(event),
-                Err(_) if line.is_empty() => {}
-                Err(_) => corrupt = (corrupt.0 + 1, if corrupt.0 == 0 { number } else { corrupt.1 }),
+pub(crate) fn read_events(
+    directory: &Path,
+    expected_checksum: Option<&str>,
+) -> (Vec<NodeEvent>, Option<RecordedRunError>) {
+    let mut events = Vec::new();
+    let result = read_events_into(&mut events, &directory.join(EVENTS_FILE), expected_checksum);
+    (events, result.err())
+}
+
+/// Appends every valid event that can be read, even if the file turns out to be damaged.
+fn read_events_into(
+    events: &mut Vec<NodeEvent>,
+    path: &Path,
+    expected_checksum: Option<&str>,
+) -> Result<(), RecordedRunError> {
+    let file = File::open(path).map_err(|error| RecordedRunError::from_io(path, error))?;
+    let mut checksum = LineChecksum::default();
+    let mut invalid_lines = 0;
+    let mut first_invalid_line = None;
+    for (line, number) in checksum::lines(BufReader::new(file)).zip(1_u64..) {
+        let line = line.map_err(|error| RecordedRunError::from_io(path, error))?;
+        checksum.add(line.as_bytes());
+        match serde_json::from_str(&line) {
+            Ok(event) => events.push(event),
+            Err(_) if line.is_empty() => {}
+            Err(_) => {
+                invalid_lines += 1;
+                first_invalid_line.get_or_insert(number);
             }
         }
-        Ok(())
-    });
-    let damage = match (result, corrupt) {
-        (Err(error), _) => Some(RecordedRunError::from_io(&path, error)),
-        (_, (count @ 1.., first)) => {
-            let lines = pluralize(count, "invalid line", "invalid lines");
-            Some(RecordedRunError::damaged(&path, format!("{lines}, starting at line {first}")))
-        }
-        _ => expected
-            .filter(|expected| *expected != checksum.finish())
-            .map(|_| RecordedRunError::damaged(&path, "it is incomplete or was modified")),
-    };
-    (events, damage)
+    }
+
+    if let Some(first) = first_invalid_line {
+        let lines = pluralize(invalid_lines, "invalid line", "invalid lines");
+        return Err(RecordedRunError::damaged(path, format!("{lines}, starting at line {first}")));
+    }
+    if let Some(expected) = expected_checksum
+        && expected != checksum.finish()
+    {
+        return Err(RecordedRunError::damaged(path, CHECKSUM_MISMATCH));
+    }
+    Ok(())
 }
 
 pub(crate) fn describe_damaged_events(error: &RecordedRunError) -> String {
@@ -213,23 +267,25 @@ pub(crate) fn without_hint(error: &RecordedRunError) -> String {
 pub(crate) fn write_events(directory: &Path, events: &[NodeEvent]) -> anyhow::Result<String> {
     let mut checksum = LineChecksum::default();
     write_file(&directory.join(EVENTS_FILE), |out| {
-        events.iter().try_for_each(|event| {
+        for event in events {
             let line = serde_json::to_string(event)?;
             checksum.add(line.as_bytes());
-            writeln!(out, "{line}")
-        })
+            writeln!(out, "{line}")?;
+        }
+        Ok(())
     })?;
     Ok(checksum.finish())
 }
 
-/// Writes one file of a run under a temporary name, so that nobody reads a part of it.
+/// Writes one file of a run under a temporary name and then renames it, so that readers never see a partial file.
 pub(crate) fn write_file(
     path: &Path,
     write: impl FnOnce(&mut BufWriter<&mut File>) -> io::Result<()>,
 ) -> anyhow::Result<()> {
     let result = replace_file_with(path, Staging::Exclusive, |file| {
         let mut out = BufWriter::new(file);
-        write(&mut out).and_then(|()| out.flush())
+        write(&mut out)?;
+        out.flush()
     });
     result.map_err(|error| {
         anyhow!(

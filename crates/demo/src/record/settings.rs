@@ -1,4 +1,6 @@
-//! The settings of a run, as recorded.
+//! The settings of a run, as recorded in `run.json` and `report.json`.
+//!
+//! `core::primitive::str` is plain `str`. The `static_text` module explains why serde needs that spelling.
 
 use std::time::Duration;
 
@@ -6,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::node_stats::NodeConditions;
 use crate::static_text;
+
+const MAX_WARM_UP_S: f64 = 24.0 * 3600.0;
 
 /// The tool that produced the report.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -92,7 +96,7 @@ pub struct RunConditions {
     pub nodes: Vec<NodeConditions>,
     /// The emulated round-trip times to the nodes: none, one for all, or one per node.
     pub latency_ms: Vec<u64>,
-    /// The emulated bandwidths in Mbit/s, likewise.
+    /// The emulated bandwidths in Mbit/s: none, one for all nodes, or one per node.
     pub bandwidth_mbit: Vec<f64>,
     /// The number of nodes that were kept failed for the whole run.
     pub down: u16,
@@ -114,7 +118,8 @@ impl RunConditions {
     }
 
     pub(crate) fn warm_up(&self) -> Duration {
-        Duration::try_from_secs_f64(self.warm_up_s.unwrap_or(0.0).min(86_400.0)).unwrap_or_default()
+        let seconds = self.warm_up_s.unwrap_or(0.0).min(MAX_WARM_UP_S);
+        Duration::try_from_secs_f64(seconds).unwrap_or_default()
     }
 
     /// Returns when the load reaches its full size, in seconds after the warm-up.
@@ -125,16 +130,16 @@ impl RunConditions {
     /// Returns the seconds over which an open loop scheduled its `requests`, if that is known.
     pub(crate) fn schedule_s(&self, run: &LoadTestSettings, requests: u64) -> Option<f64> {
         let rate = run.rate?;
-        match self.arrivals == "poisson" || self.ramp_s > self.warm_up_s {
-            true => self.duration_s.filter(|_| !run.partial),
-            false => Some(requests as f64 / rate),
+        let ramp_outlasts_warm_up = match self.ramp_s {
+            Some(ramp_s) => self.warm_up_s.is_none_or(|warm_up_s| ramp_s > warm_up_s),
+            None => false,
+        };
+        if self.arrivals == "poisson" || ramp_outlasts_warm_up {
+            // The requests were unevenly spaced, so the time is known only if the run lasted its planned duration.
+            return if run.partial { None } else { self.duration_s };
         }
+        Some(requests as f64 / rate)
     }
-}
-
-/// Returns a node's value from a list that has no value, one for all nodes, or one per node.
-pub(crate) fn value_for_node<T: Copy>(values: &[T], index: usize) -> Option<T> {
-    values.get(index).or(values.first()).copied()
 }
 
 impl Default for RunConditions {
@@ -153,4 +158,9 @@ impl Default for RunConditions {
             timeout_s: None,
         }
     }
+}
+
+/// Returns a node's value from a list that has no value, one for all nodes, or one per node.
+pub(crate) fn value_for_node<T: Copy>(values: &[T], index: usize) -> Option<T> {
+    values.get(index).or(values.first()).copied()
 }

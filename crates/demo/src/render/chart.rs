@@ -16,96 +16,13 @@ const FILE_WIDTH: f64 = 960.0;
 const CHARACTER_WIDTH: f64 = 6.2;
 /// A narrow screen has room for this many labels on the x axis.
 const MAX_NARROW_TICKS: usize = 6;
+/// A linear axis has at most this many steps between its ticks.
+const MAX_LINEAR_STEPS: f64 = 5.0;
+/// A logarithmic axis that spans a larger factor has ticks only at the powers of ten.
+const MAX_DETAILED_LOG_RANGE: f64 = 100.0;
 
 /// A fraction of the plot's width, and pixels from the top.
 pub(crate) type Point = (f64, f64);
-
-/// The style of a line.
-#[derive(Clone, Copy)]
-pub(crate) enum Stroke<'a> {
-    Color(&'a str),
-    /// A class from `chart.css`.
-    Class(&'a str),
-}
-
-impl Stroke<'_> {
-    fn attributes(self) -> String {
-        match self {
-            Stroke::Color(color) => format!("class=\"series\" stroke=\"{color}\""),
-            Stroke::Class(class) => format!("class=\"{class}\""),
-        }
-    }
-}
-
-/// An axis that starts and ends at round values.
-#[derive(Clone, Copy)]
-pub(crate) enum Scale {
-    Linear { step: f64, max: f64 },
-    Log { min: f64, max: f64 },
-}
-
-impl Scale {
-    /// Returns a scale from 0 to at least `max`.
-    pub(crate) fn linear(max: f64) -> Scale {
-        let step = round_up(max / 5.0);
-        Scale::Linear { step, max: (max / step).ceil().max(1.0) * step }
-    }
-
-    /// Returns a logarithmic scale that covers `min` to `max`.
-    pub(crate) fn log(min: f64, max: f64) -> Scale {
-        let min = round_values().take_while(|value| *value <= min).last().unwrap_or(0.001);
-        Scale::Log { min, max: round_values().find(|value| *value >= max && *value > min).unwrap_or(min * 10.0) }
-    }
-
-    /// Returns the position of `value`, from 0 to 1.
-    pub(crate) fn fraction(self, value: f64) -> f64 {
-        let fraction = match self {
-            Scale::Linear { max, .. } => value / max,
-            Scale::Log { min, max } => (value.max(min) / min).ln() / (max / min).ln(),
-        };
-        fraction.clamp(0.0, 1.0)
-    }
-
-    pub(crate) fn ticks(self) -> Vec<f64> {
-        match self {
-            Scale::Linear { step, max } => (0..=(max / step).round() as u32).map(|n| f64::from(n) * step).collect(),
-            Scale::Log { min, max } => {
-                let has_room = max / min <= 100.0;
-                let is_power_of_ten = |value: f64| (value.log10() - value.log10().round()).abs() < 1e-9;
-                let values = round_values().filter(|value| (min..=max).contains(value));
-                values.filter(|value| has_room || is_power_of_ten(*value)).collect()
-            }
-        }
-    }
-}
-
-/// Returns 0.001, 0.002, 0.005, 0.01 and so on.
-fn round_values() -> impl Iterator<Item = f64> {
-    (-3..12).flat_map(|exponent| [1.0, 2.0, 5.0].map(|digit| digit * 10f64.powi(exponent)))
-}
-
-/// Rounds up to 1, 2 or 5 times a power of ten.
-pub(crate) fn round_up(value: f64) -> f64 {
-    round_values().find(|round| value > 0.0 && *round >= value * 0.999_999).unwrap_or(1.0)
-}
-
-pub(crate) fn format_tick(value: f64) -> String {
-    if value >= 1000.0 { format_thousands(value.round() as u64) } else { ((value * 1e3).round() / 1e3).to_string() }
-}
-
-/// A horizontal band of a chart, with its own y axis.
-#[derive(Clone, Copy)]
-pub(crate) struct Panel {
-    pub top: f64,
-    pub bottom: f64,
-    pub scale: Scale,
-}
-
-impl Panel {
-    pub(crate) fn y(&self, value: f64) -> f64 {
-        self.bottom - self.scale.fraction(value) * (self.bottom - self.top)
-    }
-}
 
 /// A chart under construction. Later elements are drawn on top of earlier ones.
 pub(crate) struct Canvas {
@@ -131,17 +48,22 @@ impl Canvas {
 
     /// Draws text `shift` pixels to the right of a point.
     pub(crate) fn shifted_text(&mut self, (x, y): Point, shift: f64, class: &str, text: &str) {
-        let (x, text) = (percent(x), escape(text));
+        let x = percent(x);
+        let text = escape(text);
         self.add(format_args!("<text x=\"{x}\" y=\"{y:.1}\" dx=\"{shift:.0}\" class=\"{class}\">{text}</text>"));
     }
 
     pub(crate) fn line(&mut self, (x1, y1): Point, (x2, y2): Point, stroke: Stroke<'_>) {
-        let (x1, x2, style) = (percent(x1), percent(x2), stroke.attributes());
+        let x1 = percent(x1);
+        let x2 = percent(x2);
+        let style = stroke.attributes();
         self.add(format_args!("<line x1=\"{x1}\" y1=\"{y1:.1}\" x2=\"{x2}\" y2=\"{y2:.1}\" {style}/>"));
     }
 
     pub(crate) fn rect(&mut self, [left, top, right, bottom]: [f64; 4], attributes: &str, tooltip: &str) {
-        let (x, width, height) = (percent(left), percent((right - left).max(0.0)), (bottom - top).max(0.0));
+        let x = percent(left);
+        let width = percent((right - left).max(0.0));
+        let height = (bottom - top).max(0.0);
         self.add(format_args!(
             "<rect x=\"{x}\" y=\"{top:.1}\" width=\"{width}\" height=\"{height:.1}\" {attributes}><title>{}</title></rect>",
             escape(tooltip)
@@ -149,26 +71,31 @@ impl Canvas {
     }
 
     pub(crate) fn dot(&mut self, (x, y): Point, color: &str, tooltip: &str) {
-        let (x, tooltip) = (percent(x), escape(tooltip));
+        let x = percent(x);
+        let tooltip = escape(tooltip);
         self.add(format_args!(
             "<circle cx=\"{x}\" cy=\"{y:.1}\" r=\"3.5\" fill=\"{color}\"><title>{tooltip}</title></circle>"
         ));
     }
 
     pub(crate) fn marker(&mut self, (x, y): Point, symbol: char, color: &str, tooltip: &str) {
-        let (x, tooltip) = (percent(x), escape(tooltip));
-        self.add(format_args!("<text x=\"{x}\" y=\"{y:.1}\" dy=\"4\" class=\"middle\" style=\"fill: {color}\">{symbol}<title>{tooltip}</title></text>"));
+        let x = percent(x);
+        let tooltip = escape(tooltip);
+        self.add(format_args!(
+            "<text x=\"{x}\" y=\"{y:.1}\" dy=\"4\" class=\"middle\" style=\"fill: {color}\">\
+             {symbol}<title>{tooltip}</title></text>"
+        ));
     }
 
     /// Connects the points. A single point is drawn as a dot.
     pub(crate) fn curve(&mut self, points: &[Point], stroke: Stroke<'_>) {
         let Some((x, y)) = points.first() else { return };
-        let points: String = points.iter().map(|(x, y)| format!(" {:.1},{y:.1}", x * 1000.0)).collect();
+        let path: String = points.iter().map(|(x, y)| format!(" {:.1},{y:.1}", x * 1000.0)).collect();
         let height = self.height;
         // Paths do not accept percentages, so stretch a nested coordinate system instead.
         self.add(format_args!(
             "<svg viewBox=\"0 0 1000 {height}\" height=\"{height}\" preserveAspectRatio=\"none\" overflow=\"visible\"><path \
-             d=\"M{:.1},{y:.1}L{points}\" {}/></svg>",
+             d=\"M{:.1},{y:.1}L{path}\" {}/></svg>",
             x * 1000.0,
             stroke.attributes(),
         ));
@@ -204,14 +131,20 @@ impl Canvas {
 
     /// Draws a right-aligned legend on one line, with its baseline at `y`.
     pub(crate) fn legend(&mut self, y: f64, entries: &[(Stroke<'_>, &str)]) {
-        let mut shift = 10.0;
+        /// The width of an entry's sample line, including the space before its name.
+        const SAMPLE_WIDTH: f64 = 17.0;
+        const ENTRY_GAP: f64 = 10.0;
+
+        // Entries are placed from right to left. `shift` is the offset in pixels from the plot's right edge.
+        let mut shift = ENTRY_GAP;
         for (stroke, name) in entries.iter().rev() {
-            shift -= 27.0 + CHARACTER_WIDTH * name.chars().count() as f64;
-            let (style, middle) = (stroke.attributes(), y - 4.0);
+            shift -= SAMPLE_WIDTH + ENTRY_GAP + CHARACTER_WIDTH * name.chars().count() as f64;
+            let style = stroke.attributes();
+            let middle = y - 4.0;
             self.add(format_args!(
                 "<svg x=\"100%\" overflow=\"visible\"><path d=\"M{shift:.0},{middle}h13\" {style}/></svg>"
             ));
-            self.shifted_text((1.0, y), shift + 17.0, "tick", name);
+            self.shifted_text((1.0, y), shift + SAMPLE_WIDTH, "tick", name);
         }
     }
 
@@ -237,8 +170,9 @@ impl Canvas {
     fn wrap(self, prefix: &str) -> String {
         const PADDING: f64 = 12.0;
         let Canvas { height, description, elements } = self;
-        let (x, width, outer_height) =
-            (LEFT_MARGIN + PADDING, FILE_WIDTH - LEFT_MARGIN - 3.0 * PADDING, height + 2.0 * PADDING);
+        let x = LEFT_MARGIN + PADDING;
+        let width = FILE_WIDTH - LEFT_MARGIN - 3.0 * PADDING;
+        let outer_height = height + 2.0 * PADDING;
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {FILE_WIDTH} {outer_height}\" role=\"img\" \
              aria-label=\"{description}\">\n{prefix}<svg x=\"{x}\" y=\"{PADDING}\" width=\"{width}\" height=\"{height}\" \
@@ -247,11 +181,106 @@ impl Canvas {
     }
 }
 
+/// The style of a line.
+#[derive(Clone, Copy)]
+pub(crate) enum Stroke<'a> {
+    Color(&'a str),
+    /// A class from `chart.css`.
+    Class(&'a str),
+}
+
+impl Stroke<'_> {
+    fn attributes(self) -> String {
+        match self {
+            Stroke::Color(color) => format!("class=\"series\" stroke=\"{color}\""),
+            Stroke::Class(class) => format!("class=\"{class}\""),
+        }
+    }
+}
+
+/// An axis that starts and ends at round values.
+#[derive(Clone, Copy)]
+pub(crate) enum Scale {
+    Linear { step: f64, max: f64 },
+    Log { min: f64, max: f64 },
+}
+
+impl Scale {
+    /// Returns a scale from 0 to at least `max`.
+    pub(crate) fn linear(max: f64) -> Scale {
+        let step = round_up(max / MAX_LINEAR_STEPS);
+        Scale::Linear { step, max: (max / step).ceil().max(1.0) * step }
+    }
+
+    /// Returns a logarithmic scale that covers `min` to `max`.
+    pub(crate) fn log(min: f64, max: f64) -> Scale {
+        let lower = round_values().take_while(|value| *value <= min).last().unwrap_or(0.001);
+        let upper = round_values().find(|value| *value >= max && *value > lower).unwrap_or(lower * 10.0);
+        Scale::Log { min: lower, max: upper }
+    }
+
+    /// Returns the position of `value`, from 0 to 1.
+    pub(crate) fn fraction(self, value: f64) -> f64 {
+        let fraction = match self {
+            Scale::Linear { max, .. } => value / max,
+            Scale::Log { min, max } => (value.max(min) / min).ln() / (max / min).ln(),
+        };
+        fraction.clamp(0.0, 1.0)
+    }
+
+    pub(crate) fn ticks(self) -> Vec<f64> {
+        match self {
+            Scale::Linear { step, max } => (0..=(max / step).round() as u32).map(|n| f64::from(n) * step).collect(),
+            Scale::Log { min, max } => {
+                let has_room = max / min <= MAX_DETAILED_LOG_RANGE;
+                let is_power_of_ten = |value: f64| (value.log10() - value.log10().round()).abs() < 1e-9;
+                let values = round_values().filter(|value| (min..=max).contains(value));
+                values.filter(|value| has_room || is_power_of_ten(*value)).collect()
+            }
+        }
+    }
+}
+
+/// Returns 0.001, 0.002, 0.005, 0.01 and so on.
+fn round_values() -> impl Iterator<Item = f64> {
+    (-3..12).flat_map(|exponent| [1.0, 2.0, 5.0].map(|digit| digit * 10f64.powi(exponent)))
+}
+
+/// Rounds up to 1, 2 or 5 times a power of ten. Returns 1 for a value that is not positive or is out of range.
+pub(crate) fn round_up(value: f64) -> f64 {
+    if value <= 0.0 {
+        return 1.0;
+    }
+    // A value that exceeds a round one only by a floating-point error is not rounded up further.
+    let lower_bound = value * 0.999_999;
+    round_values().find(|round| *round >= lower_bound).unwrap_or(1.0)
+}
+
+/// Formats a large value as a whole number, and a small one with up to three decimals.
+pub(crate) fn format_tick(value: f64) -> String {
+    if value >= 1000.0 { format_thousands(value.round() as u64) } else { ((value * 1e3).round() / 1e3).to_string() }
+}
+
+/// A horizontal band of a chart, with its own y axis.
+#[derive(Clone, Copy)]
+pub(crate) struct Panel {
+    pub top: f64,
+    pub bottom: f64,
+    pub scale: Scale,
+}
+
+impl Panel {
+    pub(crate) fn y(&self, value: f64) -> f64 {
+        self.bottom - self.scale.fraction(value) * (self.bottom - self.top)
+    }
+}
+
 /// Renders an HTML legend, which wraps on a narrow screen.
 pub(crate) fn legend<'a>(entries: impl IntoIterator<Item = (Stroke<'a>, impl AsRef<str>)>) -> String {
     let mut html = "<p class=\"legend\">".to_owned();
     for (stroke, name) in entries {
-        let (style, name) = (stroke.attributes(), escape(name.as_ref()));
+        let style = stroke.attributes();
+        let name = escape(name.as_ref());
         html += &format!("<span><svg width=\"16\" height=\"10\"><path d=\"M2,5h12\" {style}/></svg> {name}</span> ");
     }
     html + "</p>\n"
@@ -263,7 +292,8 @@ fn percent(fraction: f64) -> String {
 
 /// Escapes text for HTML and SVG, including attribute values.
 pub fn escape(text: &str) -> String {
-    text.chars().fold(String::with_capacity(text.len()), |mut escaped, character| {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
         match character {
             '&' => escaped.push_str("&amp;"),
             '<' => escaped.push_str("&lt;"),
@@ -272,8 +302,8 @@ pub fn escape(text: &str) -> String {
             '\'' => escaped.push_str("&#39;"),
             other => escaped.push(other),
         }
-        escaped
-    })
+    }
+    escaped
 }
 
 #[cfg(test)]

@@ -8,9 +8,14 @@ use crate::render::page;
 use crate::render::svg::node_color;
 
 const BARS: usize = 60;
+/// The edges of the plot, in pixels from the top of the chart.
 const TOP: f64 = 34.0;
 const BOTTOM: f64 = 190.0;
 const HEIGHT: f64 = BOTTOM + 40.0;
+/// The least height of a bar in pixels, which keeps a single outlier visible.
+const MIN_BAR_HEIGHT: f64 = 2.5;
+/// The count axis reaches at least this value, so that its ticks are whole numbers.
+const MIN_AXIS_COUNT: u64 = 5;
 /// The ticks of the percentile axis. Each has a tenth as many samples above it as the previous one.
 const PERCENTILE_TICKS: [&str; 6] = ["min", "p90", "p99", "p99.9", "p99.99", "p99.999"];
 /// Points of the percentile curve between two ticks.
@@ -36,17 +41,19 @@ fn count_by_bar(latencies: &LatencyDistribution, axis: Scale) -> [u64; BARS] {
 fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> String {
     let axis = Scale::log(summary.min, summary.max);
     let counts = count_by_bar(latencies, axis);
-    let highest = counts.iter().copied().max().unwrap_or(0).max(5);
+    let highest = counts.iter().copied().max().unwrap_or(0).max(MIN_AXIS_COUNT);
     let panel = Panel { top: TOP, bottom: BOTTOM, scale: Scale::linear(highest as f64) };
     let mut canvas = Canvas::new(HEIGHT, "Histogram of request latency");
     canvas.grid(&panel, "Requests");
+
     let fill = format!("fill=\"{}\" class=\"bar\"", node_color(0));
     for (bar, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
-        let [left, right] = [bar, bar + 1].map(|edge| edge as f64 / BARS as f64);
-        // Keep a single outlier visible.
-        let top = panel.y(count as f64).min(BOTTOM - 2.5);
+        let left = bar as f64 / BARS as f64;
+        let right = (bar + 1) as f64 / BARS as f64;
+        let top = panel.y(count as f64).min(BOTTOM - MIN_BAR_HEIGHT);
         canvas.rect([left, top, right, BOTTOM], &fill, &format_count(count, "request"));
     }
+
     let markers = [("p50", summary.p50), ("p95", summary.p95), ("p99", summary.p99)];
     for (name, ms) in markers {
         canvas.line((axis.fraction(ms), TOP), (axis.fraction(ms), BOTTOM), Stroke::Class(name));
@@ -58,21 +65,27 @@ fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) ->
 }
 
 fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> String {
-    // Extend the axis until it includes the slowest sample.
+    // The x axis is logarithmic: p90 is one decade from the left, p99 is two, and so on. With n samples, it takes
+    // log10(n) decades to reach the slowest one.
     let decades = ((latencies.count() as f64).log10().ceil() as usize).clamp(2, PERCENTILE_TICKS.len() - 1);
-    let x = |quantile: f64| -(1.0 - quantile).log10() / decades as f64;
+    let x_of = |quantile: f64| -(1.0 - quantile).log10() / decades as f64;
     let panel = Panel { top: TOP, bottom: BOTTOM, scale: Scale::linear(summary.max) };
     let mut canvas = Canvas::new(HEIGHT, "Latency by percentile");
     canvas.grid(&panel, "Latency (ms)");
-    let point = |step: usize| {
-        let quantile = 1.0 - 10f64.powf(-(step as f64) / POINTS_PER_TICK as f64);
-        let micros = latencies.percentile_micros((quantile * 100_000.0).round() as u64)?;
-        Some((x(quantile), panel.y(micros as f64 / 1000.0)))
-    };
-    let points: Vec<_> = (0..=decades * POINTS_PER_TICK).filter_map(point).collect();
+
+    let mut points = Vec::new();
+    for step in 0..=decades * POINTS_PER_TICK {
+        let decade = step as f64 / POINTS_PER_TICK as f64;
+        let quantile = 1.0 - 10f64.powf(-decade);
+        let parts_per_100_000 = (quantile * 100_000.0).round() as u64;
+        if let Some(micros) = latencies.percentile_micros(parts_per_100_000) {
+            points.push((x_of(quantile), panel.y(micros as f64 / 1000.0)));
+        }
+    }
     canvas.curve(&points, Stroke::Color(node_color(0)));
+
     for (name, quantile, ms) in [("p50", 0.5, summary.p50), ("p95", 0.95, summary.p95), ("p99", 0.99, summary.p99)] {
-        let (x, y) = (x(quantile), panel.y(ms));
+        let (x, y) = (x_of(quantile), panel.y(ms));
         canvas.dot((x, y), node_color(0), &format!("{name}: {} ms", format_significant(ms)));
         canvas.text((x, y - 9.0), "halo middle", name);
     }

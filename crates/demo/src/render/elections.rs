@@ -1,4 +1,6 @@
 //! The report's section on elections: who won and why, and what each election cost.
+//!
+//! Cells use no-break spaces (U+00A0) to keep phrases such as "node 1" on one line.
 
 use image_cloud_base::protocol::election::{CandidateStatus, ElectionResult};
 use image_cloud_base::protocol::election_reasons::{explain_rank, explain_win};
@@ -29,6 +31,7 @@ pub(super) fn elections(report: &RunReport) -> Section {
     let headers = ["Time", "Started by", "Votes", "Duration", "Messages"];
     let steps = ELECTION_STEPS.map(|(name, _)| name);
     let mut costs = Table::new(headers.into_iter().chain(steps)).text_columns(0..3);
+
     let mut caveat = "";
     for election in &report.elections {
         let messages = report.added.election_messages.get(&election.result.coordinator.term.0);
@@ -76,11 +79,20 @@ fn cost_row(Election { at_s, result }: &Election, messages: Option<&MessageCount
         or_dash(voters.map(|nodes| format!("nodes {nodes} ({} of {})", result.votes.len(), result.voters))),
         format!("{:.1} ms", result.took_micros as f64 / 1000.0),
     ];
-    let steps: [Option<u64>; 4] =
-        ELECTION_STEPS.map(|(_, types)| messages.map(|counts| types.iter().filter_map(|name| counts.get(*name)).sum()));
-    let total: Option<u64> = steps.into_iter().sum();
-    cells.extend([total].into_iter().chain(steps).map(|count| or_dash(count.map(format_thousands))));
+
+    let step_counts = ELECTION_STEPS.map(|(_, message_types)| count_messages(messages, message_types));
+    let total: Option<u64> = step_counts.into_iter().sum();
+    cells.push(or_dash(total.map(format_thousands)));
+    for count in step_counts {
+        cells.push(or_dash(count.map(format_thousands)));
+    }
     cells
+}
+
+/// Returns the number of messages of the given types, or `None` if the election's messages were not counted.
+fn count_messages(messages: Option<&MessageCounts>, message_types: &[&str]) -> Option<u64> {
+    let counts = messages?;
+    Some(message_types.iter().filter_map(|name| counts.get(*name)).sum())
 }
 
 #[cfg(test)]

@@ -26,8 +26,9 @@ pub fn write_report(
     events: &[NodeEvent],
 ) -> Result<()> {
     let report = LoadTestReport { latencies: statistics.all.clone(), ..report.clone() };
-    write_report_files(directory, &(&report).into(), in_completion_order(records).into_iter())?;
-    write_events(directory, events).map(drop)
+    write_report_files(directory, &RunReport::from(&report), in_completion_order(records).into_iter())?;
+    write_events(directory, events)?;
+    Ok(())
 }
 
 /// Writes the files that are derived from a run's record. `report.json` comes last, and marks the run as complete.
@@ -36,20 +37,33 @@ pub(crate) fn write_report_files(
     report: &RunReport,
     records: impl Iterator<Item = LoadRequestRecord>,
 ) -> Result<()> {
-    let [html_file, text_file, json_file, svg_file, hgrm_file, hlog_file, _] =
-        REPORT_FILES.map(|name| directory.join(name));
-    let write_text = |path: &Path, text: String| write_file(path, |out| out.write_all(text.as_bytes()));
-    write_text(&html_file, html::html_report(report))?;
-    write_text(&text_file, text::text_report(report))?;
-    write_text(&svg_file, svg::render_svg_file(report))?;
-    write_text(&hgrm_file, hdr_histogram::format_hgrm(&report.latencies))?;
-    let tagged = directory.join(TAGGED_LOG_FILE);
-    write_file(&tagged, |out| hdr_histogram::write_hlog(out, records, report.run.started_unix_ms))?;
-    write_file(&hlog_file, |out| {
-        let mut lines = BufReader::new(File::open(&tagged)?).lines();
-        lines.try_for_each(|line| {
-            line.and_then(|line| if line.starts_with("Tag=") { Ok(()) } else { writeln!(out, "{line}") })
-        })
-    })?;
-    write_text(&json_file, json::json_report(report))
+    let [html_file, text_file, json_file, svg_file, hgrm_file, hlog_file, _events_file] = REPORT_FILES;
+    write_text(&directory.join(html_file), &html::html_report(report))?;
+    write_text(&directory.join(text_file), &text::text_report(report))?;
+    write_text(&directory.join(svg_file), &svg::render_svg_file(report))?;
+    write_text(&directory.join(hgrm_file), &hdr_histogram::format_hgrm(&report.latencies))?;
+
+    let tagged_log = directory.join(TAGGED_LOG_FILE);
+    write_file(&tagged_log, |out| hdr_histogram::write_hlog(out, records, report.run.started_unix_ms))?;
+    copy_untagged_lines(&tagged_log, &directory.join(hlog_file))?;
+
+    write_text(&directory.join(json_file), &json::json_report(report))
+}
+
+fn write_text(path: &Path, text: &str) -> Result<()> {
+    write_file(path, |out| out.write_all(text.as_bytes()))
+}
+
+/// Copies a histogram log without its tagged histograms per operation and node. Some tools ignore the tags, and would
+/// count each request several times.
+fn copy_untagged_lines(source: &Path, destination: &Path) -> Result<()> {
+    write_file(destination, |out| {
+        for line in BufReader::new(File::open(source)?).lines() {
+            let line = line?;
+            if !line.starts_with("Tag=") {
+                writeln!(out, "{line}")?;
+            }
+        }
+        Ok(())
+    })
 }

@@ -11,23 +11,33 @@ use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Interv
 use crate::analyze::statistics::LatencyDistribution;
 use crate::load::request_record::{LoadRequestRecord, in_completion_order};
 
+/// The number of lines of the percentile distribution for each halving of the distance to 100%.
+const TICKS_PER_HALF_DISTANCE: u32 = 5;
+/// The number of sub-buckets of an HdrHistogram with three significant digits.
+const SUB_BUCKETS: u32 = 2048;
+
 /// Formats the percentile distribution in milliseconds, for the HdrHistogram plotter.
 pub fn format_hgrm(latencies: &LatencyDistribution) -> String {
     let histogram = latencies.histogram();
     let mut text = format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
     let mut samples = 0;
-    for step in histogram.iter_quantiles(5) {
+    for step in histogram.iter_quantiles(TICKS_PER_HALF_DISTANCE) {
         samples += step.count_since_last_iteration();
         let value = step.value_iterated_to() as f64 / 1000.0;
         let quantile = step.quantile_iterated_to();
         let _ = write!(text, "{value:>12.3} {quantile:>14.12} {samples:>10}");
-        let _ = if quantile < 1.0 { writeln!(text, " {:>14.2}", 1.0 / (1.0 - quantile)) } else { writeln!(text) };
+        if quantile < 1.0 {
+            let _ = write!(text, " {:>14.2}", 1.0 / (1.0 - quantile));
+        }
+        text.push('\n');
     }
-    let (mean, deviation) = (histogram.mean() / 1000.0, histogram.stdev() / 1000.0);
+
+    let mean = histogram.mean() / 1000.0;
+    let deviation = histogram.stdev() / 1000.0;
     let _ = writeln!(text, "#[Mean    = {mean:>12.3}, StdDeviation   = {deviation:>12.3}]");
     let maximum = histogram.max() as f64 / 1000.0;
     let _ = writeln!(text, "#[Max     = {maximum:>12.3}, Total count    = {:>12}]", histogram.len());
-    let _ = writeln!(text, "#[Buckets = {:>12}, SubBuckets     = {:>12}]", histogram.buckets(), 2048);
+    let _ = writeln!(text, "#[Buckets = {:>12}, SubBuckets     = {:>12}]", histogram.buckets(), SUB_BUCKETS);
     text
 }
 
@@ -59,11 +69,13 @@ pub fn write_hlog(
         .with_base_time(start)
         .with_max_value_divisor(1000.0)
         .begin_log_with(out, &mut serializer)?;
+
     let mut samples = samples.into_iter().peekable();
     while let Some(second) = samples.peek().map(|sample| sample.finished.as_secs()) {
         let mut by_tag: BTreeMap<String, LatencyDistribution> = BTreeMap::new();
         while let Some(sample) = samples.next_if(|sample| sample.finished.as_secs() <= second) {
             let Some(node) = sample.successful_node() else { continue };
+            // The empty tag stands for the untagged histogram of all requests.
             for tag in [String::new(), sample.kind.name().to_owned(), format!("node{node}")] {
                 by_tag.entry(tag).or_insert_with(LatencyDistribution::compact).record(sample.latency());
             }

@@ -3,7 +3,7 @@
 use image_cloud_client::web::dashboard::run_totals::{RunLatencyMs, RunTotals};
 
 use crate::format::{format_percent, format_value, latency_parts};
-use crate::record::metrics::{LatencyPercentilesMs, LoadTestMetrics};
+use crate::record::metrics::LoadTestMetrics;
 
 /// A formatted headline number.
 pub(crate) struct Tile {
@@ -15,24 +15,34 @@ pub(crate) struct Tile {
 }
 
 pub(crate) fn headline_tiles(metrics: &LoadTestMetrics) -> [Tile; 6] {
-    let tile = |label, value, unit| Tile { label, value, unit, is_bad: false };
-    let latency = |label, pick: fn(&LatencyPercentilesMs) -> f64| {
-        let (value, unit) = metrics.latency_ms.as_ref().map(pick).map_or(("–".to_owned(), ""), latency_parts);
-        tile(label, value, unit)
-    };
+    let latency = metrics.latency_ms.as_ref();
     [
-        tile("Throughput", format_value(metrics.requests_per_sec), " req/s"),
-        Tile { is_bad: metrics.success_rate < 1.0, ..tile("Success rate", format_percent(metrics.success_rate), "") },
-        latency("Mean latency", |ms| ms.mean),
-        latency("P50 latency", |ms| ms.p50),
-        latency("P95 latency", |ms| ms.p95),
-        latency("P99 latency", |ms| ms.p99),
+        Tile { label: "Throughput", value: format_value(metrics.requests_per_sec), unit: " req/s", is_bad: false },
+        Tile {
+            label: "Success rate",
+            value: format_percent(metrics.success_rate),
+            unit: "",
+            is_bad: metrics.success_rate < 1.0,
+        },
+        latency_tile("Mean latency", latency.map(|ms| ms.mean)),
+        latency_tile("P50 latency", latency.map(|ms| ms.p50)),
+        latency_tile("P95 latency", latency.map(|ms| ms.p95)),
+        latency_tile("P99 latency", latency.map(|ms| ms.p99)),
     ]
+}
+
+fn latency_tile(label: &'static str, latency_ms: Option<f64>) -> Tile {
+    let (value, unit) = match latency_ms {
+        Some(ms) => latency_parts(ms),
+        None => ("–".to_owned(), ""),
+    };
+    Tile { label, value, unit, is_bad: false }
 }
 
 /// Formats the numbers for a terminal: a line of labels and a line of values, without a final newline.
 pub(crate) fn format_headline(metrics: &LoadTestMetrics) -> String {
-    let (mut labels, mut values) = (String::new(), String::new());
+    let mut labels = String::new();
+    let mut values = String::new();
     for Tile { label, value, unit, .. } in headline_tiles(metrics) {
         let value = value + unit;
         let width = label.len().max(value.chars().count()) + 2;

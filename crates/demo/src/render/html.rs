@@ -29,8 +29,15 @@ pub fn render_html(report: &LoadTestReport) -> String {
 
 pub(super) fn html_report(report: &RunReport) -> String {
     let timeline = RunTimeline::new(report);
-    let (nodes, notes) = (sections::nodes(report), sections::notes(report));
-    let details = [sections::latencies(report), sections::images(report)];
+    let nodes = sections::nodes(report);
+    let load_chart = timeline.load_figure().unwrap_or_default();
+    let nodes_html = load_chart + &page::disclosure("Details per node", &nodes.content_html());
+    let notes_html = sections::notes(report).content_html() + &related_files(report);
+    let mut details_html = String::new();
+    for section in [sections::latencies(report), sections::images(report)] {
+        details_html += &page::disclosure(section.title, &section.content_html());
+    }
+
     let html = [
         page::tiles(&headline_tiles(&report.metrics)),
         overview(report, &timeline),
@@ -40,19 +47,12 @@ pub(super) fn html_report(report: &RunReport) -> String {
         sections::merged_runs(report).to_html(),
         sections::permissions(report).to_html(),
         distribution_section(&report.latencies),
-        page::section(
-            nodes.title,
-            &(timeline.load_figure().unwrap_or_default()
-                + &page::disclosure("Details per node", &nodes.content_html())),
-        ),
-        page::section(
-            "Details",
-            &details.map(|section| page::disclosure(section.title, &section.content_html())).concat(),
-        ),
+        page::section(nodes.title, &nodes_html),
+        page::section("Details", &details_html),
         page::columns(&[sections::results(report).to_html(), sections::job_time(report).to_html()]),
         sections::errors(report).to_html(),
         page::section("Conditions", &conditions(report)),
-        page::section("Notes and files", &(notes.content_html() + &related_files(report))),
+        page::section("Notes and files", &notes_html),
         embedded_json(report),
     ];
     let header = page::Header {
@@ -66,7 +66,7 @@ pub(super) fn html_report(report: &RunReport) -> String {
 
 /// Lists the conditions that matter most when comparing runs.
 fn subtitle(report: &RunReport) -> String {
-    let (run, conditions) = (&report.run, &report.conditions);
+    let LoadTestReport { run, conditions, .. } = &report.base;
     let parts = [
         Some(format!("Image {}", describe_operation(&run.operation))),
         Some(describe_amount(run, conditions)),
@@ -87,11 +87,15 @@ fn subtitle(report: &RunReport) -> String {
 fn overview(report: &LoadTestReport, timeline: &RunTimeline<'_>) -> String {
     let caveats: String = timeline.caveats().iter().map(|caveat| page::note(caveat)).collect();
     let outcome = report.story.first().map_or("Requests", String::as_str);
-    // The tile already shows the throughput. Only a target rate or a ramp adds something to it.
-    let has_detail = report.run.rate.or(report.conditions.ramp_s).is_some();
-    let sentences = report.story.iter().skip(HEADLINE_SENTENCES - usize::from(has_detail));
-    let summary = sections::thresholds(report).content_html()
-        + &page::list(sentences.map(|text| text.replace(" ms", "\u{a0}ms")));
+
+    // The story starts with the outcome, which becomes a heading, and the throughput, which a tile already shows. The
+    // throughput sentence is kept only if it also describes a target rate or a ramp.
+    let keeps_throughput = report.run.rate.is_some() || report.conditions.ramp_s.is_some();
+    let skipped = if keeps_throughput { HEADLINE_SENTENCES - 1 } else { HEADLINE_SENTENCES };
+    // A no-break space keeps each number on the same line as its unit.
+    let sentences = report.story.iter().skip(skipped).map(|text| text.replace(" ms", "\u{a0}ms"));
+    let summary = sections::thresholds(report).content_html() + &page::list(sentences);
+
     let sections = [
         page::section(outcome, &totals(report)),
         page::section("Timeline", &(timeline.draw().into_figure() + &caveats)),
@@ -122,10 +126,9 @@ fn totals(LoadTestReport { totals, load_balancing, .. }: &LoadTestReport) -> Str
 fn conditions(report: &LoadTestReport) -> String {
     let LoadTestReport { run, conditions, host, tool, .. } = report;
     let nodes = format_count(run.nodes as u64, "node");
-    let (cluster, no_delay) = match run.attached.is_empty() {
-        true => (format!("{nodes}, local"), "none"),
-        false => (format!("{nodes}, attached"), "unknown"),
-    };
+    let is_local = run.attached.is_empty();
+    let cluster = if is_local { format!("{nodes}, local") } else { format!("{nodes}, attached") };
+    let no_delay = if is_local { "none" } else { "unknown" };
     page::facts(&[
         ("Load", describe_amount(run, conditions)),
         ("Model", describe_model(run, conditions)),
@@ -146,14 +149,15 @@ fn conditions(report: &LoadTestReport) -> String {
 
 /// Renders links to the run's other files.
 fn related_files(report: &LoadTestReport) -> String {
-    let names = report
-        .files
-        .iter()
-        .filter_map(|path| path.rsplit(std::path::is_separator).next())
-        .filter(|name| *name != "report.html");
-    let local_nodes = report.nodes.iter().filter(|_| report.has_node_logs());
-    let names = names.map(str::to_owned).chain(local_nodes.map(|row| format!("node-{}.log", row.node)));
-    let links: Vec<String> = names.map(|name| page::link(&name, &name)).collect();
+    let names = report.files.iter().filter_map(|path| path.rsplit(std::path::is_separator).next());
+    let mut links: Vec<String> =
+        names.filter(|name| *name != "report.html").map(|name| page::link(name, name)).collect();
+    if report.has_node_logs() {
+        for row in &report.nodes {
+            let log = format!("node-{}.log", row.node);
+            links.push(page::link(&log, &log));
+        }
+    }
     format!(
         "<p class=\"note\">In this report's directory: {}. To replay the run, pass the directory to <code>client \
          dashboard</code>.</p>\n",

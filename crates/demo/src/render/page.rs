@@ -13,7 +13,7 @@ const STYLE: &str = concat!(include_str!("report.css"), include_str!("print.css"
 pub(crate) struct Header<'a> {
     pub title: &'a str,
     pub started_unix_ms: u64,
-    /// `None` for a run of a release that did not record it.
+    /// The command that repeats the run. `None` if the run is from a release that did not record its command.
     pub command: Option<&'a str>,
     pub subtitle: &'a str,
 }
@@ -42,12 +42,15 @@ fn command(text: &str) -> String {
 
 /// Renders a row of large numbers.
 pub(crate) fn tiles(tiles: &[Tile]) -> String {
-    let render = |tile: &Tile| {
+    let mut html = String::new();
+    for tile in tiles {
         let class = if tile.is_bad { " class=\"bad\"" } else { "" };
-        let [label, value, unit] = [tile.label, &tile.value, tile.unit].map(escape);
-        format!("<div><dt>{label}</dt><dd{class}>{value}<small>{unit}</small></dd></div>\n")
-    };
-    format!("<dl class=\"tiles\">\n{}</dl>\n", tiles.iter().map(render).collect::<String>())
+        let label = escape(tile.label);
+        let value = escape(&tile.value);
+        let unit = escape(tile.unit);
+        html += &format!("<div><dt>{label}</dt><dd{class}>{value}<small>{unit}</small></dd></div>\n");
+    }
+    format!("<dl class=\"tiles\">\n{html}</dl>\n")
 }
 
 /// Renders a card with a heading.
@@ -72,7 +75,7 @@ pub(crate) fn columns(html: &[String]) -> String {
 /// Groups blocks of HTML, which the stylesheets arrange by `class`. Renders nothing if they are empty.
 pub(crate) fn group(class: &str, html: &[String]) -> String {
     let html = html.concat();
-    if html.is_empty() { html } else { format!("<div class=\"{}\">\n{html}</div>\n", escape(class)) }
+    if html.is_empty() { String::new() } else { format!("<div class=\"{}\">\n{html}</div>\n", escape(class)) }
 }
 
 /// Renders a small explanatory paragraph.
@@ -83,14 +86,16 @@ pub(crate) fn note(text: &str) -> String {
 /// Renders a list, or nothing if there are no items.
 pub(crate) fn list(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let items: String = items.into_iter().map(|item| format!("<li>{}</li>\n", escape(item.as_ref()))).collect();
-    if items.is_empty() { items } else { format!("<ul>\n{items}</ul>\n") }
+    if items.is_empty() { String::new() } else { format!("<ul>\n{items}</ul>\n") }
 }
 
 /// Renders a grid of labeled values.
 pub(crate) fn facts(facts: &[(&str, String)]) -> String {
-    let render =
-        |(label, value): &(&str, String)| format!("<div><dt>{}</dt><dd>{}</dd></div>\n", escape(label), escape(value));
-    format!("<dl class=\"facts\">\n{}</dl>\n", facts.iter().map(render).collect::<String>())
+    let mut html = String::new();
+    for (label, value) in facts {
+        html += &format!("<div><dt>{}</dt><dd>{}</dd></div>\n", escape(label), escape(value));
+    }
+    format!("<dl class=\"facts\">\n{html}</dl>\n")
 }
 
 pub(crate) fn link(href: &str, text: &str) -> String {

@@ -21,13 +21,20 @@ pub(super) fn describe_amount(run: &LoadTestSettings, conditions: &RunConditions
 
 /// Describes how requests are sent, e.g. `open loop at 50 req/s, Poisson arrivals, 5 s warm-up`.
 pub(super) fn describe_model(run: &LoadTestSettings, conditions: &RunConditions) -> String {
-    let model =
-        run.rate.map_or_else(|| "closed loop".to_owned(), |rate| format!("open loop at {} req/s", format_rate(rate)));
-    let arrivals = if conditions.arrivals == "poisson" { ", Poisson arrivals" } else { "" };
+    let mut text = match run.rate {
+        Some(rate) => format!("open loop at {} req/s", format_rate(rate)),
+        None => "closed loop".to_owned(),
+    };
+    if conditions.arrivals == "poisson" {
+        text += ", Poisson arrivals";
+    }
     let times = [("warm-up", conditions.warm_up_s), ("ramp", conditions.ramp_s), ("timeout", conditions.timeout_s)];
-    let times =
-        times.map(|(name, seconds)| seconds.map_or_else(String::new, |seconds| format!(", {seconds} s {name}")));
-    model + arrivals + &times.concat()
+    for (name, seconds) in times {
+        if let Some(seconds) = seconds {
+            text += &format!(", {seconds} s {name}");
+        }
+    }
+    text
 }
 
 /// Returns the manual's word for a recorded operation or kind of request.
@@ -46,7 +53,10 @@ pub(super) fn describe_failures(run: &LoadTestSettings, conditions: &RunConditio
     if conditions.down > 0 {
         return format!("{} down", format_count(conditions.down.into(), "node"));
     }
-    conditions.fail_for_s.map_or_else(|| run.failures.clone(), |seconds| format!("{}, {seconds} s each", run.failures))
+    match conditions.fail_for_s {
+        Some(seconds) => format!("{}, {seconds} s each", run.failures),
+        None => run.failures.clone(),
+    }
 }
 
 /// Describes the image workers per node, e.g. `2` or `1, 2, 8`. Returns `None` if they are unknown.
@@ -65,14 +75,17 @@ pub(super) fn describe_delays(conditions: &RunConditions) -> Option<String> {
 pub(super) fn describe_links(conditions: &RunConditions) -> Option<String> {
     let latency = format_per_node(conditions.latency_ms.clone()).map(|values| values + " ms");
     let bandwidth = format_per_node(conditions.bandwidth_mbit.clone()).map(|values| values + " Mbit/s");
-    [latency, bandwidth].into_iter().flatten().reduce(|latency, bandwidth| format!("{latency}; {bandwidth}"))
+    let parts: Vec<String> = latency.into_iter().chain(bandwidth).collect();
+    if parts.is_empty() { None } else { Some(parts.join("; ")) }
 }
 
 /// Formats the value that all nodes share, or else each node's value.
 fn format_per_node<T: PartialEq + ToString>(values: Vec<T>) -> Option<String> {
     let first = values.first()?;
-    let distinct = if values.iter().all(|value| value == first) { &values[..1] } else { &values[..] };
-    Some(distinct.iter().map(T::to_string).collect::<Vec<_>>().join(", "))
+    if values.iter().all(|value| value == first) {
+        return Some(first.to_string());
+    }
+    Some(values.iter().map(T::to_string).collect::<Vec<_>>().join(", "))
 }
 
 /// Lists the settings that differ from the defaults, e.g. `election.strategy="raft"`.

@@ -4,60 +4,106 @@ use crate::analyze::balance::describe_balance;
 use crate::analyze::narrative::{self, MAX_SENTENCES};
 use crate::analyze::report::LoadTestReport;
 use crate::console::terminal::TerminalTextStyle::{Bad, Bold, Good};
-use crate::console::terminal::{ColorMode, paint};
+use crate::console::terminal::{ColorMode, TerminalTextStyle, paint};
 use crate::format::{format_count, format_thousands, printable, wrap_text};
 use crate::render::headline::format_headline;
 use crate::render::sections::{format_rights_summary, format_threshold_value};
 
-/// Leaves four lines of an 80 × 24 terminal for the footer of a demo that keeps running. The first line is blank.
+/// The summary has one blank line and up to 20 lines of text. In an 80 × 24 terminal, that leaves four lines for the
+/// footer of a demo that keeps running.
 const MAX_LINES: usize = 21;
+const COLUMNS: usize = 80;
 
 /// Renders the summary, with as many failures as fit on one screen, and at least one.
 pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: ColorMode) -> String {
-    let render = |failures| render_with(report, failures, all_recovered, color);
-    (2..=MAX_SENTENCES).rev().map(render).find(|text| text.lines().count() <= MAX_LINES).unwrap_or_else(|| render(1))
+    for max_failures in (2..=MAX_SENTENCES).rev() {
+        let text = render_with(report, max_failures, all_recovered, color);
+        if text.lines().count() <= MAX_LINES {
+            return text;
+        }
+    }
+    render_with(report, 1, all_recovered, color)
 }
 
-fn render_with(report: &LoadTestReport, failures: usize, all_recovered: bool, color: ColorMode) -> String {
+fn render_with(report: &LoadTestReport, max_failures: usize, all_recovered: bool, color: ColorMode) -> String {
     let mut text = format!("\n{}\n\n", paint(&format_headline(&report.metrics), Bold, color));
-    let mut row = |label: &str, style, paragraphs: Vec<String>| {
-        for (index, paragraph) in paragraphs.iter().enumerate() {
-            let label = if index == 0 { label } else { "" };
-            let lines = wrap_text(&format!("{label:<11}"), &printable(paragraph), 80);
-            text += &format!("{}{}\n", paint(label, style, color), &lines[label.len()..]);
-        }
-    };
-    let (totals, decisions) = (&report.totals, &report.load_balancing.decisions);
-    let [failed, coordinator, clients] =
-        [totals.failed, decisions.by_coordinator, decisions.by_clients].map(format_thousands);
-    let failed = if totals.failed > 0 { format!(" {failed} failed.") } else { String::new() };
-    let example = report.error_examples.first().map(|example| format!(" Example: {example}")).unwrap_or_default();
-    row("Requests", Bold, Vec::from_iter(report.story.first().map(|outcome| format!("{outcome}{failed}{example}"))));
-    row("Duration", Bold, vec![format!("{:.2} s ({})", totals.duration_s, narrative::describe_load(report))]);
-    let decisions = format!(
-        "{}: {coordinator} by the coordinator, {clients} by clients.",
-        format_count(decisions.total, "decision")
-    );
-    row("Balancing", Bold, [decisions].into_iter().chain(describe_balance(report)).collect());
-    row("Failures", Bold, narrative::history_sentences(report, failures));
-    let limits = report.generator_limits.iter().map(|limit| limit.message.clone());
-    row("Limit", Bold, report.concurrency.iter().map(|run| run.explanation.clone()).chain(limits).collect());
-    match &report.rights {
-        Some(rights) => row("Views", if rights.is_valid() { Good } else { Bad }, vec![format_rights_summary(rights)]),
-        None if report.run.operation == "share" && report.merged_from.is_empty() => {
-            row("Views", Bad, vec!["not checked".to_owned()]);
-        }
-        None => {}
+    if let Some(requests) = describe_requests(report) {
+        text += &row("Requests", Bold, &[requests], color);
+    }
+    let duration = format!("{:.2} s ({})", report.totals.duration_s, narrative::describe_load(report));
+    text += &row("Duration", Bold, &[duration], color);
+    text += &row("Balancing", Bold, &balancing_paragraphs(report), color);
+    text += &row("Failures", Bold, &narrative::history_sentences(report, max_failures), color);
+    text += &row("Limit", Bold, &limit_paragraphs(report), color);
+
+    if let Some(rights) = &report.rights {
+        let style = if rights.is_valid() { Good } else { Bad };
+        text += &row("Views", style, &[format_rights_summary(rights)], color);
+    } else if report.run.operation == "share" && report.merged_from.is_empty() {
+        text += &row("Views", Bad, &["not checked".to_owned()], color);
     }
     for threshold in &report.thresholds {
         let (verdict, style) = if threshold.ok { ("PASS", Good) } else { ("FAIL", Bad) };
-        row(verdict, style, vec![format!("{}: {}", threshold.expression, format_threshold_value(threshold))]);
+        let result = format!("{}: {}", threshold.expression, format_threshold_value(threshold));
+        text += &row(verdict, style, &[result], color);
     }
-    let unrecovered = (!all_recovered).then(|| "Not all nodes had recovered by the end of the run.".to_owned());
-    row("Warning", Bad, narrative::warnings(report).chain(unrecovered).collect());
-    // A path is never wrapped.
-    let path = report.files.iter().find(|file| file.ends_with("report.html"));
-    text + &path.map(|path| format!("{}     {}\n", paint("Report", Bold, color), printable(path))).unwrap_or_default()
+
+    let mut warnings: Vec<String> = narrative::warnings(report).collect();
+    if !all_recovered {
+        warnings.push("Not all nodes had recovered by the end of the run.".to_owned());
+    }
+    text += &row("Warning", Bad, &warnings, color);
+
+    // This line does not use `row`, because a path must not be wrapped.
+    if let Some(path) = report.files.iter().find(|file| file.ends_with("report.html")) {
+        text += &format!("{}     {}\n", paint("Report", Bold, color), printable(path));
+    }
+    text
+}
+
+/// Renders indented paragraphs, with the label to the left of the first one. Renders nothing if there are none.
+fn row(label: &str, style: TerminalTextStyle, paragraphs: &[String], color: ColorMode) -> String {
+    let mut text = String::new();
+    for (index, paragraph) in paragraphs.iter().enumerate() {
+        let label = if index == 0 { label } else { "" };
+        // The label is colored after wrapping, so that its escape codes do not count toward the width.
+        let lines = wrap_text(&format!("{label:<11}"), &printable(paragraph), COLUMNS);
+        let after_label = &lines[label.len()..];
+        text += &format!("{}{after_label}\n", paint(label, style, color));
+    }
+    text
+}
+
+fn describe_requests(report: &LoadTestReport) -> Option<String> {
+    let mut outcome = report.story.first()?.clone();
+    if report.totals.failed > 0 {
+        outcome += &format!(" {} failed.", format_thousands(report.totals.failed));
+    }
+    if let Some(example) = report.error_examples.first() {
+        outcome += &format!(" Example: {example}");
+    }
+    Some(outcome)
+}
+
+fn balancing_paragraphs(report: &LoadTestReport) -> Vec<String> {
+    let decisions = &report.load_balancing.decisions;
+    let mut paragraphs = vec![format!(
+        "{}: {} by the coordinator, {} by clients.",
+        format_count(decisions.total, "decision"),
+        format_thousands(decisions.by_coordinator),
+        format_thousands(decisions.by_clients)
+    )];
+    paragraphs.extend(describe_balance(report));
+    paragraphs
+}
+
+fn limit_paragraphs(report: &LoadTestReport) -> Vec<String> {
+    let mut paragraphs = Vec::new();
+    if let Some(concurrency) = &report.concurrency {
+        paragraphs.push(concurrency.explanation.clone());
+    }
+    paragraphs.extend(report.generator_limits.iter().map(|limit| limit.message.clone()));
+    paragraphs
 }
 
 #[cfg(test)]

@@ -3,6 +3,9 @@
 //!
 //! Each color has one meaning: orange is a failure, amber is a node catching up, and the others are nodes.
 //! Coordinator bars and latency curves use the text color.
+//!
+//! An x coordinate or a width is a fraction of the plot's width, and a y coordinate or a height is in pixels. Text with
+//! the CSS class `wide` is hidden on narrow screens.
 
 use image_cloud_base::id::NodeId;
 
@@ -13,7 +16,17 @@ use crate::format::format_count;
 use crate::render::chart::{self, Canvas, Panel, Point, Scale, Stroke, format_tick, round_up};
 pub use crate::render::chart::{STYLE, escape};
 
+/// The chart starts with one lane per node: a horizontal strip that shows the node's state.
 const LANES_TOP: f64 = 28.0;
+const LANE_HEIGHT: f64 = 28.0;
+const COMPACT_LANE_HEIGHT: f64 = 18.0;
+/// A cluster with more nodes gets compact lanes.
+const MAX_FULL_HEIGHT_LANES: usize = 5;
+const LANE_GAP: f64 = 4.0;
+/// How far a legend's baseline is above its panel.
+const LEGEND_OFFSET: f64 = 14.0;
+/// Pixels between the start of a period and its label.
+const LABEL_INDENT: f64 = 5.0;
 /// Vertical space above each panel, which holds its title.
 const PANEL_GAP: f64 = 42.0;
 const PANEL_HEIGHT: f64 = 140.0;
@@ -22,6 +35,14 @@ const AXIS_HEIGHT: f64 = 40.0;
 const MAX_COLUMNS: usize = 240;
 const MAX_BARS: usize = 2400;
 const MAX_MARKERS: usize = 300;
+const MAX_LABELED_FAILURES: usize = 10;
+const MAX_TIME_STEPS: f64 = 12.0;
+/// With more columns, bars are drawn without an outline between them.
+const MAX_SPACED_COLUMNS: usize = 60;
+/// The throughput axis exceeds the highest bar by this factor, which leaves space for the failure labels.
+const HEADROOM: f64 = 1.15;
+/// The latency axis reaches at least this value.
+const MIN_LATENCY_AXIS_MS: f64 = 10.0;
 /// One color per node, mostly from Paul Tol's palettes. Any two are at least 0.12 apart in Oklab, with normal vision and
 /// with simulated protanopia, deuteranopia and tritanopia.
 const NODE_COLORS: [&str; 7] = ["#648FFF", "#228833", "#AA4499", "#88CCEE", "#882255", "#CC79A7", "#CCBB44"];
@@ -48,6 +69,22 @@ pub(super) struct RunTimeline<'a> {
     seconds_per_column: usize,
 }
 
+/// One or more consecutive seconds that are drawn as one bar or point.
+struct Column<'a> {
+    left: f64,
+    right: f64,
+    seconds: &'a [TimelineBucket],
+}
+
+/// The position of one node's lane.
+struct Lane {
+    node: NodeId,
+    top: f64,
+    bottom: f64,
+    /// The baseline of vertically centered text.
+    baseline: f64,
+}
+
 impl<'a> RunTimeline<'a> {
     pub(super) fn new(report: &'a LoadTestReport) -> RunTimeline<'a> {
         let last_recovery = report.failures.iter().filter_map(|failure| failure.active_again_s).fold(0.0, f64::max);
@@ -59,23 +96,30 @@ impl<'a> RunTimeline<'a> {
     /// Describes what the chart of a long run leaves out.
     pub(super) fn caveats(&self) -> Vec<String> {
         let seconds = self.seconds_per_column;
-        let combined = (seconds > 1).then(|| {
-            format!("Each column covers {seconds} s: its mean throughput, and the latency of its worst second.")
-        });
-        let truncated = (self.report.failures.len().max(self.report.elections.len()) > MAX_MARKERS)
-            .then(|| format!("Only the first {MAX_MARKERS} failures and elections are marked."));
-        combined.into_iter().chain(truncated).collect()
+        let mut caveats = Vec::new();
+        if seconds > 1 {
+            caveats.push(format!(
+                "Each column covers {seconds} s: its mean throughput, and the latency of its worst second."
+            ));
+        }
+        if self.report.failures.len() > MAX_MARKERS || self.report.elections.len() > MAX_MARKERS {
+            caveats.push(format!("Only the first {MAX_MARKERS} failures and elections are marked."));
+        }
+        caveats
+    }
+
+    fn has_compact_lanes(&self) -> bool {
+        self.report.nodes.len() > MAX_FULL_HEIGHT_LANES
     }
 
     fn x(&self, seconds: f64) -> f64 {
         (seconds / self.end_s).clamp(0.0, 1.0)
     }
 
-    /// Returns each column's left and right edge, and its seconds.
-    fn columns(&self) -> impl Iterator<Item = (f64, f64, &'a [TimelineBucket])> {
+    fn columns(&self) -> impl Iterator<Item = Column<'a>> {
         self.report.timeline.chunks(self.seconds_per_column).map(|seconds| {
             let from = seconds[0].t as f64;
-            (self.x(from), self.x(from + seconds.len() as f64), seconds)
+            Column { left: self.x(from), right: self.x(from + seconds.len() as f64), seconds }
         })
     }
 
@@ -86,7 +130,7 @@ impl<'a> RunTimeline<'a> {
     /// Draws node states, throughput and latency.
     pub(super) fn draw(&self) -> Canvas {
         let report = self.report;
-        let lane_height = if report.nodes.len() > 5 { 18.0 } else { 28.0 };
+        let lane_height = if self.has_compact_lanes() { COMPACT_LANE_HEIGHT } else { LANE_HEIGHT };
         let lanes_bottom = LANES_TOP + lane_height * report.nodes.len() as f64;
         let throughput_top = lanes_bottom + PANEL_GAP;
         let latency_top = throughput_top + PANEL_HEIGHT + PANEL_GAP;
@@ -108,30 +152,44 @@ impl<'a> RunTimeline<'a> {
 
     /// Renders each node's load over time as HTML, or `None` if no load was sampled.
     pub(super) fn load_figure(&self) -> Option<String> {
-        let (history, nodes) = (&self.report.node_load, &self.report.nodes);
+        let history = &self.report.node_load;
         let highest = history.by_node.values().flatten().flatten().copied().reduce(f64::max)?;
         let panel = Panel { top: 34.0, bottom: 190.0, scale: Scale::linear(highest.max(1.0)) };
         let mut canvas = Canvas::new(panel.bottom + AXIS_HEIGHT, "Load of each node over time");
         self.draw_failure_bands(&mut canvas, &panel);
         canvas.grid(&panel, "Load");
-        let interval_s = history.interval_s as f64;
-        for (position, row) in nodes.iter().enumerate() {
-            let samples = history.by_node.get(&row.node).into_iter().flatten().enumerate();
-            let points = samples
-                .take_while(|(index, _)| *index as f64 * interval_s < self.end_s)
-                .map(|(index, load)| load.map(|load| (self.x((index as f64 + 0.5) * interval_s), panel.y(load))));
-            draw_broken_curve(&mut canvas, points, Stroke::Color(node_color(position)));
+
+        let mut legend = Vec::new();
+        for (position, row) in self.report.nodes.iter().enumerate() {
+            let stroke = Stroke::Color(node_color(position));
+            draw_broken_curve(&mut canvas, &self.load_points(row.node, &panel), stroke);
+            legend.push((stroke, format!("node {}", row.node)));
         }
         self.draw_elections(&mut canvas, panel.top, panel.bottom);
         self.draw_time_axis(&mut canvas, panel.bottom);
-        let entries = nodes.iter().enumerate();
-        let legend = entries.map(|(position, row)| (Stroke::Color(node_color(position)), format!("node {}", row.node)));
         Some(chart::legend(legend) + &canvas.into_figure())
+    }
+
+    /// Returns a point in the middle of each sampling interval, or `None` where the node's load is unknown.
+    fn load_points(&self, node: NodeId, panel: &Panel) -> Vec<Option<Point>> {
+        let history = &self.report.node_load;
+        let Some(samples) = history.by_node.get(&node) else { return Vec::new() };
+        let interval_s = history.interval_s as f64;
+        let mut points = Vec::new();
+        for (index, load) in samples.iter().enumerate() {
+            if index as f64 * interval_s >= self.end_s {
+                break;
+            }
+            let x = self.x((index as f64 + 0.5) * interval_s);
+            points.push(load.map(|load| (x, panel.y(load))));
+        }
+        points
     }
 
     fn draw_failure_bands(&self, canvas: &mut Canvas, panel: &Panel) {
         for failure in self.failures() {
-            let (from, until) = (failure.from_s, failure.until_s.unwrap_or(self.end_s));
+            let from = failure.from_s;
+            let until = failure.until_s.unwrap_or(self.end_s);
             let role = if failure.was_coordinator { ", the coordinator," } else { "" };
             let title = format!("node {}{role} {} from {from:.2} s to {until:.2} s", failure.node, failure.verb());
             canvas.rect([self.x(from), panel.top, self.x(until), panel.bottom], "class=\"band\"", &title);
@@ -146,61 +204,81 @@ impl<'a> RunTimeline<'a> {
     }
 
     fn draw_throughput(&self, canvas: &mut Canvas, top: f64) {
-        let rates = self.columns().map(|(.., seconds)| mean_rate(seconds, |second| second.completed + second.failed));
-        // Leave headroom for the failure labels.
-        let panel = Panel { top, bottom: top + PANEL_HEIGHT, scale: Scale::linear(rates.fold(1.0, f64::max) * 1.15) };
+        let rates = self.columns().map(|column| mean_rate(column.seconds, |second| second.completed + second.failed));
+        let highest = rates.fold(1.0, f64::max);
+        let panel = Panel { top, bottom: top + PANEL_HEIGHT, scale: Scale::linear(highest * HEADROOM) };
         self.draw_failure_bands(canvas, &panel);
         canvas.grid(&panel, "Throughput by node (req/s)");
-        let class = if self.columns().count() > 60 { "dense" } else { "bar" };
-        for (left, right, seconds) in self.columns() {
-            let (at, mut stacked) = (seconds[0].t, 0.0);
-            for (position, row) in self.report.nodes.iter().enumerate() {
-                let rate = mean_rate(seconds, |second| second.by_node.get(&row.node).copied().unwrap_or(0));
-                if rate > 0.0 {
-                    let attributes = format!("fill=\"{}\" class=\"{class}\"", node_color(position));
-                    let title = format!("{at} s: node {}, {} req/s", row.node, format_tick(rate));
-                    canvas.rect([left, panel.y(stacked + rate), right, panel.y(stacked)], &attributes, &title);
-                    stacked += rate;
-                }
-            }
-            let rate = mean_rate(seconds, |second| second.failed);
-            if rate > 0.0 {
-                // Keep a single failed request visible.
-                let corners = [left, panel.y(stacked + rate).min(panel.y(stacked) - 3.0), right, panel.y(stacked)];
-                canvas.rect(
-                    corners,
-                    "class=\"failed-requests\"",
-                    &format!("{at} s: {} req/s failed", format_tick(rate)),
-                );
-            }
+
+        let class = if self.columns().count() > MAX_SPACED_COLUMNS { "dense" } else { "bar" };
+        for column in self.columns() {
+            self.draw_stacked_bar(canvas, &panel, column, class);
         }
         if self.report.totals.failed > 0 {
-            canvas.legend(top - 14.0, &[(Stroke::Class("key-errors"), "errors")]);
+            canvas.legend(top - LEGEND_OFFSET, &[(Stroke::Class("key-errors"), "errors")]);
         }
         self.draw_elections(canvas, panel.top, panel.bottom);
-        // Label a failure only if the label neither overlaps the previous one nor leaves the chart.
+        if self.report.failures.len() <= MAX_LABELED_FAILURES {
+            self.draw_failure_labels(canvas, top);
+        }
+    }
+
+    /// Stacks the throughput of each node, with the failed requests on top.
+    fn draw_stacked_bar(&self, canvas: &mut Canvas, panel: &Panel, column: Column<'_>, class: &str) {
+        /// Keeps a single failed request visible.
+        const MIN_FAILED_HEIGHT: f64 = 3.0;
+
+        let Column { left, right, seconds } = column;
+        let at = seconds[0].t;
+        let mut stacked = 0.0;
+        for (position, row) in self.report.nodes.iter().enumerate() {
+            let rate = mean_rate(seconds, |second| second.by_node.get(&row.node).copied().unwrap_or(0));
+            if rate > 0.0 {
+                let attributes = format!("fill=\"{}\" class=\"{class}\"", node_color(position));
+                let title = format!("{at} s: node {}, {} req/s", row.node, format_tick(rate));
+                canvas.rect([left, panel.y(stacked + rate), right, panel.y(stacked)], &attributes, &title);
+                stacked += rate;
+            }
+        }
+
+        let failed_rate = mean_rate(seconds, |second| second.failed);
+        if failed_rate > 0.0 {
+            let bottom = panel.y(stacked);
+            let top = panel.y(stacked + failed_rate).min(bottom - MIN_FAILED_HEIGHT);
+            let title = format!("{at} s: {} req/s failed", format_tick(failed_rate));
+            canvas.rect([left, top, right, bottom], "class=\"failed-requests\"", &title);
+        }
+    }
+
+    /// Labels each failure whose label neither overlaps the previous one nor leaves the chart.
+    fn draw_failure_labels(&self, canvas: &mut Canvas, top: f64) {
+        const LABEL_WIDTH: f64 = 0.14;
+        const MAX_X: f64 = 0.88;
+        // On a narrow screen, a label covers more of the chart.
+        const NARROW_EXTRA_WIDTH: f64 = 0.2;
+        const NARROW_MAX_X: f64 = 0.7;
+
+        let baseline = top + 13.0;
         let mut free_from = 0.0;
-        for failure in self.failures().filter(|_| self.report.failures.len() <= 10) {
+        for failure in self.failures() {
             let x = self.x(failure.from_s);
-            if (free_from..0.88).contains(&x) {
-                let class = if x < free_from + 0.2 && free_from > 0.0 || x > 0.7 {
-                    "failure-label wide"
-                } else {
-                    "failure-label"
-                };
-                canvas.shifted_text((x, top + 13.0), 5.0, class, &format!("node {} failed", failure.node));
-                free_from = x + 0.14;
+            if (free_from..MAX_X).contains(&x) {
+                let is_near_previous = free_from > 0.0 && x < free_from + NARROW_EXTRA_WIDTH;
+                let class = if is_near_previous || x > NARROW_MAX_X { "failure-label wide" } else { "failure-label" };
+                canvas.shifted_text((x, baseline), LABEL_INDENT, class, &format!("node {} failed", failure.node));
+                free_from = x + LABEL_WIDTH;
             }
         }
     }
 
     fn draw_latency(&self, canvas: &mut Canvas, top: f64) {
         let timeline = &self.report.timeline;
-        let highest = timeline.iter().filter_map(|second| second.max).fold(10.0, f64::max);
+        let highest = timeline.iter().filter_map(|second| second.max).fold(MIN_LATENCY_AXIS_MS, f64::max);
         let lowest = timeline.iter().filter_map(|second| second.p50).fold(highest, f64::min);
         let panel = Panel { top, bottom: top + PANEL_HEIGHT, scale: Scale::log(lowest, highest) };
         self.draw_failure_bands(canvas, &panel);
         canvas.grid(&panel, "Latency (ms, log)");
+
         type LatencyGetter = fn(&TimelineBucket) -> Option<f64>;
         let curves: [(&str, LatencyGetter); 4] = [
             ("p50", |second| second.p50),
@@ -209,13 +287,16 @@ impl<'a> RunTimeline<'a> {
             ("max", |second| second.max),
         ];
         for (name, pick) in curves {
-            // Percentiles cannot be averaged, and the worst second keeps a short stall visible.
-            let points = self.columns().map(|(left, right, seconds)| {
-                seconds.iter().filter_map(pick).reduce(f64::max).map(|ms| ((left + right) / 2.0, panel.y(ms)))
-            });
-            draw_broken_curve(canvas, points, Stroke::Class(name));
+            let mut points = Vec::new();
+            for Column { left, right, seconds } in self.columns() {
+                // Percentiles cannot be averaged, and the worst second keeps a short stall visible.
+                let worst_ms = seconds.iter().filter_map(pick).reduce(f64::max);
+                let center = (left + right) / 2.0;
+                points.push(worst_ms.map(|ms| (center, panel.y(ms))));
+            }
+            draw_broken_curve(canvas, &points, Stroke::Class(name));
         }
-        canvas.legend(top - 14.0, &curves.map(|(name, _)| (Stroke::Class(name), name)));
+        canvas.legend(top - LEGEND_OFFSET, &curves.map(|(name, _)| (Stroke::Class(name), name)));
         self.draw_elections(canvas, panel.top, panel.bottom);
     }
 
@@ -232,59 +313,82 @@ impl<'a> RunTimeline<'a> {
             ("key-recovering", "recovery"),
             ("election", "election"),
         ];
-        canvas.legend(LANES_TOP - 14.0, &legend.map(|(class, name)| (Stroke::Class(class), name)));
+        canvas.legend(LANES_TOP - LEGEND_OFFSET, &legend.map(|(class, name)| (Stroke::Class(class), name)));
         for (position, row) in self.report.nodes.iter().enumerate() {
             let node = row.node;
-            let upper = LANES_TOP + lane_height * position as f64;
-            let lower = upper + lane_height - 4.0;
-            let baseline = (upper + lower) / 2.0 + 4.0;
+            let top = LANES_TOP + lane_height * position as f64;
+            let bottom = top + lane_height - LANE_GAP;
+            let baseline = (top + bottom) / 2.0 + 4.0;
             canvas.shifted_text((0.0, baseline), -6.0, "end", &format!("node {node}"));
             let attributes = format!("fill=\"{}\" opacity=\"0.45\"", node_color(position));
             let title = format!("node {node}: {}", format_count(row.answers, "response"));
-            canvas.rect([0.0, upper, 1.0, lower], &attributes, &title);
-            for failure in self.failures().filter(|failure| failure.node == node) {
-                let until = failure.until_s.unwrap_or(self.end_s);
-                let (left, right) = (self.x(failure.from_s), self.x(until));
-                let length = format!("{:.1} s", until - failure.from_s);
-                canvas.rect(
-                    [left, upper, right, lower],
-                    "fill=\"url(#hatch)\"",
-                    &format!("node {node} failed for {length}"),
-                );
-                if let Some(class) = label_class(right - left, 0.05) {
-                    canvas.text(((left + right) / 2.0, baseline), &format!("failure-label middle{class}"), &length);
-                }
-                if failure.until_s.is_some() {
-                    let active = failure.active_again_s.unwrap_or(self.end_s);
-                    let title = format!("node {node} recovered in {:.0} ms", (active - until) * 1000.0);
-                    canvas.rect(
-                        [right, upper, self.x(active).max(right + 0.003), lower],
-                        "class=\"recovering\"",
-                        &title,
-                    );
-                }
+            canvas.rect([0.0, top, 1.0, bottom], &attributes, &title);
+
+            let lane = Lane { node, top, bottom, baseline };
+            self.draw_lane_failures(canvas, &lane);
+            self.draw_coordinator_bars(canvas, &lane);
+            self.draw_connection_losses(canvas, &lane);
+        }
+    }
+
+    fn draw_lane_failures(&self, canvas: &mut Canvas, lane: &Lane) {
+        const LABEL_WIDTH: f64 = 0.05;
+        /// Keeps a fast recovery visible.
+        const MIN_RECOVERY_WIDTH: f64 = 0.003;
+
+        let Lane { node, top, bottom, baseline } = *lane;
+        for failure in self.failures().filter(|failure| failure.node == node) {
+            let until = failure.until_s.unwrap_or(self.end_s);
+            let left = self.x(failure.from_s);
+            let right = self.x(until);
+            let length = format!("{:.1} s", until - failure.from_s);
+            canvas.rect(
+                [left, top, right, bottom],
+                "fill=\"url(#hatch)\"",
+                &format!("node {node} failed for {length}"),
+            );
+            if let Some(class) = label_class(right - left, LABEL_WIDTH) {
+                canvas.text(((left + right) / 2.0, baseline), &format!("failure-label middle{class}"), &length);
             }
-            for (from, until) in self.coordinator_spans(node) {
-                let (left, right) = (self.x(from), self.x(until));
-                canvas.rect(
-                    [left, lower - 4.0, right, lower],
-                    "class=\"reign\"",
-                    &format!("node {node} is the coordinator"),
-                );
-                if let Some(class) = label_class(right - left, 0.12).filter(|_| lane_height > 20.0) {
-                    canvas.shifted_text((left, baseline - 2.0), 5.0, class, "coordinator");
-                }
+
+            if failure.until_s.is_some() {
+                let active = failure.active_again_s.unwrap_or(self.end_s);
+                let title = format!("node {node} recovered in {:.0} ms", (active - until) * 1000.0);
+                let recovery_right = self.x(active).max(right + MIN_RECOVERY_WIDTH);
+                canvas.rect([right, top, recovery_right, bottom], "class=\"recovering\"", &title);
             }
-            for loss in self.report.connection_losses.iter().take(MAX_MARKERS).filter(|loss| loss.node == node) {
-                let (left, right) = (self.x(loss.from_s), self.x(loss.until_s.unwrap_or(self.end_s)));
-                canvas.rect(
-                    [left, upper, right, lower],
-                    "class=\"ground\" opacity=\"0.8\"",
-                    &format!("no contact with node {node}"),
-                );
-                if let Some(class) = label_class(right - left, 0.1) {
-                    canvas.text(((left + right) / 2.0, baseline), &format!("middle{class}"), "no contact");
-                }
+        }
+    }
+
+    fn draw_coordinator_bars(&self, canvas: &mut Canvas, lane: &Lane) {
+        const LABEL_WIDTH: f64 = 0.12;
+        const BAR_HEIGHT: f64 = 4.0;
+
+        let Lane { node, bottom, baseline, .. } = *lane;
+        for (from, until) in self.coordinator_spans(node) {
+            let left = self.x(from);
+            let right = self.x(until);
+            let title = format!("node {node} is the coordinator");
+            canvas.rect([left, bottom - BAR_HEIGHT, right, bottom], "class=\"reign\"", &title);
+            if !self.has_compact_lanes()
+                && let Some(class) = label_class(right - left, LABEL_WIDTH)
+            {
+                canvas.shifted_text((left, baseline - BAR_HEIGHT / 2.0), LABEL_INDENT, class, "coordinator");
+            }
+        }
+    }
+
+    fn draw_connection_losses(&self, canvas: &mut Canvas, lane: &Lane) {
+        const LABEL_WIDTH: f64 = 0.1;
+
+        let Lane { node, top, bottom, baseline } = *lane;
+        for loss in self.report.connection_losses.iter().take(MAX_MARKERS).filter(|loss| loss.node == node) {
+            let left = self.x(loss.from_s);
+            let right = self.x(loss.until_s.unwrap_or(self.end_s));
+            let title = format!("no contact with node {node}");
+            canvas.rect([left, top, right, bottom], "class=\"ground\" opacity=\"0.8\"", &title);
+            if let Some(class) = label_class(right - left, LABEL_WIDTH) {
+                canvas.text(((left + right) / 2.0, baseline), &format!("middle{class}"), "no contact");
             }
         }
     }
@@ -312,7 +416,7 @@ impl<'a> RunTimeline<'a> {
     }
 
     fn draw_time_axis(&self, canvas: &mut Canvas, y: f64) {
-        let step = round_up(self.end_s / 12.0).max(1.0);
+        let step = round_up(self.end_s / MAX_TIME_STEPS).max(1.0);
         let times = (0..=(self.end_s / step) as u32).map(|index| f64::from(index) * step);
         canvas.x_axis(y, times.map(|at| (self.x(at), format_tick(at))), "Time since first request (s)");
     }
@@ -322,14 +426,22 @@ fn mean_rate(seconds: &[TimelineBucket], count: impl Fn(&TimelineBucket) -> u64)
     seconds.iter().map(count).sum::<u64>() as f64 / seconds.len() as f64
 }
 
-/// Returns the class suffix of a label that needs `needed` of a wide chart's width, or `None` if it does not fit.
-fn label_class(available: f64, needed: f64) -> Option<&'static str> {
-    (available > needed).then_some(if available > needed * 2.5 { "" } else { " wide" })
+/// Returns the suffix for a label's CSS class: empty if the label fits on any screen, `wide` if it fits only on a wide
+/// screen, and `None` if it never fits. `label_width` is its width on a wide screen.
+fn label_class(available_width: f64, label_width: f64) -> Option<&'static str> {
+    const NARROW_SCREEN_FACTOR: f64 = 2.5;
+    if available_width > label_width * NARROW_SCREEN_FACTOR {
+        Some("")
+    } else if available_width > label_width {
+        Some(" wide")
+    } else {
+        None
+    }
 }
 
 /// Draws a curve with a gap at each missing point.
-fn draw_broken_curve(canvas: &mut Canvas, points: impl Iterator<Item = Option<Point>>, stroke: Stroke<'_>) {
-    for segment in points.collect::<Vec<_>>().split(Option::is_none) {
+fn draw_broken_curve(canvas: &mut Canvas, points: &[Option<Point>], stroke: Stroke<'_>) {
+    for segment in points.split(Option::is_none) {
         canvas.curve(&segment.iter().flatten().copied().collect::<Vec<_>>(), stroke);
     }
 }

@@ -8,7 +8,8 @@ use crate::format::{format_thousands, printable, wrap_text};
 const COLUMNS: usize = 80;
 /// Default limit on the rows of a table or list in HTML, which bounds the page's size.
 const MAX_HTML_ROWS: usize = 100;
-/// Width of a printed page in characters: the 703 pixels of `print.css`, at 6.4 for a digit of DejaVu Sans, a wide font.
+/// Width of a printed page in characters. `print.css` makes the page 703 pixels wide, and a digit of a wide font such as
+/// DejaVu Sans takes 6.4 pixels.
 const PRINTED_COLUMNS: usize = 109;
 /// A longer word, such as a path, may break anywhere in HTML. `report.css` gives its cell this minimum width.
 const MAX_UNBROKEN_WIDTH: usize = 20;
@@ -30,16 +31,7 @@ pub(crate) enum Block {
 
 impl Section {
     pub fn content_html(&self) -> String {
-        let render = |block: &Block| match block {
-            Block::Table(table) => table.to_html(),
-            Block::Facts(facts) => page::facts(facts),
-            Block::List(items) => {
-                page::list(items.iter().take(MAX_HTML_ROWS))
-                    + &omission_note(MAX_HTML_ROWS, items.len()).map_or_else(String::new, |text| page::note(&text))
-            }
-            Block::Note(text) => page::note(text),
-        };
-        self.blocks.iter().map(render).collect()
+        self.blocks.iter().map(Block::to_html).collect()
     }
 
     pub fn to_html(&self) -> String {
@@ -47,19 +39,39 @@ impl Section {
     }
 
     pub fn to_text(&self) -> String {
-        let render = |block: &Block| match block {
+        let blocks: Vec<String> = self.blocks.iter().map(Block::to_text).filter(|text| !text.is_empty()).collect();
+        if blocks.is_empty() {
+            return String::new();
+        }
+        // The title is in upper case, except for a unit in parentheses.
+        let unit_start = self.title.find('(').unwrap_or(self.title.len());
+        let (name, unit) = self.title.split_at(unit_start);
+        format!("\n{}{unit}\n{}", name.to_uppercase(), blocks.join("\n"))
+    }
+}
+
+impl Block {
+    fn to_html(&self) -> String {
+        match self {
+            Block::Table(table) => table.to_html(),
+            Block::Facts(facts) => page::facts(facts),
+            Block::List(items) => {
+                let mut html = page::list(items.iter().take(MAX_HTML_ROWS));
+                if let Some(note) = omission_note(MAX_HTML_ROWS, items.len()) {
+                    html += &page::note(&note);
+                }
+                html
+            }
+            Block::Note(text) => page::note(text),
+        }
+    }
+
+    fn to_text(&self) -> String {
+        match self {
             Block::Table(table) => table.to_text(),
             Block::Facts(facts) => facts.iter().map(|(label, value)| format!("  {label:<25}{value:>12}\n")).collect(),
             Block::List(items) => items.iter().map(|item| paragraph(item)).collect(),
             Block::Note(text) => paragraph(text),
-        };
-        let blocks: Vec<String> = self.blocks.iter().map(render).filter(|text| !text.is_empty()).collect();
-        // Keep the case of a unit in parentheses.
-        let (name, unit) = self.title.split_at(self.title.find('(').unwrap_or(self.title.len()));
-        if blocks.is_empty() {
-            String::new()
-        } else {
-            format!("\n{}{unit}\n{}", name.to_uppercase(), blocks.join("\n"))
         }
     }
 }
@@ -69,8 +81,10 @@ fn paragraph(text: &str) -> String {
 }
 
 fn omission_note(shown: usize, total: usize) -> Option<String> {
-    let [shown_text, total_text] = [shown, total].map(|count| format_thousands(count as u64));
-    (total > shown).then(|| format!("Showing the first {shown_text} of {total_text} rows."))
+    if total <= shown {
+        return None;
+    }
+    Some(format!("Showing the first {} of {} rows.", format_thousands(shown as u64), format_thousands(total as u64)))
 }
 
 #[derive(Default)]
@@ -97,16 +111,15 @@ impl Cell {
     }
 
     fn to_html(&self) -> String {
-        match &self.link {
-            Some(href) => page::link(href, &self.text),
-            None if self.is_bad => format!("<strong class=\"bad\">{}</strong>", escape(&self.text)),
-            None => {
-                let bar = |fraction: f64| {
-                    format!("<span class=\"meter\"><i style=\"width: {:.0}%\"></i></span>", fraction * 100.0)
-                };
-                self.bar.map(bar).unwrap_or_default() + &escape(&self.text)
-            }
+        if let Some(href) = &self.link {
+            return page::link(href, &self.text);
         }
+        let text = escape(&self.text);
+        if self.is_bad {
+            return format!("<strong class=\"bad\">{text}</strong>");
+        }
+        let Some(fraction) = self.bar else { return text };
+        format!("<span class=\"meter\"><i style=\"width: {:.0}%\"></i></span>", fraction * 100.0) + &text
     }
 }
 
@@ -148,8 +161,10 @@ impl Table {
         mut self,
         rows: impl IntoIterator<Item = R>,
     ) -> Option<Block> {
-        rows.into_iter().for_each(|cells| self.row(cells));
-        (!self.rows.is_empty()).then_some(Block::Table(self))
+        for cells in rows {
+            self.row(cells);
+        }
+        if self.rows.is_empty() { None } else { Some(Block::Table(self)) }
     }
 
     /// Renders the table in as many parts as it takes to fit a printed page. Each part repeats the first column.
@@ -166,7 +181,10 @@ impl Table {
                 "<div class=\"scroll\" tabindex=\"0\"><table>\n<thead>{head}</thead>\n<tbody>\n{body}</tbody>\n</table></div>\n"
             );
         }
-        html + &omission_note(shown, self.rows.len()).map(|text| page::note(&text)).unwrap_or_default()
+        if let Some(note) = omission_note(shown, self.rows.len()) {
+            html += &page::note(&note);
+        }
+        html
     }
 
     fn html_row(&self, cells: &[Cell], columns: &[usize], tag: &str) -> String {
@@ -175,18 +193,22 @@ impl Table {
             let Some(cell) = cells.get(column) else { break };
             let tag = if column == 0 { "th" } else { tag };
             let is_long = self.unbroken_width(column, cell) > MAX_UNBROKEN_WIDTH;
-            let class = match (self.text_columns.contains(&column), is_long) {
-                (true, true) => " class=\"text long\"",
-                (true, false) => " class=\"text\"",
-                (false, true) => " class=\"long\"",
-                (false, false) => "",
+            let is_text = self.text_columns.contains(&column);
+            let class = if is_text && is_long {
+                " class=\"text long\""
+            } else if is_text {
+                " class=\"text\""
+            } else if is_long {
+                " class=\"long\""
+            } else {
+                ""
             };
             html += &format!("<{tag}{class}>{}</{tag}>", cell.to_html());
         }
         format!("<tr>{html}</tr>\n")
     }
 
-    /// Returns the characters of a cell that belong on one line. Text wraps, but numbers and row headers do not.
+    /// Returns how many characters of a cell must fit on one line. Text wraps, but numbers and row headers do not.
     fn unbroken_width(&self, column: usize, cell: &Cell) -> usize {
         if column > 0 && self.text_columns.contains(&column) { longest_word(&cell.text) } else { width(&cell.text) }
     }
@@ -202,52 +224,66 @@ impl Table {
     pub fn to_text(&self) -> String {
         let shown = self.max_rows.unwrap_or(usize::MAX);
         let mut columns = (0..self.headers.len()).map(|column| self.text_column(column, shown));
-        let first = columns.next().unwrap_or_default();
+        let first_column = columns.next().unwrap_or_default();
+
+        // Each part is a list of lines. Lines are padded, so the first one gives the width of a part or a column.
         let mut parts: Vec<Vec<String>> = Vec::new();
         for column in columns {
-            if parts.last().is_none_or(|part| width(&part[0]) + width(&column[0]) > COLUMNS) {
-                parts.push(first.clone());
+            match parts.last_mut() {
+                Some(part) if width(&part[0]) + width(&column[0]) <= COLUMNS => append_column(part, &column),
+                _ => {
+                    let mut part = first_column.clone();
+                    append_column(&mut part, &column);
+                    parts.push(part);
+                }
             }
-            parts.last_mut().into_iter().flatten().zip(column).for_each(|(line, cell)| append_cell(line, &cell));
         }
-        let render = |part: &Vec<String>| -> String {
-            part.iter()
-                .map(|line| line.trim_end())
-                .filter(|line| !line.is_empty())
-                .flat_map(|line| [line, "\n"])
-                .collect()
-        };
-        let note = omission_note(shown, self.rows.len()).map(|text| paragraph(&text));
-        parts.iter().map(render).collect::<Vec<_>>().join("\n").replace('\u{a0}', " ") + &note.unwrap_or_default()
+
+        let rendered_parts: Vec<String> = parts.iter().map(|lines| join_nonblank_lines(lines)).collect();
+        // No-break spaces are only needed until the cells have been wrapped.
+        let mut text = rendered_parts.join("\n").replace('\u{a0}', " ");
+        if let Some(note) = omission_note(shown, self.rows.len()) {
+            text += &paragraph(&note);
+        }
+        text
     }
 
     /// Returns a column's lines, padded to one width. A header that is wider than the values takes two lines.
     fn text_column(&self, column: usize, shown: usize) -> Vec<String> {
         let cells = self.rows.iter().take(shown).map(|row| row.get(column).map_or("", |cell| &cell.text));
         let header = self.headers[column].text.as_str();
-        let is_wide = cells.clone().all(|text| width(text) < width(header));
-        let (upper, lower) = header.rsplit_once(' ').filter(|_| is_wide).unwrap_or(("", header));
-        let lines = [upper, lower].into_iter().chain(cells);
-        let full = lines.clone().map(width).max().unwrap_or(0);
-        let pad = |text: &str| {
-            let padding = " ".repeat(full - width(text));
-            if self.text_columns.contains(&column) {
-                format!("  {text}{padding}")
-            } else {
-                format!("  {padding}{text}")
-            }
+        let is_header_widest = cells.clone().all(|text| width(text) < width(header));
+        let header_lines = match header.rsplit_once(' ') {
+            Some((first_words, last_word)) if is_header_widest => [first_words, last_word],
+            _ => ["", header],
         };
-        lines.map(pad).collect()
+        let lines = header_lines.into_iter().chain(cells);
+
+        let column_width = lines.clone().map(width).max().unwrap_or(0);
+        let is_left_aligned = self.text_columns.contains(&column);
+        let mut padded = Vec::new();
+        for text in lines {
+            let padding = " ".repeat(column_width - width(text));
+            padded.push(if is_left_aligned { format!("  {text}{padding}") } else { format!("  {padding}{text}") });
+        }
+        padded
     }
 }
 
-/// Divides columns of these widths evenly into the fewest parts that fit a printed page. Each starts with column 0.
+/// Divides columns of these widths evenly into the fewest parts that fit a printed page. Returns the column indices of
+/// each part, which always start with column 0.
 fn split_columns(widths: &[usize]) -> Vec<Vec<usize>> {
-    let others: Vec<usize> = (1..widths.len()).collect();
+    let value_columns: Vec<usize> = (1..widths.len()).collect();
     let fits = |part: &Vec<usize>| part.iter().map(|column| widths[*column]).sum::<usize>() <= PRINTED_COLUMNS;
     let mut parts = vec![vec![0]];
-    for count in 1..=others.len() {
-        parts = others.chunks(others.len().div_ceil(count)).map(|columns| [&[0], columns].concat()).collect();
+    for part_count in 1..=value_columns.len() {
+        let columns_per_part = value_columns.len().div_ceil(part_count);
+        parts.clear();
+        for columns in value_columns.chunks(columns_per_part) {
+            let mut part = vec![0];
+            part.extend_from_slice(columns);
+            parts.push(part);
+        }
         if parts.iter().all(fits) {
             break;
         }
@@ -259,13 +295,28 @@ fn longest_word(text: &str) -> usize {
     text.split(' ').map(width).max().unwrap_or(0)
 }
 
-/// Appends a padded cell to its line. A wide cell that does not fit continues below.
-fn append_cell(line: &mut String, cell: &str) {
-    if width(cell) > COLUMNS / 2 && width(line) + width(cell.trim_end()) > COLUMNS {
-        *line = wrap_text(&format!("{line}  "), cell.trim(), COLUMNS);
-    } else {
-        *line += cell;
+/// Appends each padded cell of a column to its line. A wide cell that does not fit continues below.
+fn append_column(lines: &mut [String], column: &[String]) {
+    for (line, cell) in lines.iter_mut().zip(column) {
+        let is_wide = width(cell) > COLUMNS / 2;
+        if is_wide && width(line) + width(cell.trim_end()) > COLUMNS {
+            *line = wrap_text(&format!("{line}  "), cell.trim(), COLUMNS);
+        } else {
+            *line += cell;
+        }
     }
+}
+
+fn join_nonblank_lines(lines: &[String]) -> String {
+    let mut text = String::new();
+    for line in lines {
+        let line = line.trim_end();
+        if !line.is_empty() {
+            text += line;
+            text += "\n";
+        }
+    }
+    text
 }
 
 fn width(text: &str) -> usize {

@@ -21,6 +21,8 @@ use crate::format::{format_count, format_offset, format_rate, printable, wrap_te
 use crate::load::host_info::HostMachineSpecs;
 use crate::record::settings::{LoadTestSettings, RunConditions, ToolVersion};
 
+const COLUMNS: usize = 80;
+
 /// Renders the run settings and seed for a run with the default conditions.
 pub fn render_header(tool: &ToolVersion, host: &HostMachineSpecs, run: &LoadTestSettings) -> String {
     render_header_with_conditions(tool, host, run, &RunConditions::default(), &BTreeMap::new())
@@ -34,25 +36,39 @@ pub(crate) fn render_header_with_conditions(
     conditions: &RunConditions,
     node_settings: &BTreeMap<String, Value>,
 ) -> String {
-    let (nodes, placement) = (format_count(run.nodes as u64, "node"), format!("placement: {}", conditions.placement));
-    let cluster = if run.attached.is_empty() {
-        let workers = describe_workers(run, conditions).map(|workers| format!("   workers: {workers}"));
-        let delays = describe_delays(conditions).map(|delays| format!("   delay: {delays}"));
-        let links = describe_links(conditions).map(|links| format!("   links: {links}"));
-        format!("{nodes} (local)   {placement}{}", [workers, delays, links].map(Option::unwrap_or_default).concat())
-    } else {
-        format!("{nodes} attached: {}   {placement}", run.attached.join(", "))
-    };
-    let (build, cores) = (&tool.profile, format_count(host.cores as u64, "core"));
+    let build = tool.profile;
+    let cores = format_count(host.cores as u64, "core");
     let operation = describe_operation(&run.operation);
-    let lines = [
+    let mut lines = vec![
         format!("seed {}   {} {}   run {}", run.seed, tool.name, tool.version, run.id),
-        cluster,
+        describe_cluster(run, conditions),
         format!("{}   {}   {operation}", describe_amount(run, conditions), describe_model(run, conditions)),
         format!("failures: {}   verify: {}   {build}   {cores}", describe_failures(run, conditions), run.verify),
     ];
-    let settings = describe_settings(node_settings).map(|list| format!("node settings: {list}"));
-    lines.into_iter().chain(settings).map(|line| wrap_text("", &printable(&line), 80) + "\n").collect()
+    if let Some(settings) = describe_settings(node_settings) {
+        lines.push(format!("node settings: {settings}"));
+    }
+    lines.iter().map(|line| wrap_text("", &printable(line), COLUMNS) + "\n").collect()
+}
+
+fn describe_cluster(run: &LoadTestSettings, conditions: &RunConditions) -> String {
+    let nodes = format_count(run.nodes as u64, "node");
+    let placement = format!("placement: {}", conditions.placement);
+    if !run.attached.is_empty() {
+        return format!("{nodes} attached: {}   {placement}", run.attached.join(", "));
+    }
+
+    let mut text = format!("{nodes} (local)   {placement}");
+    if let Some(workers) = describe_workers(run, conditions) {
+        text += &format!("   workers: {workers}");
+    }
+    if let Some(delays) = describe_delays(conditions) {
+        text += &format!("   delay: {delays}");
+    }
+    if let Some(links) = describe_links(conditions) {
+        text += &format!("   links: {links}");
+    }
+    text
 }
 
 /// Renders the contents of `report.txt`.
@@ -63,9 +79,9 @@ pub fn render_text(report: &LoadTestReport) -> String {
 pub(super) fn text_report(report: &RunReport) -> String {
     let LoadTestReport { tool, host, run, conditions, .. } = &report.base;
     let header = render_header_with_conditions(tool, host, run, conditions, &report.added.node_settings);
-    let conditions =
+    let header_section =
         Section { title: "Conditions", blocks: vec![Block::List(header.lines().map(str::to_owned).collect())] };
-    format!("{}{}{}", render_summary(report, true, ColorMode::Off).trim_start(), conditions.to_text(), details(report))
+    format!("{}{}{}", plain_summary(report).trim_start(), header_section.to_text(), details(report))
 }
 
 /// Renders the report without its header.
@@ -74,13 +90,19 @@ pub fn render_body(report: &LoadTestReport) -> String {
 }
 
 pub(crate) fn text_body(report: &RunReport) -> String {
-    render_summary(report, true, ColorMode::Off) + &details(report)
+    plain_summary(report) + &details(report)
+}
+
+/// Renders the summary without colors, and without the warning about nodes that have not recovered.
+fn plain_summary(report: &LoadTestReport) -> String {
+    let all_recovered = true;
+    render_summary(report, all_recovered, ColorMode::Off)
 }
 
 /// Renders what the summary leaves out.
 fn details(report: &RunReport) -> String {
     let mut permissions = sections::permissions(report);
-    // The summary has the verdict.
+    // The section's first block is the verdict, which the summary already shows.
     permissions.blocks = permissions.blocks.into_iter().skip(1).collect();
     let details = [
         sections::results(report),
@@ -105,6 +127,17 @@ pub fn election(election: &Election) -> String {
 }
 
 fn footer(report: &RunReport) -> String {
+    let names: Vec<&str> = report.files.iter().filter_map(|path| path.rsplit(std::path::is_separator).next()).collect();
+    let files = wrap_text("  ", &printable(&names.join(", ")), COLUMNS) + "\n";
+    let mut steps = String::new();
+    for (purpose, command) in next_steps(report) {
+        steps += &format!("  {purpose:<14}{}\n", printable(&command));
+    }
+    format!("\nFILES\n{files}\nNEXT STEPS\n{steps}")
+}
+
+/// Returns the purpose and the command of each suggested next step.
+fn next_steps(report: &RunReport) -> Vec<(&'static str, String)> {
     let mut steps = Vec::new();
     if let Some(html) = report.files.iter().find(|file| file.ends_with(".html")) {
         let directory = html.trim_end_matches("report.html").trim_end_matches(std::path::is_separator);
@@ -113,30 +146,22 @@ fn footer(report: &RunReport) -> String {
     let repeat = report.added.command.clone().unwrap_or_else(|| format!("rerun with --seed {}", report.run.seed));
     steps.push(("Reproduce:", repeat));
     if let Some(options) = &report.added.options {
-        steps.push((
-            "Speed only:",
-            options.with("failures", "none").with("verify", "none").without("fail-for").to_string(),
-        ));
-        let rate = sustainable_rate(report.metrics.requests_per_sec);
-        steps.extend(
-            report
-                .run
-                .rate
-                .is_none()
-                .then(|| ("Open loop:", options.with("rate", format_rate(rate)).without("threshold").to_string())),
-        );
+        let speed_only = options.with("failures", "none").with("verify", "none").without("fail-for");
+        steps.push(("Speed only:", speed_only.to_string()));
+        if report.run.rate.is_none() {
+            let rate = sustainable_rate(report.metrics.requests_per_sec);
+            let open_loop = options.with("rate", format_rate(rate)).without("threshold");
+            steps.push(("Open loop:", open_loop.to_string()));
+        }
     }
-    let names: Vec<&str> = report.files.iter().filter_map(|path| path.rsplit(std::path::is_separator).next()).collect();
-    let files = wrap_text("  ", &printable(&names.join(", ")), 80) + "\n";
-    let steps: String =
-        steps.iter().map(|(purpose, action)| format!("  {purpose:<14}{}\n", printable(action))).collect();
-    format!("\nFILES\n{files}\nNEXT STEPS\n{steps}")
+    steps
 }
 
 /// Returns a round request rate that the cluster can sustain with one node down: at most two thirds of the measured
 /// throughput.
 fn sustainable_rate(requests_per_sec: f64) -> f64 {
     let max_rate = (requests_per_sec * 2.0 / 3.0).max(0.1);
+    // Round down to one significant digit.
     let power = 10f64.powf(max_rate.log10().floor());
     (max_rate / power).floor() * power
 }

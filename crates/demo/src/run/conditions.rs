@@ -20,7 +20,10 @@ use crate::run::team_arguments::TeamArguments;
 /// Clients abandon a request after 30 s, so no job with a longer delay could succeed.
 const MAX_DELAY_MS: u64 = 29_999;
 
-/// How long `--down` outlasts the load: for a new election and the common start of several machines.
+const MAX_LATENCY_MS: u64 = 2000;
+
+/// Extra length of a `--down` failure. The nodes fail before the load starts, so their failure must also cover the
+/// election of a new coordinator and the wait until all client machines start together.
 const DOWN_MARGIN: Duration = Duration::from_secs(6);
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,55 +66,63 @@ pub struct ConditionArguments {
 
 fn parse_run_duration(text: &str) -> Result<Duration, String> {
     let range = Duration::from_secs(1)..=Duration::from_secs(24 * 3600);
-    Some(parse_duration(text)?).filter(|duration| range.contains(duration)).ok_or_else(|| "expected 1s to 24h".into())
+    let duration = parse_duration(text)?;
+    if range.contains(&duration) { Ok(duration) } else { Err("expected 1s to 24h".into()) }
 }
 
 fn parse_failure_duration(text: &str) -> Result<Duration, String> {
     let range = Duration::from_millis(100)..=Duration::from_secs(600);
-    Some(parse_duration(text)?)
-        .filter(|duration| range.contains(duration))
-        .ok_or_else(|| "expected 100ms to 10m".into())
+    let duration = parse_duration(text)?;
+    if range.contains(&duration) { Ok(duration) } else { Err("expected 100ms to 10m".into()) }
 }
 
 fn parse_delay(text: &str) -> Result<u64, String> {
-    Some(parse_millis(text)?)
-        .filter(|millis| *millis <= MAX_DELAY_MS)
-        .ok_or_else(|| "expected less than 30s, which is the request timeout".into())
+    let millis = parse_millis(text)?;
+    if millis <= MAX_DELAY_MS { Ok(millis) } else { Err("expected less than 30s, which is the request timeout".into()) }
 }
 
 fn parse_latency(text: &str) -> Result<u64, String> {
-    Some(parse_millis(text)?).filter(|millis| *millis <= 2000).ok_or_else(|| "expected at most 2s".into())
+    let millis = parse_millis(text)?;
+    if millis <= MAX_LATENCY_MS { Ok(millis) } else { Err("expected at most 2s".into()) }
 }
 
 fn parse_bandwidth(text: &str) -> Result<f64, String> {
-    let mbit = text.parse().ok().filter(|mbit| (0.1..=100_000.0).contains(mbit));
-    mbit.ok_or_else(|| "expected a number of Mbit/s from 0.1 to 100000, e.g. 20".into())
+    match text.parse() {
+        Ok(mbit) if (0.1..=100_000.0).contains(&mbit) => Ok(mbit),
+        _ => Err("expected a number of Mbit/s from 0.1 to 100000, e.g. 20".into()),
+    }
 }
 
 impl ConditionArguments {
     /// Returns the emulated link to the node at `index`, or `None` if the run emulates no links.
     pub(crate) fn link(&self, index: usize) -> Option<LinkShape> {
-        let (latency, mbit_per_s) = (value_for_node(&self.latency, index), value_for_node(&self.bandwidth, index));
-        let round_trip = Duration::from_millis(latency.unwrap_or(0));
-        (latency.is_some() || mbit_per_s.is_some()).then_some(LinkShape { round_trip, mbit_per_s })
+        let latency_ms = value_for_node(&self.latency, index);
+        let mbit_per_s = value_for_node(&self.bandwidth, index);
+        if latency_ms.is_none() && mbit_per_s.is_none() {
+            return None;
+        }
+        Some(LinkShape { round_trip: Duration::from_millis(latency_ms.unwrap_or(0)), mbit_per_s })
     }
 
-    /// Returns the length of a failure that covers a timed run's sending, unless no simulated failure is that long.
+    /// Returns how long the nodes of `--down` must fail to stay down while requests are sent. Returns `None` if the run
+    /// has no `--duration`, or is longer than a simulated failure can be.
     pub(super) fn down_duration(&self) -> Option<Duration> {
         let duration = self.duration? + self.shape.warm_up.unwrap_or_default() + DOWN_MARGIN;
         (duration <= SimulateFailureRequest::MAX_DURATION).then_some(duration)
     }
 
-    /// Returns how long an injected failure may outlast the sending. Nodes stay down until the last request times out.
+    /// Returns how long an injected failure may continue after the last request is sent.
     pub(crate) fn failure_overhang(&self) -> Duration {
-        if self.down > Some(0) {
+        if self.down.unwrap_or(0) > 0 {
+            // The nodes stay down until the last request has timed out.
             self.shape.timeout.unwrap_or(DEFAULT_TIMEOUT)
         } else {
             self.fail_for.unwrap_or_default()
         }
     }
 
-    /// An emulated link has two sockets of its own for each connection.
+    /// Returns the sockets that one connection needs: the client's, plus two more if it passes through an emulated
+    /// link.
     pub(crate) fn sockets_per_connection(&self) -> u32 {
         if self.link(0).is_some() { 3 } else { 1 }
     }
@@ -124,6 +135,8 @@ impl ConditionArguments {
         self.jobs_from(&JobsConfig::default(), nodes, cores, concurrent_requests)
     }
 
+    /// Like [`Self::node_jobs`], but starts from the `configured` settings. A configured queue length is left
+    /// unchanged.
     pub(super) fn jobs_from(
         &self,
         configured: &JobsConfig,
@@ -131,20 +144,25 @@ impl ConditionArguments {
         cores: usize,
         concurrent_requests: u32,
     ) -> Vec<JobsConfig> {
-        let default_workers =
-            if configured.workers > 0 { configured.workers } else { (cores / usize::from(nodes)).max(1) as u32 };
+        let default_workers = match configured.workers {
+            // Zero means that the number is not configured, so the nodes divide the cores among them.
+            0 => (cores / usize::from(nodes)).max(1) as u32,
+            workers => workers,
+        };
         let is_queue_set = configured.waiting_per_worker != JobsConfig::default().waiting_per_worker;
         let min_queue = if is_queue_set { 0 } else { concurrent_requests };
-        let jobs = |index: usize| {
+
+        let mut node_jobs = Vec::new();
+        for index in 0..usize::from(nodes) {
             let workers = value_for_node(&self.workers, index).unwrap_or(default_workers);
-            JobsConfig {
+            node_jobs.push(JobsConfig {
                 workers,
                 waiting_per_worker: configured.waiting_per_worker.max(min_queue.div_ceil(workers)),
                 simulated_delay_ms: value_for_node(&self.delay, index).unwrap_or(configured.simulated_delay_ms),
                 ..configured.clone()
-            }
-        };
-        (0..usize::from(nodes)).map(jobs).collect()
+            });
+        }
+        node_jobs
     }
 }
 
@@ -180,23 +198,28 @@ impl Placement {
 impl RunConditions {
     /// Describes a run. `node_jobs` has the settings of the demo's own nodes, and is empty for an attached cluster.
     pub fn new(arguments: &ConditionArguments, node_jobs: &[JobsConfig]) -> RunConditions {
-        let node = |(id, jobs): (u16, &JobsConfig)| NodeConditions {
-            node: NodeId(id),
-            workers: jobs.workers,
-            delay_ms: Some(jobs.simulated_delay_ms),
-        };
-        let (shape, seconds) = (&arguments.shape, |time: Option<Duration>| time.map(|time| time.as_secs_f64()));
+        let mut nodes = Vec::new();
+        for (id, jobs) in (1..).zip(node_jobs) {
+            nodes.push(NodeConditions {
+                node: NodeId(id),
+                workers: jobs.workers,
+                delay_ms: Some(jobs.simulated_delay_ms),
+            });
+        }
+        let shape = &arguments.shape;
+        let arrivals = if shape.arrivals == Some(Arrivals::Poisson) { "poisson" } else { "uniform" };
+        let seconds = |time: Option<Duration>| time.map(|time| time.as_secs_f64());
         RunConditions {
             duration_s: seconds(arguments.duration),
             fail_for_s: seconds(arguments.fail_for),
             placement: arguments.placement.name().to_owned(),
-            nodes: (1..).zip(node_jobs).map(node).collect(),
+            nodes,
             latency_ms: arguments.latency.clone(),
             bandwidth_mbit: arguments.bandwidth.clone(),
             down: arguments.down.unwrap_or(0),
             warm_up_s: seconds(shape.warm_up),
             ramp_s: seconds(shape.ramp),
-            arrivals: if shape.arrivals == Some(Arrivals::Poisson) { "poisson" } else { "uniform" }.to_owned(),
+            arrivals: arrivals.to_owned(),
             timeout_s: seconds(shape.timeout),
         }
     }

@@ -36,19 +36,10 @@ pub fn open(
     observer: &Arc<DemoClusterObserver>,
     progress: &ProgressDisplay,
 ) -> Option<DashboardServer> {
-    let buttons = local_cluster.map_or_else(DashboardButtonSet::default, |local_cluster| {
-        let killer = Arc::new(local_cluster.killer(RESTART_DELAY));
-        let observer = observer.clone();
-        let kill: KillNodeFn = Arc::new(move |node| {
-            let (killer, observer) = (killer.clone(), observer.clone());
-            Box::pin(async move {
-                killer(node).map_err(|error| error.to_string())?;
-                observer.record_kill(node, "killed from the live page");
-                Ok(format!("killed node {node}; it will restart in {} s", RESTART_DELAY.as_secs()))
-            })
-        });
-        DashboardButtonSet::All(Some(kill))
-    });
+    let buttons = match local_cluster {
+        Some(local_cluster) => DashboardButtonSet::All(Some(kill_handler(local_cluster, observer.clone()))),
+        None => DashboardButtonSet::default(),
+    };
     // Non-interactive demos may run concurrently, so use any free port.
     let port = if terminal::is_terminal() { dashboard::DEFAULT_PORT } else { 0 };
     match dashboard::open_for_run(port, settings, live_stats.clone(), buttons, observer.clone().shared_polls()) {
@@ -61,4 +52,18 @@ pub fn open(
             None
         }
     }
+}
+
+/// Returns the handler of the page's button that kills a node. The node restarts after [`RESTART_DELAY`].
+fn kill_handler(local_cluster: &SharedLocalCluster, observer: Arc<DemoClusterObserver>) -> KillNodeFn {
+    let kill = Arc::new(local_cluster.killer(RESTART_DELAY));
+    Arc::new(move |node| {
+        let kill = kill.clone();
+        let observer = observer.clone();
+        Box::pin(async move {
+            kill(node).map_err(|error| error.to_string())?;
+            observer.record_kill(node, "killed from the live page");
+            Ok(format!("killed node {node}; it will restart in {} s", RESTART_DELAY.as_secs()))
+        })
+    })
 }

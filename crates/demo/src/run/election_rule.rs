@@ -1,11 +1,14 @@
-//! `--election`: the rules that a run can compare, as settings of its nodes.
+//! `--election`: selects the rule by which the demo's nodes elect their coordinator, so that runs can compare rules.
 
 use image_cloud_base::config::{ElectionConfig, ElectionStrategyName};
 use image_cloud_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A heartbeat, and the election timeouts of the Raft paper. The defaults suit Raft as a fallback, and are much longer.
-const RAFT_TIMINGS_MS: [u64; 3] = [35, 150, 300];
+// `--election raft` uses the election timeouts of the Raft paper. The nodes' default timings are much longer, because
+// Raft's election is normally only a fallback.
+const RAFT_HEARTBEAT_MS: u64 = 35;
+const RAFT_ELECTION_MIN_MS: u64 = 150;
+const RAFT_ELECTION_MAX_MS: u64 = 300;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -19,18 +22,25 @@ pub(crate) enum ElectionRule {
 }
 
 impl ElectionRule {
+    /// Configures a cluster of `nodes` nodes for this rule. Raft timings that the user has configured are kept.
     pub fn apply(self, config: &mut ElectionConfig, nodes: u16) {
-        let is_raft = self == ElectionRule::Raft;
-        config.strategy = if is_raft { ElectionStrategyName::Raft } else { ElectionStrategyName::Bully };
-        config.prefer = (1..=nodes).rev().filter(|_| self == ElectionRule::HighestId).map(NodeId).collect();
-        if is_raft && raft_timings(config) == raft_timings(&ElectionConfig::default()) {
-            [config.raft_heartbeat_ms, config.raft_election_min_ms, config.raft_election_max_ms] = RAFT_TIMINGS_MS;
+        config.strategy = match self {
+            ElectionRule::Load | ElectionRule::HighestId => ElectionStrategyName::Bully,
+            ElectionRule::Raft => ElectionStrategyName::Raft,
+        };
+        config.prefer = match self {
+            ElectionRule::HighestId => (1..=nodes).rev().map(NodeId).collect(),
+            ElectionRule::Load | ElectionRule::Raft => Vec::new(),
+        };
+        if self == ElectionRule::Raft && has_default_raft_timings(config) {
+            config.raft_heartbeat_ms = RAFT_HEARTBEAT_MS;
+            config.raft_election_min_ms = RAFT_ELECTION_MIN_MS;
+            config.raft_election_max_ms = RAFT_ELECTION_MAX_MS;
         }
     }
 
-    /// Returns what a reader needs to know about the rule, given the resulting settings.
+    /// Returns the report's note about the rule. `config` is the result of [`Self::apply`].
     pub fn note(self, config: &ElectionConfig) -> Option<String> {
-        let [heartbeat, min, max] = raft_timings(config);
         match self {
             ElectionRule::Load => None,
             ElectionRule::HighestId => Some(
@@ -38,13 +48,17 @@ impl ElectionRule {
                  Raft's confirmation."
                     .to_owned(),
             ),
-            ElectionRule::Raft => {
-                Some(format!("The raft election has a {heartbeat} ms heartbeat and timeouts of {min} to {max} ms."))
-            }
+            ElectionRule::Raft => Some(format!(
+                "The raft election has a {} ms heartbeat and timeouts of {} to {} ms.",
+                config.raft_heartbeat_ms, config.raft_election_min_ms, config.raft_election_max_ms
+            )),
         }
     }
 }
 
-fn raft_timings(config: &ElectionConfig) -> [u64; 3] {
-    [config.raft_heartbeat_ms, config.raft_election_min_ms, config.raft_election_max_ms]
+fn has_default_raft_timings(config: &ElectionConfig) -> bool {
+    let default = ElectionConfig::default();
+    config.raft_heartbeat_ms == default.raft_heartbeat_ms
+        && config.raft_election_min_ms == default.raft_election_min_ms
+        && config.raft_election_max_ms == default.raft_election_max_ms
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use image_cloud_base::terminal::accepts_escape_codes;
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
+use image_cloud_client::node_runner::StdinHandles;
 use image_cloud_client::web::dashboard::run_totals::RunTotals;
 
 use crate::cluster::failure_scenario::{FailureCommand, RandomFailureScheduler};
@@ -19,6 +20,9 @@ use crate::run::setup::PreparedLoadTest;
 /// Idle time after which the node states are printed to a file or pipe.
 const STATE_LINE_INTERVAL: Duration = Duration::from_secs(30);
 
+const CURSOR_UP: &str = "\u{1b}[A";
+const ERASE_TO_END_OF_SCREEN: &str = "\u{1b}[J";
+
 /// Injects failures and prints events until the output is closed. The caller drops the future on Ctrl-C. Printed times
 /// are relative to `start_unix_ms`, the start of the load.
 pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
@@ -26,6 +30,7 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
         if prepared.own.is_some() {
             tokio::join!(renew_loads(prepared), send_light_traffic(prepared));
         }
+        // This future never completes, so only the other branch of `select!` ends the function.
         std::future::pending::<()>().await;
     };
     tokio::select! {
@@ -35,42 +40,40 @@ pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
 }
 
 async fn fail_and_show(prepared: &PreparedLoadTest, start_unix_ms: u64) {
-    let PreparedLoadTest { options, cluster, observer, own, .. } = prepared;
+    let PreparedLoadTest { options, observer, own, .. } = prepared;
     let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
     let injects_failures = options.failures == FailureInjectionMode::Scenario;
-    let failure_note = match options.failures {
-        FailureInjectionMode::Scenario => ", and one fails now and then",
-        FailureInjectionMode::Random if own.is_some() => ", and still fail at random",
-        FailureInjectionMode::Random | FailureInjectionMode::None => "",
-    };
     let start = now();
-    let notice = format!("The nodes are still running{failure_note}. Press Ctrl-C to exit.");
-    let url = prepared.page.as_ref().map(|page| format!("Dashboard: {}", page.address));
-    let header = [notice].into_iter().chain(url).collect::<Vec<_>>().join("\n");
+    let header = running_notice(prepared);
     let figures = prepared.answers.totals().map(format_figures).unwrap_or_default();
     let mut random_failures = RandomFailureScheduler::new(options.seed, Duration::ZERO);
-    let mut screen = accepts_escape_codes(&std::io::stdout()).then(Screen::default);
-    if screen.is_none() && !terminal::print(&format!("\n{header}\n")) {
-        return;
+
+    // A terminal shows the header as part of its footer. A file or pipe gets it once.
+    let mut screen = None;
+    if accepts_escape_codes(&std::io::stdout()) {
+        screen = Some(Screen::default());
+    } else {
+        let is_output_open = terminal::print(&format!("\n{header}\n"));
+        if !is_output_open {
+            return;
+        }
     }
+
     let mut next_state_line = STATE_LINE_INTERVAL;
     let mut ticks = Ticker::new(POLL_INTERVAL);
     loop {
         ticks.tick().await;
         let events = observer.poll_lines(start_unix_ms).await;
-        let (elapsed, snapshot) = (now().since(start), observer.snapshot());
-        if injects_failures
-            && let Some(command) = random_failures.step_singly(&build_observation(elapsed, 0, &snapshot))
-        {
-            let at_unix_ms = observer.now_ms();
-            match (execute_command(cluster, inputs.as_ref(), &command).await, command) {
-                (Ok(_), FailureCommand::Fail { node, .. }) => observer.record_injection(node, at_unix_ms),
-                (Ok(_), FailureCommand::Recover { .. }) => {}
-                (Err(error), _) => observer.record_action(at_unix_ms, error),
+        let elapsed = now().since(start);
+        let snapshot = observer.snapshot();
+        if injects_failures {
+            let observation = build_observation(elapsed, 0, &snapshot);
+            if let Some(command) = random_failures.step_singly(&observation) {
+                execute_and_record(prepared, inputs.as_ref(), command).await;
             }
         }
-        let loads = simulated_loads(prepared).into_iter().map(|(node, load)| format!("node {node} +{load}"));
-        let loads = loads.reduce(|list, load| format!("{list}, {load}")).unwrap_or("none".to_owned());
+
+        let loads = format_simulated_loads(prepared);
         let text = if let Some(screen) = &mut screen {
             let status = format!("Simulated load: {loads}\n{figures}nodes {}", snapshot.compact_line());
             screen.update(&events, &header, &status, terminal::columns())
@@ -82,10 +85,40 @@ async fn fail_and_show(prepared: &PreparedLoadTest, start_unix_ms: u64) {
         } else {
             continue;
         };
-        if !terminal::print(&text) {
+        let is_output_open = terminal::print(&text);
+        if !is_output_open {
             return;
         }
     }
+}
+
+/// Says that the nodes are still running, and gives the dashboard's URL.
+fn running_notice(prepared: &PreparedLoadTest) -> String {
+    let failure_note = match prepared.options.failures {
+        FailureInjectionMode::Scenario => ", and one fails now and then",
+        FailureInjectionMode::Random if prepared.own.is_some() => ", and still fail at random",
+        FailureInjectionMode::Random | FailureInjectionMode::None => "",
+    };
+    let mut lines = vec![format!("The nodes are still running{failure_note}. Press Ctrl-C to exit.")];
+    if let Some(page) = &prepared.page {
+        lines.push(format!("Dashboard: {}", page.address));
+    }
+    lines.join("\n")
+}
+
+async fn execute_and_record(prepared: &PreparedLoadTest, inputs: Option<&StdinHandles>, command: FailureCommand) {
+    let PreparedLoadTest { cluster, observer, .. } = prepared;
+    let at_unix_ms = observer.now_ms();
+    if let Err(error) = execute_command(cluster, inputs, &command).await {
+        observer.record_action(at_unix_ms, error);
+    } else if let FailureCommand::Fail { node, .. } = command {
+        observer.record_injection(node, at_unix_ms);
+    }
+}
+
+fn format_simulated_loads(prepared: &PreparedLoadTest) -> String {
+    let loads: Vec<_> = simulated_loads(prepared).iter().map(|(node, load)| format!("node {node} +{load}")).collect();
+    if loads.is_empty() { "none".to_owned() } else { loads.join(", ") }
 }
 
 fn format_events(events: &[String]) -> String {
@@ -104,7 +137,8 @@ struct Screen {
 }
 
 impl Screen {
-    /// Returns the text to print after one poll. Only the terminal wraps `header`, so that its URL stays one link.
+    /// Returns the text that replaces the old footer with `events` and a new footer, which consists of `header` and
+    /// `status`. The header is left for the terminal to wrap, because a line break would split its URL.
     fn update(&mut self, events: &[String], header: &str, status: &str, columns: usize) -> String {
         let mut footer = header.to_owned();
         for line in status.lines() {
@@ -114,10 +148,16 @@ impl Screen {
         if footer == self.footer && events.is_empty() {
             return String::new();
         }
-        let rows: usize = self.footer.lines().map(|line| line.chars().count().div_ceil(columns.max(1))).sum();
+
+        // The cursor is on the last row of the old footer.
+        let cursor_to_first_row = CURSOR_UP.repeat(self.footer_rows(columns).saturating_sub(1));
         self.footer = footer;
-        // Moves to the start of the old footer, and erases it.
-        format!("\r{}\u{1b}[J{}{}", "\u{1b}[A".repeat(rows.saturating_sub(1)), format_events(events), self.footer)
+        format!("\r{cursor_to_first_row}{ERASE_TO_END_OF_SCREEN}{}{}", format_events(events), self.footer)
+    }
+
+    /// Returns the number of rows that the footer occupies once the terminal has wrapped it.
+    fn footer_rows(&self, columns: usize) -> usize {
+        self.footer.lines().map(|line| line.chars().count().div_ceil(columns.max(1))).sum()
     }
 }
 

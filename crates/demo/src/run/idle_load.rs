@@ -1,4 +1,8 @@
-//! The load on the demo's own nodes after the report. Without it, every election that the user causes would be a tie.
+//! Keeps some load on the demo's own nodes after the report.
+//!
+//! The least-loaded node wins an election, so every election among idle nodes would be a tie. Each node therefore gets
+//! a different *added load*, an artificial amount on top of its measured load. A trickle of real jobs feeds the
+//! dashboard's charts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,56 +18,84 @@ use tokio::time::sleep;
 use super::scenario_driver::POLL_INTERVAL;
 use super::setup::PreparedLoadTest;
 
-/// The lowest and the highest added load. A gap of 1 would cause leadership transfers.
-const LOAD_RANGE: (f64, f64) = (0.2, 0.8);
-/// With a job of up to 100 ms, each second of the dashboard's charts still gets two samples.
+// The added loads differ by less than 1, because a gap of 1 would make the coordinator transfer its leadership.
+const MIN_ADDED_LOAD: f64 = 0.2;
+const MAX_ADDED_LOAD: f64 = 0.8;
+/// The shortest pause between jobs. If a job takes up to 100 ms, the dashboard's charts get two samples per second.
 const MIN_JOB_INTERVAL: Duration = Duration::from_millis(400);
-/// A job's pause is this many times its time on the node, so that even large images take about 3% of a core.
+/// The pause after a job is this many times its processing time, so that even large images use about 3% of a core.
 const PAUSE_FACTOR: u32 = 30;
 
-/// Returns a distinct load for each node. Node 2 has the lowest and node 1 the highest, so the IDs do not explain who wins.
+/// Returns a distinct load for each node. Node 2 has the lowest and node 1 the highest, which shows that elections are
+/// decided by load and not by ID.
 fn planned_load(node: NodeId, nodes: usize) -> NodeLoad {
-    let rank = (usize::from(node.0) + 2 * nodes - 2) % nodes;
-    (LOAD_RANGE.0 + (LOAD_RANGE.1 - LOAD_RANGE.0) * rank as f64 / (nodes - 1).max(1) as f64).into()
+    // From the lowest load to the highest, the order is 2, 3, …, 1.
+    let rank = (i64::from(node.0) - 2).rem_euclid(nodes as i64);
+    let highest_rank = (nodes - 1).max(1);
+    let above_minimum = (MAX_ADDED_LOAD - MIN_ADDED_LOAD) * rank as f64 / highest_rank as f64;
+    NodeLoad::from(MIN_ADDED_LOAD + above_minimum)
 }
 
-/// Returns the simulated and added load of each reachable node that has some.
+/// Returns the sum of each reachable node's `--simulated-load` and added load. Nodes with neither are left out.
 pub(super) fn simulated_loads(prepared: &PreparedLoadTest) -> BTreeMap<NodeId, NodeLoad> {
-    let statuses = prepared.observer.statuses().into_iter();
-    let parts = statuses.filter_map(|status| Some((status.node, status.load_parts?)));
-    let loads =
-        parts.map(|(node, parts)| (node, parts.simulated.hundredths().saturating_add(parts.added.hundredths())));
-    loads.filter(|(_, load)| *load > 0).map(|(node, load)| (node, NodeLoad::from_hundredths(load))).collect()
+    let mut loads = BTreeMap::new();
+    for status in prepared.observer.statuses() {
+        let Some(parts) = status.load_parts else { continue };
+        let hundredths = parts.simulated.hundredths().saturating_add(parts.added.hundredths());
+        if hundredths > 0 {
+            loads.insert(status.node, NodeLoad::from_hundredths(hundredths));
+        }
+    }
+    loads
 }
 
-/// Gives each node its load whenever it has no added load: at first, after a restart, and after an expiry.
-pub(super) async fn renew_loads(PreparedLoadTest { cluster, observer, run, .. }: &PreparedLoadTest) {
-    let configured =
-        Vec::from_iter(observer.statuses().iter().map(|status| status.load_parts.map(|parts| parts.simulated)));
-    // With --simulated-load, the user has already ranked the nodes.
-    if configured.len() > 1 && configured.iter().enumerate().all(|(index, load)| !configured[..index].contains(load)) {
+/// Gives each node its planned load whenever it has no added load: at first, after a restart, and after an expiry.
+pub(super) async fn renew_loads(prepared: &PreparedLoadTest) {
+    let PreparedLoadTest { cluster, observer, run, .. } = prepared;
+    if has_distinct_configured_loads(prepared) {
         return;
     }
     loop {
         for status in observer.statuses().into_iter().filter(|status| status.added_load.is_none()) {
-            let (target, load) = (SimulatedFailureTarget::Node(status.node), planned_load(status.node, run.nodes));
-            // A node that has just failed gets it when it returns.
-            let _ =
-                tokio::time::timeout(POLL_INTERVAL, cluster.add_load(target, load, AddLoadRequest::MAX_DURATION)).await;
+            let target = SimulatedFailureTarget::Node(status.node);
+            let load = planned_load(status.node, run.nodes);
+            let add_load = cluster.add_load(target, load, AddLoadRequest::MAX_DURATION);
+            // Errors are ignored: a node that has just failed gets its load in a later round.
+            let _ = tokio::time::timeout(POLL_INTERVAL, add_load).await;
         }
-        // The next status must be from after these commands.
+        // Wait for two polls, so that the next statuses reflect the loads that were just added.
         sleep(2 * POLL_INTERVAL).await;
     }
 }
 
-/// Sends the smallest image now and then. Like a warm-up, that shows only in the dashboard's charts.
-pub(super) async fn send_light_traffic(PreparedLoadTest { cluster, pictures, answers, .. }: &PreparedLoadTest) {
+/// Returns whether the user has already given each of several nodes a different load, with `--simulated-load`.
+fn has_distinct_configured_loads(prepared: &PreparedLoadTest) -> bool {
+    let mut seen = Vec::new();
+    for status in prepared.observer.statuses() {
+        let load = status.load_parts.map(|parts| parts.simulated);
+        if seen.contains(&load) {
+            return false;
+        }
+        seen.push(load);
+    }
+    seen.len() > 1
+}
+
+/// Sends the smallest image now and then. The jobs are recorded as warm-up requests, so they appear in the dashboard's
+/// charts but not in the run's totals.
+pub(super) async fn send_light_traffic(prepared: &PreparedLoadTest) {
+    let PreparedLoadTest { cluster, pictures, answers: live_stats, .. } = prepared;
     let Some(image) = pictures.iter().min_by_key(|image| image.bytes.len()) else { return };
     loop {
-        let (id, work, start) = (RequestId(rand::random()), JobSpec::Seal(SealedImageEncoding::Compact), now());
+        let id = RequestId(rand::random());
+        let work = JobSpec::Seal(SealedImageEncoding::Compact);
+        let start = now();
         let result = cluster.run(Job { id, image: image.bytes.clone(), name: image.name.clone(), work }).await;
-        record_warm_up(answers, result.is_ok().then(|| now().since(start)), None);
-        sleep(MIN_JOB_INTERVAL.max(PAUSE_FACTOR * result.map_or(Duration::ZERO, |output| output.job_time))).await;
+        let latency = if result.is_ok() { Some(now().since(start)) } else { None };
+        record_warm_up(live_stats, latency, None);
+
+        let job_time = result.map_or(Duration::ZERO, |output| output.job_time);
+        sleep(MIN_JOB_INTERVAL.max(PAUSE_FACTOR * job_time)).await;
     }
 }
 

@@ -1,4 +1,5 @@
-//! What the load generator measures during the load, besides the requests.
+//! What the load generator measures during the load, besides the requests: CPU and memory usage, whether the cluster
+//! accepts writes, and whether the generator hit one of its own limits.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -27,7 +28,7 @@ pub(crate) struct Measurements {
     pub processors: ProcessorUsage,
     pub writes: Vec<WriteProbeGroup>,
     pub generator_limits: Vec<GeneratorLimitHit>,
-    /// When the load generator did not run, on the run's clock.
+    /// The start and end of each period in which the load generator was paused, on the run's clock.
     pub pauses_ms: Vec<(u64, u64)>,
     /// How long the clients waited for verification.
     pub clients_waited: Duration,
@@ -42,7 +43,7 @@ pub(super) struct Instruments {
 }
 
 impl Instruments {
-    /// Starts measuring. The `monitor` has also watched the warm-up.
+    /// Starts measuring. The caller starts `monitor` earlier, so that it also covers the warm-up.
     pub fn start(
         prepared: &PreparedLoadTest,
         start: MonotonicTime,
@@ -51,7 +52,8 @@ impl Instruments {
         let observer = prepared.observer.clone();
         observer.start_measuring();
         // Never write keys to an attached cluster.
-        let writer = prepared.own.as_ref().map(|_| WriteProbe::start(prepared.cluster.clone(), start));
+        let writer =
+            if prepared.own.is_some() { Some(WriteProbe::start(prepared.cluster.clone(), start)) } else { None };
         let processors = ProcessorMeter::start(move || observer.now_ms())?;
         Ok(Instruments { start, monitor, process: ProcessUsageMeter::start(), processors, writer })
     }
@@ -63,13 +65,20 @@ impl Instruments {
         counters: &LoadTestCounters,
     ) -> Measurements {
         let PreparedLoadTest { observer, host, max_in_flight, .. } = prepared;
-        let ((mut generator_limits, pauses), delayed) = (self.monitor.finish(), limits.delayed_requests());
-        generator_limits.extend((delayed > 0).then(|| GeneratorLimitHit::in_flight(*max_in_flight, delayed)));
-        let clients_waited = Duration::from_micros(counters.waited_for_checks_micros.load(Ordering::Relaxed));
-        let waiting = clients_waited.div_duration_f64(now().since(self.start)) / f64::from(*max_in_flight);
-        if waiting >= MIN_WAITING_FRACTION {
-            generator_limits.push(GeneratorLimitHit::verification(worker_count(host.cores), waiting));
+        let (mut generator_limits, pauses) = self.monitor.finish();
+        let delayed = limits.delayed_requests();
+        if delayed > 0 {
+            generator_limits.push(GeneratorLimitHit::in_flight(*max_in_flight, delayed));
         }
+
+        // The waiting time is a sum over all concurrent requests, so divide it by their number.
+        let clients_waited = Duration::from_micros(counters.waited_for_checks_micros.load(Ordering::Relaxed));
+        let elapsed = now().since(self.start);
+        let waiting_fraction = clients_waited.div_duration_f64(elapsed) / f64::from(*max_in_flight);
+        if waiting_fraction >= MIN_WAITING_FRACTION {
+            generator_limits.push(GeneratorLimitHit::verification(worker_count(host.cores), waiting_fraction));
+        }
+
         Measurements {
             demo_process: self.process.usage(),
             processors: ProcessorUsage { local_nodes: local_nodes(&observer.rows()), ..self.processors.finish() },
@@ -85,9 +94,10 @@ impl Instruments {
 }
 
 fn local_nodes(rows: &[NodeReportRow]) -> BTreeSet<NodeId> {
-    let if_local = |row: &NodeReportRow| {
-        let address: HostAndPort = row.address.trim_start_matches("https://").parse().ok()?;
-        (address.is_loopback() || net::is_local(address.to_socket_addr()?.ip())).then_some(row.node)
-    };
-    rows.iter().filter_map(if_local).collect()
+    rows.iter().filter(|row| is_on_this_computer(&row.address)).map(|row| row.node).collect()
+}
+
+fn is_on_this_computer(url: &str) -> bool {
+    let Ok(address) = url.trim_start_matches("https://").parse::<HostAndPort>() else { return false };
+    address.is_loopback() || address.to_socket_addr().is_some_and(|socket| net::is_local(socket.ip()))
 }

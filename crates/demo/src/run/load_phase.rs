@@ -1,19 +1,22 @@
 //! The load phase of a run: sends requests, injects failures and verifies responses, then waits for the last recovery
-//! and verifies the users' rights.
+//! and verifies the view counts of `--op share`.
+//!
+//! The client actors pass each response to the verification workers, and each request's record to the recorder thread.
+//! The recorder adds the workers' verdict to the record and hands it to a sink, such as the run's CSV file.
 
 use std::sync::Arc;
-
 use std::time::Duration;
 
 use actix::Actor;
 use anyhow::{Context, Result};
-use futures::future::{OptionFuture, maybe_done};
+use futures::future::maybe_done;
 use image_cloud_base::output::NonBlockingOutput;
 use image_cloud_base::task::{spawn, spawn_blocking};
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::Cluster;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
 
 use crate::cluster::failure_scenario::{FailureEndTrigger, FailureScenario, FailureScenarioSettings};
 use crate::cluster::node_stats::ResourceUsage;
@@ -28,8 +31,9 @@ use crate::load::request_task::{LoadTestContext, LoadTestCounters, RequestArriva
 use crate::load::response_check::ImageChecker;
 use crate::load::share_workload;
 use crate::load::share_workload::reconcile::ViewReconciliationTotals;
-use crate::load::verification_workers;
-use crate::load::verification_workers::{ResponseVerifyMode, VerificationStats};
+use crate::load::verification_workers::{
+    self, ResponseVerifyMode, VerdictBoard, VerificationQueue, VerificationStats, VerificationWorkers,
+};
 use crate::load::write_probe::WriteProbeSample;
 use crate::run::instruments::{Instruments, Measurements};
 use crate::run::nodes_down::NodesDown;
@@ -39,6 +43,7 @@ use crate::run::setup::PreparedLoadTest;
 
 /// How long to wait after the load for every node to become Active again, after their failures have ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The results of the load phase.
 pub struct LoadTestResult {
@@ -57,13 +62,13 @@ pub struct LoadTestResult {
     pub cut_short_by: Option<ShutdownSignal>,
     /// Whether all nodes recovered in time.
     pub all_back: bool,
-    /// The rights proof, with `--op share`.
+    /// With `--op share`, the comparison of the views that recipients got with the cluster's audit reports.
     pub rights: Option<ViewReconciliationTotals>,
 }
 
 /// The results of a load phase whose records went to a sink.
 pub(crate) struct RecordedLoad<S> {
-    /// Its `records` and `writes` are empty.
+    /// `result.records` and `result.writes` are empty. That data is in `sink` and `measured` instead.
     pub result: LoadTestResult,
     pub sink: S,
     pub measured: Measurements,
@@ -83,63 +88,54 @@ pub async fn run_load(prepared: &mut PreparedLoadTest, signals: &ShutdownSignalW
     Ok(result)
 }
 
-/// Like [`run_load`], but starts at once, and passes the records to `sink` as they arrive.
+/// Like [`run_load`], but passes the records to `sink` as they arrive. The nodes of `--down` must already have failed.
 pub(crate) async fn run_load_into<S: RecordSink>(
     prepared: &mut PreparedLoadTest,
     signals: &ShutdownSignalWatcher,
     mut down: NodesDown,
     sink: S,
 ) -> Result<RecordedLoad<S>> {
-    let PreparedLoadTest { options, run, host, pictures, progress, cluster, observer, share, answers, .. } = &*prepared;
+    let PreparedLoadTest { options, host, progress, observer, answers: live_stats, .. } = &*prepared;
     let conditions = &options.arguments.conditions;
-    let (plan, shape) = (request_plan(prepared), conditions.shape.shape(options.seed, conditions.team.share));
+    let plan = request_plan(prepared);
     let total = plan.total();
+    let shape = conditions.shape.shape(options.seed, conditions.team.share);
 
-    let verify_workers = verification_workers::worker_count(host.cores);
-
-    let (queue, workers) = verification_workers::spawn_workers(Arc::new(image_checker(prepared)), verify_workers)?;
+    // Start the threads that verify and record the responses.
+    let worker_count = verification_workers::worker_count(host.cores);
+    let (queue, workers) = verification_workers::spawn_workers(Arc::new(image_checker(prepared)), worker_count)?;
     let verdicts = queue.verdicts.clone();
-    let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), answers.clone(), shape.head_start)?;
+    let (records, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats.clone(), shape.head_start)?;
+    let threads = ResponseThreads { recorder, verdicts, workers, worker_count };
 
+    // Set up the clients. `start` is the start of the measured load, which follows the warm-up.
     let limits = SharedClientLimits::with_shape(conditions.duration, prepared.max_in_flight as usize, shape);
     let (stop_sender, stop) = watch::channel(false);
-    let counters = Arc::new(LoadTestCounters::default());
-
     let _output = NonBlockingOutput::begin();
     let monitor = GeneratorMonitor::start();
     let start = now() + shape.head_start;
     let start_unix_ms = observer.run_time_ms(start);
-    let context = LoadTestContext {
-        service: Arc::new(prepared.behind_links.as_ref().map_or(cluster, |(cluster, _)| cluster).clone()),
-        plan,
-        pictures: pictures.clone(),
-        model: run.rate.map_or(RequestArrivalModel::Closed, |rate| RequestArrivalModel::Open { rate }),
-        verify: options.arguments.verify,
-        queue,
-        counters: counters.clone(),
-        stop,
-        records,
-        start,
-        share: share.clone(),
-    };
-    let joins =
-        prepared.own.is_none().then(|| spawn(observer.clone().share_nodes_with(Cluster::clone(&context.service))));
+    let context = client_context(prepared, plan, start, queue, records, stop);
+    let counters = context.counters.clone();
+    let watchers = spawn_watchers(prepared, &context.service, start_unix_ms);
+    // The clients start when this future is first awaited. `maybe_done` allows awaiting it again after it completes.
     let mut clients_done = maybe_done(Box::pin(run_clients(context, limits.clone(), conditions.shape.warm_up)));
-    let watcher = spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms));
+
     if let Some(warm_up) = conditions.shape.warm_up {
         progress.println(&format!("warming up for {} s", warm_up.as_secs_f64()));
-        // The load phase below handles an interrupt.
-        let _ = signals.run_until_interrupted(tokio::time::timeout(start.since(now()), &mut clients_done)).await;
+        let run_until_start = tokio::time::timeout(start.since(now()), &mut clients_done);
+        // An interrupt stays set, so the next step handles it.
+        let _ = signals.run_until_interrupted(run_until_start).await;
     }
+
+    // Send the measured load. The failure injection never completes, so this step ends with the clients.
     let instruments = Instruments::start(prepared, start, monitor)?;
     progress.start_clock();
-
     let mut driver = scenario_driver(prepared, counters.clone(), start, total);
-
     let load_phase = signals.run_until_interrupted(async {
         tokio::select! {
             () = &mut clients_done => {}
-            () = driver.drive_with(answers) => {}
+            () = driver.drive_with(live_stats) => {}
             () = down.renew(prepared) => {}
         }
     });
@@ -150,26 +146,18 @@ pub(crate) async fn run_load_into<S: RecordSink>(
         clients_done.await;
     }
     let measured = instruments.finish(prepared, &limits, &counters);
-    down.end(&mut driver).await;
-    // After an interrupt, `run_until_interrupted` skips this work entirely.
-    let recovery_phase = signals.run_until_interrupted(recover(prepared, &mut driver, total, !down.is_empty())).await;
-    observer.complete_history().await;
-    joins.into_iter().chain([watcher]).for_each(|task| task.abort());
-    observer.flush_lines(start_unix_ms).iter().for_each(|line| progress.println(line));
-    let finish = spawn_blocking(|| (workers.finish(), recorder.finish()));
-    let (findings, sink) = finish.await.context("the verification workers failed")?;
-    let sink = sink.context("the request recorder failed")?;
 
-    let cut_short_by = recovery_phase.as_ref().err().copied();
-    let (all_back, rights) = recovery_phase.unwrap_or_default();
+    // Let the cluster recover. After an interrupt, `run_until_interrupted` skips the wait entirely.
+    down.end(&mut driver).await;
+    let recovery = signals.run_until_interrupted(recover(prepared, &mut driver, total, &down)).await;
+    observer.complete_history().await;
+    stop_watchers(prepared, watchers, start_unix_ms);
+
+    // Collect the results.
+    let (verification, sink) = threads.finish(measured.clients_waited).await?;
+    let cut_short_by = recovery.as_ref().err().copied();
+    let Recovery { all_back, rights } = recovery.unwrap_or_default();
     let notes = report_notes(&driver, prepared, cut_short_by.is_some());
-    let verification = VerificationStats {
-        checked: findings.checked,
-        wrong: verdicts.wrong_count(),
-        work_s: findings.work.as_secs_f64(),
-        clients_waited_s: measured.clients_waited.as_secs_f64(),
-        workers: verify_workers,
-    };
     let result = LoadTestResult {
         records: Vec::new(),
         verification,
@@ -184,14 +172,103 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     Ok(RecordedLoad { result, sink, measured })
 }
 
-fn request_plan(PreparedLoadTest { options, run, pictures, .. }: &PreparedLoadTest) -> LoadTestPlan {
+/// The threads that verify and record the responses.
+struct ResponseThreads<S> {
+    recorder: RequestRecorder<S>,
+    verdicts: VerdictBoard,
+    workers: VerificationWorkers,
+    worker_count: usize,
+}
+
+impl<S: RecordSink> ResponseThreads<S> {
+    /// Waits until every response is verified and recorded. Returns the verification's results and the sink.
+    async fn finish(self, clients_waited: Duration) -> Result<(VerificationStats, S)> {
+        let ResponseThreads { recorder, verdicts, workers, worker_count } = self;
+        let join_threads = spawn_blocking(|| {
+            // The workers finish first, because the recorder needs their last verdicts.
+            let findings = workers.finish();
+            let sink = recorder.finish();
+            (findings, sink)
+        });
+        let (findings, sink) = join_threads.await.context("the verification workers failed")?;
+        let sink = sink.context("the request recorder failed")?;
+        let verification = VerificationStats {
+            checked: findings.checked,
+            wrong: verdicts.wrong_count(),
+            work_s: findings.work.as_secs_f64(),
+            clients_waited_s: clients_waited.as_secs_f64(),
+            workers: worker_count,
+        };
+        Ok((verification, sink))
+    }
+}
+
+/// Returns the state that the clients of the measured load share.
+fn client_context(
+    prepared: &PreparedLoadTest,
+    plan: LoadTestPlan,
+    start: MonotonicTime,
+    queue: VerificationQueue,
+    records: mpsc::Sender<LoadRequestRecord>,
+    stop: watch::Receiver<bool>,
+) -> LoadTestContext<Cluster> {
+    let cluster = match &prepared.behind_links {
+        Some((cluster, _links)) => cluster,
+        None => &prepared.cluster,
+    };
+    let model = match prepared.run.rate {
+        Some(rate) => RequestArrivalModel::Open { rate },
+        None => RequestArrivalModel::Closed,
+    };
+    LoadTestContext {
+        service: Arc::new(cluster.clone()),
+        plan,
+        pictures: prepared.pictures.clone(),
+        model,
+        verify: prepared.options.arguments.verify,
+        queue,
+        counters: Arc::default(),
+        stop,
+        records,
+        start,
+        share: prepared.share.clone(),
+    }
+}
+
+/// Starts the tasks that print the nodes' events, and that tell `client` about nodes that join an attached cluster.
+fn spawn_watchers(prepared: &PreparedLoadTest, client: &Cluster, start_unix_ms: u64) -> Vec<JoinHandle<()>> {
+    let PreparedLoadTest { observer, progress, own, .. } = prepared;
+    let mut watchers = Vec::new();
+    if own.is_none() {
+        watchers.push(spawn(observer.clone().share_nodes_with(client.clone())));
+    }
+    watchers.push(spawn(watch_nodes(observer.clone(), progress.clone(), start_unix_ms)));
+    watchers
+}
+
+/// Stops the watchers, and prints the events that they have not printed yet.
+fn stop_watchers(prepared: &PreparedLoadTest, watchers: Vec<JoinHandle<()>>, start_unix_ms: u64) {
+    for watcher in watchers {
+        watcher.abort();
+    }
+    for line in prepared.observer.flush_lines(start_unix_ms) {
+        prepared.progress.println(&line);
+    }
+}
+
+fn request_plan(prepared: &PreparedLoadTest) -> LoadTestPlan {
+    let PreparedLoadTest { options, run, pictures, .. } = prepared;
     let conditions = &options.arguments.conditions;
+    // Two machines can have the same run ID. Adding the machine's index keeps their request IDs distinct.
+    let run_id = match conditions.team.share {
+        Some(machine) => format!("{} {}", run.id, machine.index),
+        None => run.id.clone(),
+    };
     LoadTestPlan {
         seed: options.seed,
-        // Two machines can have the same run ID.
-        run_id: conditions.team.share.map_or_else(|| run.id.clone(), |share| format!("{} {}", run.id, share.index)),
+        run_id,
         clients: run.clients,
-        // A timed run ends before its plan does.
+        // With `--duration`, only the time limits the number of requests.
         requests_each: if conditions.duration.is_some() { u32::MAX } else { run.requests_each },
         mix: options.arguments.op,
         pictures: pictures.len(),
@@ -199,9 +276,11 @@ fn request_plan(PreparedLoadTest { options, run, pictures, .. }: &PreparedLoadTe
     }
 }
 
-fn image_checker(PreparedLoadTest { options, own, .. }: &PreparedLoadTest) -> ImageChecker {
-    let local_key = own.as_ref().map(|local_cluster| ClusterKey::new(local_cluster.lock().key().0));
-    let cluster_key = local_key.or_else(|| options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)));
+fn image_checker(prepared: &PreparedLoadTest) -> ImageChecker {
+    let cluster_key = match &prepared.own {
+        Some(local_cluster) => Some(ClusterKey::new(local_cluster.lock().key().0)),
+        None => prepared.options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)),
+    };
     ImageChecker { cluster_key, limits: ImageSizeLimits::default() }
 }
 
@@ -214,6 +293,7 @@ fn scenario_driver(
     let PreparedLoadTest { options, cluster, observer, progress, own, .. } = prepared;
     let conditions = &options.arguments.conditions;
     let inputs = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
+    // The demo can end a failure only through a node's stdin. For attached nodes, it estimates the length in advance.
     let ending = if inputs.is_some() { FailureEndTrigger::OnCommand } else { FailureEndTrigger::Estimated };
     let scenario = (options.failures == FailureInjectionMode::Scenario).then(|| {
         FailureScenario::new(FailureScenarioSettings { total, ending })
@@ -232,58 +312,90 @@ fn scenario_driver(
     }
 }
 
-/// Waits for the failed nodes, and then checks the users' rights. Returns whether all nodes are back.
+/// The state of the cluster after the load. [`LoadTestResult`] describes the fields.
+#[derive(Default)]
+struct Recovery {
+    all_back: bool,
+    rights: Option<ViewReconciliationTotals>,
+}
+
+/// Waits for the failed nodes to recover, and then checks the view counts of `--op share`.
 async fn recover(
     prepared: &PreparedLoadTest,
     driver: &mut FailureScenarioDriver,
     total: u64,
-    has_down_nodes: bool,
-) -> (bool, Option<ViewReconciliationTotals>) {
+    down: &NodesDown,
+) -> Recovery {
     let conditions = &prepared.options.arguments.conditions;
     let remote_failures = conditions.team.remote_failures;
-    let timeout = RECOVERY_TIMEOUT + remote_failures.unwrap_or(conditions.failure_overhang());
-    let has_failures =
-        prepared.options.failures != FailureInjectionMode::None || has_down_nodes || remote_failures.is_some();
-    let all_back = !has_failures || wait_for_recovery(driver, total, timeout).await;
-    (all_back, OptionFuture::from(prepared.share.as_ref().map(|share| share.prove())).await)
+    let failures_end_within = remote_failures.unwrap_or(conditions.failure_overhang());
+    let timeout = RECOVERY_TIMEOUT + failures_end_within;
+    let injects_failures = prepared.options.failures != FailureInjectionMode::None || !down.is_empty();
+
+    let mut recovery = Recovery { all_back: true, rights: None };
+    if injects_failures || remote_failures.is_some() {
+        recovery.all_back = wait_for_recovery(driver, total, timeout).await;
+    }
+    if let Some(share) = &prepared.share {
+        recovery.rights = Some(share.prove().await);
+    }
+    recovery
 }
 
-/// Runs the client actors until all their requests have an outcome. A warm-up has its own actors, which end when those
-/// of the measured load begin.
-async fn run_clients(load: LoadTestContext<Cluster>, limits: Arc<SharedClientLimits>, warm_up: Option<Duration>) {
-    let warm_up = warm_up.map(|warm_up| {
-        let run_id = format!("{} warm-up", load.plan.run_id);
-        let load = LoadTestContext {
-            service: load.service.clone(),
-            plan: LoadTestPlan { run_id, requests_each: u32::MAX, ..load.plan.clone() },
-            pictures: load.pictures.clone(),
-            model: load.model,
-            verify: ResponseVerifyMode::None,
-            queue: load.queue.clone(),
-            counters: Arc::default(),
-            stop: load.stop.clone(),
-            records: load.records.clone(),
-            start: load.start - warm_up,
-            share: None,
-        };
-        (Arc::new(load), limits.for_warm_up())
-    });
-    let measured = (Arc::new(load), limits);
-    let run_actor = async |index, phase: Option<&(Arc<LoadTestContext<Cluster>>, Arc<SharedClientLimits>)>| {
-        if let Some((load, limits)) = phase {
-            let actor = LoadTestClient::with_limits(index, load.clone(), limits.clone()).start();
-            // Fails only if the whole actor system has stopped.
-            let _ = actor.send(SendAllRequests).await;
-        }
+/// The warm-up or the measured load. Each client has one actor per stage.
+struct Stage {
+    load: Arc<LoadTestContext<Cluster>>,
+    limits: Arc<SharedClientLimits>,
+}
+
+/// Runs the client actors until all their requests have an outcome.
+async fn run_clients(load: LoadTestContext<Cluster>, limits: Arc<SharedClientLimits>, warm_up_time: Option<Duration>) {
+    let warm_up = warm_up_time.map(|duration| warm_up_stage(&load, &limits, duration));
+    let measured = Stage { load: Arc::new(load), limits };
+    let clients = (0..measured.load.plan.clients).map(|index| run_client(index, warm_up.as_ref(), &measured));
+    futures::future::join_all(clients).await;
+}
+
+/// Derives the warm-up from the measured `load`. It has its own request IDs and counters, and is not verified.
+fn warm_up_stage(load: &LoadTestContext<Cluster>, limits: &SharedClientLimits, duration: Duration) -> Stage {
+    let run_id = format!("{} warm-up", load.plan.run_id);
+    let warm_up = LoadTestContext {
+        service: load.service.clone(),
+        plan: LoadTestPlan { run_id, requests_each: u32::MAX, ..load.plan.clone() },
+        pictures: load.pictures.clone(),
+        model: load.model,
+        verify: ResponseVerifyMode::None,
+        queue: load.queue.clone(),
+        counters: Arc::default(),
+        stop: load.stop.clone(),
+        records: load.records.clone(),
+        start: load.start - duration,
+        share: None,
     };
-    let run_client = async |index| {
-        let (first, second) = (run_actor(index, warm_up.as_ref()), run_actor(index, Some(&measured)));
-        match measured.0.model {
-            RequestArrivalModel::Closed => drop((first.await, second.await)),
-            RequestArrivalModel::Open { .. } => drop(tokio::join!(first, second)),
-        }
+    Stage { load: Arc::new(warm_up), limits: limits.for_warm_up() }
+}
+
+async fn run_client(index: u32, warm_up: Option<&Stage>, measured: &Stage) {
+    let Some(warm_up) = warm_up else {
+        run_actor(index, measured).await;
+        return;
     };
-    futures::future::join_all((0..measured.0.plan.clients).map(run_client)).await;
+    match measured.load.model {
+        RequestArrivalModel::Closed => {
+            run_actor(index, warm_up).await;
+            run_actor(index, measured).await;
+        }
+        // The measured load must start on schedule, even if requests of the warm-up are still in flight.
+        RequestArrivalModel::Open { .. } => {
+            tokio::join!(run_actor(index, warm_up), run_actor(index, measured));
+        }
+    }
+}
+
+async fn run_actor(index: u32, stage: &Stage) {
+    let actor = LoadTestClient::with_limits(index, stage.load.clone(), stage.limits.clone()).start();
+    // Fails only if the whole actor system has stopped.
+    let _ = actor.send(SendAllRequests).await;
 }
 
 /// Waits until every node is Active again, so that the report includes the last recovery. Returns `false` on timeout.
@@ -300,7 +412,7 @@ async fn wait_for_recovery(driver: &mut FailureScenarioDriver, total: u64, timeo
             driver.troubles.push(format!("not all nodes became Active within {seconds} s of the end of the load test"));
             return false;
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(RECOVERY_CHECK_INTERVAL).await;
     }
 }
 
@@ -309,8 +421,12 @@ fn report_notes(driver: &FailureScenarioDriver, prepared: &mut PreparedLoadTest,
     let mut notes = std::mem::take(notes);
     if let Some(local_cluster) = own {
         notes.push(format!("the load generator, verification and the nodes compete for {} cores", host.cores));
-        notes.extend(local_cluster.lock().check().err().map(|error| error.to_string()));
+        if let Err(error) = local_cluster.lock().check() {
+            notes.push(error.to_string());
+        }
     }
+
+    // The scenario fails the coordinator, and then another node if there is one.
     let expected = if run.nodes > 1 { 2 } else { 1 };
     if driver.scenario.is_some() && driver.commanded < expected && !is_interrupted {
         let next_step = if options.arguments.conditions.duration.is_some() {
@@ -324,10 +440,11 @@ fn report_notes(driver: &FailureScenarioDriver, prepared: &mut PreparedLoadTest,
             driver.commanded
         ));
     }
+
     if options.arguments.op == OperationMix::Share {
-        notes.extend(
-            is_interrupted.then(|| "the view counts were not checked, because the run was interrupted".to_owned()),
-        );
+        if is_interrupted {
+            notes.push("the view counts were not checked, because the run was interrupted".to_owned());
+        }
         if run.rate.is_none() {
             notes.push(format!(
                 "each client simulates a user on several devices, with {} requests in flight",

@@ -19,6 +19,7 @@ pub mod team_arguments;
 use anyhow::Result;
 use image_cloud_base::output::print_result;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::terminal::accepts_escape_codes;
 use image_cloud_client::web::dashboard::with_report_path;
 
 use self::instruments::Measurements;
@@ -42,19 +43,21 @@ use crate::record::{earlier_run, run_directory};
 use crate::render::files::write_report_files;
 use crate::render::{headline, summary, text};
 
+const EXIT_SUCCESS: u8 = 0;
+const EXIT_FAILURE: u8 = 1;
 const EXIT_THRESHOLD_MISSED: u8 = 99;
 
 /// A run whose load has ended.
 pub(crate) struct FinishedRun {
     pub record: RunRecord,
-    /// Whether the record is completely in its directory.
+    /// The result of writing the record to the run directory.
     pub written: Result<()>,
     pub interrupted_by: Option<ShutdownSignal>,
     pub all_recovered: bool,
 }
 
 impl FinishedRun {
-    /// Sends the load at once, and records it.
+    /// Sends the load, and records it in the run directory in place of any earlier run.
     pub async fn record(
         spec: &RunSpec,
         prepared: &mut PreparedLoadTest,
@@ -62,27 +65,36 @@ impl FinishedRun {
         down: NodesDown,
     ) -> Result<Self> {
         let images: Vec<InputImageStats> = prepared.pictures.iter().map(image_row).collect();
-        earlier_run::remove(&prepared.directory, if prepared.own.is_some() { prepared.run.nodes } else { 0 }, None);
+        // The demo's own nodes are already writing their logs to the directory.
+        let node_logs_to_keep = if prepared.own.is_some() { prepared.run.nodes } else { 0 };
+        earlier_run::remove(&prepared.directory, node_logs_to_keep, None);
         let csv = run_directory::start_recording(&prepared.directory, &images)?;
         let load = run_load_into(prepared, signals, down, csv).await?;
-        let (interrupted_by, all_recovered) = (load.result.cut_short_by, load.result.all_back);
+        let interrupted_by = load.result.cut_short_by;
+        let all_recovered = load.result.all_back;
         let (record, written) = record_run(spec, prepared, images, load);
         Ok(FinishedRun { record, written, interrupted_by, all_recovered })
     }
 
     /// Prints the report and writes its files. Returns its summary.
     pub fn publish(self, report: &RunReport, arguments: &DemoArguments) -> Result<String> {
+        // An interrupted run does not wait for the nodes, so they do not count as having failed to recover.
         let is_settled = self.all_recovered || self.interrupted_by.is_some();
         // Show a short summary on a terminal and the full report when output is redirected.
         let summary = summary::render_summary(report, is_settled, terminal::detect_color_mode());
-        let body = (!terminal::is_terminal()).then(|| text::text_body(report));
-        print_result(body.as_ref().unwrap_or(&summary));
-        // Print before reporting errors, so that the user still gets the results if the disk is full.
-        let rendered = write_report_files(&self.record.directory, report, self.record.requests.records());
-        if rendered.is_ok() && arguments.out.is_none() {
+        if terminal::is_terminal() {
+            print_result(&summary);
+        } else {
+            print_result(&text::text_body(report));
+        }
+
+        // Write errors are returned only after printing, so that the user still gets the results if the disk is full.
+        write_report_files(&self.record.directory, report, self.record.requests.records())?;
+        if arguments.out.is_none() {
             run_directory::update_latest_link(&report.run.id);
         }
-        rendered.and(self.written).map(|()| summary)
+        self.written?;
+        Ok(summary)
     }
 }
 
@@ -90,38 +102,48 @@ impl FinishedRun {
 pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
     let start = async {
         let prepared = prepare_run(spec, spec.resolve()?).await?;
-        anyhow::Ok((NodesDown::begin(&prepared).await?, prepared))
+        let down = NodesDown::begin(&prepared).await?;
+        anyhow::Ok((down, prepared))
     };
     let (down, mut prepared) = match signals.run_until_interrupted(start).await {
         Ok(started) => started?,
         Err(signal) => return Ok(signal.exit_code()),
     };
+
     let finished = FinishedRun::record(spec, &mut prepared, signals, down).await?;
-    let (interrupted_by, all_recovered) = (finished.interrupted_by, finished.all_recovered);
+    let interrupted_by = finished.interrupted_by;
+    let all_recovered = finished.all_recovered;
+
     let report = report_of(&finished.record);
     prepared.progress.end();
-    let story = dashboard::final_summary(&report.story, prepared.options.arguments.op);
-    prepared.answers.set_final_totals(headline::run_totals(&report.metrics));
-    prepared.answers.finish(with_report_path(story, &prepared.directory));
+    show_on_live_page(&prepared, &report);
     let summary = finished.publish(&report, &prepared.options.arguments)?;
     if let Some(signal) = interrupted_by {
         return Ok(signal.exit_code());
     }
+
     let arguments = &prepared.options.arguments;
     if arguments.keep_running || (terminal::is_terminal() && !arguments.exit) {
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         if signals.run_until_interrupted(keep_alive).await.is_err() {
-            // A terminal's footer still shows the results, but in a log the events have followed them.
-            print_result(&format!(
-                "\nstopping\n{}",
-                if image_cloud_base::terminal::accepts_escape_codes(&std::io::stdout()) { "" } else { &summary }
-            ));
+            // A terminal still shows the results in its footer. In a log, later events have buried them, so repeat
+            // them.
+            let repeated_summary = if accepts_escape_codes(&std::io::stdout()) { "" } else { &summary };
+            print_result(&format!("\nstopping\n{repeated_summary}"));
         }
     }
     Ok(exit_code(arguments, &report, all_recovered))
 }
 
-/// Writes the settings, the observations and the events next to the requests.
+fn show_on_live_page(prepared: &PreparedLoadTest, report: &RunReport) {
+    let live_stats = &prepared.answers;
+    let summary = dashboard::final_summary(&report.story, prepared.options.arguments.op);
+    live_stats.set_final_totals(headline::run_totals(&report.metrics));
+    live_stats.finish(with_report_path(summary, &prepared.directory));
+}
+
+/// Writes the settings, the observations and the events next to the requests. Returns the record, which is usable even
+/// if writing failed, and the result of writing it.
 fn record_run(
     spec: &RunSpec,
     prepared: &PreparedLoadTest,
@@ -129,9 +151,13 @@ fn record_run(
     load: RecordedLoad<RequestCsv>,
 ) -> (RunRecord, Result<()>) {
     let PreparedLoadTest { options, run, conditions, host, directory, observer, own, .. } = prepared;
-    let RecordedLoad { result, sink, measured: Measurements { writes, generator_limits, pauses_ms, processors, .. } } =
-        load;
-    let (arguments, start_ms, cluster) = (&options.arguments, result.start_unix_ms, observer.observations());
+    let RecordedLoad { result, sink, measured } = load;
+    let Measurements { writes, generator_limits, pauses_ms, processors, .. } = measured;
+    let arguments = &options.arguments;
+    let start_ms = result.start_unix_ms;
+    let cluster = observer.observations();
+    let is_timed = conditions.duration_s.is_some();
+    let is_open_loop = run.rate.is_some();
     let nodes = if own.is_some() { conditions.nodes.clone() } else { observer.node_conditions() };
     let manifest = RunManifest {
         tool: ToolVersion::current(),
@@ -142,8 +168,8 @@ fn record_run(
         processors,
         run: LoadTestSettings { started_unix_ms: start_ms, partial: result.cut_short_by.is_some(), ..run.clone() },
         conditions: RunConditions { nodes, ..conditions.clone() },
-        planned: conditions.duration_s.is_none().then(|| arguments.total()),
-        target_in_flight: run.rate.is_none().then(|| arguments.concurrent_requests()),
+        planned: if is_timed { None } else { Some(arguments.total()) },
+        target_in_flight: if is_open_loop { None } else { Some(arguments.concurrent_requests()) },
         images,
         thresholds: arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect(),
         cluster,
@@ -156,8 +182,12 @@ fn record_run(
         notes: result.notes,
         merged_from: Vec::new(),
     };
+
     let mut events = observer.events();
-    events.retain(|event| own.is_some() || event.at_unix_ms >= start_ms || describes_state(event));
+    if own.is_none() {
+        // An attached cluster also reports its history from before this run.
+        events.retain(|event| event.at_unix_ms >= start_ms || describes_state(event));
+    }
     events.sort_by_key(|event| event.at_unix_ms);
     RunRecord::write(directory, manifest, events, sink)
 }
@@ -192,5 +222,6 @@ pub(crate) fn exit_code(arguments: &DemoArguments, report: &LoadTestReport, all_
         arguments.threshold.iter().any(|threshold| threshold.metric == ThresholdMetric::SuccessRate);
     let is_complete = report.totals.failed == 0 || tolerates_failures;
     let rights_are_consistent = report.rights.as_ref().is_none_or(ViewReconciliationTotals::is_valid);
-    u8::from(!(rights_are_consistent && is_complete && report.totals.wrong == 0 && all_recovered))
+    let is_correct = rights_are_consistent && report.totals.wrong == 0;
+    if is_correct && is_complete && all_recovered { EXIT_SUCCESS } else { EXIT_FAILURE }
 }

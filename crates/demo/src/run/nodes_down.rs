@@ -1,4 +1,8 @@
 //! `--down`: keeps nodes in a simulated failure from before the load until after it.
+//!
+//! A simulated failure has a length, after which the node recovers by itself. The demo's own nodes fail for as long as
+//! possible, and are told through their stdin to recover after the load. The nodes of an attached cluster cannot be
+//! told, so their failure is timed to end after the last request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,60 +12,57 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::time::{MonotonicTime, now};
 
+use super::conditions::ConditionArguments;
 use super::scenario_driver::{FailureScenarioDriver, POLL_INTERVAL, execute_command};
 use super::setup::{PreparedLoadTest, SetupError, wait_for_all};
 use crate::cluster::failure_scenario::FailureCommand;
+use crate::cluster::observer::PolledClusterState;
 
 const MAX_FAILURE: Duration = SimulateFailureRequest::MAX_DURATION;
 /// Lets the remaining nodes elect a coordinator before the load starts.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Stands in for the start time of the load, so that every event is printed as preceding it.
+const LOAD_NOT_STARTED: u64 = u64::MAX;
 
 pub(crate) struct NodesDown {
     /// When each node was last failed.
     failed_at: BTreeMap<NodeId, MonotonicTime>,
-    /// When the nodes of an attached cluster may return. Only the demo's own nodes can be told to recover early.
+    /// When the nodes of an attached cluster should recover. `None` for the demo's own nodes.
     until: Option<MonotonicTime>,
-}
-
-fn failure_length(until: Option<MonotonicTime>) -> Duration {
-    until.map_or(MAX_FAILURE, |until| until.since(now()).clamp(POLL_INTERVAL, MAX_FAILURE))
 }
 
 impl NodesDown {
     /// Fails the nodes, if any, and brings the observer up to date, so that the load can start at once.
     pub async fn begin(prepared: &PreparedLoadTest) -> Result<NodesDown> {
-        let PreparedLoadTest { options, cluster, observer, progress, own, .. } = prepared;
+        let PreparedLoadTest { options, observer, progress, own, .. } = prepared;
         let conditions = &options.arguments.conditions;
-        // A node may have failed during the wait for other machines.
-        match conditions.down.filter(|_| own.is_none()) {
-            Some(_) => wait_for_all(observer, &prepared.run, progress).await?,
-            None => drop(observer.poll().await),
+        let is_attached = own.is_none();
+        if is_attached && conditions.down.is_some() {
+            // The setup has checked the nodes, but one may have failed while the run waited for other client machines.
+            wait_for_all(observer, &prepared.run, progress).await?;
+        } else {
+            observer.poll().await;
         }
-        let snapshot = observer.snapshot();
-        let mut nodes: Vec<NodeId> = snapshot.nodes.keys().copied().collect();
-        // The coordinator changes between the runs of a sweep, and nodes differ in speed.
-        if conditions.team.sweep_id.is_none() {
-            nodes.sort_by_key(|node| snapshot.coordinator.is_none_or(|elected| elected.node != *node));
+
+        let nodes = choose_nodes(conditions, &observer.snapshot());
+        let mut until = None;
+        if is_attached && let Some(duration) = conditions.down_duration() {
+            until = Some(now() + duration + conditions.failure_overhang());
         }
-        nodes.truncate(conditions.down.unwrap_or(0).into());
-        let until = conditions
-            .down_duration()
-            .filter(|_| own.is_none())
-            .map(|time| now() + time + conditions.failure_overhang());
         let duration = failure_length(until);
-        let fail = async |node: &NodeId| {
-            let (sent_ms, command) = (observer.now_ms(), FailureCommand::Fail { node: *node, duration });
-            execute_command(cluster, None, &command).await.map_err(SetupError::Unavailable)?;
-            observer.record_injection(*node, sent_ms);
-            Ok::<_, SetupError>((*node, now()))
-        };
-        let down = futures::future::try_join_all(nodes.iter().map(fail)).await?;
-        let settled_at = now() + SETTLE_TIME;
-        while !down.is_empty() && now() < settled_at {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            observer.poll_lines(u64::MAX).await.iter().for_each(|line| progress.println(line));
+        let failures = nodes.iter().map(|node| fail_node(prepared, *node, duration));
+        let failed_at = futures::future::try_join_all(failures).await?;
+
+        if !failed_at.is_empty() {
+            let settled_at = now() + SETTLE_TIME;
+            while now() < settled_at {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                for line in observer.poll_lines(LOAD_NOT_STARTED).await {
+                    progress.println(&line);
+                }
+            }
         }
-        Ok(NodesDown { failed_at: down.into_iter().collect(), until })
+        Ok(NodesDown { failed_at: failed_at.into_iter().collect(), until })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -70,12 +71,14 @@ impl NodesDown {
 
     /// Fails each node again whenever a run outlasts the longest simulated failure. Never returns.
     pub(super) async fn renew(&mut self, prepared: &PreparedLoadTest) {
-        while let Some((node, since)) = self.failed_at.iter_mut().min_by_key(|(_, since)| **since) {
-            tokio::time::sleep((*since + MAX_FAILURE).since(now()).max(POLL_INTERVAL)).await;
+        // The oldest failure expires first.
+        while let Some((node, failed_at)) = self.failed_at.iter_mut().min_by_key(|(_, failed_at)| **failed_at) {
+            let expires_at = *failed_at + MAX_FAILURE;
+            tokio::time::sleep(expires_at.since(now()).max(POLL_INTERVAL)).await;
             let command = FailureCommand::Fail { node: *node, duration: failure_length(self.until) };
             if execute_command(&prepared.cluster, None, &command).await.is_ok() {
                 prepared.observer.record_injection(*node, prepared.observer.now_ms());
-                *since = now();
+                *failed_at = now();
             }
         }
         std::future::pending::<()>().await;
@@ -83,15 +86,58 @@ impl NodesDown {
 
     /// Ends the failures of the demo's own nodes. Those of an attached cluster end by themselves.
     pub(super) async fn end(&self, driver: &mut FailureScenarioDriver) {
-        if let Some(until) = self.until.filter(|_| !self.is_empty()) {
+        if let Some(until) = self.until
+            && !self.is_empty()
+        {
             let seconds = until.since(now()).as_secs();
             driver
                 .progress
                 .println(&format!("the failed nodes return in {seconds} s; a lower --timeout shortens this"));
         }
-        for node in self.failed_at.keys().filter(|_| driver.inputs.is_some()) {
+
+        let Some(inputs) = &driver.inputs else { return };
+        for node in self.failed_at.keys() {
             let command = FailureCommand::Recover { node: *node };
-            driver.troubles.extend(execute_command(&driver.cluster, driver.inputs.as_ref(), &command).await.err());
+            if let Err(error) = execute_command(&driver.cluster, Some(inputs), &command).await {
+                driver.troubles.push(error);
+            }
         }
+    }
+}
+
+/// Returns the nodes to fail: the coordinator, and then those with the lowest IDs.
+///
+/// A sweep goes by ID alone. Its runs are comparable only if they fail the same nodes, since nodes differ in speed, but
+/// the coordinator changes from run to run.
+fn choose_nodes(conditions: &ConditionArguments, snapshot: &PolledClusterState) -> Vec<NodeId> {
+    let mut nodes: Vec<NodeId> = snapshot.nodes.keys().copied().collect();
+    if conditions.team.sweep_id.is_none()
+        && let Some(coordinator) = snapshot.coordinator
+    {
+        // `false` sorts first, so this moves the coordinator to the front.
+        nodes.sort_by_key(|node| *node != coordinator.node);
+    }
+    nodes.truncate(conditions.down.unwrap_or(0).into());
+    nodes
+}
+
+/// Starts a simulated failure. Returns the node and the time at which it confirmed the command.
+async fn fail_node(
+    prepared: &PreparedLoadTest,
+    node: NodeId,
+    duration: Duration,
+) -> Result<(NodeId, MonotonicTime), SetupError> {
+    let sent_ms = prepared.observer.now_ms();
+    let command = FailureCommand::Fail { node, duration };
+    execute_command(&prepared.cluster, None, &command).await.map_err(SetupError::Unavailable)?;
+    prepared.observer.record_injection(node, sent_ms);
+    Ok((node, now()))
+}
+
+/// Returns the length of a failure that starts now and should end at `until`.
+fn failure_length(until: Option<MonotonicTime>) -> Duration {
+    match until {
+        Some(until) => until.since(now()).clamp(POLL_INTERVAL, MAX_FAILURE),
+        None => MAX_FAILURE,
     }
 }

@@ -1,5 +1,5 @@
 //! The demo's command line: [`DemoArguments`] holds the parsed flags and [`DemoRunOptions`] the validated settings.
-//! Both are public, so new options go into `RunSpec`.
+//! Adding a field to either would break the public API, so new options go into `RunSpec`.
 
 use std::path::{Path, PathBuf};
 
@@ -230,7 +230,8 @@ pub enum ClusterTarget {
 impl DemoArguments {
     /// Returns the number of requests that the clients keep in flight in the closed-loop model.
     pub fn concurrent_requests(&self) -> u32 {
-        self.clients * if self.op == OperationMix::Share { share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT } else { 1 }
+        let per_client = if self.op == OperationMix::Share { share_workload::REQUESTS_IN_FLIGHT_PER_CLIENT } else { 1 };
+        self.clients * per_client
     }
 
     /// Returns the total number of requests across all clients, unless the run has a `--duration`.
@@ -266,18 +267,7 @@ impl DemoRunOptions {
     /// # Errors
     /// Fails on invalid or conflicting arguments.
     pub fn resolve(arguments: DemoArguments, fresh_seed: u64) -> Result<DemoRunOptions, CliUsageError> {
-        if let Some(rate) = arguments.rate
-            && !(0.1..=100_000.0).contains(&rate)
-        {
-            return Err(CliUsageError::Rate(rate.to_string()));
-        }
-        let total = arguments.total();
-        if total > Self::MAX_TOTAL_REQUESTS && arguments.conditions.duration.is_none() {
-            return Err(CliUsageError::TooMany { clients: arguments.clients, requests: arguments.requests, total });
-        }
-        if arguments.op == OperationMix::Share && arguments.clients < 2 {
-            return Err(CliUsageError::Alone);
-        }
+        check_load(&arguments)?;
         let target = if arguments.attach.is_empty() {
             ClusterTarget::Own { nodes: arguments.nodes }
         } else {
@@ -286,23 +276,18 @@ impl DemoRunOptions {
             }
         };
         let is_attached = matches!(target, ClusterTarget::Attached { .. });
-        let is_quiet = is_attached || arguments.conditions.down.is_some();
-        let default_failures = if is_quiet { FailureInjectionMode::None } else { FailureInjectionMode::Scenario };
+
+        let default_failures = if is_attached || arguments.conditions.down.is_some() {
+            FailureInjectionMode::None
+        } else {
+            FailureInjectionMode::Scenario
+        };
         let failures = arguments.failures.unwrap_or(default_failures);
         check_conditions(&arguments, failures)?;
         check_open_files(&arguments, max_open_file_limit())?;
+
         let needs_cluster_key = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
-        let cluster_key = if is_attached && needs_cluster_key {
-            let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(Self::DEFAULT_KEY));
-            let key = secrets::read_cluster_key(path).map_err(|error| CliUsageError::NoKey {
-                verify: arguments.verify.to_string(),
-                looked_at: path.display().to_string(),
-                why: error.to_string(),
-            })?;
-            Some(key)
-        } else {
-            None
-        };
+        let cluster_key = if is_attached && needs_cluster_key { Some(load_cluster_key(&arguments)?) } else { None };
         Ok(DemoRunOptions {
             target,
             failures,
@@ -314,86 +299,163 @@ impl DemoRunOptions {
     }
 }
 
-/// Checks that the conditions fit each other and the cluster.
+/// Checks the rate and the numbers of requests and clients.
+fn check_load(arguments: &DemoArguments) -> Result<(), CliUsageError> {
+    if let Some(rate) = arguments.rate
+        && !(0.1..=100_000.0).contains(&rate)
+    {
+        return Err(CliUsageError::Rate(rate.to_string()));
+    }
+    let total = arguments.total();
+    if total > DemoRunOptions::MAX_TOTAL_REQUESTS && arguments.conditions.duration.is_none() {
+        return Err(CliUsageError::TooMany { clients: arguments.clients, requests: arguments.requests, total });
+    }
+    if arguments.op == OperationMix::Share && arguments.clients < 2 {
+        return Err(CliUsageError::Alone);
+    }
+    Ok(())
+}
+
+/// Checks that the conditions fit each other and the cluster. Only the first conflict is reported.
 fn check_conditions(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
-    let ConditionArguments { duration, fail_for, delay, workers, latency, bandwidth, placement, down, shape, team } =
-        &arguments.conditions;
-    let (is_attached, is_share) = (!arguments.attach.is_empty(), arguments.op == OperationMix::Share);
-    let has_links = arguments.conditions.link(0).is_some();
-    let link_flag = if latency.is_empty() { "--bandwidth" } else { "--latency" };
-    let (nodes_down, machines) = (down.unwrap_or(0), team.machines.unwrap_or(1));
-    let outlasts_failure = arguments.conditions.down_duration().is_none();
-    let conflicts = [
-        (
-            down.is_some() && failures != FailureInjectionMode::None,
-            ("--down", "--failures scenario or random", "omit one of the two options"),
-        ),
-        (down.is_some() && fail_for.is_some(), ("--down", "--fail-for", "omit --fail-for")),
-        (
-            !is_attached && nodes_down >= arguments.nodes,
-            ("--down", "--nodes that leave no node running", "lower --down or raise --nodes"),
-        ),
-        (is_attached && nodes_down > 0 && is_share, ("--down", "both --attach and --op share", "omit --down")),
-        (
-            is_attached && nodes_down > 0 && outlasts_failure,
-            (
+    check_down(arguments, failures)?;
+    check_machines_and_shape(arguments)?;
+    check_links_and_capacity(arguments)?;
+    check_duration_and_placement(arguments)?;
+    check_fail_for(arguments, failures)?;
+    check_list_lengths(arguments)
+}
+
+/// Returns the error "`flag` cannot be used with `other`".
+fn conflict(flag: &'static str, other: &'static str, hint: &'static str) -> CliUsageError {
+    CliUsageError::Conflict { flag, other, hint }
+}
+
+fn conflict_with_share(flag: &'static str) -> CliUsageError {
+    conflict(flag, "--op share", "use --op seal, label or mix")
+}
+
+fn check_down(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
+    let conditions = &arguments.conditions;
+    if conditions.down.is_some() && failures != FailureInjectionMode::None {
+        return Err(conflict("--down", "--failures scenario or random", "omit one of the two options"));
+    }
+    if conditions.down.is_some() && conditions.fail_for.is_some() {
+        return Err(conflict("--down", "--fail-for", "omit --fail-for"));
+    }
+
+    let is_attached = !arguments.attach.is_empty();
+    let nodes_down = conditions.down.unwrap_or(0);
+    if !is_attached && nodes_down >= arguments.nodes {
+        return Err(conflict("--down", "--nodes that leave no node running", "lower --down or raise --nodes"));
+    }
+    if is_attached && nodes_down > 0 {
+        if arguments.op == OperationMix::Share {
+            return Err(conflict("--down", "both --attach and --op share", "omit --down"));
+        }
+        if conditions.down_duration().is_none() {
+            return Err(conflict(
                 "--down",
                 "--attach unless the run has a short --duration",
                 "use a --duration instead of --requests, of at most 9m54s with its --warm-up, so that the nodes \
                  return by themselves",
-            ),
-        ),
-        (
-            machines > arguments.clients,
-            ("--machines", "a lower number of --clients", "use at least one client per machine"),
-        ),
-        (is_share && machines > 1, ("--machines", "--op share", "use --op seal, label or mix")),
-        (is_share && shape.warm_up.is_some(), ("--warm-up", "--op share", "use --op seal, label or mix")),
-        (is_share && shape.timeout.is_some(), ("--timeout", "--op share", "use --op seal, label or mix")),
-        (is_share && shape.ramp.is_some(), ("--ramp", "--op share", "use --op seal, label or mix")),
-        (
-            is_attached && has_links,
-            (link_flag, "--attach", "omit --latency and --bandwidth, which need the demo's own nodes"),
-        ),
-        (is_share && has_links, (link_flag, "--op share", "use --op seal, label or mix")),
-        (
-            is_attached && !delay.is_empty(),
-            ("--delay", "--attach", "start each node with `cloud-node N --simulated-delay MS` instead"),
-        ),
-        (
-            is_attached && !workers.is_empty(),
-            ("--workers", "--attach", "start each node with `cloud-node N --workers COUNT` instead"),
-        ),
-        (
-            is_share && duration.is_some(),
-            (
-                "--duration",
-                "--op share",
-                "replace --duration with --requests, which determines the number of views to grant",
-            ),
-        ),
-        (
-            is_share && *placement != Placement::Load,
-            ("--placement", "--op share", "use --op seal, label or mix, because views always go to the coordinator"),
-        ),
-        (
-            fail_for.is_some() && is_attached && failures != FailureInjectionMode::Scenario,
-            ("--fail-for", "--attach unless the demo injects failures", "set --failures to scenario"),
-        ),
-        (
-            fail_for.is_some() && failures == FailureInjectionMode::None,
-            ("--fail-for", "--failures none", "omit --fail-for, or set --failures to scenario"),
-        ),
-        (
-            fail_for.zip(*duration).is_some_and(|(fail_for, duration)| fail_for >= duration),
-            ("--fail-for", "a --duration that is not longer", "shorten --fail-for or lengthen --duration"),
-        ),
-    ];
-    if let Some((_, (flag, other, hint))) = conflicts.into_iter().find(|(is_conflict, _)| *is_conflict) {
-        return Err(CliUsageError::Conflict { flag, other, hint });
+            ));
+        }
     }
-    let lengths = [delay.len(), workers.len(), latency.len(), bandwidth.len()];
-    for (flag, values) in ["--delay", "--workers", "--latency", "--bandwidth"].into_iter().zip(lengths) {
+    Ok(())
+}
+
+fn check_machines_and_shape(arguments: &DemoArguments) -> Result<(), CliUsageError> {
+    let ConditionArguments { shape, team, .. } = &arguments.conditions;
+    let machines = team.machines.unwrap_or(1);
+    if machines > arguments.clients {
+        return Err(conflict("--machines", "a lower number of --clients", "use at least one client per machine"));
+    }
+    if arguments.op == OperationMix::Share {
+        if machines > 1 {
+            return Err(conflict_with_share("--machines"));
+        }
+        if shape.warm_up.is_some() {
+            return Err(conflict_with_share("--warm-up"));
+        }
+        if shape.timeout.is_some() {
+            return Err(conflict_with_share("--timeout"));
+        }
+        if shape.ramp.is_some() {
+            return Err(conflict_with_share("--ramp"));
+        }
+    }
+    Ok(())
+}
+
+fn check_links_and_capacity(arguments: &DemoArguments) -> Result<(), CliUsageError> {
+    let conditions = &arguments.conditions;
+    let is_attached = !arguments.attach.is_empty();
+    let emulates_links = conditions.link(0).is_some();
+    if emulates_links {
+        let flag = if conditions.latency.is_empty() { "--bandwidth" } else { "--latency" };
+        if is_attached {
+            return Err(conflict(flag, "--attach", "omit --latency and --bandwidth, which need the demo's own nodes"));
+        }
+        if arguments.op == OperationMix::Share {
+            return Err(conflict_with_share(flag));
+        }
+    }
+    if is_attached && !conditions.delay.is_empty() {
+        return Err(conflict(
+            "--delay",
+            "--attach",
+            "start each node with `cloud-node N --simulated-delay MS` instead",
+        ));
+    }
+    if is_attached && !conditions.workers.is_empty() {
+        return Err(conflict("--workers", "--attach", "start each node with `cloud-node N --workers COUNT` instead"));
+    }
+    Ok(())
+}
+
+fn check_duration_and_placement(arguments: &DemoArguments) -> Result<(), CliUsageError> {
+    let is_share = arguments.op == OperationMix::Share;
+    if is_share && arguments.conditions.duration.is_some() {
+        let hint = "replace --duration with --requests, which determines the number of views to grant";
+        return Err(conflict("--duration", "--op share", hint));
+    }
+    if is_share && arguments.conditions.placement != Placement::Load {
+        let hint = "use --op seal, label or mix, because views always go to the coordinator";
+        return Err(conflict("--placement", "--op share", hint));
+    }
+    Ok(())
+}
+
+fn check_fail_for(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
+    let Some(fail_for) = arguments.conditions.fail_for else { return Ok(()) };
+    let is_attached = !arguments.attach.is_empty();
+    if is_attached && failures != FailureInjectionMode::Scenario {
+        return Err(conflict("--fail-for", "--attach unless the demo injects failures", "set --failures to scenario"));
+    }
+    if failures == FailureInjectionMode::None {
+        return Err(conflict("--fail-for", "--failures none", "omit --fail-for, or set --failures to scenario"));
+    }
+    if arguments.conditions.duration.is_some_and(|duration| fail_for >= duration) {
+        return Err(conflict(
+            "--fail-for",
+            "a --duration that is not longer",
+            "shorten --fail-for or lengthen --duration",
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that each per-node option has one value for all nodes, or one for each.
+fn check_list_lengths(arguments: &DemoArguments) -> Result<(), CliUsageError> {
+    let conditions = &arguments.conditions;
+    let lengths = [
+        ("--delay", conditions.delay.len()),
+        ("--workers", conditions.workers.len()),
+        ("--latency", conditions.latency.len()),
+        ("--bandwidth", conditions.bandwidth.len()),
+    ];
+    for (flag, values) in lengths {
         if values > 1 && values != usize::from(arguments.nodes) {
             return Err(CliUsageError::ListLength { flag, values, nodes: arguments.nodes });
         }
@@ -404,33 +466,52 @@ fn check_conditions(arguments: &DemoArguments, failures: FailureInjectionMode) -
 /// Checks that all clients of a closed loop can connect. An open loop adapts its number of requests in flight instead.
 fn check_open_files(arguments: &DemoArguments, limit: u64) -> Result<(), CliUsageError> {
     let in_flight = if arguments.rate.is_some() { 1 } else { arguments.concurrent_requests() };
-    let in_flight = in_flight.div_ceil(arguments.conditions.team.machines.unwrap_or(1));
-    let needed = generator_limits::files_needed(
-        in_flight * arguments.conditions.sockets_per_connection(),
-        arguments.attach.len().max(arguments.nodes.into()),
-    );
+    let in_flight_per_machine = in_flight.div_ceil(arguments.conditions.team.machines.unwrap_or(1));
+    let sockets = in_flight_per_machine * arguments.conditions.sockets_per_connection();
+    let nodes = arguments.attach.len().max(arguments.nodes.into());
+    let needed = generator_limits::files_needed(sockets, nodes);
     if needed > limit { Err(CliUsageError::OpenFiles { clients: arguments.clients, needed, limit }) } else { Ok(()) }
+}
+
+fn load_cluster_key(arguments: &DemoArguments) -> Result<secrets::ClusterKeyBytes, CliUsageError> {
+    let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(DemoRunOptions::DEFAULT_KEY));
+    secrets::read_cluster_key(path).map_err(|error| CliUsageError::NoKey {
+        verify: arguments.verify.to_string(),
+        looked_at: path.display().to_string(),
+        why: error.to_string(),
+    })
 }
 
 /// Loads the CA certificate and admin token for an attached cluster. Explicitly specified files must exist; the default
 /// token is optional.
 fn load_credentials(arguments: &DemoArguments) -> Result<ClientCredentials, CliUsageError> {
-    let flag_error = |flag| move |error: SecretsError| CliUsageError::Secret { flag, why: error.to_string() };
-    let ca_certs = arguments.ca.as_deref().map(secrets::read_certificates).transpose().map_err(flag_error("--ca"))?;
-    let default = Path::new(DemoRunOptions::DEFAULT_TOKEN);
-    let token = arguments.admin_token_file.as_deref().or(Some(default).filter(|path| path.exists()));
-    let token = token.map(AdminToken::read).transpose().map_err(flag_error("--admin-token-file"))?;
-    Ok(ClientCredentials { authorities: ca_certs.unwrap_or_default(), token, cluster: None })
+    let mut credentials = ClientCredentials { authorities: Vec::new(), token: None, cluster: None };
+    if let Some(path) = &arguments.ca {
+        credentials.authorities = secrets::read_certificates(path).map_err(|error| secret_error("--ca", &error))?;
+    }
+
+    let token_path = arguments.admin_token_file.as_deref().unwrap_or(Path::new(DemoRunOptions::DEFAULT_TOKEN));
+    if arguments.admin_token_file.is_some() || token_path.exists() {
+        let token = AdminToken::read(token_path).map_err(|error| secret_error("--admin-token-file", &error))?;
+        credentials.token = Some(token);
+    }
+    Ok(credentials)
 }
 
+fn secret_error(flag: &'static str, error: &SecretsError) -> CliUsageError {
+    CliUsageError::Secret { flag, why: error.to_string() }
+}
+
+/// Validates an address of `--attach`, and returns it as a URL. The default scheme is `http`.
 fn parse_address(text: &str) -> Result<String, CliUsageError> {
     let invalid = || CliUsageError::Address(text.to_owned());
     let trimmed = text.trim().trim_end_matches('/');
     let with_scheme = if trimmed.contains("://") { trimmed.to_owned() } else { format!("http://{trimmed}") };
     let authority = with_scheme.strip_prefix("https://").or(with_scheme.strip_prefix("http://")).ok_or_else(invalid)?;
     let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
-    let is_address = !host.is_empty() && !host.contains(['/', '@']) && port.parse::<u16>().is_ok_and(|port| port > 0);
-    if is_address { Ok(with_scheme) } else { Err(invalid()) }
+    let is_valid_host = !host.is_empty() && !host.contains(['/', '@']);
+    let is_valid_port = port.parse::<u16>().is_ok_and(|port| port > 0);
+    if is_valid_host && is_valid_port { Ok(with_scheme) } else { Err(invalid()) }
 }
 
 #[cfg(test)]

@@ -20,9 +20,9 @@ use crate::load::request_task::LoadTestCounters;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the scenario is stepped and the progress bar redrawn.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
-/// The P95 is computed less often, because that takes time from the clients.
+/// The P95 latency is updated only once in this many steps, because computing it takes time away from the clients.
 const STEPS_PER_P95: u64 = 10;
-/// A run that needs longer than this says so.
+/// The user is warned once if the estimated remaining time exceeds this.
 const LONG_RUN: Duration = Duration::from_mins(5);
 
 /// Polls the nodes indefinitely and prints their events above the progress bar.
@@ -30,7 +30,9 @@ pub async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressD
     let mut ticks = Ticker::new(POLL_INTERVAL);
     loop {
         ticks.tick().await;
-        observer.poll_lines(start_unix_ms).await.iter().for_each(|line| progress.println(line));
+        for line in observer.poll_lines(start_unix_ms).await {
+            progress.println(&line);
+        }
     }
 }
 
@@ -65,32 +67,30 @@ impl FailureScenarioDriver {
     pub(crate) async fn drive_with(&mut self, stats: &SharedRequestStats) {
         let mut ticks = Ticker::new(STEP_INTERVAL);
         let mut rate = RequestRateMeter::default();
-        let (mut p95, mut has_warned) = (String::new(), false);
+        let mut p95 = String::new();
+        let mut has_warned = false;
         for step in 0_u64.. {
             ticks.tick().await;
             if step.is_multiple_of(STEPS_PER_P95) && self.progress.is_visible() {
                 p95 = stats.metrics().p95_ms.map(|ms| format!("  P95 {}", format_ms(ms))).unwrap_or_default();
             }
-            let (elapsed, done) = (now().since(self.start), self.counters.done.load(Ordering::Relaxed));
+            let elapsed = now().since(self.start);
+            let done = self.counters.done.load(Ordering::Relaxed);
             let failed = self.counters.failed.load(Ordering::Relaxed);
             let snapshot = self.observer.snapshot();
-            let failed = if failed > 0 { format!("  {failed} failed") } else { String::new() };
-            let left = self.progress.time_left(elapsed, done);
-            if let Some(left) = left.filter(|left| *left > LONG_RUN && !std::mem::replace(&mut has_warned, true)) {
+
+            let time_left = self.progress.time_left(elapsed, done);
+            if let Some(left) = time_left
+                && left > LONG_RUN
+                && !has_warned
+            {
+                has_warned = true;
                 let hint = "press Ctrl-C for a partial report, and limit the next run with --duration or --requests";
                 self.progress.println(&format!("at this rate, the run needs {} more; {hint}", format_estimate(left)));
             }
-            let left =
-                left.map(|left| format!("{} left  ", format_estimate(left).replace("about ", ""))).unwrap_or_default();
-            self.progress.show(
-                done,
-                format!(
-                    "{left}{:.0} req/s{}{failed}  nodes {}",
-                    rate.record(elapsed, done),
-                    p95,
-                    snapshot.compact_line()
-                ),
-            );
+
+            let throughput = rate.record(elapsed, done);
+            self.progress.show(done, status_line(time_left, throughput, &p95, failed, &snapshot));
             self.step(done, &snapshot).await;
         }
     }
@@ -117,6 +117,22 @@ impl FailureScenarioDriver {
     pub fn is_failing(&self) -> bool {
         self.scenario.as_ref().is_some_and(FailureScenario::is_failing)
     }
+}
+
+/// Returns the text next to the progress bar.
+fn status_line(
+    time_left: Option<Duration>,
+    throughput: f64,
+    p95: &str,
+    failed: u64,
+    snapshot: &PolledClusterState,
+) -> String {
+    let estimate = match time_left {
+        Some(left) => format!("{} left  ", format_estimate(left).replace("about ", "")),
+        None => String::new(),
+    };
+    let failures = if failed > 0 { format!("  {failed} failed") } else { String::new() };
+    format!("{estimate}{throughput:.0} req/s{p95}{failures}  nodes {}", snapshot.compact_line())
 }
 
 /// Builds the input for [`FailureScenario`] and for the random failures after the report.
@@ -146,10 +162,14 @@ pub async fn execute_command(
                 Err(error) => Err(format!("cannot inject a failure into node {node} for {seconds:.1} s: {error}")),
             }
         }
-        FailureCommand::Recover { node } => match inputs.map(|inputs| inputs.end_failure(*node)) {
-            Some(Ok(())) => Ok(format!("ending the simulated failure of node {node}")),
-            Some(Err(error)) => Err(format!("cannot end the simulated failure of node {node}: {error}")),
-            None => Err(format!("cannot end the simulated failure of node {node}: not a child of this process")),
-        },
+        FailureCommand::Recover { node } => {
+            let Some(inputs) = inputs else {
+                return Err(format!("cannot end the simulated failure of node {node}: not a child of this process"));
+            };
+            match inputs.end_failure(*node) {
+                Ok(()) => Ok(format!("ending the simulated failure of node {node}")),
+                Err(error) => Err(format!("cannot end the simulated failure of node {node}: {error}")),
+            }
+        }
     }
 }

@@ -1,19 +1,23 @@
 //! Run setup: prepares the images, the run directory, a cluster with a coordinator and, for `--op share`, the users.
+//!
+//! The cluster is either the demo's *own*, whose nodes it starts as child processes, or an *attached* one that is
+//! already running (`--attach`).
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-
+use image_cloud_base::config::JobsConfig;
 use image_cloud_base::output::print_result;
 use image_cloud_base::platform::process::raise_open_file_limit;
+use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::task::spawn_blocking;
-use image_cloud_base::time::{now, unix_millis};
+use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_client::api::NodeAddress;
 use image_cloud_client::web::dashboard::DashboardServer;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
@@ -30,25 +34,28 @@ use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};
 use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
 use crate::format::format_count;
 use crate::load::generator_limits::{self, CONNECTIONS_PER_REQUEST};
-use crate::load::host_info::HostMachineSpecs;
-use crate::load::host_info::host_info;
+use crate::load::host_info::{HostMachineSpecs, host_info};
 use crate::load::input_images::{self, InputImage};
 use crate::load::request_plan::OperationMix;
 use crate::load::share_workload::ShareWorkload;
 use crate::load::share_workload::plan::ShareWorkloadPlan;
 use crate::load::verification_workers::ResponseVerifyMode;
-use crate::record::settings::RunConditions;
-use crate::record::settings::{LoadTestSettings, ToolVersion};
+use crate::record::settings::{LoadTestSettings, RunConditions, ToolVersion};
 use crate::record::{earlier_run, run_directory};
 use crate::render::text;
 use crate::run::conditions::ConditionArguments;
 use crate::run::dashboard;
-use crate::run::options::{ClusterTarget, DemoRunOptions};
+use crate::run::options::{ClusterTarget, DemoArguments, DemoRunOptions};
 use crate::run::scenario_driver::POLL_INTERVAL;
 use crate::run::spec::RunSpec;
 
 /// Leaves time for a TLS handshake on a slow link.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a run waits for an attached cluster's coordinator before it starts anyway, since jobs do not need one. A
+/// node stays Recovering for two seconds at most, so this is enough for a cluster that has just started.
+const COORDINATOR_GRACE_PERIOD: Duration = Duration::from_secs(3);
+/// How long [`wait_for_all`] waits before it tells the user why.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// The state of a run that is ready to start its load.
 pub struct PreparedLoadTest {
@@ -109,86 +116,49 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let host = host_info();
     let echo = if std::env::var_os("RUST_LOG").is_some() { NodeLogEcho::On } else { NodeLogEcho::Off };
-    let bar = if arguments.no_progress || echo == NodeLogEcho::On {
-        ProgressBarVisibility::Hidden
-    } else {
-        ProgressBarVisibility::Shown
-    };
-    let progress = match arguments.conditions.duration {
-        Some(duration) => ProgressDisplay::timed(duration, bar),
-        None => ProgressDisplay::new(arguments.total(), bar),
-    };
+    let progress = progress_display(arguments, echo);
     let live_stats = SharedRequestStats::default();
     let open_files = raise_open_file_limit();
     image_cloud_base::timer::calibrate();
+
     let (images, mut notes) = load_or_generate_images(spec, options.seed).await?;
-    let verifies_seals = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
-    if verifies_seals && !arguments.attach.is_empty() && options.cluster_key.is_none() {
-        notes.push(NO_KEY_NOTE.to_owned());
-    }
-    notes.extend(spec.election_note());
+    notes.extend(option_notes(spec, &options));
     for note in &notes {
         progress.println(note);
     }
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 
-    let (local_cluster, settings, node_jobs) = match &options.target {
+    // Start or find the nodes.
+    let TargetNodes { local_cluster, settings, node_jobs } = match &options.target {
         ClusterTarget::Own { nodes } => {
-            earlier_run::rotate_logs(&directory, *nodes).context("cannot rename the old node logs in --out")?;
-            let (node_jobs, settings) = (spec.node_jobs(host.cores), spec.node_settings());
-            let plan = LocalClusterSettings {
-                nodes: *nodes,
-                workers: node_jobs.first().map_or(1, |jobs| jobs.workers),
-                failures: settings.failures.clone(),
-                seed: options.seed,
-                run_id: run_id.clone(),
-                logs: directory.clone(),
-                echo,
-            };
-            let local_cluster = LocalCluster::start_configured(&plan, &node_jobs, settings)
-                .map_err(|error| SetupError::Unavailable(error.to_string()))?;
-            let settings = local_cluster.client_settings(options.seed);
-            (Some(SharedLocalCluster::from(local_cluster)), settings, node_jobs)
+            start_own_nodes(spec, *nodes, host.cores, options.seed, &run_id, &directory, echo)?
         }
-        ClusterTarget::Attached { addresses } => (None, discover_nodes(addresses, &options).await?, Vec::new()),
+        ClusterTarget::Attached { addresses } => {
+            let settings = discover_nodes(addresses, &options).await?;
+            TargetNodes { local_cluster: None, settings, node_jobs: Vec::new() }
+        }
     };
-    if let Some(down) = arguments.conditions.down.filter(|down| usize::from(*down) >= settings.nodes.len()) {
-        let nodes = format_count(settings.nodes.len() as u64, "node");
-        let message = format!("--down {down} leaves no node running in a cluster of {nodes}; hint: lower --down");
-        return Err(SetupError::Usage(message).into());
-    }
+    check_down_leaves_a_node(&arguments.conditions, settings.nodes.len())?;
+
+    // Describe the run.
     let conditions = RunConditions::new(&arguments.conditions, &node_jobs);
     let run = run_settings(&options, run_id, &settings, conditions.uniform_workers());
     let changed = spec.changed_settings();
     print_result(&text::render_header_with_conditions(&ToolVersion::current(), &host, &run, &conditions, &changed));
 
-    let max_in_flight = match arguments.rate {
-        Some(_) => generator_limits::open_loop_in_flight(
-            arguments.clients,
-            run.nodes,
-            open_files / u64::from(arguments.conditions.sockets_per_connection()),
-        ),
-        None => arguments.concurrent_requests(),
-    };
+    // Connect the clients, the observer and the live page.
+    let max_in_flight = max_in_flight(arguments, run.nodes, open_files);
     let upload_limit = (max_in_flight * CONNECTIONS_PER_REQUEST) as usize;
-    let connect = |nodes, timeout: Option<Duration>| {
-        let request_deadline = timeout.unwrap_or(settings.request_deadline);
-        let cluster = Cluster::new(ClientSettings { nodes, upload_limit, request_deadline, ..settings.clone() });
-        cluster
-            .map(|cluster| cluster.with_placement(arguments.conditions.placement.policy()))
-            .context("cannot set up the client")
-    };
-    let mut nodes = settings.nodes.clone();
-    let (cluster, timeout) = (connect(nodes.clone(), None)?, arguments.conditions.shape.timeout);
-    let links = emulate_links(&arguments.conditions, &mut nodes).context("cannot emulate the network links")?;
-    let behind_links =
-        if links.is_empty() && timeout.is_none() { None } else { Some((connect(nodes, timeout)?, links)) };
-
+    let client_settings = ClientSettings { upload_limit, ..settings.clone() };
+    let cluster = connect(client_settings.clone(), &arguments.conditions)?;
+    let behind_links = connect_load_client(client_settings, &arguments.conditions)?;
     let observer = Arc::new(DemoClusterObserver::new(settings.clone()).context("cannot set up the client")?);
-    let page = match arguments.no_page {
-        true => None,
-        false => dashboard::open(settings, &live_stats, local_cluster.as_ref(), &observer, &progress),
+    let page = if arguments.no_page {
+        None
+    } else {
+        dashboard::open(settings, &live_stats, local_cluster.as_ref(), &observer, &progress)
     };
+
     let mut prepared = PreparedLoadTest {
         options,
         run,
@@ -217,10 +187,117 @@ pub(crate) async fn prepare_run(spec: &RunSpec, options: DemoRunOptions) -> Resu
     Ok(prepared)
 }
 
+fn progress_display(arguments: &DemoArguments, echo: NodeLogEcho) -> ProgressDisplay {
+    let bar = if arguments.no_progress || echo == NodeLogEcho::On {
+        ProgressBarVisibility::Hidden
+    } else {
+        ProgressBarVisibility::Shown
+    };
+    match arguments.conditions.duration {
+        Some(duration) => ProgressDisplay::timed(duration, bar),
+        None => ProgressDisplay::new(arguments.total(), bar),
+    }
+}
+
+/// Returns the report's notes about a missing cluster key and about the election rule.
+fn option_notes(spec: &RunSpec, options: &DemoRunOptions) -> Vec<String> {
+    let arguments = &options.arguments;
+    let needs_key = arguments.op != OperationMix::Label && arguments.verify != ResponseVerifyMode::None;
+    let lacks_key = !arguments.attach.is_empty() && options.cluster_key.is_none();
+    let mut notes = Vec::new();
+    if needs_key && lacks_key {
+        notes.push(NO_KEY_NOTE.to_owned());
+    }
+    if let Some(note) = spec.election_note() {
+        notes.push(note);
+    }
+    notes
+}
+
+/// The nodes that a run sends its load to.
+struct TargetNodes {
+    /// `None` for an attached cluster.
+    local_cluster: Option<SharedLocalCluster>,
+    /// The addresses and credentials with which a client reaches the nodes.
+    settings: ClientSettings,
+    /// The job settings of each node. Empty for an attached cluster.
+    node_jobs: Vec<JobsConfig>,
+}
+
+fn start_own_nodes(
+    spec: &RunSpec,
+    nodes: u16,
+    cores: usize,
+    seed: u64,
+    run_id: &str,
+    directory: &Path,
+    echo: NodeLogEcho,
+) -> Result<TargetNodes> {
+    earlier_run::rotate_logs(directory, nodes).context("cannot rename the old node logs in --out")?;
+    let node_jobs = spec.node_jobs(cores);
+    let node_settings = spec.node_settings();
+    let plan = LocalClusterSettings {
+        nodes,
+        workers: node_jobs.first().map_or(1, |jobs| jobs.workers),
+        failures: node_settings.failures.clone(),
+        seed,
+        run_id: run_id.to_owned(),
+        logs: directory.to_owned(),
+        echo,
+    };
+    let local_cluster = LocalCluster::start_configured(&plan, &node_jobs, node_settings)
+        .map_err(|error| SetupError::Unavailable(error.to_string()))?;
+    let settings = local_cluster.client_settings(seed);
+    Ok(TargetNodes { local_cluster: Some(SharedLocalCluster::from(local_cluster)), settings, node_jobs })
+}
+
+fn check_down_leaves_a_node(conditions: &ConditionArguments, node_count: usize) -> Result<(), SetupError> {
+    if let Some(down) = conditions.down
+        && usize::from(down) >= node_count
+    {
+        let nodes = format_count(node_count as u64, "node");
+        let message = format!("--down {down} leaves no node running in a cluster of {nodes}; hint: lower --down");
+        return Err(SetupError::Usage(message));
+    }
+    Ok(())
+}
+
+/// Returns the limit on requests in flight. With `--rate`, it depends on the limit of `open_files`.
+fn max_in_flight(arguments: &DemoArguments, nodes: usize, open_files: u64) -> u32 {
+    if arguments.rate.is_none() {
+        return arguments.concurrent_requests();
+    }
+    let usable_files = open_files / u64::from(arguments.conditions.sockets_per_connection());
+    generator_limits::open_loop_in_flight(arguments.clients, nodes, usable_files)
+}
+
+fn connect(settings: ClientSettings, conditions: &ConditionArguments) -> Result<Cluster> {
+    let cluster = Cluster::new(settings).context("cannot set up the client")?;
+    Ok(cluster.with_placement(conditions.placement.policy()))
+}
+
+/// Creates a separate client for the load if the run has emulated links or a `--timeout`, which must not affect
+/// commands.
+fn connect_load_client(
+    mut settings: ClientSettings,
+    conditions: &ConditionArguments,
+) -> Result<Option<(Cluster, Vec<EmulatedLink>)>> {
+    let links = emulate_links(conditions, &mut settings.nodes).context("cannot emulate the network links")?;
+    if links.is_empty() && conditions.shape.timeout.is_none() {
+        return Ok(None);
+    }
+    if let Some(timeout) = conditions.shape.timeout {
+        settings.request_deadline = timeout;
+    }
+    let cluster = connect(settings, conditions)?;
+    Ok(Some((cluster, links)))
+}
+
 /// Starts the links that the flags ask for, and replaces each local node's address with that of its link.
 fn emulate_links(conditions: &ConditionArguments, nodes: &mut [NodeAddress]) -> Result<Vec<EmulatedLink>> {
     let mut links = Vec::new();
-    for (node, shape) in nodes.iter_mut().zip((0..).map_while(|index| conditions.link(index))) {
+    for (index, node) in nodes.iter_mut().enumerate() {
+        let Some(shape) = conditions.link(index) else { break };
         let link = EmulatedLink::start(node.url.trim_start_matches("http://").parse()?, shape)?;
         node.url = format!("http://{}", link.address);
         links.push(link);
@@ -230,46 +307,68 @@ fn emulate_links(conditions: &ConditionArguments, nodes: &mut [NodeAddress]) -> 
 
 /// Loads images from the user's directory, or generates them. Also returns notes that name the skipped files.
 async fn load_or_generate_images(spec: &RunSpec, seed: u64) -> Result<(Vec<InputImage>, Vec<String>)> {
-    const MAX_NAMES: usize = 10;
-    let (directory, mix, configured) = (spec.arguments.images.clone(), spec.arguments.op, &spec.configured.limits);
-    // Verification has the default limits, even if the nodes allow more.
-    let mut limits = ImageSizeLimits::default();
-    limits.original_bytes = limits.original_bytes.min(configured.original_mib << 20);
-    (limits.pixels, limits.side) =
-        (limits.pixels.min(configured.megapixels * 1_000_000), limits.side.min(configured.side));
+    let directory = spec.arguments.images.clone();
+    let mix = spec.arguments.op;
+    let limits = input_limits(spec);
     // Generating the eight images takes about a second of CPU time, so use a blocking thread.
     let task = spawn_blocking(move || {
         let mut skipped = BTreeMap::<_, Vec<_>>::new();
         let mut skip = |name, reason| skipped.entry(reason).or_default().push(name);
-        let images = directory.map_or_else(
-            || input_images::generate(seed),
-            |path| input_images::load_usable(&path, mix, &limits, &mut skip),
-        );
+        let images = match directory {
+            Some(path) => input_images::load_usable(&path, mix, &limits, &mut skip),
+            None => input_images::generate(seed),
+        };
         (images, skipped)
     });
     let (images, skipped) = task.await.context("cannot prepare the images")?;
-    let notes = skipped.iter().map(|(reason, names)| {
-        let (count, more) =
-            (format_count(names.len() as u64, "file"), if names.len() > MAX_NAMES { ", …" } else { "" });
-        format!("skipped {count} in --images ({reason}): {}{more}", names[..names.len().min(MAX_NAMES)].join(", "))
-    });
+
+    let notes: Vec<String> = skipped.iter().map(|(reason, names)| skipped_files_note(reason, names)).collect();
     match images {
-        Ok(images) => Ok((images, notes.collect())),
+        Ok(images) => Ok((images, notes)),
         Err(error) => {
-            Err(SetupError::Usage(notes.fold(error.to_string(), |text, note| format!("{text}; hint: {note}"))).into())
+            let mut message = error.to_string();
+            for note in notes {
+                message = format!("{message}; hint: {note}");
+            }
+            Err(SetupError::Usage(message).into())
         }
     }
+}
+
+/// Returns the limits for input images. An image must fit both the nodes' configured limits and the default limits,
+/// which verification uses.
+fn input_limits(spec: &RunSpec) -> ImageSizeLimits {
+    let configured = &spec.configured.limits;
+    let mut limits = ImageSizeLimits::default();
+    limits.original_bytes = limits.original_bytes.min(configured.original_mib << 20);
+    limits.pixels = limits.pixels.min(configured.megapixels * 1_000_000);
+    limits.side = limits.side.min(configured.side);
+    limits
+}
+
+fn skipped_files_note(reason: &str, names: &[String]) -> String {
+    const MAX_NAMES: usize = 10;
+    let count = format_count(names.len() as u64, "file");
+    let listed = names[..names.len().min(MAX_NAMES)].join(", ");
+    let more = if names.len() > MAX_NAMES { ", …" } else { "" };
+    format!("skipped {count} in --images ({reason}): {listed}{more}")
 }
 
 /// Returns the settings for all members of the attached cluster, including those that are down, so that the user needs
 /// to specify only one.
 pub(crate) async fn discover_nodes(addresses: &[String], options: &DemoRunOptions) -> Result<ClientSettings> {
-    let distinct = addresses.iter().enumerate().filter(|(index, address)| !addresses[..*index].contains(address));
-    let nodes = distinct.map(|(_, address)| address.parse()).collect::<Result<_, _>>()?;
+    let mut nodes = Vec::new();
+    for (index, address) in addresses.iter().enumerate() {
+        let is_duplicate = addresses[..index].contains(address);
+        if !is_duplicate {
+            nodes.push(address.parse()?);
+        }
+    }
     let credentials = options.credentials.clone();
     let mut settings = ClientSettings { credentials, ..ClientSettings::new(nodes, options.seed) };
     let cluster = Cluster::new(ClientSettings { query_timeout: DISCOVERY_TIMEOUT, ..settings.clone() });
     let cluster = cluster.context("cannot set up the client")?;
+
     let reports = cluster.status().await;
     if reports.iter().all(|report| report.result.is_err())
         && let Some(rejection) = cluster.non_retryable_error()
@@ -280,6 +379,8 @@ pub(crate) async fn discover_nodes(addresses: &[String], options: &DemoRunOption
         };
         return Err(SetupError::Unavailable(text).into());
     }
+
+    // Fill in the IDs of the given nodes, and add the other members.
     for report in reports {
         match settings.nodes.iter_mut().find(|node| node.url == report.address) {
             Some(known) => known.node = known.node.or(report.node),
@@ -332,28 +433,53 @@ async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
     let goal = if own.is_some() { "start and elect a coordinator" } else { "respond" };
     progress.println(&format!("waiting for {} to {goal}", format_count(run.nodes as u64, "node")));
     let expected = if own.is_some() { run.nodes } else { 1 };
-    // Jobs need no coordinator. A node stays Recovering for two seconds at most, so a starting cluster settles sooner.
-    let grace_ends_at = own.is_none().then(|| now() + Duration::from_secs(3));
-    let is_ready = |state: &PolledClusterState| {
-        let accepts_jobs = state.nodes.values().any(|state| *state == Some(NodeState::Active));
-        state.is_settled(expected) || (accepts_jobs && grace_ends_at.is_some_and(|time| now() >= time))
-    };
-    let settled = observer.wait_until(is_ready, |events| {
-        // Skip events from before this run. All others precede the load.
-        let mut log = EventLog::default();
-        log.add_events(&events[events.partition_point(|event| event.at_unix_ms < start_unix_ms)..]);
-        log.release(u64::MAX, u64::MAX).iter().for_each(|line| progress.println(line));
-        own.as_ref().map_or(Ok(()), |own| own.lock().check())
-    });
+    let grace_ends_at = if own.is_some() { None } else { Some(now() + COORDINATOR_GRACE_PERIOD) };
+
+    let settled = observer.wait_until(
+        |state| is_ready(state, expected, grace_ends_at),
+        |events| {
+            print_events_since(start_unix_ms, events, progress);
+            match own.as_ref() {
+                Some(local_cluster) => local_cluster.lock().check(),
+                None => Ok(()),
+            }
+        },
+    );
     let Err(error) = settled.await else { return Ok(()) };
-    let hint = match (&error, &own) {
-        (LocalClusterError::NotReady(_), Some(_)) => format!("; hint: check the node logs in {}", directory.display()),
-        (LocalClusterError::NotReady(_), None) => {
+
+    let hint = match &error {
+        LocalClusterError::NotReady(_) if own.is_some() => {
+            format!("; hint: check the node logs in {}", directory.display())
+        }
+        LocalClusterError::NotReady(_) => {
             "; hint: start them with `cloud-node up`, or run `demo`, which starts its own".to_owned()
         }
         _ => String::new(),
     };
     Err(SetupError::Unavailable(format!("{error}{hint}")).into())
+}
+
+/// Returns whether the load can start. After `grace_ends_at`, one Active node is enough, even without a coordinator.
+fn is_ready(state: &PolledClusterState, expected_nodes: usize, grace_ends_at: Option<MonotonicTime>) -> bool {
+    if state.is_settled(expected_nodes) {
+        return true;
+    }
+    let accepts_jobs = state.nodes.values().any(|node_state| *node_state == Some(NodeState::Active));
+    accepts_jobs && grace_ends_at.is_some_and(|time| now() >= time)
+}
+
+/// Prints the events of the setup. `events` is sorted by time, and may begin with events from before this run.
+fn print_events_since(start_unix_ms: u64, events: &[NodeEvent], progress: &ProgressDisplay) {
+    let first_new = events.partition_point(|event| event.at_unix_ms < start_unix_ms);
+    let mut log = EventLog::default();
+    log.add_events(&events[first_new..]);
+
+    // Release all lines immediately, and show them as preceding the load, which has not started yet.
+    let release_until_ms = u64::MAX;
+    let load_start_ms = u64::MAX;
+    for line in log.release(release_until_ms, load_start_ms) {
+        progress.println(&line);
+    }
 }
 
 /// Waits until all nodes of an attached cluster are Active. A run that was interrupted may have left some failed.
@@ -363,8 +489,9 @@ pub(super) async fn wait_for_all(
     progress: &ProgressDisplay,
 ) -> Result<()> {
     let nodes = run.nodes;
-    let (deadline, mut notice_at) =
-        (now() + SimulateFailureRequest::MAX_DURATION + DISCOVERY_TIMEOUT, Some(now() + Duration::from_secs(2)));
+    let deadline = now() + SimulateFailureRequest::MAX_DURATION + DISCOVERY_TIMEOUT;
+    let notice_at = now() + WAIT_NOTICE_DELAY;
+    let mut has_printed_notice = false;
     loop {
         observer.poll().await;
         let snapshot = observer.snapshot();
@@ -376,7 +503,8 @@ pub(super) async fn wait_for_all(
         if now() >= deadline {
             return Err(SetupError::unavailable_at(&status, &run.attached).into());
         }
-        if notice_at.take_if(|at| now() >= *at).is_some() {
+        if !has_printed_notice && now() >= notice_at {
+            has_printed_notice = true;
             progress.println(&format!("{status}; waiting up to 10 minutes for them to recover"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

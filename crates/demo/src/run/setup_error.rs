@@ -15,7 +15,8 @@ pub enum SetupError {
 }
 
 impl SetupError {
-    /// Reports a problem of the attached cluster at `urls`, which need not be the one that `client` uses by default.
+    /// Reports a problem of the attached cluster at `urls`. The hint repeats the URLs, because `client` may use a
+    /// different cluster by default.
     pub(crate) fn unavailable_at(problem: &str, urls: &[String]) -> SetupError {
         let uses_tls = urls.iter().any(|url| url.starts_with("https:"));
         let ca = if uses_tls { ", and the same --ca if you gave one" } else { "" };

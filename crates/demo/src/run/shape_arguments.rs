@@ -37,7 +37,8 @@ pub enum Arrivals {
 
 pub(super) fn parse_time(text: &str) -> Result<Duration, String> {
     let range = Duration::from_millis(1)..=Duration::from_secs(24 * 3600);
-    Some(parse_duration(text)?).filter(|time| range.contains(time)).ok_or_else(|| "expected 1ms to 24h".into())
+    let time = parse_duration(text)?;
+    if range.contains(&time) { Ok(time) } else { Err("expected 1ms to 24h".into()) }
 }
 
 impl ShapeArguments {

@@ -1,7 +1,10 @@
-//! The description of a run. The command line is parsed into it once; sweeps, assistants and `run.json` then pass it on.
+//! The description of a run. The command line is parsed into a [`RunSpec`] once. The spec is then passed to the child
+//! processes of a sweep and to assisting machines, and is stored in `run.json`.
 //!
-//! A new option is a field of [`RunSpec`], because the option types that it contains are public and cannot grow. An
-//! option that concerns only this machine, such as a path, is `#[serde(skip)]`, so no other machine can set it.
+//! A spec travels in two parts. The *shared* part is what Serde serializes. Options that concern only this machine,
+//! such as paths, are `#[serde(skip)]` so that no other machine can set them, and travel as [`LocalOptions`].
+//!
+//! Add new options to [`RunSpec`] itself: a new field in one of the types that it contains would break the public API.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -17,6 +20,7 @@ use super::election_rule::ElectionRule;
 use super::options::{CliUsageError, DemoArguments, DemoRunOptions, FailureInjectionMode};
 use super::setup_error::SetupError;
 use crate::cluster::node_settings::NodeSettings;
+use crate::load::load_shape::MachineShare;
 use crate::load::verification_workers::ResponseVerifyMode;
 use crate::record::command::RunCommand;
 use crate::record::settings::value_for_node;
@@ -42,6 +46,7 @@ pub(crate) struct RunSpec {
     #[serde(default)]
     pub configured: NodeSettings,
     /// Whether a machine without the cluster key checks what it can, because verification was not requested.
+    // Without `--verify`, such a machine checks only the integrity of encrypted images instead of refusing to run.
     #[arg(skip)]
     pub is_key_optional: bool,
     #[arg(skip)]
@@ -50,12 +55,17 @@ pub(crate) struct RunSpec {
 }
 
 fn parse_load(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|load| (0.0..=1000.0).contains(load)).ok_or("expected a number from 0 to 1000")
+    match text.parse() {
+        Ok(load) if (0.0..=1000.0).contains(&load) => Ok(load),
+        _ => Err("expected a number from 0 to 1000"),
+    }
 }
 
-/// The options that concern only this machine. Paths need not be UTF-8.
+/// The options that concern only this machine.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LocalOptions {
+    /// The paths in the order of [`RunSpec::local`]. Unlike a `PathBuf`, an `OsString` serializes even if it is not
+    /// UTF-8.
     paths: [Option<OsString>; 6],
     attach: Vec<String>,
     team: Option<String>,
@@ -78,11 +88,12 @@ impl From<DemoArguments> for RunSpec {
 }
 
 impl RunSpec {
-    /// Returns what other processes need to know, by the ID of each option.
+    /// Returns the shared part of the spec, keyed by option ID.
     pub fn shared(&self) -> Map<String, Value> {
         if let Ok(Value::Object(fields)) = serde_json::to_value(self) { fields } else { Map::new() }
     }
 
+    /// Returns the part of the spec that concerns only this machine.
     pub fn local(&self) -> LocalOptions {
         let DemoArguments { images, cluster_key, ca, admin_token_file, out, attach, no_progress, conditions, .. } =
             self.arguments.clone();
@@ -91,53 +102,68 @@ impl RunSpec {
         LocalOptions { paths, attach, team: conditions.team.team, no_progress, command: self.command.clone() }
     }
 
-    /// Describes a part of a larger test, which has no live page and exits after its report.
+    /// Reassembles a spec from its two parts. Such a run belongs to a sweep or assists another machine, so it has no
+    /// live page and exits after its report.
     pub fn from_parts(shared: Map<String, Value>, local: LocalOptions) -> Result<RunSpec, SetupError> {
         let mut spec: RunSpec = serde_json::from_value(shared.into()).map_err(|error| {
             SetupError::Usage(format!(
                 "cannot read the run's description: {error}; hint: use the same build of the demo"
             ))
         })?;
-        let run = &mut spec.arguments;
-        [run.images, run.cluster_key, run.ca, run.admin_token_file, run.out, spec.configured.jobs.cover] =
-            local.paths.map(|path| path.map(PathBuf::from));
-        (run.attach, run.conditions.team.team, run.no_progress) = (local.attach, local.team, local.no_progress);
-        (run.exit, run.no_page) = (true, true);
+
+        let [images, cluster_key, ca, admin_token_file, out, cover] = local.paths;
+        spec.configured.jobs.cover = cover.map(PathBuf::from);
+        let arguments = &mut spec.arguments;
+        arguments.images = images.map(PathBuf::from);
+        arguments.cluster_key = cluster_key.map(PathBuf::from);
+        arguments.ca = ca.map(PathBuf::from);
+        arguments.admin_token_file = admin_token_file.map(PathBuf::from);
+        arguments.out = out.map(PathBuf::from);
+        arguments.attach = local.attach;
+        arguments.conditions.team.team = local.team;
+        arguments.no_progress = local.no_progress;
+        arguments.exit = true;
+        arguments.no_page = true;
         Ok(RunSpec { command: local.command, ..spec })
     }
 
     /// Validates the run, and returns this machine's share of it.
     pub fn resolve(&self) -> Result<DemoRunOptions, SetupError> {
-        let mut arguments = self.arguments.clone();
-        let has_key =
-            arguments.attach.is_empty() || arguments.cluster_key.is_some() || has_key_for(arguments.ca.as_deref());
-        if self.is_key_optional && !has_key {
-            arguments.verify = ResponseVerifyMode::None;
-        }
-        let mut options = self
-            .check()
-            .and_then(|()| DemoRunOptions::resolve(arguments, 0))
-            .map_err(|error| SetupError::Usage(error.to_string()))?;
+        let mut options = self.validate().map_err(|error| SetupError::Usage(error.to_string()))?;
         let arguments = &mut options.arguments;
-        arguments.verify = self.arguments.verify;
         if options.failures == FailureInjectionMode::Random && arguments.attach.is_empty() {
-            arguments.conditions.team.remote_failures =
-                Duration::try_from_secs_f64(self.node_settings().failures.max_s).ok();
+            // The nodes inject these failures themselves, and one may start just as the load ends.
+            let longest_failure_s = self.node_settings().failures.max_s;
+            arguments.conditions.team.remote_failures = Duration::try_from_secs_f64(longest_failure_s).ok();
         }
         if let Some(share) = arguments.conditions.team.share {
-            (arguments.clients, arguments.rate) = (share.clients(), arguments.rate.map(|rate| rate * share.fraction()));
-            if let ResponseVerifyMode::Sample(size) = &mut arguments.verify {
-                *size = size.div_ceil(share.machines.into());
-            }
-            // The page and the thresholds would see only this share.
-            (arguments.no_page, arguments.threshold) = (true, Vec::new());
+            reduce_to_share(arguments, share);
         }
         Ok(options)
     }
 
-    fn check(&self) -> Result<(), CliUsageError> {
-        let (is_attached, values, nodes) =
-            (!self.arguments.attach.is_empty(), self.simulated_load.len(), self.arguments.nodes);
+    fn validate(&self) -> Result<DemoRunOptions, CliUsageError> {
+        // `DemoRunOptions::resolve` requires the cluster key unless verification is off. To do without an optional key,
+        // turn verification off for that call only.
+        let mut arguments = self.arguments.clone();
+        let has_own_nodes = arguments.attach.is_empty();
+        let has_key = has_own_nodes || arguments.cluster_key.is_some() || has_default_key_for(arguments.ca.as_deref());
+        if self.is_key_optional && !has_key {
+            arguments.verify = ResponseVerifyMode::None;
+        }
+
+        self.check_node_options()?;
+        let fallback_seed = 0;
+        let mut options = DemoRunOptions::resolve(arguments, fallback_seed)?;
+        options.arguments.verify = self.arguments.verify;
+        Ok(options)
+    }
+
+    /// Checks `--election` and `--simulated-load`, which configure the demo's own nodes.
+    fn check_node_options(&self) -> Result<(), CliUsageError> {
+        let is_attached = !self.arguments.attach.is_empty();
+        let values = self.simulated_load.len();
+        let nodes = self.arguments.nodes;
         let conflict = |flag, hint| Err(CliUsageError::Conflict { flag, other: "--attach", hint });
         if is_attached && self.election.is_some() {
             conflict("--election", "omit --election, and set election.strategy or election.prefer on each node")
@@ -169,14 +195,24 @@ impl RunSpec {
         let mut settings = self.configured.clone();
         let NodeSettings { election, jobs, failures, .. } = &mut settings;
         election.prefer.retain(|node| node.0 <= *nodes);
-        self.election.inspect(|rule| rule.apply(election, *nodes));
-        jobs.workers *= u32::from(conditions.workers.is_empty());
-        jobs.simulated_delay_ms *= u64::from(conditions.delay.is_empty());
+        if let Some(rule) = self.election {
+            rule.apply(election, *nodes);
+        }
+
+        // `--workers` and `--delay` are applied per node by `node_jobs`, so they reset the common settings.
+        if !conditions.workers.is_empty() {
+            jobs.workers = 0;
+        }
+        if !conditions.delay.is_empty() {
+            jobs.simulated_delay_ms = 0;
+        }
+
         failures.random = *mode == Some(FailureInjectionMode::Random) && attach.is_empty();
         if !failures.random {
             *failures = FailureConfig::default();
-        } else if let Some(seconds) = conditions.fail_for.as_ref().map(Duration::as_secs_f64) {
-            (failures.min_s, failures.max_s) = (seconds, seconds);
+        } else if let Some(fail_for) = conditions.fail_for {
+            failures.min_s = fail_for.as_secs_f64();
+            failures.max_s = fail_for.as_secs_f64();
         }
         settings
     }
@@ -197,12 +233,39 @@ impl RunSpec {
     }
 }
 
-/// Whether the default cluster key exists, and does not belong to another cluster than the CA certificate `ca`.
-fn has_key_for(ca: Option<&Path>) -> bool {
+/// Reduces the load of a run with several machines to one machine's `share`.
+fn reduce_to_share(arguments: &mut DemoArguments, share: MachineShare) {
+    arguments.clients = share.clients();
+    arguments.rate = arguments.rate.map(|rate| rate * share.fraction());
+    if let ResponseVerifyMode::Sample(size) = &mut arguments.verify {
+        *size = size.div_ceil(share.machines.into());
+    }
+    // The live page and the thresholds are turned off, because they would see only this machine's requests.
+    arguments.no_page = true;
+    arguments.threshold = Vec::new();
+}
+
+/// Returns whether the default cluster key exists and may belong to the attached cluster, whose CA file is `ca`.
+fn has_default_key_for(ca: Option<&Path>) -> bool {
     let key = Path::new(DemoRunOptions::DEFAULT_KEY);
-    let read = |path: &Path| {
-        read_certificates(path).ok().filter(|found| found.iter().any(|ca| cluster_name_from_ca(ca).is_some()))
-    };
-    let authorities = ca.and_then(read).zip(read(&key.with_file_name(CA_CERT_FILE)));
-    key.exists() && authorities.is_none_or(|(attached, local)| local.iter().any(|ca| attached.contains(ca)))
+    if !key.exists() {
+        return false;
+    }
+    // The CA file next to the key identifies the key's cluster.
+    if let Some(ca) = ca
+        && are_different_clusters(ca, &key.with_file_name(CA_CERT_FILE))
+    {
+        return false;
+    }
+    true
+}
+
+/// Returns `true` only if both CA files name a cluster and they have no certificate in common.
+fn are_different_clusters(first_file: &Path, second_file: &Path) -> bool {
+    let first = read_certificates(first_file).unwrap_or_default();
+    let second = read_certificates(second_file).unwrap_or_default();
+    let first_names_cluster = first.iter().any(|ca| cluster_name_from_ca(ca).is_some());
+    let second_names_cluster = second.iter().any(|ca| cluster_name_from_ca(ca).is_some());
+    let have_common_ca = second.iter().any(|ca| first.contains(ca));
+    first_names_cluster && second_names_cluster && !have_common_ca
 }

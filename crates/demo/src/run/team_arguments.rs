@@ -1,4 +1,5 @@
-//! The flags of a test from several machines.
+//! The flags of a test whose load comes from a *team* of several machines. One machine defines the run with
+//! `--machines`, and the others join it with `--assist`.
 
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ pub struct TeamArguments {
     /// Tells the other machines to stay for the sweep's next run.
     #[arg(skip)]
     pub(crate) more_runs: bool,
+    // The clients that this machine runs.
     #[arg(skip)]
     #[serde(skip)]
     pub(crate) share: Option<MachineShare>,
@@ -41,7 +43,11 @@ pub struct TeamArguments {
 }
 
 fn parse_team(text: &str) -> Result<String, String> {
-    let is_valid =
-        (1..=32).contains(&text.len()) && text.chars().all(|ch| ch.is_ascii_alphanumeric() || "-_".contains(ch));
-    is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| "expected 1 to 32 letters, digits, - or _".into())
+    let has_valid_length = (1..=32).contains(&text.len());
+    let has_valid_characters = text.chars().all(|ch| ch.is_ascii_alphanumeric() || "-_".contains(ch));
+    if has_valid_length && has_valid_characters {
+        Ok(text.to_ascii_lowercase())
+    } else {
+        Err("expected 1 to 32 letters, digits, - or _".into())
+    }
 }

@@ -1,5 +1,5 @@
-//! The `--op share` workload: owners seal images for a few recipients with small view quotas, and the recipients race
-//! for those views while nodes fail.
+//! The `--op share` workload: owners seal (encrypt) images for a few recipients with small view quotas, and the
+//! recipients race for those views while nodes fail. The cluster grants a view by releasing the image's key.
 //!
 //! Every client is a user. A recipient keeps several requests in flight, as if from several devices, and requests more
 //! views than its quota allows, so a denial can be the correct response. [`plan`] assigns rights to users, and
@@ -20,7 +20,7 @@ use image_cloud_base::identity::ViewKey;
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::protocol::sharing_api::RegisterUserRequest;
 use image_cloud_base::task::spawn_blocking;
-use image_cloud_base::time::now;
+use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::{self, ImageViewOutcome, ShareOptions};
 use image_cloud_client::{Cluster, JobAttempt, JobPlacementSource, JobSpec, SealedImageFile, UserRequestSigner};
@@ -70,6 +70,13 @@ struct ShareWorkloadState {
 struct SharedImage {
     file: SealedImageFile,
     original: InputImage,
+}
+
+/// A view request that got no valid response, so it may or may not have spent a view.
+struct UnresolvedView {
+    image_index: u32,
+    client: u32,
+    id: RequestId,
 }
 
 /// The response to one workload request.
@@ -153,13 +160,14 @@ impl ShareWorkload {
                 let _ = sealed_count.changed().await;
             }
         };
-        let image =
-            tokio::time::timeout(FIRST_IMAGE_TIMEOUT, wait_for_image).await.map_err(|_| FailedRequestError {
+        match tokio::time::timeout(FIRST_IMAGE_TIMEOUT, wait_for_image).await {
+            Ok(image) => Ok(ShareOperation::View(image)),
+            Err(_) => Err(FailedRequestError {
                 reason: "no_picture".to_owned(),
                 detail: format!("no encrypted image became available within {} s", FIRST_IMAGE_TIMEOUT.as_secs()),
                 attempts: Vec::new(),
-            })?;
-        Ok(ShareOperation::View(image))
+            }),
+        }
     }
 
     /// Sends the request chosen by [`next`](ShareWorkload::next).
@@ -183,8 +191,9 @@ impl ShareWorkload {
         let rights = self.plan.rights(image_index);
         let recipients: Vec<(String, u64)> =
             rights.iter().map(|(recipient, views)| (self.user(*recipient).to_string(), *views)).collect();
-        let (input, options) =
-            ((&*original.name, original.bytes.clone()), ShareOptions { to: recipients, ..ShareOptions::default() });
+        let input = (original.name.as_str(), original.bytes.clone());
+        let options = ShareOptions { to: recipients, ..ShareOptions::default() };
+
         let response = sharing::seal_on_node(&self.cluster, owner, input, &options, planned.id)
             .await
             .map_err(FailedRequestError::from)?;
@@ -195,12 +204,8 @@ impl ShareWorkload {
                 attempts: response.attempts.clone(),
             }
         })?;
-        {
-            let mut state = self.state();
-            state.images.insert(image_index, Arc::new(SharedImage { file, original: original.clone() }));
-            state.selector.add(image_index);
-        }
-        self.sealed_count.send_modify(|count| *count += 1);
+
+        self.publish_image(image_index, SharedImage { file, original: original.clone() });
         Ok(WorkloadResponse {
             kind: LoadRequestKind::Seal,
             node: response.node,
@@ -217,57 +222,59 @@ impl ShareWorkload {
         })
     }
 
+    /// Makes a sealed image available for views, and wakes the recipients that are waiting for one.
+    fn publish_image(&self, image_index: u32, image: SharedImage) {
+        let mut state = self.state();
+        state.images.insert(image_index, Arc::new(image));
+        state.selector.add(image_index);
+        drop(state);
+        self.sealed_count.send_modify(|count| *count += 1);
+    }
+
     async fn view(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, FailedRequestError> {
         let Some(image) = self.state().images.get(&image_index).cloned() else {
             unreachable!("the selector only returns stored images")
         };
+        // The outcome is unknown until a response arrives.
         self.update_outcomes(image_index, planned.client, |outcome| {
             outcome.unknown.insert(planned.id);
         });
+
         let recipient = &self.users[planned.client as usize];
         let start = now();
         let secret = std::iter::once(recipient.secret());
         let (route, result) = sharing::request_view(&self.cluster, recipient, secret, &image.file, planned.id).await;
         let elapsed = now().since(start);
-        let node = route.last().copied().flatten();
         let attempts = attempts_from_route(&route, elapsed);
-        let failure =
-            |reason: String, detail: String| FailedRequestError { reason, detail, attempts: attempts.clone() };
-        let header_bytes = image.file.header.as_bytes().len() as u64;
-        let (kind, bytes_out, check) = match result {
+
+        let kind;
+        let bytes_out;
+        let check;
+        match result {
             Ok(ImageViewOutcome::Released(response, view_key)) => {
                 self.record_release(image_index, planned.client, planned.id);
                 if view_key.name != image.original.name {
-                    return Err(failure(
-                        "wrong_answer".to_owned(),
-                        "the key was released with the wrong image name".to_owned(),
-                    ));
+                    return Err(failure("wrong_answer", "the key was released with the wrong image name", attempts));
                 }
-                (
-                    LoadRequestKind::View,
-                    response.key.map_or(0, |key| key.len() as u64),
-                    Some(verification_input(&image, &view_key)),
-                )
+                kind = LoadRequestKind::View;
+                bytes_out = response.key.map_or(0, |key| key.len() as u64);
+                check = Some(verification_input(&image, &view_key));
             }
             Ok(ImageViewOutcome::Denied(denial)) => {
                 self.record_denial(image_index, planned.client, planned.id);
-                (LoadRequestKind::Refusal, denial.reason().len() as u64, None)
+                kind = LoadRequestKind::Refusal;
+                bytes_out = denial.reason().len() as u64;
+                check = None;
             }
             // The outcome stays unknown, so the request is retried after the run.
-            Err(error) => return Err(failure(error.code(), error.to_string())),
+            Err(error) => return Err(FailedRequestError { reason: error.code(), detail: error.to_string(), attempts }),
+        }
+
+        let Some(node) = route.last().copied().flatten() else {
+            return Err(failure("bad_answer", "the response came from an unknown node address", attempts));
         };
-        let node = node.ok_or_else(|| {
-            failure("bad_answer".to_owned(), "the response came from an unknown node address".to_owned())
-        })?;
-        Ok(WorkloadResponse {
-            kind,
-            node,
-            job_time: Duration::ZERO,
-            bytes_in: header_bytes,
-            bytes_out,
-            attempts,
-            check,
-        })
+        let bytes_in = image.file.header.as_bytes().len() as u64;
+        Ok(WorkloadResponse { kind, node, job_time: Duration::ZERO, bytes_in, bytes_out, attempts, check })
     }
 
     fn user(&self, client: u32) -> UserId {
@@ -275,7 +282,9 @@ impl ShareWorkload {
     }
 
     fn update_outcomes(&self, image: u32, client: u32, update: impl FnOnce(&mut ViewOutcomes)) {
-        update(self.state().outcomes.entry(image).or_default().entry(client).or_default());
+        let mut state = self.state();
+        let by_client = state.outcomes.entry(image).or_default();
+        update(by_client.entry(client).or_default());
     }
 
     fn record_release(&self, image: u32, client: u32, id: RequestId) {
@@ -295,51 +304,66 @@ impl ShareWorkload {
     /// Retries requests with unknown outcomes under their original IDs. The cluster deduplicates by ID, so no view is
     /// spent twice.
     async fn resolve_unknown_outcomes(&self) {
-        let unknown: Vec<(u32, u32, RequestId)> = {
-            let state = self.state();
-            let unknown_for_image = |(image, recipients): (&u32, &BTreeMap<u32, ViewOutcomes>)| {
-                let image = *image;
-                let unknown_for_client = move |(client, outcome): (&u32, &ViewOutcomes)| {
-                    outcome.unknown.iter().map(|id| (image, *client, *id)).collect::<Vec<_>>()
-                };
-                recipients.iter().flat_map(unknown_for_client).collect::<Vec<_>>()
-            };
-            state.outcomes.iter().flat_map(unknown_for_image).collect()
-        };
+        let unresolved = self.unresolved_views();
         let deadline = now() + RESOLVE_TIMEOUT;
-        let retries = unknown.into_iter().map(async |(image_index, client, id)| {
-            let Some(image) = self.state().images.get(&image_index).cloned() else { return };
-            let recipient = &self.users[client as usize];
-            loop {
-                let secret = std::iter::once(recipient.secret());
-                match sharing::request_view(&self.cluster, recipient, secret, &image.file, id).await.1 {
-                    Ok(ImageViewOutcome::Released(_, view_key)) => {
-                        // Count the key as released only if it unseals the image.
-                        let verify_task = spawn_blocking(move || {
-                            let plaintext = image.file.open(&view_key).map_err(|error| error.to_string())?;
-                            compare_bytes(&plaintext, &image.original.bytes)
-                        });
-                        if matches!(verify_task.await, Ok(Ok(()))) {
-                            self.record_release(image_index, client, id);
-                        }
-                        return;
-                    }
-                    Ok(ImageViewOutcome::Denied(_)) => return self.record_denial(image_index, client, id),
-                    Err(_) if now() < deadline => tokio::time::sleep(RESOLVE_RETRY_DELAY).await,
-                    Err(_) => return,
+        let retries = unresolved.into_iter().map(|view| self.retry_view(view, deadline));
+        futures::stream::iter(retries).buffer_unordered(MAX_CONCURRENT_CALLS).collect::<()>().await;
+    }
+
+    fn unresolved_views(&self) -> Vec<UnresolvedView> {
+        let state = self.state();
+        let mut unresolved = Vec::new();
+        for (&image_index, by_client) in &state.outcomes {
+            for (&client, outcomes) in by_client {
+                for &id in &outcomes.unknown {
+                    unresolved.push(UnresolvedView { image_index, client, id });
                 }
             }
-        });
-        futures::stream::iter(retries).buffer_unordered(MAX_CONCURRENT_CALLS).collect::<()>().await;
+        }
+        unresolved
+    }
+
+    /// Repeats a view request until the cluster responds or `deadline` passes, and records the outcome.
+    async fn retry_view(&self, view: UnresolvedView, deadline: MonotonicTime) {
+        let UnresolvedView { image_index, client, id } = view;
+        let Some(image) = self.state().images.get(&image_index).cloned() else { return };
+        let recipient = &self.users[client as usize];
+        loop {
+            let secret = std::iter::once(recipient.secret());
+            let (_route, result) = sharing::request_view(&self.cluster, recipient, secret, &image.file, id).await;
+            match result {
+                Ok(ImageViewOutcome::Released(_, view_key)) => {
+                    // Count the key as released only if it unseals the image.
+                    let verify_task = spawn_blocking(move || {
+                        let plaintext = image.file.open(&view_key).map_err(|error| error.to_string())?;
+                        compare_bytes(&plaintext, &image.original.bytes)
+                    });
+                    if matches!(verify_task.await, Ok(Ok(()))) {
+                        self.record_release(image_index, client, id);
+                    }
+                    return;
+                }
+                Ok(ImageViewOutcome::Denied(_)) => {
+                    self.record_denial(image_index, client, id);
+                    return;
+                }
+                Err(_) if now() < deadline => tokio::time::sleep(RESOLVE_RETRY_DELAY).await,
+                Err(_) => return,
+            }
+        }
     }
 
     /// Fetches each image's audit report as its owner and reconciles it with the recipients' outcomes.
     pub async fn prove(&self) -> ViewReconciliationTotals {
         self.resolve_unknown_outcomes().await;
-        let (images, mut outcomes) = {
+        let images;
+        let mut outcomes;
+        {
             let mut state = self.state();
-            (state.images.clone(), std::mem::take(&mut state.outcomes))
-        };
+            images = state.images.clone();
+            outcomes = std::mem::take(&mut state.outcomes);
+        }
+
         let fetches = images.into_iter().map(async |(image_index, image)| {
             let owner = &self.users[self.plan.owner(image_index) as usize];
             let report = match self.cluster.audit_report(owner, &image.file).await {
@@ -349,21 +373,18 @@ impl ShareWorkload {
             (image_index, report)
         });
         let reports: Vec<_> = futures::stream::iter(fetches).buffered(MAX_CONCURRENT_CALLS).collect().await;
-        let accounts: Vec<ImageViewAccounting> = reports
-            .into_iter()
-            .map(|(image_index, report)| {
-                let by_user = |(client, outcome)| (self.user(client), outcome);
-                let granted =
-                    self.plan.rights(image_index).into_iter().map(|(client, views)| (self.user(client), views));
-                let outcome = outcomes.remove(&image_index).unwrap_or_default();
-                ImageViewAccounting {
-                    number: image_index,
-                    given: granted.collect(),
-                    asked: outcome.into_iter().map(by_user).collect(),
-                    told: report,
-                }
-            })
-            .collect();
+
+        let mut accounts = Vec::new();
+        for (image_index, report) in reports {
+            let quotas = self.plan.rights(image_index);
+            let observed = outcomes.remove(&image_index).unwrap_or_default();
+            accounts.push(ImageViewAccounting {
+                number: image_index,
+                given: quotas.into_iter().map(|(client, views)| (self.user(client), views)).collect(),
+                asked: observed.into_iter().map(|(client, outcome)| (self.user(client), outcome)).collect(),
+                told: report,
+            });
+        }
         ViewReconciliationTotals::from_accounts(&accounts)
     }
 }
@@ -377,6 +398,10 @@ pub enum ShareOperation {
     View(u32),
 }
 
+fn failure(reason: &str, detail: &str, attempts: Vec<JobAttempt>) -> FailedRequestError {
+    FailedRequestError { reason: reason.to_owned(), detail: detail.to_owned(), attempts }
+}
+
 fn verification_input(image: &SharedImage, view_key: &ViewKey) -> SealedImageCheck {
     SealedImageCheck {
         sealed: image.file.bytes.clone(),
@@ -388,22 +413,26 @@ fn verification_input(image: &SharedImage, view_key: &ViewKey) -> SealedImageChe
 
 /// Converts a request's route into attempts. Every node but the last either redirected the request or did not respond.
 fn attempts_from_route(route: &[Option<NodeId>], elapsed: Duration) -> Vec<JobAttempt> {
-    let last = route.len().saturating_sub(1);
-    let attempt = |(index, node): (usize, &Option<NodeId>)| JobAttempt {
-        node: *node,
-        placed_by: JobPlacementSource::Client,
-        took: if index == last { elapsed } else { Duration::ZERO },
-        announce: Duration::ZERO,
-        failure: (index < last).then(|| "asked_again".to_owned()),
-    };
-    route.iter().enumerate().map(attempt).collect()
+    let mut attempts = Vec::with_capacity(route.len());
+    for (index, node) in route.iter().enumerate() {
+        let is_last = index + 1 == route.len();
+        attempts.push(JobAttempt {
+            node: *node,
+            placed_by: JobPlacementSource::Client,
+            took: if is_last { elapsed } else { Duration::ZERO },
+            announce: Duration::ZERO,
+            failure: if is_last { None } else { Some("asked_again".to_owned()) },
+        });
+    }
+    attempts
 }
 
 /// Registers the signer as a user, first creating an invitation with the admin token if the cluster requires one.
 async fn register(cluster: &Cluster, signer: &UserRequestSigner, name: &str, needs_invitation: bool) -> Result<()> {
-    let invitation = match needs_invitation {
-        true => Some(cluster.invite(new_request_id(), INVITATION_TTL_MS, None).await?.invitation),
-        false => None,
+    let invitation = if needs_invitation {
+        Some(cluster.invite(new_request_id(), INVITATION_TTL_MS, None).await?.invitation)
+    } else {
+        None
     };
     let registration = RegisterUserRequest { name: name.to_owned(), keys: signer.keys(), invitation };
     cluster.register(signer, new_request_id(), &registration).await?;

@@ -1,5 +1,8 @@
 //! Pure planning for the share workload: assigns owners and recipients to images, and selects each recipient's next
 //! image. Deterministic for a given seed and event order.
+//!
+//! An image's *owner* seals (encrypts) it for a few *recipients*, each of whom gets a quota of views. Clients and
+//! images are identified by their zero-based indices.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +15,10 @@ const MAX_VIEWS: u64 = 5;
 const ATTEMPTS_PER_VIEW: u64 = 2;
 /// About one in this many requests targets an image that the client has no right to view.
 const UNAUTHORIZED_ONE_IN: u64 = 10;
+
+// The first input of each hash says what it is for, which keeps the two kinds of random choice independent.
+const HASH_FOR_QUOTA: u32 = 1;
+const HASH_FOR_VIEW_TARGET: u32 = 2;
 
 /// The workload plan for a run. Every client is a user, and the first few also own images.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +37,7 @@ impl ShareWorkloadPlan {
         (self.clients / 10).clamp(2, 20).min(self.clients)
     }
 
+    /// An owner seals one image for every ten requests, within limits.
     fn images_per_owner(&self) -> u32 {
         (self.requests_each / 10).clamp(1, MAX_IMAGES_PER_OWNER)
     }
@@ -47,32 +55,46 @@ impl ShareWorkloadPlan {
     /// Returns the image that this request seals, or `None` if the request is a view. Owners seal during the first
     /// three quarters of their requests.
     pub fn sealed_by(&self, client: u32, request_index: u32) -> Option<u32> {
-        let stride = (self.requests_each / 4 * 3 / self.images_per_owner()).max(1);
-        let ordinal = request_index / stride;
-        let is_seal =
-            client < self.owners() && request_index.is_multiple_of(stride) && ordinal < self.images_per_owner();
-        is_seal.then(|| ordinal * self.owners() + client)
+        if client >= self.owners() {
+            return None;
+        }
+
+        // In each round, every owner seals one image with its first request.
+        let sealing_period = self.requests_each / 4 * 3;
+        let requests_per_round = (sealing_period / self.images_per_owner()).max(1);
+        let round = request_index / requests_per_round;
+        let starts_round = request_index.is_multiple_of(requests_per_round);
+        if starts_round && round < self.images_per_owner() { Some(round * self.owners() + client) } else { None }
     }
 
     /// Returns the view quota of each recipient of `image`.
     pub fn rights(&self, image: u32) -> BTreeMap<u32, u64> {
-        let recipient_count = self.clients.div_ceil(self.owners()).clamp(1, MAX_RECIPIENTS).min(self.clients - 1);
-        let start = u64::from(image) * u64::from(recipient_count) + u64::from(image / self.owners());
-        let candidates = (0..self.clients).map(|offset| ((start + u64::from(offset)) % u64::from(self.clients)) as u32);
-        let non_owners = candidates.filter(|client| *client != self.owner(image));
-        non_owners
+        let clients_per_owner = self.clients.div_ceil(self.owners());
+        let recipient_count = clients_per_owner.clamp(1, MAX_RECIPIENTS).min(self.clients - 1);
+
+        // Successive images go to successive blocks of clients, wrapping around. Each round shifts the blocks by one.
+        let round = image / self.owners();
+        let block_start = u64::from(image) * u64::from(recipient_count) + u64::from(round);
+        let clients = u64::from(self.clients);
+        (block_start..block_start + clients)
+            .map(|position| (position % clients) as u32)
+            .filter(|client| *client != self.owner(image))
             .take(recipient_count as usize)
-            .map(|client| (client, 1 + self.hash_seeded(&[1, image, client]) % MAX_VIEWS))
+            .map(|client| (client, self.view_quota(image, client)))
             .collect()
+    }
+
+    fn view_quota(&self, image: u32, recipient: u32) -> u64 {
+        1 + self.hash_seeded(&[HASH_FOR_QUOTA, image, recipient]) % MAX_VIEWS
     }
 
     /// Derives a pseudorandom number from the seed and the given inputs.
     fn hash_seeded(&self, inputs: &[u32]) -> u64 {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"image-cloud demo share").update(&self.seed.to_le_bytes());
-        inputs.iter().for_each(|value| {
+        for value in inputs {
             hasher.update(&value.to_le_bytes());
-        });
+        }
         u64::from_le_bytes(*hasher.finalize().as_bytes().first_chunk().expect("a hash has 32 bytes"))
     }
 }
@@ -83,6 +105,7 @@ pub struct ViewTargetSelector {
     plan: ShareWorkloadPlan,
     /// Sealed images in sealing order, each with its recipients' view quotas.
     sealed: Vec<(u32, BTreeMap<u32, u64>)>,
+    /// Number of view requests so far, by image and client.
     attempts: BTreeMap<(u32, u32), u64>,
 }
 
@@ -98,32 +121,50 @@ impl ViewTargetSelector {
 
     /// Returns the client's next image to request, or `None` until another client has sealed one.
     pub fn next(&mut self, client: u32, request_index: u32) -> Option<u32> {
-        let random = self.plan.hash_seeded(&[2, client, request_index]);
-        let pick = |candidates: &[u32]| {
-            (!candidates.is_empty()).then(|| candidates[(random / UNAUTHORIZED_ONE_IN) as usize % candidates.len()])
-        };
-        let is_foreign = |image: u32| self.plan.owner(image) != client;
-        let unauthorized_images = || {
-            let images =
-                self.sealed.iter().filter(|(image, rights)| is_foreign(*image) && !rights.contains_key(&client));
-            images.map(|(image, _)| *image).collect::<Vec<_>>()
-        };
-        if random.is_multiple_of(UNAUTHORIZED_ONE_IN)
-            && let Some(image) = pick(&unauthorized_images())
-        {
+        // Split one hash into two independent choices: the kind of image, and which image of that kind.
+        let hash = self.plan.hash_seeded(&[HASH_FOR_VIEW_TARGET, client, request_index]);
+        let tries_unauthorized = hash.is_multiple_of(UNAUTHORIZED_ONE_IN);
+        let random = hash / UNAUTHORIZED_ONE_IN;
+
+        if tries_unauthorized && let Some(image) = self.pick_unauthorized(client, random) {
             return Some(image);
         }
-        let quotas: Vec<(u32, u64)> =
-            self.sealed.iter().filter_map(|(image, rights)| Some((*image, *rights.get(&client)?))).collect();
-        let unfinished = quotas.iter().find(|(image, views)| {
-            self.attempts.get(&(*image, client)).is_none_or(|attempts| *attempts < views * ATTEMPTS_PER_VIEW)
-        });
-        let readable: Vec<u32> = quotas.iter().map(|(image, _)| *image).collect();
-        let image =
-            unfinished.map(|(image, _)| *image).or_else(|| pick(&readable)).or_else(|| pick(&unauthorized_images()))?;
+        let image = self.pick_authorized(client, random).or_else(|| self.pick_unauthorized(client, random))?;
         *self.attempts.entry((image, client)).or_default() += 1;
         Some(image)
     }
+
+    /// Picks an image that was shared with the client: the oldest for which it has attempts left, or else a random one.
+    fn pick_authorized(&self, client: u32, random: u64) -> Option<u32> {
+        let mut exhausted = Vec::new();
+        for (image, quotas) in &self.sealed {
+            let Some(views) = quotas.get(&client) else { continue };
+            let attempts = self.attempts.get(&(*image, client)).copied().unwrap_or(0);
+            if attempts < views * ATTEMPTS_PER_VIEW {
+                return Some(*image);
+            }
+            exhausted.push(*image);
+        }
+        pick(&exhausted, random)
+    }
+
+    /// Picks a random image of which the client is neither the owner nor a recipient.
+    fn pick_unauthorized(&self, client: u32, random: u64) -> Option<u32> {
+        let mut candidates = Vec::new();
+        for (image, quotas) in &self.sealed {
+            if self.plan.owner(*image) != client && !quotas.contains_key(&client) {
+                candidates.push(*image);
+            }
+        }
+        pick(&candidates, random)
+    }
+}
+
+fn pick(candidates: &[u32], random: u64) -> Option<u32> {
+    if candidates.is_empty() {
+        return None;
+    }
+    Some(candidates[random as usize % candidates.len()])
 }
 
 #[cfg(test)]

@@ -72,9 +72,11 @@ pub struct ViewReconciliationTotals {
 impl ViewReconciliationTotals {
     /// Reconciles every image and sums the results.
     pub fn from_accounts(accounts: &[ImageViewAccounting]) -> ViewReconciliationTotals {
-        let mut proof = ViewReconciliationTotals::default();
-        accounts.iter().for_each(|account| proof.add(account));
-        proof
+        let mut totals = ViewReconciliationTotals::default();
+        for account in accounts {
+            totals.add(account);
+        }
+        totals
     }
 
     /// Returns `true` if no fault was found.
@@ -107,7 +109,8 @@ impl ViewReconciliationTotals {
             Ok(report) => report,
             Err(error) => {
                 self.unanswered += 1;
-                return self.record_fault(number, &format!("the owner cannot fetch the audit report: {error}"));
+                self.record_fault(number, &format!("the owner cannot fetch the audit report: {error}"));
+                return;
             }
         };
         if let Err(error) = audit::verify(report) {
@@ -124,44 +127,54 @@ impl ViewReconciliationTotals {
     }
 
     fn add_recipient(&mut self, account: &ImageViewAccounting, report: &ImageAuditReport, recipient: UserId) {
-        let right = report.rights.get(&recipient).copied().unwrap_or_default();
+        let balance = report.rights.get(&recipient).copied().unwrap_or_default();
         let empty = ViewOutcomes::default();
         let outcomes = account.asked.get(&recipient).unwrap_or(&empty);
-        self.granted += right.granted;
-        self.left += right.left;
-        self.spent += right.spent;
-        self.revoked += right.revoked;
-        self.burnt += right.burnt;
-        self.leased += right.leased;
+        self.granted += balance.granted;
+        self.left += balance.left;
+        self.spent += balance.spent;
+        self.revoked += balance.revoked;
+        self.burnt += balance.burnt;
+        self.leased += balance.leased;
 
-        let accounted = right.left + right.spent + right.revoked + right.burnt + right.leased;
-        let views =
-            report.audit.iter().filter(|entry| entry.by == recipient && entry.action == ImageRightsAction::View);
-        let spent: BTreeSet<RequestId> = views.map(|entry| entry.id).collect();
+        let accounted = balance.left + balance.spent + balance.revoked + balance.burnt + balance.leased;
+        let audited = audited_views(report, recipient);
+        let entries = audited.len() as u64;
         let keys = outcomes.released.len() as u64;
-        let without_entry = outcomes.released.difference(&spent).count() as u64;
-        let overspent =
-            without_entry.max(keys.saturating_sub(right.granted)).max(accounted.saturating_sub(right.granted));
-        let without_key = spent.difference(&outcomes.released).count() as u64;
-        let miscounted = right.spent.abs_diff(spent.len() as u64);
-        let lost = without_key.max(miscounted).max(right.granted.saturating_sub(accounted));
+
+        // One faulty view can show up in several comparisons, so take the largest discrepancy instead of the sum.
+        let keys_without_entry = outcomes.released.difference(&audited).count() as u64;
+        let keys_over_quota = keys.saturating_sub(balance.granted);
+        let surplus_views = accounted.saturating_sub(balance.granted);
+        let overspent = keys_without_entry.max(keys_over_quota).max(surplus_views);
         self.overspent += overspent;
+
+        let entries_without_key = audited.difference(&outcomes.released).count() as u64;
+        let miscounted_views = balance.spent.abs_diff(entries);
+        let missing_views = balance.granted.saturating_sub(accounted);
+        let lost = entries_without_key.max(miscounted_views).max(missing_views);
         self.lost += lost;
+
         if overspent + lost > 0 {
-            let entries = spent.len();
             self.record_fault(
                 account.number,
-                &format!("recipient {recipient} received {keys} keys and has {entries} audit entries: {right:?}"),
+                &format!("recipient {recipient} received {keys} keys and has {entries} audit entries: {balance:?}"),
             );
         }
-        if outcomes.denied > 0 && right.left > 0 {
+        if outcomes.denied > 0 && balance.left > 0 {
             self.refused_wrongly += 1;
             self.record_fault(
                 account.number,
-                &format!("recipient {recipient} was denied access despite having {} views left", right.left),
+                &format!("recipient {recipient} was denied access despite having {} views left", balance.left),
             );
         }
     }
+}
+
+/// Returns the requests for which the audit log records a view by `recipient`.
+fn audited_views(report: &ImageAuditReport, recipient: UserId) -> BTreeSet<RequestId> {
+    let views = report.audit.iter().filter(|entry| entry.by == recipient && entry.action == ImageRightsAction::View);
+    views.map(|entry| entry.id).collect()
 }
 
 #[cfg(test)]
