@@ -10,8 +10,13 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// Upper bound of the histogram. Larger samples saturate, but the reported maximum stays exact.
+/// Upper bound of the histogram: one hour. Larger samples saturate, but the reported maximum stays exact.
 const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
+
+const SIGNIFICANT_DIGITS: u8 = 3;
+
+/// Percentiles are given in parts per 100,000, so that ranks can be computed in integers. The p99.9 is 99,900.
+const PERCENTILE_SCALE: u128 = 100_000;
 
 /// A latency histogram with an exact minimum, mean and maximum.
 #[derive(Clone, Debug)]
@@ -26,7 +31,7 @@ impl Default for LatencyDistribution {
     fn default() -> Self {
         // In a debug build, copying the 23,000 buckets is much faster than zeroing each of them.
         static EMPTY: LazyLock<Histogram<u64>> = LazyLock::new(|| {
-            Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
+            Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, SIGNIFICANT_DIGITS)
                 .expect("1 µs to 1 h with three significant digits is a valid histogram range")
         });
         LatencyDistribution { histogram: EMPTY.clone(), sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
@@ -34,15 +39,17 @@ impl Default for LatencyDistribution {
 }
 
 impl LatencyDistribution {
-    /// Creates a distribution whose memory grows with its largest sample, for callers that need many.
+    /// Creates a distribution whose memory grows with its largest sample, for callers that need many distributions.
     pub fn compact() -> LatencyDistribution {
-        let histogram = Histogram::new(3).expect("three significant digits are a valid precision");
+        let histogram = Histogram::new(SIGNIFICANT_DIGITS).expect("three significant digits are a valid precision");
         LatencyDistribution { histogram, sum_micros: 0, min_micros: u64::MAX, max_micros: 0 }
     }
 
     pub fn record(&mut self, latency: Duration) {
         let micros = latency.as_micros() as u64;
-        if self.histogram.record(micros).is_err() {
+        // Try `record` first, because only it grows a compact histogram. It fails if the sample is out of range.
+        let recorded = self.histogram.record(micros);
+        if recorded.is_err() {
             self.histogram.saturating_record(micros);
         }
         self.sum_micros += u128::from(micros);
@@ -70,12 +77,9 @@ impl LatencyDistribution {
         if count == 0 {
             return Vec::new();
         }
-        let quantiles = per_100_000.iter().map(|share| {
-            let rank = (u128::from(count) * u128::from(*share)).div_ceil(100_000).max(1);
-            // Query the midpoint of the rank so that floating-point rounding cannot select the next one.
-            (rank as f64 - 0.5) / count as f64
-        });
+        let quantiles = per_100_000.iter().map(|percentile| nearest_rank_quantile(*percentile, count));
         let values = self.histogram.value_at_quantiles(quantiles);
+        // The histogram returns the bounds of buckets, which can lie outside the range of the actual samples.
         values.map(|micros| micros.clamp(self.min_micros, self.max_micros)).collect()
     }
 
@@ -83,9 +87,10 @@ impl LatencyDistribution {
     pub fn summary(&self) -> Option<LatencyPercentilesMs> {
         let percentiles = self.percentiles_micros(&[50_000, 90_000, 95_000, 99_000, 99_900]);
         let [p50, p90, p95, p99, p999] = percentiles[..] else { return None };
+        let mean_micros = self.sum_micros as f64 / self.count() as f64;
         Some(LatencyPercentilesMs {
             min: micros_to_millis(self.min_micros),
-            mean: self.sum_micros as f64 / self.count() as f64 / 1000.0,
+            mean: mean_micros / 1000.0,
             p50: micros_to_millis(p50),
             p90: micros_to_millis(p90),
             p95: micros_to_millis(p95),
@@ -94,6 +99,15 @@ impl LatencyDistribution {
             max: micros_to_millis(self.max_micros),
         })
     }
+}
+
+/// Returns the quantile, from 0 to 1, at which a histogram of `count` samples yields a percentile's nearest rank.
+fn nearest_rank_quantile(per_100_000: u64, count: u64) -> f64 {
+    let scaled_rank = u128::from(count) * u128::from(per_100_000);
+    let rank = scaled_rank.div_ceil(PERCENTILE_SCALE).max(1);
+    // The histogram rounds up to a whole rank. Aim half a rank lower, so that a floating-point error cannot select the
+    // next sample.
+    (rank as f64 - 0.5) / count as f64
 }
 
 fn micros_to_millis(micros: u64) -> f64 {

@@ -59,13 +59,15 @@ impl Cluster {
         Ok(Cluster { shared: Arc::new(shared), placement: PlacementPolicy::default(), has_stall_timeout: false })
     }
 
-    /// Adds a node for this client and its clones, which otherwise send jobs only to the addresses in their settings. If
-    /// the address has the ID of a known node, it replaces that node's address.
+    /// Adds a node for this client and its clones, which otherwise send jobs only to the addresses in their settings.
+    /// If the address has the ID of a known node, it replaces that node's address.
     ///
     /// # Errors
     /// Fails if the address is invalid, or if it uses TLS but no CA is configured.
     pub fn add_node(&self, address: &NodeAddress) -> Result<(), ClientError> {
-        check_address(&self.shared.settings, address).map(|address| self.shared.driver.core().add_node(&address))
+        let address = check_address(&self.shared.settings, address)?;
+        self.shared.driver.core().add_node(&address);
+        Ok(())
     }
 
     /// Returns this client with another placement policy for its image jobs. Existing clones are not affected.
@@ -86,7 +88,8 @@ impl Cluster {
         self.shared.driver.core().link_status(now())
     }
 
-    /// Returns how many image jobs a program can usefully keep open: two per known worker, but from 4 to 16, to bound memory.
+    /// Returns how many image jobs a program can usefully keep open: two per known worker, but from 4 to 16, to bound
+    /// memory.
     pub fn batch_size(&self) -> usize {
         self.shared.driver.core().workers().clamp(2, 8) * 2
     }
@@ -109,7 +112,8 @@ impl ClusterClientState {
 
     pub fn random_url(&self) -> Option<NodeUrl> {
         let nodes = self.nodes();
-        nodes.get(rand::random_range(..nodes.len())).map(|node| node.url.as_str().into())
+        let index = rand::random_range(..nodes.len());
+        nodes.get(index).map(|node| node.url.as_str().into())
     }
 
     /// Lists the addresses for an error message.

@@ -20,17 +20,20 @@ const MAX_JSON_BYTES: u64 = 8 * 1024 * 1024;
 const MAX_PROBLEM_BYTES: u64 = 64 * 1024;
 /// Timeout for the TCP and TLS handshakes. Calls fail over from a silent node much sooner.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Shorter than the nodes' idle timeout of 75 s.
+/// How long an idle connection stays in the pool. It is shorter than the nodes' idle timeout of 75 s.
 pub(super) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pool may keep at least this many idle connections per node.
+const MIN_POOL_SIZE: usize = 128;
 
 /// Builds the shared HTTP client. It bounds the number of idle connections.
 ///
-/// It keeps reqwest's TCP keepalive and, on Linux, its `TCP_USER_TIMEOUT` of 30 s. They end an attempt at a computer that
-/// acknowledges nothing, whatever the call's deadline, and so limit how late the kernel can retransmit a write.
+/// It keeps reqwest's TCP keepalive and, on Linux, its `TCP_USER_TIMEOUT` of 30 s. If the peer acknowledges nothing,
+/// they close the connection regardless of the call's deadline. That limits how late the kernel can retransmit a write.
 pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, ClientError> {
     let setup_error = |error: &dyn std::fmt::Display| ClientError::Setup(error.to_string());
+    let tls = tls_config(&settings.credentials.authorities).map_err(|error| setup_error(&error))?;
     Client::builder()
-        .tls_backend_preconfigured(tls_config(&settings.credentials.authorities).map_err(|error| setup_error(&error))?)
+        .tls_backend_preconfigured(tls)
         .http1_only()
         .user_agent(concat!("image-cloud/", env!("CARGO_PKG_VERSION")))
         .no_proxy()
@@ -41,7 +44,7 @@ pub(crate) fn build_http_client(settings: &ClientSettings) -> Result<Client, Cli
         .connector_layer(MapFutureLayer::new(closed_ports::fail_if_closed))
         .pool_idle_timeout(POOL_IDLE_TIMEOUT)
         // A smaller pool would close connections that the next burst of uploads has to reopen.
-        .pool_max_idle_per_host(settings.upload_limit.max(128))
+        .pool_max_idle_per_host(settings.upload_limit.max(MIN_POOL_SIZE))
         .build()
         .map_err(|error| setup_error(&error))
 }
@@ -57,8 +60,8 @@ pub(crate) async fn send(request: RequestBuilder) -> Result<Response, NodeReques
     let body = read_body(response, MAX_PROBLEM_BYTES).await?;
     match ProblemDetails::read(&body, status.as_u16()) {
         Ok(problem) => Err(NodeRequestError::Refused(Box::new(problem))),
-        // The pool can hold a connection that has never been used. A node closes it after 5 s with this status, which
-        // may cross our first request.
+        // The pool can hold a connection that has never been used. A node closes it after 5 s with this status,
+        // possibly just as the first request is on its way. That counts as a broken connection, so it can be retried.
         Err(_) if status == StatusCode::REQUEST_TIMEOUT => {
             Err(NodeRequestError::Broken("the server closed it before the request arrived".to_owned()))
         }
@@ -93,16 +96,22 @@ pub(crate) async fn read_body_with(
     allocate: fn(usize) -> Vec<u8>,
     on_chunk: impl Fn(usize),
 ) -> Result<Vec<u8>, NodeRequestError> {
-    let content_length = response.content_length();
-    let check_size = |have| if have > limit { Err(NodeRequestError::AnswerTooLarge { have, limit }) } else { Ok(()) };
-    check_size(content_length.unwrap_or_default())?;
-    let mut body = allocate(content_length.unwrap_or_default() as usize);
+    let content_length = response.content_length().unwrap_or_default();
+    check_size(content_length, limit)?;
+    let mut body = allocate(content_length as usize);
     while let Some(chunk) = response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error))? {
-        check_size(body.len() as u64 + chunk.len() as u64)?;
+        check_size(body.len() as u64 + chunk.len() as u64, limit)?;
         body.extend_from_slice(&chunk);
         on_chunk(chunk.len());
     }
     Ok(body)
+}
+
+fn check_size(size: u64, limit: u64) -> Result<(), NodeRequestError> {
+    if size > limit {
+        return Err(NodeRequestError::AnswerTooLarge { have: size, limit });
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@
 //!
 //! 1. The client announces the request (ID, operation, size) to **all** nodes, with its measurements of the links.
 //! 2. Each node responds with its load and its current coordinator. The coordinator's response includes the placement
-//!    (`image_cloud_core::job_placement`). If waiting for it would not pay, or it is late, the client chooses with the
-//!    same estimate. The baseline policies skip both steps.
+//!    (`image_cloud_core::job_placement`). If waiting for the placement would cost too much, or it is late, the client
+//!    chooses with the same estimate. The round-robin and single-node policies skip steps 1 and 2.
 //! 3. The client uploads the image to the chosen node only, with the request ID as `Idempotency-Key` (`upload.rs`).
 //! 4. The node runs admission control before reading the image. If it is overloaded, it returns `Busy` with a retry
 //!    delay (`image_cloud_core::job_admission`). Clients take turns in its queue (`image_cloud_core::job_scheduler`).
@@ -58,7 +58,7 @@ pub struct Job {
 /// A job's operation and parameters.
 #[derive(Clone, Debug)]
 pub enum JobSpec {
-    /// Seals the image in the given form.
+    /// Seals (encrypts) the image with the given encoding.
     Seal(SealedImageEncoding),
     /// Seals the image for an owner and the owner's recipients.
     SealOwned(SealedImageEncoding, ImageOwnershipTerms),
@@ -101,7 +101,7 @@ pub struct JobOutput {
     pub attempts: Vec<JobAttempt>,
 }
 
-/// How the time of a successful job divides. The four parts add up to its latency.
+/// The breakdown of a successful job's time. The four parts add up to its latency.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobTimes {
@@ -129,7 +129,9 @@ pub struct JobError {
 
 impl fmt::Display for JobError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let (NodeRequestError::Timeout(limit), []) = (&self.last, &self.attempts[..]) {
+        if self.attempts.is_empty()
+            && let NodeRequestError::Timeout(limit) = &self.last
+        {
             return write!(
                 formatter,
                 "no upload started within {} ms: earlier jobs occupied the network link",

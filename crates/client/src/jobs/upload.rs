@@ -9,8 +9,8 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
-use reqwest::Url;
 use reqwest::header::HeaderMap;
+use reqwest::{RequestBuilder, Url};
 
 use super::{Job, JobSpec};
 use crate::api::client_core::{Attempt, ClientInput, Progress, ResponseHead};
@@ -39,21 +39,51 @@ pub(super) struct JobUploadResponse {
     /// The node that ran the job, if reported.
     pub node: Option<NodeId>,
     pub job_time: Duration,
+    /// Whether the response came from the node's idempotency cache.
     pub repeated: bool,
     /// The job's time in the node's queue and on its worker, if reported.
     pub queue_and_work: Option<(Duration, Duration)>,
 }
 
+/// Performs one attempt of a job, and reports its progress to the client's core.
 pub(super) async fn upload(
     shared: &ClusterClientState,
     job: &Job,
     attempt: Attempt,
 ) -> Result<JobUploadResponse, NodeRequestError> {
-    let (settings, driver, url) = (&shared.settings, &shared.driver, job_url(&attempt.url, job)?);
-    let request = shared.driver.pool.client().post(url.clone());
+    let request = upload_request(shared, job, &attempt)?;
+    let response = http::send(request).await?;
+
+    let headers = response.headers();
+    let node = header(headers, route::NODE).and_then(|text| text.parse().ok());
+    let job_time = micros_header(headers, route::JOB_MICROS).unwrap_or_default();
+    let queue_and_work = queue_and_work_times(headers);
+    let repeated = header(headers, route::REPEATED) == Some("true");
+    let content_length = response.content_length();
+
+    let report_progress = |progress| shared.driver.step(ClientInput::Progress(attempt.id, progress));
+    let expected_bytes = content_length.unwrap_or(job.image.len() as u64);
+    let head = ResponseHead { bytes: expected_bytes, node, report: parse_node_report(headers), queue_and_work };
+    report_progress(Progress::Response(head));
+
+    let on_chunk = |bytes| report_progress(Progress::Received(bytes as u64));
+    let body = http::read_body_with(response, shared.settings.answer_limit, buffers::with_capacity, on_chunk).await?;
+    // Only a buffer of known length came from the buffer pool, to which `freeze` returns it after use.
+    let image = if content_length.is_some() { buffers::freeze(body) } else { Bytes::from(body) };
+    Ok(JobUploadResponse { image, node, job_time, repeated, queue_and_work })
+}
+
+fn upload_request(
+    shared: &ClusterClientState,
+    job: &Job,
+    attempt: &Attempt,
+) -> Result<RequestBuilder, NodeRequestError> {
+    let driver = &shared.driver;
+    let url = job_url(&attempt.url, job)?;
+    let request = driver.pool.client().post(url.clone());
     let request = match signature(&url, job) {
         Some(signature) => request.header("authorization", signature),
-        None => settings.credentials.apply(url.as_str(), request),
+        None => shared.settings.credentials.apply(url.as_str(), request),
     };
     let mut request = request
         .header(route::REQUEST_ID, job.id.to_string())
@@ -63,21 +93,7 @@ pub(super) async fn upload(
     if let Some(limit) = attempt.time_limit {
         request = request.header(route::TIMEOUT_MS, limit.as_millis() as u64);
     }
-    let response = http::send(driver.with_upload(request, attempt.id, job.image.clone())).await?;
-    let headers = response.headers();
-    let node = header(headers, route::NODE).and_then(|text| text.parse().ok());
-    let time = |name| header(headers, name).and_then(|text| text.parse().ok()).map(Duration::from_micros);
-    let job_time = time(route::JOB_MICROS).unwrap_or_default();
-    let queue_and_work = time(route::QUEUE_MICROS).zip(time(route::WORK_MICROS));
-    let repeated = header(headers, route::REPEATED) == Some("true");
-    let bytes = response.content_length().unwrap_or(job.image.len() as u64);
-    let report = |progress| driver.step(ClientInput::Progress(attempt.id, progress));
-    report(Progress::Response(ResponseHead { bytes, node, report: parse_node_report(headers), queue_and_work }));
-    let on_chunk = |bytes| report(Progress::Received(bytes as u64));
-    // A buffer that grows as the body arrives did not come from the pool.
-    let freeze = if response.content_length().is_some() { buffers::freeze } else { Into::into };
-    let image = freeze(http::read_body_with(response, settings.answer_limit, buffers::with_capacity, on_chunk).await?);
-    Ok(JobUploadResponse { image, node, job_time, repeated, queue_and_work })
+    Ok(driver.with_upload(request, attempt.id, job.image.clone()))
 }
 
 /// Signs the upload if the job has a signer. Signatures expire after two minutes, so each attempt is signed separately.
@@ -87,12 +103,26 @@ fn signature(url: &Url, job: &Job) -> Option<String> {
         JobSpec::SignedLabel(_, signer) => (signer, BodyHash::from_body(&job.image)),
         JobSpec::Seal(_) | JobSpec::Label(_) => return None,
     };
-    let path = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
+    let path = match url.query() {
+        Some(query) => format!("{}?{query}", url.path()),
+        None => url.path().to_owned(),
+    };
     Some(signer.authorization("POST", &path, body, job.id))
 }
 
 fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
+}
+
+fn micros_header(headers: &HeaderMap, name: &str) -> Option<Duration> {
+    let micros = header(headers, name)?.parse().ok()?;
+    Some(Duration::from_micros(micros))
+}
+
+fn queue_and_work_times(headers: &HeaderMap) -> Option<(Duration, Duration)> {
+    let queue = micros_header(headers, route::QUEUE_MICROS)?;
+    let work = micros_header(headers, route::WORK_MICROS)?;
+    Some((queue, work))
 }
 
 fn job_url(url: &str, job: &Job) -> Result<Url, NodeRequestError> {
@@ -104,8 +134,12 @@ fn job_url(url: &str, job: &Job) -> Result<Url, NodeRequestError> {
                 let rights: Vec<String> = to.iter().map(|(user, views)| format!("{user}={views}")).collect();
                 params.push(("to", rights.join(",")));
             }
-            params.extend(expires.map(|timestamp| ("expires", timestamp.0.to_string())));
-            params.extend(leases_returnable.then(|| ("leases_returnable", "true".to_owned())));
+            if let Some(UnixMillis(millis)) = expires {
+                params.push(("expires", millis.to_string()));
+            }
+            if *leases_returnable {
+                params.push(("leases_returnable", "true".to_owned()));
+            }
             (route::SEAL, params)
         }
         JobSpec::Label(label) | JobSpec::SignedLabel(label, _) => {
@@ -127,25 +161,29 @@ fn seal_params(form: SealedImageEncoding, name: &str) -> Vec<(&'static str, Stri
 /// Rejects user names that cannot be encoded. Label names are comma-separated, so a name containing a comma would be
 /// split in two.
 pub(super) fn validate_usernames(work: &JobSpec) -> Result<(), NodeRequestError> {
-    let (JobSpec::Label(ImageLabel { usernames, .. }) | JobSpec::SignedLabel(ImageLabel { usernames, .. }, _)) = work
-    else {
-        return Ok(());
+    let ImageLabel { usernames, .. } = match work {
+        JobSpec::Label(label) | JobSpec::SignedLabel(label, _) => label,
+        JobSpec::Seal(_) | JobSpec::SealOwned(..) => return Ok(()),
     };
-    let is_invalid = |name: &&String| {
-        name.is_empty() || name.contains(',') || name.trim() != *name || name.contains(char::is_control)
-    };
-    let message = match usernames.iter().find(is_invalid) {
-        Some(name) => {
-            format!(
-                "invalid user name \"{}\": must not be empty or contain commas, control characters, or leading or \
-                 trailing spaces",
-                name.escape_debug()
-            )
-        }
-        None if usernames.is_empty() => "a label requires at least one user".into(),
-        None => return Ok(()),
-    };
-    Err(NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::BadRequest, message))))
+    if usernames.is_empty() {
+        return Err(bad_request("a label requires at least one user".into()));
+    }
+    if let Some(name) = usernames.iter().find(|name| is_invalid_username(name)) {
+        return Err(bad_request(format!(
+            "invalid user name \"{}\": must not be empty or contain commas, control characters, or leading or \
+             trailing spaces",
+            name.escape_debug()
+        )));
+    }
+    Ok(())
+}
+
+fn is_invalid_username(name: &str) -> bool {
+    name.is_empty() || name.contains(',') || name.trim() != name || name.contains(char::is_control)
+}
+
+fn bad_request(message: String) -> NodeRequestError {
+    NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::BadRequest, message)))
 }
 
 #[cfg(test)]

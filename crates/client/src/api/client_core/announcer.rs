@@ -1,5 +1,10 @@
-//! Batches the announcements to each node, with at most one in flight. Fifty concurrent jobs thus need only a few, and
-//! a hung node does not delay the others. Every response carries the node's report.
+//! Batches the announcements to each node.
+//!
+//! An *announcement* describes jobs to a node, without their images. Every response carries the node's load *report*,
+//! and the coordinator's response also has each job's *placement*: the node that should run it.
+//!
+//! Each node has its own queue, and at most one announcement in flight. Fifty concurrent jobs thus need only a few
+//! requests, and a hung node does not delay the others.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,7 +15,7 @@ use image_cloud_base::protocol::placement::{NodeReport, PlacementHints};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::MonotonicTime;
 
-use super::call::Call;
+use super::call::{Call, Round};
 use super::contact::Health;
 use super::health::TICK_INTERVAL;
 use super::messages::{AnnouncedJob, Announcement, CallId, ClientEffect, ExchangeId};
@@ -18,16 +23,20 @@ use super::nodes::NodeIndex;
 use super::{ClientCore, earliest};
 use crate::api::error::NodeRequestError;
 
-/// Minimum interval between announcements while they carry several jobs. Those jobs would queue anyway, and a worker
-/// takes jobs for twice this time in advance.
+/// Minimum interval between announcements while they carry several jobs. The delay costs little: those jobs would queue
+/// anyway, and a worker takes jobs for twice this time in advance.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An announcement to a live node is given up after the nodes' own request timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The coordinator counts no more pending placements per node than this, so further jobs are not announced to a node.
+/// The limit of each node's queue. The coordinator tracks no more pending placements per node than this.
 const MAX_QUEUED: usize = 4096;
 
+/// One response per announced job, and the node's report.
+type AnnouncementResult = Result<(Vec<EncryptionResponse>, Option<NodeReport>), NodeRequestError>;
+
+/// Why a job is in an announcer's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The job waits for a placement. It is urgent if a worker is known to be free.
@@ -46,24 +55,38 @@ struct Item {
     purpose: Purpose,
 }
 
+impl Item {
+    fn chosen_node(&self) -> Option<NodeId> {
+        match self.purpose {
+            Purpose::Choice(node) => Some(node),
+            Purpose::Placement { .. } | Purpose::Report => None,
+        }
+    }
+}
+
+/// The announcements to one node.
 #[derive(Debug, Default)]
 pub(super) struct Announcer {
     queue: VecDeque<Item>,
     /// When the queue is due, unless an announcement is in flight.
     due_at: Option<MonotonicTime>,
     in_flight: Option<ExchangeId>,
+    /// The jobs of the announcement in flight.
     batch: Vec<Item>,
     /// The calls that wait for the next report.
     listeners: BTreeSet<CallId>,
     sent_at: MonotonicTime,
+    /// Whether the latest announcement carried several jobs.
     was_batch: bool,
     /// Whether the latest announcement has exceeded the announce timeout. Its node is probed until it ends.
     is_late: bool,
+    /// Whether the previous announcement ended without a response.
     has_failed: bool,
 }
 
 impl Announcer {
-    fn due_at(&self, now: MonotonicTime, purpose: Purpose, probe_interval: Duration) -> MonotonicTime {
+    /// When a queued job with this purpose should be announced.
+    fn send_time(&self, now: MonotonicTime, purpose: Purpose, probe_interval: Duration) -> MonotonicTime {
         let next_poll = self.sent_at + probe_interval.max(TICK_INTERVAL);
         if self.has_failed {
             return next_poll;
@@ -72,7 +95,7 @@ impl Announcer {
             return now;
         }
         match purpose {
-            // No job waits for it, so it should not compete with the upload.
+            // No job waits for this announcement, so it is delayed to let the upload go first.
             Purpose::Choice(_) => now + 2 * BATCH_INTERVAL,
             Purpose::Placement { is_urgent: false } if self.was_batch => self.sent_at + BATCH_INTERVAL,
             Purpose::Placement { .. } => now,
@@ -125,8 +148,8 @@ impl ClientCore {
         let Some((job, _)) = call.balanced_job() else { return };
         announcer.queue.push_back(Item { call: call.id, attempt: call.next, job: job.clone(), purpose });
         if announcer.in_flight.is_none() {
-            announcer.due_at =
-                earliest(announcer.due_at, Some(announcer.due_at(now, purpose, self.settings.probe_interval)));
+            let send_at = announcer.send_time(now, purpose, self.settings.probe_interval);
+            announcer.due_at = earliest(announcer.due_at, Some(send_at));
             self.announce_at = earliest(self.announce_at, announcer.due_at);
         }
     }
@@ -143,6 +166,7 @@ impl ClientCore {
         if self.announce_at.is_none_or(|time| time > now) {
             return;
         }
+        // The announcers are moved out during the loop, because `send_batch` borrows all of `self`.
         let mut announcers = std::mem::take(&mut self.announcers);
         for (node, announcer) in &mut announcers {
             if announcer.due_at.is_some_and(|time| time <= now) {
@@ -156,43 +180,59 @@ impl ClientCore {
 
     fn send_batch(&mut self, now: MonotonicTime, node: NodeIndex, announcer: &mut Announcer) {
         debug_assert!(announcer.in_flight.is_none(), "a node has at most one announcement in flight");
-        let Some(any_job) = announcer.queue.front().map(|item| item.job.clone()) else { return };
-        let is_waiting = |item: &Item| self.calls.get(&item.call).is_some_and(|call| call.next == item.attempt);
-        announcer.queue.retain(|item| match item.purpose {
-            // A late coordinator would count jobs that have gone elsewhere in the meantime.
-            Purpose::Placement { .. } => !(announcer.is_late || announcer.has_failed) || is_waiting(item),
-            Purpose::Choice(_) => !announcer.has_failed,
-            Purpose::Report => false,
-        });
+        // If no job remains in the queue, an empty announcement still fetches the report, and is signed as this job.
+        let Some(fallback_job) = announcer.queue.front().map(|item| item.job.clone()) else { return };
+        self.prune_queue(announcer);
+
         // An announcement has a single signature, so other users' jobs go into the next one.
-        let signed_as = announcer.queue.front().map_or(any_job, |item| item.job.clone());
-        let user = |job: &AnnouncedJob| job.signer.as_ref().map(|signer| signer.user);
-        let count = announcer.queue.iter().take_while(|item| user(&item.job) == user(&signed_as)).count();
-        announcer.batch = announcer.queue.drain(..count.min(JobAnnouncementBatch::MAX_REQUESTS)).collect();
+        let signed_as = announcer.queue.front().map_or(fallback_job, |item| item.job.clone());
+        let user_of = |job: &AnnouncedJob| job.signer.as_ref().map(|signer| signer.user);
+        let same_user_jobs =
+            announcer.queue.iter().take_while(|item| user_of(&item.job) == user_of(&signed_as)).count();
+        let batch_size = same_user_jobs.min(JobAnnouncementBatch::MAX_REQUESTS);
+        announcer.batch = announcer.queue.drain(..batch_size).collect();
+
         let id = self.next_id();
         announcer.in_flight = Some(id);
         announcer.sent_at = now;
-        announcer.was_batch = count > 1;
+        announcer.was_batch = same_user_jobs > 1;
         announcer.is_late = false;
         self.nodes[node].contact.asked_at = Some(now);
 
-        let choice = |item: &Item| if let Purpose::Choice(node) = item.purpose { Some(node) } else { None };
-        let mut hints = PlacementHints {
-            chosen: announcer.batch.iter().map(choice).collect(),
-            runs_trials: true,
-            nodes: Vec::new(),
-        };
-        if self.nodes.coordinator().is_none_or(|coordinator| coordinator == node) {
-            hints.nodes = self.nodes.listed().filter_map(|(_, node)| self.nodes.hint(now, node)).collect();
-            hints.runs_trials = self.nodes.is_current(now) && self.budget.allows_trial();
-        }
+        let hints = self.placement_hints(now, node, &announcer.batch);
         let requests = announcer.batch.iter().map(|item| item.job.request.clone()).collect();
         let url = self.nodes[node].url.clone();
         let timeout = self.settings.announce_hang.max(RESPONSE_TIMEOUT);
         self.effects.push(ClientEffect::Announce(Announcement { id, url, requests, hints, signed_as, timeout }));
     }
 
-    /// Has the node of a late announcement probed, and gives up on a silent one.
+    /// Removes the queued jobs that need not be announced.
+    fn prune_queue(&self, announcer: &mut Announcer) {
+        let is_on_time = !announcer.is_late && !announcer.has_failed;
+        announcer.queue.retain(|item| match item.purpose {
+            // After a delay, a job may already have gone elsewhere, and the coordinator must not place it again.
+            Purpose::Placement { .. } => is_on_time || self.is_waiting_for_placement(item),
+            Purpose::Choice(_) => !announcer.has_failed,
+            Purpose::Report => false,
+        });
+    }
+
+    fn is_waiting_for_placement(&self, item: &Item) -> bool {
+        self.calls.get(&item.call).is_some_and(|call| call.next == item.attempt)
+    }
+
+    /// Returns the hints for an announcement. Only a node that may be the coordinator gets the client's measurements.
+    fn placement_hints(&self, now: MonotonicTime, recipient: NodeIndex, batch: &[Item]) -> PlacementHints {
+        let chosen = batch.iter().map(Item::chosen_node).collect();
+        let mut hints = PlacementHints { chosen, runs_trials: true, nodes: Vec::new() };
+        if self.nodes.coordinator().is_none_or(|coordinator| coordinator == recipient) {
+            hints.nodes = self.nodes.listed().filter_map(|(_, node)| self.nodes.hint(now, node)).collect();
+            hints.runs_trials = self.nodes.is_current(now) && self.budget.allows_trial();
+        }
+        hints
+    }
+
+    /// Marks the node of a late announcement for probing, and cancels an announcement that hangs at a silent node.
     pub(super) fn check_announcements(&mut self, now: MonotonicTime) {
         let mut hung = Vec::new();
         for (node, announcer) in &mut self.announcers {
@@ -219,17 +259,11 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn on_announced(
-        &mut self,
-        now: MonotonicTime,
-        id: ExchangeId,
-        result: Result<(Vec<EncryptionResponse>, Option<NodeReport>), NodeRequestError>,
-    ) {
-        let Some((&index, announcer)) =
-            self.announcers.iter_mut().find(|(_, announcer)| announcer.in_flight == Some(id))
-        else {
-            return;
-        };
+    /// Records the result of an announcement, passes it to the waiting calls, and schedules the next announcement.
+    pub(super) fn on_announced(&mut self, now: MonotonicTime, id: ExchangeId, result: AnnouncementResult) {
+        let sender = self.announcers.iter_mut().find(|(_, announcer)| announcer.in_flight == Some(id));
+        let Some((&index, announcer)) = sender else { return };
+
         let verdict = self.nodes.record_result(now, index, &result);
         let node = &mut self.nodes[index];
         node.contact.unwatch(id);
@@ -249,23 +283,48 @@ impl ClientCore {
             Err(error) if error.is_retryable() => node.report.is_active = false,
             Err(_) => {}
         }
+
         for (position, item) in announcer.batch.drain(..).enumerate() {
-            let call = self.calls.get_mut(&item.call).filter(|call| call.next == item.attempt);
-            let Some(round) = call.and_then(|call| call.round.as_mut()) else { continue };
-            round.pending.retain(|pending| *pending != index);
-            match &result {
-                Ok((responses, _)) => round.responses.extend(responses.get(position).cloned()),
-                // The rejection of a new cluster names the nodes that it is waiting for.
-                Err(error) if error.is_retryable() && error.problem_code() != Some(ProblemCode::NoClusterId) => {}
-                Err(error) => round.rejection = Some(error.clone()),
-            }
-            if round.awaited.is_none_or(|(coordinator, limit)| !round.pending.contains(&coordinator) || now >= limit) {
-                self.ready.insert(item.call);
+            if let Some(call) = self.calls.get_mut(&item.call)
+                && call.next == item.attempt
+                && let Some(round) = &mut call.round
+            {
+                round.record_result(index, &result, position);
+                if !round.is_waiting_for_coordinator(now) {
+                    self.ready.insert(item.call);
+                }
             }
         }
         self.ready.append(&mut announcer.listeners);
-        announcer.due_at =
-            announcer.queue.iter().map(|item| announcer.due_at(now, item.purpose, self.settings.probe_interval)).min();
+
+        let probe_interval = self.settings.probe_interval;
+        let send_times = announcer.queue.iter().map(|item| announcer.send_time(now, item.purpose, probe_interval));
+        announcer.due_at = send_times.min();
         self.announce_at = earliest(self.announce_at, announcer.due_at);
+    }
+}
+
+impl Round {
+    /// Records a node's result for this round's job, which was at `position` in the announcement.
+    fn record_result(&mut self, node: NodeIndex, result: &AnnouncementResult, position: usize) {
+        self.pending.retain(|pending| *pending != node);
+        match result {
+            Ok((responses, _)) => {
+                if let Some(response) = responses.get(position) {
+                    self.responses.push(response.clone());
+                }
+            }
+            Err(error) => {
+                // `NoClusterId` is retryable, but is kept because it names the nodes that a new cluster is waiting for.
+                if !error.is_retryable() || error.problem_code() == Some(ProblemCode::NoClusterId) {
+                    self.rejection = Some(error.clone());
+                }
+            }
+        }
+    }
+
+    fn is_waiting_for_coordinator(&self, now: MonotonicTime) -> bool {
+        let Some(coordinator) = self.awaited else { return false };
+        self.pending.contains(&coordinator.node) && now < coordinator.until
     }
 }

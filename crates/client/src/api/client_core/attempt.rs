@@ -44,13 +44,14 @@ use super::rules::Hedging;
 use super::transfers::{Phase, SLOW_TRANSFER, Transfer};
 use super::{ClientCore, earliest};
 
-/// Two times differ only if they differ by more than this, because each may be off by the [`JITTER`].
+/// A difference between two durations up to this size is noise, because each of them may be off by the [`JITTER`].
 pub(super) const TIMING_NOISE: Duration = JITTER.saturating_mul(2);
 
 /// A working connection may pause for this long, in which TCP retransmits twice.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// A late node's jobs are assessed at every tick for this long. By then it is silent, or no other node responds either.
+/// A late node's jobs are assessed at every tick for this long. After that, either the node has been judged silent, or
+/// the other nodes are not responding either.
 const LATENESS_WINDOW: Duration = Duration::from_secs(1);
 
 /// See the table in the module's header.
@@ -107,8 +108,10 @@ struct QueuePlace {
     advanced_at: MonotonicTime,
 }
 
-/// A call has at most one open attempt per node. An attempt never times out by itself: the `attempt_timeout` setting is
-/// only the age at which `expected_delay` begins to estimate.
+/// An attempt that has been sent and has not ended. A call has at most one per node.
+///
+/// An attempt never times out by itself. Despite its name, the `attempt_timeout` setting is only the age from which
+/// `expected_delay` estimates the remaining time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpenAttempt {
     pub id: ExchangeId,
@@ -128,7 +131,7 @@ impl OpenAttempt {
 }
 
 impl ClientCore {
-    /// Assesses an attempt. `job` is the size of a job that is placed by load, since only those have estimates.
+    /// Assesses an attempt. `job` is the job's size if it is placed by load. Other calls get no time estimate.
     pub(super) fn assess(
         &self,
         now: MonotonicTime,
@@ -141,16 +144,22 @@ impl ClientCore {
         if self.health_of(now, attempt) >= Health::Silent {
             return unlimited(Status::Silent);
         }
+
         let moved_at = attempt.sent_at.max(self.transfers.active_at(now, attempt.id));
         let times_out_at = hedging.progress_timeout().map(|timeout| moved_at + timeout);
         if times_out_at.is_some_and(|time| now >= time) {
             return unlimited(self.overdue_status(now, attempt));
         }
-        // An older release sends no reports to estimate from.
+
+        // A node of an older release sends no reports, so there is nothing to estimate from.
         let has_report = self.nodes[attempt.node].reported_at.is_some();
-        let assessment = match (job, self.transfers.get(attempt.id)) {
-            (Some(size), Some(transfer)) if has_report => self.assess_job(now, attempt, transfer, size),
-            _ => Assessment::new(attempt.sent_at),
+        let assessment = if has_report
+            && let Some(size) = job
+            && let Some(transfer) = self.transfers.get(attempt.id)
+        {
+            self.assess_job(now, attempt, transfer, size)
+        } else {
+            Assessment::new(attempt.sent_at)
         };
         Assessment { look_again_at: earliest(assessment.look_again_at, times_out_at), ..assessment }
     }
@@ -161,7 +170,7 @@ impl ClientCore {
         let advanced_at = if place < previous.place { now } else { previous.advanced_at };
         let queue = QueuePlace { place, advanced_at };
 
-        // Lateness grows with the clock, and soon justifies a hedge.
+        // No input signals that a node has become later, so check at every tick whether a hedge is now justified.
         let lateness = self.nodes[attempt.node].lateness(now);
         let is_newly_late = self.settings.probe_interval < lateness && lateness < LATENESS_WINDOW;
         let look_again_at = is_newly_late.then_some(now + TICK_INTERVAL);
@@ -170,17 +179,18 @@ impl ClientCore {
         if delay <= TIMING_NOISE && self.is_presumed_moving(now, transfer) {
             return Assessment { status: Status::Moving, remaining: Remaining::Little, look_again_at, queue };
         }
-        let mut time = delay.max(lateness);
-        let status = if time > TIMING_NOISE { self.overdue_status(now, attempt) } else { Status::Waiting };
-        // An older report may count jobs that have ended since.
+
+        let mut time_left = delay.max(lateness);
+        let status = if time_left > TIMING_NOISE { self.overdue_status(now, attempt) } else { Status::Waiting };
+        // The time in the queue needs a fresh report, because an older one may count jobs that have ended since.
         if self.has_fresh_report(now, attempt.node) {
-            time = time.max(seconds(queue_time));
+            time_left = time_left.max(seconds(queue_time));
         }
-        let remaining = if time > TIMING_NOISE { Remaining::About(time) } else { Remaining::Little };
+        let remaining = if time_left > TIMING_NOISE { Remaining::About(time_left) } else { Remaining::Little };
         Assessment { status, remaining, look_again_at, queue }
     }
 
-    /// Tells why an attempt at a node that is not silent is overdue.
+    /// Classifies an overdue attempt as `Slow`, `Stuck` or `Stalled`.
     fn overdue_status(&self, now: MonotonicTime, attempt: &OpenAttempt) -> Status {
         let Some(transfer) = self.transfers.get(attempt.id) else { return Status::Stalled };
         let contact = &self.nodes[attempt.node].contact;
@@ -198,7 +208,8 @@ impl ClientCore {
         }
     }
 
-    /// Estimates from a job's past how much longer it takes. It last advanced in the node's queue at `advanced_at`.
+    /// Estimates how much longer a job takes, from its stall and its rate so far. `advanced_at` is when the job last
+    /// moved up in the node's queue.
     fn expected_delay(
         &self,
         now: MonotonicTime,
@@ -216,13 +227,17 @@ impl ClientCore {
             // The job is at its node. Job times vary, so only half of the wait counts.
             return stall.min(now.since(advanced_at)) / 2;
         }
+
         let mut delay = Duration::ZERO;
         if stall >= STALL_TIMEOUT || !self.is_presumed_moving(now, transfer) {
             // TCP doubles its pauses, so the stall may last as long again.
             delay = stall;
         }
-        // If packets queue on the way to every node, the slow link is the client's own.
-        if transfer.arrived > 0 && age >= STALL_TIMEOUT && !self.transfers.window.has_queue {
+
+        // If packets queue on the way to every node, the slow link is the client's own, and no other node would help.
+        let is_own_link_slow = self.transfers.window.has_queue;
+        let has_shown_rate = transfer.arrived > 0 && age >= STALL_TIMEOUT;
+        if has_shown_rate && !is_own_link_slow {
             // The link's rate varies, so only half of the time at that rate counts.
             let time = node.link.measured(now).transfer_time(transfer.bytes_to_come());
             delay = delay.max(seconds(time / 2.0));
@@ -230,7 +245,9 @@ impl ClientCore {
         delay
     }
 
-    /// Progress shows late, so a transfer counts as moving until a sign of it is due. Congestion delays any sign.
+    /// Whether it is too early to conclude that a transfer has stopped. The client learns of progress with a delay, so
+    /// a transfer counts as moving until the next sign of progress is due. On a congested link, any sign may be
+    /// delayed.
     fn is_presumed_moving(&self, now: MonotonicTime, transfer: &Transfer) -> bool {
         let is_congested = self.nodes.is_congested(now);
         if transfer.phase == Phase::AtNode {
@@ -241,7 +258,8 @@ impl ClientCore {
         now < first_sign_due || now < next_sign_due || is_congested
     }
 
-    /// The health of the attempt's node. A silent node that was tried as the last resort gets time to respond.
+    /// The health of the attempt's node. During the attempt's first probe interval, it is at worst `Late`, so that a
+    /// silent node that was tried as the last resort gets time to respond.
     pub(super) fn health_of(&self, now: MonotonicTime, attempt: &OpenAttempt) -> Health {
         let health = self.nodes.health(now, attempt.node);
         if now < attempt.sent_at + self.settings.probe_interval { health.min(Health::Late) } else { health }

@@ -1,10 +1,17 @@
 //! A token bucket that limits hedges and trials to a fraction of the successful calls, as in gRPC and Finagle.
+//!
+//! Both are speculative attempts. A *hedge* repeats a call that is still open. A *trial* sends a copy of a job to a
+//! node that seems slow, to measure that node again.
 
 /// The number of successful calls that earn one speculative attempt, which keeps the extra load within 5%.
 pub(super) const CALLS_PER_ATTEMPT: u32 = 20;
 
 /// The number of speculative attempts that a full bucket allows: the jobs that one laptop's workers can hold.
 const MAX_BURST: u32 = 10;
+
+/// The attempts that trials leave in the bucket, for hedges against two faulty nodes. One per node suffices: once a
+/// hedge has won against a node, other calls leave that node without spending the budget.
+const RESERVED_FOR_HEDGES: u32 = 2;
 
 /// One client's budget for speculative attempts. It starts full.
 #[derive(Debug, Default)]
@@ -19,13 +26,16 @@ impl RetryBudget {
     }
 
     pub fn allows_hedge(&self) -> bool {
-        self.debt <= (MAX_BURST - 1) * CALLS_PER_ATTEMPT
+        self.has_attempts(1)
     }
 
-    /// Trials never spend the last two attempts, which are kept for hedges against two faulty nodes. One per node
-    /// suffices: once a hedge has won, other calls leave that node for free.
     pub fn allows_trial(&self) -> bool {
-        self.debt <= (MAX_BURST - 3) * CALLS_PER_ATTEMPT
+        self.has_attempts(RESERVED_FOR_HEDGES + 1)
+    }
+
+    /// Whether the bucket holds at least `count` attempts.
+    fn has_attempts(&self, count: u32) -> bool {
+        self.debt <= (MAX_BURST - count) * CALLS_PER_ATTEMPT
     }
 
     pub fn spend(&mut self) {

@@ -20,28 +20,32 @@ use super::rules::{Hedging, Recovery, RetryRules};
 use crate::api::error::NodeRequestError;
 use crate::api::placement_policy::PlacementPolicy;
 
-/// An election takes less than this, so a longer wait is worth telling the user, and not worth more frequent retries.
+/// A wait that is longer than an election. Such a wait is reported to the user. This also caps the default retry delay.
 const LONG_WAIT: Duration = Duration::from_millis(500);
 
 /// Minimum time that must remain after a backoff to make another attempt. A node without a leader holds a request for
 /// up to 200 ms, and an attempt cut short by the deadline would have an unknown outcome.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(250);
 
-/// A call whose progress has extended its deadline gives up after one interrupted transfer per node of a usual cluster.
+/// A call gives up after this many [`Call::interruptions`], which is one per node of a usual cluster.
 const MAX_INTERRUPTIONS: u32 = 3;
 
 /// While a call waits at another node, it retries an excluded one after this time, in which a node can restart.
 const EXCLUSION_TTL: Duration = Duration::from_secs(1);
 
-/// A rejection explains a timeout for this long, which is how long a node may hold the next attempt.
+/// A call that times out reports a rejection of at most this age instead. A node may hold the next attempt this long.
 const REJECTION_TTL: Duration = Duration::from_secs(5);
 
 /// Limits the delay that a node can request, so that a call with the default deadline still gets six attempts.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
 
+/// Limits how often the jitter of the backoff doubles, so that its factor cannot overflow.
+const MAX_DOUBLINGS: u32 = 20;
+
 /// An error, and the node that caused it unless it concerns all nodes.
 pub(super) type Failure = (Option<NodeIndex>, NodeRequestError);
 
+/// The record of one attempt, open or ended.
 #[derive(Debug)]
 pub(super) struct LogEntry {
     /// `None` if no node could be chosen.
@@ -56,14 +60,30 @@ pub(super) struct LogEntry {
 #[derive(Debug)]
 pub(super) struct Round {
     pub started_at: MonotonicTime,
-    /// If the client could choose by itself, it waits only for this coordinator, and only until this time.
-    pub awaited: Option<(NodeIndex, MonotonicTime)>,
+    /// Set if the client could choose a node by itself. It then waits only for the coordinator, not for all nodes.
+    pub awaited: Option<AwaitedCoordinator>,
+    /// The nodes that have not responded yet.
     pub pending: Vec<NodeIndex>,
     pub responses: Vec<EncryptionResponse>,
     /// A final error, e.g. for a missing permission. It applies only if no other node accepts the job.
     pub rejection: Option<NodeRequestError>,
 }
 
+/// The coordinator whose placement a job waits for, and the end of that wait.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AwaitedCoordinator {
+    pub node: NodeIndex,
+    pub until: MonotonicTime,
+}
+
+/// Since when a node is excluded from a call, and why.
+#[derive(Clone, Debug)]
+struct Exclusion {
+    since: MonotonicTime,
+    error: NodeRequestError,
+}
+
+/// One logical request. Each of its *attempts* goes to one node. A *hedge* is an attempt beside an open one.
 #[derive(Debug)]
 pub(super) struct Call {
     pub id: CallId,
@@ -77,20 +97,22 @@ pub(super) struct Call {
     pub next: Option<ExchangeId>,
     pub round: Option<Round>,
     pub link_wait: Duration,
-    /// The start of the stall that a stall timeout limits.
+    /// When the call last made progress. A stall timeout counts from this time.
     pub active_at: MonotonicTime,
     /// The end of the current backoff.
     pub not_before: MonotonicTime,
-    /// The number of concurrent hedges that are paid for, so that replacing a rejected one is free.
+    /// The number of concurrent hedges that the retry budget has paid for. Replacing a rejected hedge is free.
     pub granted_hedges: usize,
-    /// The nodes at which an attempt was overdue when its hedge started, and that hedge.
+    /// Pairs of a node with an overdue attempt, and the ID of the hedge that was started against that attempt.
     pub hedged: Vec<(NodeIndex, ExchangeId)>,
     pub preferred: Option<NodeIndex>,
     /// Where the rotation through the listed nodes continues.
     pub cursor: NodeIndex,
+    /// The number of attempts that made progress, but then failed after the call's original deadline.
     pub interruptions: u32,
+    /// Whether a failed attempt may have been applied.
     pub outcome_unknown: bool,
-    exclusions: BTreeMap<NodeIndex, (MonotonicTime, NodeRequestError)>,
+    exclusions: BTreeMap<NodeIndex, Exclusion>,
     backoffs: u32,
     has_redirected: bool,
     last_failure: Option<(MonotonicTime, Failure)>,
@@ -128,15 +150,16 @@ impl Call {
     }
 
     pub fn deadline(&self) -> MonotonicTime {
-        (if self.rules.has_stall_timeout { self.active_at } else { self.started_at }) + self.rules.deadline
+        let counts_from = if self.rules.has_stall_timeout { self.active_at } else { self.started_at };
+        counts_from + self.rules.deadline
     }
 
-    /// The deadline, unless progress postpones it.
+    /// Returns the deadline, or `None` if progress can postpone it.
     pub fn fixed_deadline(&self) -> Option<MonotonicTime> {
         if self.rules.has_stall_timeout { None } else { Some(self.deadline()) }
     }
 
-    /// Has the call advanced again at `time`, or earlier.
+    /// Schedules the call to be advanced again no later than `time`.
     pub fn wake_by(&mut self, time: MonotonicTime) {
         self.wake_at = self.wake_at.min(time);
     }
@@ -147,7 +170,8 @@ impl Call {
 
     /// Whether the call has an open attempt, and its rules allow another one now.
     pub fn may_hedge(&self, now: MonotonicTime) -> bool {
-        !self.open.is_empty() && !self.is_trial() && self.rules.hedging != Hedging::Never && now >= self.not_before
+        let allows_hedges = !self.is_trial() && self.rules.hedging != Hedging::Never;
+        allows_hedges && !self.open.is_empty() && now >= self.not_before
     }
 
     pub fn is_overdue(&self) -> bool {
@@ -169,10 +193,14 @@ impl Call {
         Some((job, self.job_size()?))
     }
 
-    /// Whether a node has failed two of the job's uploads.
+    /// Whether the call is a job whose latest failure was at a node where it had already failed before.
     pub fn is_repeating(&self) -> bool {
-        let mut failed = self.log.iter().rev().filter(|entry| entry.failure.is_some()).filter_map(|entry| entry.node);
-        self.job_size().is_some() && failed.next().is_some_and(|last| failed.any(|node| node == last))
+        if self.job_size().is_none() {
+            return false;
+        }
+        let mut failed_nodes = self.log.iter().filter(|entry| entry.failure.is_some()).filter_map(|entry| entry.node);
+        let Some(latest) = failed_nodes.next_back() else { return false };
+        failed_nodes.any(|earlier| earlier == latest)
     }
 
     /// Returns the nodes that could take an attempt, in order of preference.
@@ -191,17 +219,17 @@ impl Call {
         self.exclusions.keys().copied()
     }
 
-    /// An open attempt may never end, and a node that failed before it may be back.
+    /// Makes excluded nodes eligible again after a while. They may have recovered, and the open attempt may never end.
     pub fn expire_exclusions(&mut self, now: MonotonicTime) {
         if self.rules.outlasts_outages && self.interruptions < MAX_INTERRUPTIONS {
-            self.exclusions.retain(|_, (time, _)| now.since(*time) < EXCLUSION_TTL);
+            self.exclusions.retain(|_, exclusion| now.since(exclusion.since) < EXCLUSION_TTL);
         }
     }
 
     /// Returns the eligible nodes that are not silent.
     pub fn candidates(&self, nodes: &NodeTable) -> Vec<NodeIndex> {
         let mut candidates: Vec<_> = self.eligible(nodes).filter(|index| !nodes[*index].contact.is_silent()).collect();
-        // A node that is out of memory can look idle.
+        // Skip a node that has just responded with `Busy`. If it is out of memory, its load can still look idle.
         if let Some(LogEntry { node: Some(busy), failure: Some((_, error)), .. }) = self.log.last()
             && error.problem_code() == Some(ProblemCode::Busy)
             && self.balanced_job().is_some()
@@ -214,12 +242,16 @@ impl Call {
 
     /// Returns the error for a call that has reached its deadline. A recent rejection says more than a timeout.
     pub fn timeout(&self, now: MonotonicTime) -> Failure {
-        let waits_for_link = self.next.is_some() && self.round.is_none();
         if let Some((failed_at, (node, error))) = &self.last_failure {
-            let is_recent_rejection =
-                error.is_diagnostic() && !is_not_found(error) && now.since(*failed_at) <= REJECTION_TTL;
-            let is_cause = if self.open.is_empty() { !waits_for_link } else { is_recent_rejection };
-            if is_cause {
+            let explains_timeout = if self.open.is_empty() {
+                // The call has not been sent since that failure. Only a full link would be a different cause.
+                let waits_for_link = self.next.is_some() && self.round.is_none();
+                !waits_for_link
+            } else {
+                let is_recent = now.since(*failed_at) <= REJECTION_TTL;
+                is_recent && error.is_diagnostic() && !is_not_found(error)
+            };
+            if explains_timeout {
                 return (*node, error.clone());
             }
         }
@@ -231,22 +263,61 @@ impl Call {
         if self.final_rejection.is_some() {
             return if are_attempts_lost { self.final_rejection.clone() } else { None };
         }
-        let errors = || self.exclusions.iter().map(|(index, (_, error))| (Some(*index), error.clone()));
-        // The node that has not responded may be the only one that has the resource.
-        if self.rules.outlasts_outages || (!self.open.is_empty() && errors().any(|(_, error)| is_not_found(&error))) {
+        if self.rules.outlasts_outages {
             return None;
         }
-        if let Some(rejection) = errors().find(|(_, error)| error.is_diagnostic()) {
-            return Some(rejection);
+
+        // The node that has not responded may be the only one that has the resource.
+        let is_missing_elsewhere = self.exclusions.values().any(|exclusion| is_not_found(&exclusion.error));
+        if is_missing_elsewhere && !self.open.is_empty() {
+            return None;
         }
-        match errors().next_back() {
-            Some((_, error)) if are_attempts_lost => Some((None, error)),
+
+        // Prefer an error that names a cause to one that only shows a lack of response.
+        for (node, exclusion) in &self.exclusions {
+            if exclusion.error.is_diagnostic() {
+                return Some((Some(*node), exclusion.error.clone()));
+            }
+        }
+        match self.exclusions.values().next_back() {
+            Some(exclusion) if are_attempts_lost => Some((None, exclusion.error.clone())),
             None if self.open.is_empty() => Some((None, NodeRequestError::NoNode)),
             _ => None,
         }
     }
 
-    /// A tenth of the call's age, so that polling adds at most that share to it.
+    /// Excludes the node that caused an error. An error without a node excludes nothing.
+    fn exclude(&mut self, node: Option<NodeIndex>, exclusion: Exclusion) {
+        if let Some(node) = node {
+            self.exclusions.insert(node, exclusion);
+        }
+    }
+
+    /// Handles a redirect from the node `source` to the node `target`.
+    fn follow_redirect(&mut self, now: MonotonicTime, source: Option<NodeIndex>, target: Option<NodeIndex>) {
+        self.preferred = target;
+        if let Some(target) = target
+            && let Some(exclusion) = self.exclusions.get(&target)
+        {
+            if exclusion.error.problem_code().is_some() {
+                // The target has already rejected the call, so the redirect is stale. Exclude its source as well.
+                self.exclude(source, exclusion.clone());
+                return;
+            }
+            // The target was only unreachable, and may be back.
+            self.exclusions.remove(&target);
+        }
+
+        // Only the first redirect is followed immediately, because a node keeps redirecting to a failed leader until it
+        // detects the failure.
+        if self.has_redirected {
+            self.not_before = now + self.default_delay(now);
+        }
+        self.has_redirected = true;
+    }
+
+    /// The delay before a retry if the node requests none. It is a tenth of the call's age, so it adds about 10%
+    /// latency.
     fn default_delay(&self, now: MonotonicTime) -> Duration {
         (now.since(self.started_at) / 10).clamp(Duration::from_millis(1), LONG_WAIT)
     }
@@ -262,66 +333,62 @@ impl ClientCore {
     pub(super) fn recover(&mut self, now: MonotonicTime, call: &mut Call, failure: Failure) -> Result<(), Failure> {
         let (node, error) = failure.clone();
         call.last_failure = Some((now, failure.clone()));
-        if call.is_trial() || (call.interruptions >= MAX_INTERRUPTIONS && call.open.is_empty()) {
+        let was_interrupted_too_often = call.interruptions >= MAX_INTERRUPTIONS && call.open.is_empty();
+        if call.is_trial() || was_interrupted_too_often {
             return Err(failure);
         }
-        let recovery = match (node, &call.final_rejection) {
-            (Some(_), _) => (call.rules.recovery)(&error),
-            (None, Some(rejection)) if call.open.is_empty() => return Err(rejection.clone()),
-            (None, _) => {
-                call.exclusions.clear();
-                if error.is_retryable() { Recovery::Backoff } else { Recovery::Fail }
+
+        let recovery = if node.is_some() {
+            (call.rules.recovery)(&error)
+        } else {
+            // No node could be chosen. Unless a rejection is final, all nodes get another chance.
+            if call.open.is_empty()
+                && let Some(rejection) = &call.final_rejection
+            {
+                return Err(rejection.clone());
             }
+            call.exclusions.clear();
+            if error.is_retryable() { Recovery::Backoff } else { Recovery::Fail }
         };
-        let exclusion = match recovery {
+
+        match recovery {
             Recovery::Fail => return Err(failure),
-            Recovery::NextNode => Some((now, error)),
+            Recovery::NextNode => call.exclude(node, Exclusion { since: now, error }),
             Recovery::OtherNodesOnly => {
                 call.rules.outlasts_outages = false;
                 call.final_rejection.get_or_insert(failure);
-                Some((now, error))
+                call.exclude(node, Exclusion { since: now, error });
             }
             Recovery::Redirect(url) => {
-                call.preferred = self.nodes.track_if_room(&url);
-                // A redirect to a node that has rejected the call is stale. An unreachable node may be back.
-                call.exclusions
-                    .retain(|index, (_, error)| Some(*index) != call.preferred || error.problem_code().is_some());
-                let rejection = call.preferred.and_then(|leader| call.exclusions.get(&leader).cloned());
-                // A node keeps redirecting to a failed leader until it detects the failure.
-                if rejection.is_none() {
-                    if call.has_redirected {
-                        call.not_before = now + call.default_delay(now);
-                    }
-                    call.has_redirected = true;
-                }
-                rejection
+                let target = self.nodes.track_if_room(&url);
+                call.follow_redirect(now, node, target);
             }
             Recovery::Backoff => {
                 self.back_off(now, call, error.retry_after());
-                if call.open.is_empty() && call.not_before + MIN_ATTEMPT_TIME >= call.deadline() {
+                let is_too_late_to_retry = call.not_before + MIN_ATTEMPT_TIME >= call.deadline();
+                if call.open.is_empty() && is_too_late_to_retry {
                     return Err(failure);
                 }
-                let is_cluster_state = error.problem_code().is_some_and(|code| code != ProblemCode::Busy);
-                if is_cluster_state && call.not_before.since(call.started_at) >= LONG_WAIT {
+                let is_cluster_problem = error.problem_code().is_some_and(|code| code != ProblemCode::Busy);
+                if is_cluster_problem && call.not_before.since(call.started_at) >= LONG_WAIT {
                     self.effects.push(ClientEffect::ReportWait(call.id, error));
                 }
-                None
             }
-        };
-        if let Some(node) = node
-            && let Some(exclusion) = exclusion
-        {
-            call.exclusions.insert(node, exclusion);
         }
         Ok(())
     }
 
     fn back_off(&mut self, now: MonotonicTime, call: &mut Call, retry_after: Option<Duration>) {
-        let max_jitter =
-            self.settings.back_off_base.saturating_mul(1 << call.backoffs.min(20)).min(call.rules.backoff_cap);
-        let delay = retry_after.map_or_else(|| call.default_delay(now), |delay| delay.min(MAX_RETRY_AFTER));
+        let delay = match retry_after {
+            Some(requested) => requested.min(MAX_RETRY_AFTER),
+            None => call.default_delay(now),
+        };
+        let factor = 1 << call.backoffs.min(MAX_DOUBLINGS);
+        let max_jitter = self.settings.back_off_base.saturating_mul(factor).min(call.rules.backoff_cap);
+        let jitter = max_jitter.mul_f64(self.rng.random());
+
         call.backoffs = call.backoffs.saturating_add(1);
-        call.not_before = now + delay + max_jitter.mul_f64(self.rng.random());
+        call.not_before = now + delay + jitter;
         call.wake_by(call.not_before);
     }
 }

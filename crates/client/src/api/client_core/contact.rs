@@ -1,4 +1,6 @@
 //! The signs of life of one node, from which `health.rs` derives its [`Health`].
+//!
+//! Any response or transferred byte is a sign of life. A *probe* is a small request that the client sends to get one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,28 +32,37 @@ pub(super) struct Silence {
     pub observed: Duration,
 }
 
+/// A probe that the node responded to, or whose connection it refused.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CompletedProbe {
+    pub sent_at: MonotonicTime,
+    pub took: Duration,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Contact {
     /// The IDs of the attempts, announcements and watches that wait for the node. It is probed while there are any.
     watchers: BTreeSet<u64>,
     /// What probes and connections have shown: `Live`, `Silent` or `Lost`.
     pub verdict: Health,
+    /// When the node last showed a sign of life or refused a connection.
     pub heard_at: Option<MonotonicTime>,
     pub silence: Option<Silence>,
     /// When the unanswered announcement was sent.
     pub asked_at: Option<MonotonicTime>,
+    /// When the latest probe was sent.
     pub probed_at: Option<MonotonicTime>,
     pub is_probe_open: bool,
-    /// When the last answered or refused probe was sent, and how long it took.
-    pub last_probe: Option<(MonotonicTime, Duration)>,
-    /// When the node last failed a job that another one completed, and from which size it would fail others.
+    pub last_probe: Option<CompletedProbe>,
+    /// When the node last failed a job that another node completed, and the smallest job size that it is expected to
+    /// fail.
     pub failure: Option<(MonotonicTime, JobWork)>,
-    /// When an overdue attempt at the node last lost to its hedge.
+    /// When an overdue attempt at the node was last overtaken by a later attempt of the same call.
     pub overtaken_at: Option<MonotonicTime>,
 }
 
 impl Contact {
-    /// Has the node probed until [`unwatch`](Self::unwatch) is called with the same ID. Both may be repeated.
+    /// Marks the node for probing until [`unwatch`](Self::unwatch) is called with the same ID. Both are idempotent.
     pub fn watch(&mut self, id: u64) {
         self.watchers.insert(id);
     }

@@ -1,6 +1,9 @@
 //! Predicts when each node would complete a job, with the model that the coordinator uses too
 //! ([`image_cloud_base::completion_time`]). A client knows its own open jobs and its links exactly. Each node's reports
 //! add its speed and the jobs of other clients.
+//!
+//! A node that seems slow gets no jobs, so its measurements would never improve. It therefore gets an occasional
+//! *trial*: a copy of a finished job, which no caller waits for.
 
 #[cfg(test)]
 mod tests;
@@ -26,7 +29,17 @@ const OTHER_CLIENTS_TTL: Duration = Duration::from_secs(10);
 /// A node needs no trial while its last job still shows in its reports.
 const MIN_TRIAL_INTERVAL: Duration = REPORT_TTL;
 
+/// Routine trials are this many jobs apart, so that they take half of the retry budget.
+const JOBS_PER_ROUTINE_TRIAL: u32 = 2 * CALLS_PER_ATTEMPT;
+
+/// A slow node's measurements stay valid for at least this multiple of the job's time at the fastest node.
+const EXPIRY_IN_JOB_TIMES: f64 = 10.0;
+
+/// The load of one job per worker, in hundredths.
+const FULL_LOAD: u32 = 100;
+
 impl NodeTable {
+    /// Describes a node for the model. Its backlog consists of this client's jobs and those of other clients.
     fn candidate(&self, now: MonotonicTime, node: &Node) -> Candidate {
         let others = node.report.others;
         let jobs = others.jobs.saturating_add(node.open_jobs.len() as u32);
@@ -40,7 +53,8 @@ impl NodeTable {
         }
     }
 
-    /// Beside other clients, a link's variation is not noise: it shows their traffic sooner than the nodes report it.
+    /// Estimates a node's link. A client that is alone ignores differences that may be noise. With other clients, it
+    /// uses the raw measurements, which show their traffic sooner than the nodes report it.
     fn link_estimate(&self, now: MonotonicTime, node: &Node) -> LinkEstimate {
         let link = &node.link;
         let wait = node.contact.announcement_age(now);
@@ -58,7 +72,8 @@ impl NodeTable {
 
     /// What the coordinator needs to know to place this client's jobs.
     pub fn hint(&self, now: MonotonicTime, node: &Node) -> Option<NodeHint> {
-        let is_down = node.contact.is_silent() || (node.reported_at.is_some() && !node.report.is_active);
+        let is_known_inactive = node.reported_at.is_some() && !node.report.is_active;
+        let is_down = node.contact.is_silent() || is_known_inactive;
         Some(NodeHint {
             node: node.id?,
             link: self.candidate(now, node).link,
@@ -73,10 +88,16 @@ impl NodeTable {
         self.listed_from(self.first).filter(|(_, node)| node.report.is_active && !node.contact.is_silent())
     }
 
-    /// Whether the reports suffice to place a job.
+    /// Whether the reports suffice to place a job: every active node has sent one, and at least one is recent.
     pub fn is_current(&self, now: MonotonicTime) -> bool {
-        let mut times = self.active().map(|(_, node)| node.reported_at);
-        times.clone().all(|time| time.is_some()) && times.any(|time| time >= Some(now - REPORT_TTL))
+        let mut has_recent_report = false;
+        for (_, node) in self.active() {
+            let Some(reported_at) = node.reported_at else { return false };
+            if reported_at >= now - REPORT_TTL {
+                has_recent_report = true;
+            }
+        }
+        has_recent_report
     }
 
     /// Returns the node among `allowed` that gets a new job.
@@ -85,7 +106,8 @@ impl NodeTable {
         Some((choice.node, choice.prediction))
     }
 
-    /// The same for a job that is already late, and so gives no node its turn.
+    /// Returns the node among `allowed` that would complete a late job first. Unlike [`best`](Self::best), it does not
+    /// favor nodes that are still warming up.
     pub fn earliest(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Option<(NodeIndex, Prediction)> {
         let choice = self.model().earliest(&self.candidates(now, job, allowed), job)?;
         Some((choice.node, choice.prediction))
@@ -93,19 +115,13 @@ impl NodeTable {
 
     /// Returns the Active nodes among `allowed`. Failing ones are the last resort.
     fn candidates(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Vec<(NodeIndex, Candidate)> {
-        // Other nodes may only look idle between the jobs of other clients. A worker that this client has just freed
-        // is certain, so it wins a tie.
-        let certain = if self.has_other_clients(now) { self.freed } else { None };
-        let candidate = |(index, node): (NodeIndex, &Node)| {
-            let mut candidate = self.candidate(now, node);
-            if certain == Some(index) && candidate.backlog.jobs < candidate.workers {
-                candidate.last_used_at = MonotonicTime::default();
+        for worst_health in [Health::Late, Health::Failing] {
+            let mut usable = Vec::new();
+            for (index, _) in self.active() {
+                if allowed.contains(&index) && self.health_for(now, index, job.work) <= worst_health {
+                    usable.push((index, self.candidate_with_tiebreak(now, index)));
+                }
             }
-            (index, candidate)
-        };
-        for worst in [Health::Late, Health::Failing] {
-            let is_usable = |index| allowed.contains(&index) && self.health_for(now, index, job.work) <= worst;
-            let usable: Vec<_> = self.active().filter(|(index, _)| is_usable(*index)).map(candidate).collect();
             if !usable.is_empty() {
                 return usable;
             }
@@ -113,52 +129,98 @@ impl NodeTable {
         Vec::new()
     }
 
-    /// Returns the place in the node's queue of the job with this attempt ID, and the seconds until it is complete. Both
-    /// are zero if it has a worker.
+    /// Describes a node so that it wins a tie if this client has just freed one of its workers. That worker is known to
+    /// be free, whereas other nodes may only look idle between the jobs of other clients.
+    fn candidate_with_tiebreak(&self, now: MonotonicTime, index: NodeIndex) -> Candidate {
+        let mut candidate = self.candidate(now, &self[index]);
+        let has_freed_worker = self.freed == Some(index) && candidate.backlog.jobs < candidate.workers;
+        if has_freed_worker && self.has_other_clients(now) {
+            // The model gives a tie to the least recently used node.
+            candidate.last_used_at = MonotonicTime::default();
+        }
+        candidate
+    }
+
+    /// Returns the place in the node's queue of the job with this attempt ID, and the seconds until it is complete.
+    /// Both are zero if it has a worker.
     pub fn queue_place(&self, now: MonotonicTime, index: NodeIndex, id: u64, job: JobSize) -> (u32, f64) {
         let node = &self[index];
         let others = node.report.others;
-        let mut jobs = node.report.jobs_ahead;
-        let mut work = (others.work.0 / u64::from(others.jobs.max(1))).saturating_mul(jobs.into());
-        for (_, earlier) in node.open_jobs.range(..id) {
-            jobs = jobs.saturating_add(1);
-            work = work.saturating_add(earlier.0);
+
+        // Count what is ahead of the job: first the jobs of other clients, then this client's earlier jobs.
+        let mean_work_of_others = others.work.0 / u64::from(others.jobs.max(1));
+        let mut jobs_ahead = node.report.jobs_ahead;
+        let mut work_ahead = mean_work_of_others.saturating_mul(jobs_ahead.into());
+        for (_, work) in node.open_jobs.range(..id) {
+            jobs_ahead = jobs_ahead.saturating_add(1);
+            work_ahead = work_ahead.saturating_add(work.0);
         }
-        let mut ahead = self.candidate(now, node);
-        ahead.backlog.jobs = jobs;
-        ahead.backlog.work = JobWork(work);
-        ahead.extra_load = NodeLoad::default();
-        // The upload is over, and moving the job is no cure for one slow measurement.
-        ahead.link.micros_per_mb = ahead.link.micros_per_mb.min(node.link.assumed_micros_per_mb);
-        let place = jobs.saturating_add(1).saturating_sub(ahead.workers);
-        (place, if place == 0 { 0.0 } else { self.model().predict(&ahead, job).completion })
+
+        // Predict the job as if the node had no other load than that.
+        let mut candidate = self.candidate(now, node);
+        candidate.backlog.jobs = jobs_ahead;
+        candidate.backlog.work = JobWork(work_ahead);
+        candidate.extra_load = NodeLoad::default();
+        // Assume the fastest link. The upload is over, so one slow measurement must not make the job change nodes.
+        candidate.link.micros_per_mb = candidate.link.micros_per_mb.min(node.link.assumed_micros_per_mb);
+
+        let place = jobs_ahead.saturating_add(1).saturating_sub(candidate.workers);
+        let completion = if place == 0 { 0.0 } else { self.model().predict(&candidate, job).completion };
+        (place, completion)
     }
 
-    /// Returns a node that should get a copy of a job. A node that seems slow gets no jobs, and so cannot show otherwise.
-    /// Unlike the job itself, a copy keeps nobody waiting if the link `has_room`. Otherwise it waits for the expiry.
+    /// Returns the least recently used node that is due for a trial. `has_room` says whether the client's link has room
+    /// for another upload.
     pub fn due_trial(&self, now: MonotonicTime, job: JobSize, has_room: bool) -> Option<NodeIndex> {
-        // If one link has slowed down, the others may have changed too.
-        let slowed_at = self.all.iter().map(|node| node.link.slowed_at).max()?;
-        // On a busy computer, every node is short of CPU time.
+        let last_slowdown_at = self.all.iter().map(|node| node.link.slowed_at).max()?;
+        // Load that all nodes have, e.g. because they run on one busy computer, counts against none of them.
         let shared_load = self.active().map(|(_, node)| node.report.extra_load.hundredths()).min()?;
-        let is_due = |(index, node): &(NodeIndex, &Node)| {
-            let unused = now.since(node.last_job_at);
-            let is_outdated = node.last_job_at.max(node.link.slowed_at) < slowed_at && !self.is_congested(now);
-            let is_idle = node.open_jobs.is_empty() && node.report.extra_load.hundredths() - shared_load < 100;
-            let is_usable = || node.reported_at.is_some() && self.health_for(now, *index, job.work) == Health::Live;
-            if !is_idle || (unused < MIN_TRIAL_INTERVAL && !is_outdated) || !is_usable() {
-                return false;
-            }
-            let model = self.model();
-            let predict = |node: &Node| model.predict(&self.candidate(now, node), job);
-            let own = predict(node);
-            let best = self.active().map(|(_, node)| predict(node).alone).fold(f64::MAX, f64::min);
-            // Routine trials take half of the budget, and half of the node's time.
-            let is_routine = self.jobs_since_trial >= 2 * CALLS_PER_ATTEMPT && unused >= seconds(2.0 * own.alone);
-            let has_expired = unused >= seconds(model.expiry().max(10.0 * best));
-            own.is_slower_than(best) && (has_expired || (has_room && (is_routine || is_outdated)))
-        };
-        self.active().filter(is_due).min_by_key(|(_, node)| node.last_job_at).map(|(index, _)| index)
+        self.active()
+            .filter(|(_, node)| is_idle(node, shared_load))
+            .filter(|(index, _)| self.is_trial_due(now, *index, job, last_slowdown_at, has_room))
+            .min_by_key(|(_, node)| node.last_job_at)
+            .map(|(index, _)| index)
+    }
+
+    /// Whether an idle node should get a trial. `last_slowdown_at` is when any link last became much slower.
+    fn is_trial_due(
+        &self,
+        now: MonotonicTime,
+        index: NodeIndex,
+        job: JobSize,
+        last_slowdown_at: MonotonicTime,
+        has_room: bool,
+    ) -> bool {
+        let node = &self[index];
+        let unused_for = now.since(node.last_job_at);
+        // If another link has slowed down since this one was measured, this one may have changed too.
+        let measured_at = node.last_job_at.max(node.link.slowed_at);
+        let is_outdated = measured_at < last_slowdown_at && !self.is_congested(now);
+        if unused_for < MIN_TRIAL_INTERVAL && !is_outdated {
+            return false;
+        }
+        if node.reported_at.is_none() || self.health_for(now, index, job.work) != Health::Live {
+            return false;
+        }
+
+        let model = self.model();
+        let predict = |node: &Node| model.predict(&self.candidate(now, node), job);
+        let prediction = predict(node);
+        let best_time = self.active().map(|(_, other)| predict(other).alone).fold(f64::MAX, f64::min);
+        if !prediction.is_slower_than(best_time) {
+            return false;
+        }
+
+        // Expired measurements are renewed even on a full link, where the trial delays other jobs.
+        let expiry = seconds(model.expiry().max(EXPIRY_IN_JOB_TIMES * best_time));
+        if unused_for >= expiry {
+            return true;
+        }
+
+        // Routine trials take at most half of the node's time.
+        let routine_interval = seconds(2.0 * prediction.alone);
+        let is_routine_due = self.jobs_since_trial >= JOBS_PER_ROUTINE_TRIAL && unused_for >= routine_interval;
+        has_room && (is_routine_due || is_outdated)
     }
 
     fn model(&self) -> CompletionModel {
@@ -167,7 +229,15 @@ impl NodeTable {
     }
 }
 
-/// Converts a predicted time, which a faulty node can make arbitrarily long.
+/// Whether a node has no jobs of this client, and little load beyond the `shared_load` of all nodes (in hundredths).
+fn is_idle(node: &Node, shared_load: u32) -> bool {
+    let own_load = node.report.extra_load.hundredths() - shared_load;
+    node.open_jobs.is_empty() && own_load < FULL_LOAD
+}
+
+/// Converts predicted seconds to a duration. A faulty node can make a prediction arbitrarily long, so the result
+/// saturates at `u32::MAX` microseconds, about 72 minutes.
 pub(super) fn seconds(time: f64) -> Duration {
-    Duration::from_micros((time * 1e6) as u32 as u64)
+    let micros = (time * 1e6) as u32;
+    Duration::from_micros(u64::from(micros))
 }

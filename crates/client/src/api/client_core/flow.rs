@@ -1,4 +1,7 @@
 //! Takes a call from its start to the sending of each attempt. Other modules assess and decide, and this one acts.
+//!
+//! An attempt first reserves room on the link, then gets a node (its *placement*), and is then sent. An attempt that
+//! starts while another one is open is a *hedge*.
 
 use std::time::Duration;
 
@@ -9,7 +12,7 @@ use super::announcer::Purpose;
 use super::attempt::{Assessment, OpenAttempt, Status};
 use super::call::{Call, Failure, LogEntry, Round};
 use super::hedge::{Action, NextAttempt};
-use super::messages::{Attempt, CallKind, ClientEffect, ExchangeId, JobPlacementSource};
+use super::messages::{Attempt, CallId, CallKind, ClientEffect, ExchangeId, JobPlacementSource};
 use super::nodes::NodeIndex;
 use super::placement::Placement;
 use super::transfers::Phase;
@@ -56,12 +59,13 @@ impl ClientCore {
         Ok(())
     }
 
+    /// Advances the calls that are ready, and then those whose uploads now have room on the link.
     pub(super) fn advance_ready_calls(&mut self, now: MonotonicTime) {
         if self.nodes.has_changed {
             self.nodes.has_changed = false;
             self.ready.extend(self.calls.keys());
         }
-        while let Some(id) = self.ready.pop_first().or_else(|| self.transfers.admit(now)) {
+        while let Some(id) = self.take_next_call(now) {
             let Some(mut call) = self.calls.remove(&id) else { continue };
             self.timers.remove(&(call.wake_at, id));
             match self.advance_call(now, &mut call) {
@@ -76,6 +80,13 @@ impl ClientCore {
         }
     }
 
+    fn take_next_call(&mut self, now: MonotonicTime) -> Option<CallId> {
+        if let Some(id) = self.ready.pop_first() {
+            return Some(id);
+        }
+        self.transfers.admit(now)
+    }
+
     /// Postpones a stall timeout while bytes move.
     fn record_activity(&self, now: MonotonicTime, call: &mut Call) {
         for id in call.open.iter().map(|attempt| attempt.id).chain(call.next) {
@@ -83,7 +94,7 @@ impl ClientCore {
         }
     }
 
-    /// Has each node probed once its attempt has waited for a probe interval.
+    /// Marks each node for probing once its attempt has waited for a probe interval.
     fn watch_nodes(&mut self, now: MonotonicTime, call: &mut Call) {
         for position in 0..call.open.len() {
             let attempt = &call.open[position];
@@ -117,6 +128,8 @@ impl ClientCore {
             CallKind::Upload { bytes, processing_time } => (*bytes, *processing_time),
             CallKind::Job(job, _) | CallKind::Trial(job) => (job.request.size_bytes, Duration::ZERO),
         };
+
+        // A hedge that the budget pays for, and that goes to a much faster node, does not wait for room.
         let skips_window = next.spends_budget && next.is_chosen;
         if !skips_window {
             // A hedge must not wait behind the attempts that made it necessary.
@@ -124,6 +137,7 @@ impl ClientCore {
                 self.transfers.yield_room(attempt.id);
             }
         }
+
         if call.next.is_none() {
             let id = self.next_id();
             let demand = Demand {
@@ -135,13 +149,17 @@ impl ClientCore {
             };
             self.transfers.request(now, call.id, id, demand, processing_time);
             call.next = Some(id);
+            // The room may go to another call's upload, in which case that call must be advanced.
             if let Some(admitted) = self.transfers.admit(now)
                 && admitted != call.id
             {
                 self.ready.insert(admitted);
             }
         }
-        call.next.filter(|id| self.transfers.get(*id).is_some_and(|transfer| transfer.phase != Phase::Waiting))
+
+        let id = call.next?;
+        let transfer = self.transfers.get(id)?;
+        if transfer.phase == Phase::Waiting { None } else { Some(id) }
     }
 
     pub(super) fn abandon_next_attempt(&mut self, call: &mut Call) {
@@ -164,12 +182,12 @@ impl ClientCore {
             self.transfers.update_link_queues(now, &mut self.nodes);
         }
         let started_at = call.round.as_ref().map_or(now, |round| round.started_at);
-        let entry = |node, placed_by, failure| LogEntry { node, placed_by, started_at, sent_at: now, failure };
+
         match self.place(now, call, next) {
             Placement::Ask { awaited, is_urgent } => {
                 let pending = self.announce(now, call, Purpose::Placement { is_urgent });
                 call.round = Some(Round { started_at, awaited, pending, responses: Vec::new(), rejection: None });
-                // The new round may have no response worth waiting for.
+                // Evaluate the new round immediately, because it may have no response worth waiting for.
                 self.place_and_send(now, call, id, next)?;
             }
             Placement::Pending { look_again_at: Some(time) } => call.wake_by(time),
@@ -178,12 +196,18 @@ impl ClientCore {
                 if needs_announcement && let Some(node_id) = self.nodes[node].id {
                     self.announce(now, call, Purpose::Choice(node_id));
                 }
-                call.log.push(entry(Some(node), placed_by, None));
+                call.log.push(LogEntry { node: Some(node), placed_by, started_at, sent_at: now, failure: None });
                 self.record_hedge(now, call, id, node, next);
                 self.send(now, call, id, node);
             }
             Placement::Failed(error) => {
-                call.log.push(entry(None, JobPlacementSource::Client, Some((now, error.clone()))));
+                call.log.push(LogEntry {
+                    node: None,
+                    placed_by: JobPlacementSource::Client,
+                    started_at,
+                    sent_at: now,
+                    failure: Some((now, error.clone())),
+                });
                 self.abandon_next_attempt(call);
                 self.recover(now, call, (None, error))?;
             }
@@ -231,7 +255,9 @@ impl ClientCore {
         if matches!(call.kind, CallKind::Job(_, PlacementPolicy::RoundRobin)) {
             self.round_robin_turn = self.round_robin_turn.wrapping_add(1);
         }
-        call.link_wait += self.transfers.start(now, id, node, &self.nodes);
+
+        let link_wait = self.transfers.start(now, id, node, &self.nodes);
+        call.link_wait += link_wait;
         if let Some(size) = call.job_size() {
             self.nodes.open_job(now, node, id, size.work);
         }
@@ -251,7 +277,8 @@ impl ClientCore {
     /// The time that a node has for a job, so that its result can be downloaded before the deadline.
     fn time_limit(&self, now: MonotonicTime, call: &Call) -> Option<Duration> {
         let download_time = self.transfers.window.download_time(call.job_size()?.bytes);
-        let left = call.fixed_deadline()?.since(now);
-        Some(left - download_time.min(left / 2))
+        let time_left = call.fixed_deadline()?.since(now);
+        let reserved_for_download = download_time.min(time_left / 2);
+        Some(time_left - reserved_for_download)
     }
 }

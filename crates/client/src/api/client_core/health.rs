@@ -9,14 +9,14 @@
 //!
 //! A node is probed once a request has waited for it and it shows no other sign of life. An unanswered probe alone
 //! proves little, because the client's own link may be saturated. Silence therefore needs a *witness*: another node
-//! that responded to a probe sent no earlier.
+//! that responded to a probe that was sent during the silence.
 
 use std::time::Duration;
 
 use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::time::MonotonicTime;
 
-use super::contact::{Health, Silence};
+use super::contact::{CompletedProbe, Health, Silence};
 use super::link::HANDSHAKE_ROUND_TRIPS;
 use super::nodes::{Node, NodeIndex, NodeTable};
 use crate::api::error::NodeRequestError;
@@ -30,13 +30,15 @@ pub(super) const JITTER: Duration = Duration::from_millis(100);
 /// How long a probe is unanswered before the node is silent: TCP's first retransmission after 200 ms, plus [`JITTER`].
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The same on a congested link, which loses packets: TCP's third retransmission after 1.4 s, plus [`JITTER`].
+/// The silence timeout on a congested link, which loses packets: TCP's third retransmission after 1.4 s, plus
+/// [`JITTER`].
 const CONGESTED_SILENCE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a probe is unanswered before the node is lost, which leaves a node on a congested link one more chance.
 const LOSS_TIMEOUT: Duration = CONGESTED_SILENCE_TIMEOUT.saturating_add(SILENCE_TIMEOUT);
 
-/// How long evidence against a node or the link counts: half of the 10 s within which a node gets its share again.
+/// How long evidence against a node or the link stays valid. A recovered node should get its share of the jobs again
+/// within 10 s, and this is half of that.
 pub(super) const EVIDENCE_TTL: Duration = Duration::from_secs(5);
 
 /// A client that is unused for twice the [`EVIDENCE_TTL`] stops probing, and forgets its verdicts.
@@ -46,13 +48,17 @@ impl Node {
     /// The time without a response or any other sign of life, beyond what a busy link explains.
     pub fn lateness(&self, now: MonotonicTime) -> Duration {
         let Some(asked_at) = self.contact.asked_at else { return Duration::ZERO };
-        now.since(asked_at.max(self.contact.heard_at.unwrap_or(asked_at)))
-            .saturating_sub(2 * self.link.longest_round_trip)
+        let quiet_since = match self.contact.heard_at {
+            Some(heard_at) => asked_at.max(heard_at),
+            None => asked_at,
+        };
+        now.since(quiet_since).saturating_sub(2 * self.link.longest_round_trip)
     }
 
-    /// The size from which the node is [`Health::Failing`].
+    /// The smallest job size for which the node is [`Health::Failing`].
     pub fn failing_from(&self, now: MonotonicTime) -> Option<JobWork> {
-        self.contact.failure.filter(|(time, _)| now.since(*time) < EVIDENCE_TTL).map(|(_, work)| work)
+        let (failed_at, work) = self.contact.failure?;
+        if now.since(failed_at) < EVIDENCE_TTL { Some(work) } else { None }
     }
 
     /// Returns the silence that begins now, if any.
@@ -61,20 +67,31 @@ impl Node {
         if !self.needs_probes() || !contact.is_quiet(now, probe_interval) {
             return None;
         }
-        // A probe for an upload's progress may already be unanswered.
-        let observed = match contact.probed_at {
-            Some(sent_at) if contact.is_probe_open && Some(sent_at) > contact.heard_at => now.since(sent_at),
-            _ => Duration::ZERO,
-        };
-        Some(Silence { since: now, observed: observed.min(JITTER) })
+        // A probe for an upload's progress may already be unanswered. Part of that wait counts toward the silence.
+        let mut observed = Duration::ZERO;
+        if contact.is_probe_open
+            && let Some(sent_at) = contact.probed_at
+            && contact.heard_at.is_none_or(|heard_at| heard_at < sent_at)
+        {
+            observed = now.since(sent_at).min(JITTER);
+        }
+        Some(Silence { since: now, observed })
+    }
+
+    /// Whether the client may probe the node, if only as a witness.
+    fn may_be_probed(&self) -> bool {
+        self.is_listed || self.needs_probes()
     }
 
     fn needs_probes(&self) -> bool {
+        if self.contact.is_watched() {
+            return true;
+        }
         let is_in_doubt = self.contact.is_silent() || self.contact.silence.is_some();
-        // A second probe tells a distant node from one that was paused.
+        // After one slow response, a second probe shows whether the node is distant or was only paused.
         let has_slowed =
             self.contact.last_probe.is_some() && self.link.last_round_trip > self.link.current_round_trip + JITTER;
-        self.contact.is_watched() || (self.is_listed && (is_in_doubt || has_slowed))
+        self.is_listed && (is_in_doubt || has_slowed)
     }
 }
 
@@ -103,6 +120,7 @@ impl NodeTable {
     }
 
     /// Records what the result of a request proves. Any response is a sign of life, including an error.
+    /// Returns the new verdict, or `None` if the result proves nothing.
     pub fn record_result<T>(
         &mut self,
         now: MonotonicTime,
@@ -125,31 +143,37 @@ impl NodeTable {
         let verdict = self.record_result(now, index, result);
         let node = &mut self[index];
         node.contact.is_probe_open = false;
-        let Some((verdict, sent_at)) = verdict.zip(node.contact.probed_at) else { return };
-        node.contact.last_probe = Some((sent_at, now.since(sent_at)));
+        let Some(verdict) = verdict else { return };
+        let Some(sent_at) = node.contact.probed_at else { return };
+        let took = now.since(sent_at);
+        node.contact.last_probe = Some(CompletedProbe { sent_at, took });
         if verdict == Health::Live {
-            node.link.record_round_trip(now, now.since(sent_at));
+            node.link.record_round_trip(now, took);
         }
     }
 
     /// Records that the node would fail jobs of at least this size.
     pub fn record_failure(&mut self, now: MonotonicTime, index: NodeIndex, from: JobWork) {
-        let earlier = self[index].failing_from(now).map_or(u64::MAX, |work| work.0);
-        self[index].contact.failure = Some((now, JobWork(from.0.min(earlier))));
+        let smallest = match self[index].failing_from(now) {
+            Some(earlier) => JobWork(from.0.min(earlier.0)),
+            None => from,
+        };
+        self[index].contact.failure = Some((now, smallest));
     }
 
     /// Updates the verdicts, and returns the nodes to probe.
     pub fn tick(&mut self, now: MonotonicTime) -> Vec<NodeIndex> {
-        // After a longer gap, the client itself was starved or suspended.
+        // A longer gap between ticks means that the client was starved or suspended, which is not the nodes' fault.
         let elapsed = now.since(self.ticked_at).min(JITTER);
         self.ticked_at = now;
         let is_idle = now.since(self.used_at) >= IDLE_TIMEOUT && !self.all.iter().any(|node| node.contact.is_watched());
         let last_probes: Vec<_> = self.all.iter().filter_map(|node| node.contact.last_probe).collect();
+
         let mut needs_witness = false;
         for index in 0..self.all.len() {
             let node = &mut self.all[index];
-            // Without probes, a verdict could not be corrected.
-            if is_idle || !(node.is_listed || node.needs_probes()) {
+            // Forget the verdict on a node that is no longer probed, because nothing could correct it.
+            if is_idle || !node.may_be_probed() {
                 node.contact.verdict = Health::Live;
                 node.contact.silence = None;
                 node.contact.last_probe = None;
@@ -169,22 +193,22 @@ impl NodeTable {
         self.start_probes(now, needs_witness)
     }
 
-    /// Returns the verdict on a node without signs of life, given the start and the duration of each node's last probe.
-    fn judge(
-        &self,
-        now: MonotonicTime,
-        node: &Node,
-        silence: Silence,
-        last_probes: &[(MonotonicTime, Duration)],
-    ) -> Health {
-        // The node's own last probe is never a witness, because it ended before this silence began.
-        let witness = last_probes.iter().filter(|(sent_at, _)| *sent_at >= silence.since).map(|(_, took)| *took).min();
-        let timeout = if self.is_congested(now) { CONGESTED_SILENCE_TIMEOUT } else { SILENCE_TIMEOUT };
+    /// Returns the verdict on a node without signs of life, given each node's last probe.
+    fn judge(&self, now: MonotonicTime, node: &Node, silence: Silence, last_probes: &[CompletedProbe]) -> Health {
         let round_trip = node.link.current_round_trip;
-        let exceeds = |limit: Duration, round_trip| silence.observed >= limit + HANDSHAKE_ROUND_TRIPS * round_trip;
         match node.contact.verdict {
-            Health::Live if witness.is_some_and(|took| exceeds(timeout, round_trip.max(took))) => Health::Silent,
-            Health::Silent if exceeds(LOSS_TIMEOUT, round_trip) => Health::Lost,
+            Health::Live => {
+                // The node's own last probe is never a witness, because it ended before this silence began.
+                let witnesses = last_probes.iter().filter(|probe| probe.sent_at >= silence.since);
+                let Some(witness_round_trip) = witnesses.map(|probe| probe.took).min() else { return Health::Live };
+                let timeout = if self.is_congested(now) { CONGESTED_SILENCE_TIMEOUT } else { SILENCE_TIMEOUT };
+                let handshake = HANDSHAKE_ROUND_TRIPS * round_trip.max(witness_round_trip);
+                if silence.observed >= timeout + handshake { Health::Silent } else { Health::Live }
+            }
+            Health::Silent => {
+                let handshake = HANDSHAKE_ROUND_TRIPS * round_trip;
+                if silence.observed >= LOSS_TIMEOUT + handshake { Health::Lost } else { Health::Silent }
+            }
             unchanged => unchanged,
         }
     }
@@ -200,9 +224,10 @@ impl NodeTable {
     fn start_probes(&mut self, now: MonotonicTime, needs_witness: bool) -> Vec<NodeIndex> {
         let mut probed = Vec::new();
         for (index, node) in self.all.iter_mut().enumerate() {
-            let is_witness = needs_witness && (node.is_listed || node.needs_probes());
+            let is_witness = needs_witness && node.may_be_probed();
             let contact = &mut node.contact;
-            if (is_witness || contact.silence.is_some()) && contact.is_probe_due(now, self.probe_interval) {
+            let wants_probe = is_witness || contact.silence.is_some();
+            if wants_probe && contact.is_probe_due(now, self.probe_interval) {
                 contact.start_probe(now);
                 probed.push(index);
                 if contact.silence.is_none() && contact.is_quiet(now, self.probe_interval) {

@@ -10,6 +10,8 @@
 //! 2. Is it free? Leaving a lost node is free, and so is leaving a late or silent one unless the link is congested.
 //!    `is_free` has the exact cases. Any other hedge spends one attempt of the budget, which holds ten and gains one per
 //!    20 successful calls. Without budget, the call keeps waiting.
+//!
+//! A *trial* is a copy of a job that only measures one node. It is never hedged, and never goes to another node.
 
 use std::time::Duration;
 
@@ -81,7 +83,7 @@ impl ClientCore {
         if !call.may_hedge(now) {
             return Decision { action: Action::Wait, look_again_at: None };
         }
-        // The wait for the next decision adds about a quarter to the call's age.
+        // Older calls are checked less often: waiting for the next decision adds about a quarter to a call's age.
         let interval = (now.since(call.started_at) / 4).clamp(JITTER, MAX_ASSESSMENT_INTERVAL);
         Decision { action: self.choose_action(now, call), look_again_at: Some(now + interval) }
     }
@@ -97,12 +99,16 @@ impl ClientCore {
         if call.open.is_empty() {
             return Action::Start(NextAttempt { candidates, is_chosen: false, spends_budget: false });
         }
-        self.hedge(now, call, candidates).map_or(Action::Wait, Action::Start)
+        match self.hedge(now, call, candidates) {
+            Some(hedge) => Action::Start(hedge),
+            None => Action::Wait,
+        }
     }
 
     /// Returns the hedge to start, if any. The `candidates` are the responsive nodes that the call has yet to try.
     fn hedge(&self, now: MonotonicTime, call: &Call, mut candidates: Vec<NodeIndex>) -> Option<NextAttempt> {
-        // After an outage, TCP may wait as long again before it retransmits, whereas a new connection works now.
+        // The node of a stuck attempt is a candidate too. After an outage, TCP may wait a long time before it
+        // retransmits, whereas a new connection works immediately.
         let stuck = call.open.iter().filter(|attempt| attempt.status() == Status::Stuck);
         candidates.extend(stuck.map(|attempt| attempt.node));
         if candidates.is_empty() {
@@ -112,12 +118,20 @@ impl ClientCore {
         if !call.is_overdue() && !self.transfers.has_room() {
             return None;
         }
+
         let remaining = call.open.iter().map(|attempt| attempt.assessment.remaining).min()?;
-        let (candidates, is_chosen) = match remaining {
+        let mut is_chosen = false;
+        match remaining {
             Remaining::Little => return None,
-            Remaining::About(time) => (vec![self.much_faster_node(now, call, time, candidates)?], true),
-            Remaining::Unlimited => (candidates, false),
-        };
+            Remaining::About(time) => {
+                let node = self.much_faster_node(now, call, time, candidates)?;
+                candidates = vec![node];
+                is_chosen = true;
+            }
+            // Any candidate is better than waiting, so the usual placement chooses among them.
+            Remaining::Unlimited => {}
+        }
+
         let spends_budget = !self.is_free(now, call);
         if spends_budget && !self.budget.allows_hedge() {
             return None;
@@ -125,20 +139,22 @@ impl ClientCore {
         Some(NextAttempt { candidates, is_chosen, spends_budget })
     }
 
-    /// Whether a hedge needs no budget. A failed node may hold more calls than the budget covers.
+    /// Whether a hedge needs no budget. Leaving a failed node must be free, because that node may hold more calls than
+    /// the budget covers.
     fn is_free(&self, now: MonotonicTime, call: &Call) -> bool {
         if call.open.iter().all(|attempt| self.health_of(now, attempt) == Health::Lost) {
             return true;
         }
-        // Nothing else would limit the uploads of a job that has failed twice at one node.
+        // A job that has failed twice at one node must pay, because only the budget limits its repeated uploads.
         if call.is_repeating() {
             return false;
         }
-        // The call may have its first attempt open, and one per granted hedge. With fewer, one has been rejected, and
-        // this hedge takes its place.
+        // A call is entitled to its first attempt plus the hedges that it has paid for. If fewer attempts are open, one
+        // was rejected, and this hedge replaces it.
         if call.open.len() <= call.granted_hedges {
             return true;
         }
+
         // The remaining cases rest on weaker evidence, so they apply only while a single attempt is open.
         let [attempt] = &call.open[..] else { return false };
         // A late or silent node has probably failed, unless congestion delays its responses.
@@ -148,12 +164,14 @@ impl ClientCore {
         // If bytes have arrived within 9 s, the link may just be crowded. Free hedges would crowd it further, and cause
         // yet more hedges.
         let contact = &self.nodes[attempt.node].contact;
-        let upload = self.transfers.get(attempt.id).filter(|transfer| transfer.phase == Phase::Uploading);
-        if upload.is_some_and(|upload| upload.is_trickling(contact)) {
+        if let Some(transfer) = self.transfers.get(attempt.id)
+            && transfer.phase == Phase::Uploading
+            && transfer.is_trickling(contact)
+        {
             return false;
         }
-        // Another call's hedge has won against this node, so waiting there does not pay.
-        let was_overtaken = contact.overtaken_at >= Some(attempt.sent_at);
+        // If another call's hedge has won against this node in the meantime, this hedge will probably win too.
+        let was_overtaken = contact.overtaken_at.is_some_and(|time| time >= attempt.sent_at);
         was_overtaken && matches!(attempt.status(), Status::Stalled | Status::Stuck | Status::Silent)
     }
 
@@ -167,7 +185,7 @@ impl ClientCore {
     ) -> Option<NodeIndex> {
         // With older reports, all waiting processes would move their jobs to the same node.
         candidates.retain(|node| self.has_fresh_report(now, *node));
-        // A node that fails its jobs looks idle.
+        // Skip nodes that fail their jobs, because their empty queues make them look fast.
         let size = call.job_size()?;
         candidates.retain(|node| self.nodes.health_for(now, *node, size.work) != Health::Failing);
         let (node, prediction) = self.nodes.earliest(now, size, &candidates)?;
@@ -182,12 +200,15 @@ impl ClientCore {
         let latest = call.open.last()?;
         let target = &self.nodes[node];
         if latest.status() == Status::Slow {
-            // The slow link may be the client's own, so both earlier jobs and the other link must have been faster.
-            // An unmeasured link is no evidence, because its assumed rate may be that of the slow one.
+            // The slow link may be the client's own. So assume that the hedge takes as long as recent jobs did, or as
+            // long as the target's link needs for the upload and the download, whichever is longer.
+            // An unmeasured link is ignored, because its assumed rate may be that of the slow link.
             let is_measured = target.link.measured_micros_per_mb(now).is_some();
-            let on_link = if is_measured { 2.0 * target.link.measured(now).transfer_time(size.bytes) } else { 0.0 };
-            return Some(self.usual_time(size)?.max(on_link) + prediction.worker_wait);
+            let link_time = if is_measured { 2.0 * target.link.measured(now).transfer_time(size.bytes) } else { 0.0 };
+            let usual_time = self.usual_time(size)?;
+            return Some(usual_time.max(link_time) + prediction.worker_wait);
         }
+
         let has_waited_long = latest.status().is_overdue() && now.since(latest.sent_at) >= STALL_TIMEOUT;
         if has_waited_long && prediction.worker_wait == 0.0 {
             // An idle node's measurements may be missing, or date from a fault, so it gets the benefit of the doubt.
@@ -198,21 +219,25 @@ impl ClientCore {
             };
             return Some(prediction.completion.min(hoped_for));
         }
-        // The hedge must repeat the upload.
-        Some(prediction.completion.max(self.transfers.get(latest.id)?.upload_time.as_secs_f64()))
+
+        // The hedge must repeat the upload, so it takes at least as long as that upload has.
+        let upload_time = self.transfers.get(latest.id)?.upload_time;
+        Some(prediction.completion.max(upload_time.as_secs_f64()))
     }
 
     /// The median time of the latest jobs in seconds, scaled up to this size.
     fn usual_time(&self, size: JobSize) -> Option<f64> {
-        let scale = |(work, time): &(JobWork, Duration)| {
-            time.as_secs_f64() * (size.work.0 as f64 / work.0.max(1) as f64).max(1.0)
-        };
-        let mut times: Vec<f64> = self.precedents.iter().map(scale).collect();
+        let mut times: Vec<f64> = self
+            .finished_jobs
+            .iter()
+            .map(|job| job.took.as_secs_f64() * scale_up_factor(job.work, size.work))
+            .collect();
         times.sort_by(f64::total_cmp);
-        times.get(times.len().saturating_sub(1) / 2).copied()
+        let middle = times.len().saturating_sub(1) / 2;
+        times.get(middle).copied()
     }
 
-    /// Ends a trial whose link is still slow or stuck, because it takes room and prevents the next one.
+    /// Ends a trial whose link is still slow or stuck, because it occupies the link and prevents the next trial.
     fn review_trial(&self, now: MonotonicTime, call: &Call, attempt: &OpenAttempt) -> Action {
         let Some(usual) = call.job_size().and_then(|size| self.usual_time(size)) else { return Action::Wait };
         let is_slow = now.since(attempt.sent_at) >= seconds(MIN_SPEEDUP * usual).max(MIN_TRIAL_TIME);
@@ -224,17 +249,30 @@ impl ClientCore {
     fn last_resort(&self, now: MonotonicTime, call: &Call) -> Action {
         // A call waits at only one silent node.
         let untried = if call.open.is_empty() { call.eligible(&self.nodes).collect() } else { Vec::new() };
-        // A node that has rejected the call is more promising than a silent one.
-        let is_worth_retrying = |node: NodeIndex| untried.is_empty() || !self.nodes[node].contact.is_silent();
-        if call.rules.outlasts_outages && call.excluded().any(is_worth_retrying) {
+        let is_retry_best = if untried.is_empty() {
+            call.excluded().next().is_some()
+        } else {
+            // The untried nodes are all silent. A node that rejected the call but still responds is more promising.
+            call.excluded().any(|node| !self.nodes[node].contact.is_silent())
+        };
+        if call.rules.outlasts_outages && is_retry_best {
             return Action::StartOver;
         }
         if !untried.is_empty() {
             return Action::Start(NextAttempt { candidates: untried, is_chosen: false, spends_budget: false });
         }
         let are_lost = call.open.iter().all(|attempt| self.nodes.health(now, attempt.node) == Health::Lost);
-        call.final_failure(are_lost).map_or(Action::Wait, Action::GiveUp)
+        match call.final_failure(are_lost) {
+            Some(failure) => Action::GiveUp(failure),
+            None => Action::Wait,
+        }
     }
+}
+
+/// How many times larger the `new` job is than the `finished` one. A smaller job is not assumed to be faster.
+fn scale_up_factor(finished: JobWork, new: JobWork) -> f64 {
+    let ratio = new.0 as f64 / finished.0.max(1) as f64;
+    ratio.max(1.0)
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Measures the network link to one node from the client's own requests.
+//!
+//! Small requests measure the round trip. Uploads and downloads measure the bandwidth, which is stored as its inverse,
+//! in microseconds per megabyte.
 
 use std::time::Duration;
 
@@ -16,54 +19,69 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A link counts as lossy for this long after a lost packet. At 2% loss, one of the 50 probes in this time is affected.
 const LOSS_TTL: Duration = Duration::from_secs(10);
 
-/// A sudden change of the rate needs no further proof for this long, which is the time over which samples are averaged.
+/// For this long, a sudden change of the rate is trusted without more samples. Samples are averaged over the same time.
 const CHANGE_WINDOW: Duration = Duration::from_secs(1);
 
-/// A shorter delay is common on an idle Wi-Fi network. A retransmission takes at least four times as long.
+/// The smallest extra delay that indicates a queue. A shorter delay is common on an idle Wi-Fi network.
 const MIN_QUEUE_DELAY: Duration = Duration::from_millis(25);
 
-/// Progress is visible in whole TLS records. The time of a smaller transfer says little about the bandwidth.
+/// The smallest extra delay that a retransmission causes.
+const MIN_RETRANSMISSION_DELAY: Duration = MIN_QUEUE_DELAY.saturating_mul(4);
+
+/// The size of a TLS record. Progress is visible only in whole records, so a smaller transfer says little about the
+/// bandwidth.
 pub const RECORD_BYTES: u64 = 16 << 10;
 
-/// A lost packet halves TCP's rate. A sample that differs from the estimate by twice that shows a change of the link,
-/// and replaces the earlier samples, which would outweigh it.
+/// A sample that differs from the estimate by this factor shows that the link has changed, since a lost packet explains
+/// only a factor of two. The earlier samples are then discarded, because they would outweigh the new one.
 const CHANGE_FACTOR: f64 = 4.0;
+
+/// Converts seconds per byte to microseconds per megabyte.
+const TO_MICROS_PER_MB: f64 = 1e12;
 
 #[derive(Debug, Default)]
 pub(super) struct Link {
     round_trips: Samples,
     /// The distance to the node: the shortest round trip since the link was last unknown.
     base_round_trip: Duration,
+    /// The shortest and the longest of the recent round trips.
     pub shortest_round_trip: Duration,
     pub longest_round_trip: Duration,
     pub last_round_trip: Duration,
-    /// The shorter of the last two, because a request that waited out a pause says nothing about the link.
+    /// The shorter of the last two round trips. A single slow one may only mean that the node was paused.
     pub current_round_trip: Duration,
+    /// When a packet loss was last detected.
     lost_at: Option<MonotonicTime>,
-    /// In one direction.
+    /// The times of one-way transfers.
     transfers: Samples,
     micros_per_mb: u32,
     /// When an unfinished transfer was last measured, which is more precise than a job's total time.
     progress_at: MonotonicTime,
     /// When the link last became much slower.
     pub slowed_at: MonotonicTime,
-    /// That of the fastest link. It replaces `micros_per_mb` until this link is known to be slower.
+    /// The `micros_per_mb` of the client's fastest link, which is assumed until this link is known to be slower.
     pub assumed_micros_per_mb: u32,
     /// The bytes with which another job would share the link, if it is congested.
     pub queue: u64,
-    /// All bytes that have arrived, up and down.
-    pub carried: [u64; 2],
+    /// All bytes that the node has received from this client.
+    pub uploaded: u64,
+    /// All bytes that this client has received from the node.
+    pub downloaded: u64,
 }
 
 impl Link {
     pub fn record_round_trip(&mut self, now: MonotonicTime, time: Duration) {
         let is_known = self.round_trips.is_known(now);
         self.base_round_trip = if is_known { self.base_round_trip.min(time) } else { time };
+
         // One slow response between two prompt ones has waited for a retransmission, and not in a queue.
         let is_prompt = |time: Duration| time < self.base_round_trip + MIN_QUEUE_DELAY;
-        if is_prompt(self.current_round_trip) && is_prompt(time) && self.last_round_trip >= time + 4 * MIN_QUEUE_DELAY {
+        let was_prompt_before = is_prompt(self.current_round_trip);
+        let was_last_slow = self.last_round_trip >= time + MIN_RETRANSMISSION_DELAY;
+        if was_prompt_before && was_last_slow && is_prompt(time) {
             self.lost_at = Some(now);
         }
+
         self.current_round_trip = self.last_round_trip.min(time);
         self.last_round_trip = time;
         self.round_trips.push(Sample { at: now, time, units: 1 });
@@ -81,8 +99,8 @@ impl Link {
         self.shortest_round_trip.min(self.current_round_trip) >= self.base_round_trip + MIN_QUEUE_DELAY
     }
 
-    /// Records a job that spent `at_node` in the node's queue and on its worker. Concurrent jobs share the link, so each
-    /// takes longer than it would alone, but the link is at least as fast as they complete.
+    /// Measures the link by a finished job, which spent `at_node` in the node's queue and on its worker. `concurrency`
+    /// is the number of jobs that shared the link.
     pub fn record_job(
         &mut self,
         now: MonotonicTime,
@@ -91,12 +109,22 @@ impl Link {
         bytes: u64,
         concurrency: f64,
     ) {
-        let one_way = now.since(sent_at).saturating_sub(at_node + self.shortest_round_trip) / 2;
-        // A much faster job shows that the last progress was held up by a pause, and not by the link.
-        let is_better = self.progress_at <= sent_at || self.slowdown(now, one_way, bytes) < 1.0 / CHANGE_FACTOR;
-        if is_better && bytes >= RECORD_BYTES {
-            self.record(now, one_way.min(now.since(sent_at).div_f64(concurrency.max(1.0))), bytes);
+        if bytes < RECORD_BYTES {
+            return;
         }
+        let total = now.since(sent_at);
+        let one_way = total.saturating_sub(at_node + self.shortest_round_trip) / 2;
+
+        // A measurement of progress during the job is more precise, so it takes precedence. The exception is a much
+        // faster job, which shows that the measured progress was held up by a pause, and not by the link.
+        let has_measured_progress = self.progress_at > sent_at;
+        if has_measured_progress && !self.is_much_faster(now, one_way, bytes) {
+            return;
+        }
+
+        // Concurrent jobs slow each other down, so one job alone would need at most its share of the total time.
+        let share_of_total = total.div_f64(concurrency.max(1.0));
+        self.record(now, one_way.min(share_of_total), bytes);
     }
 
     /// Records that the link has carried `bytes` in `time`, and was busy throughout.
@@ -110,16 +138,22 @@ impl Link {
         self.progress_at = now;
     }
 
+    fn is_much_faster(&self, now: MonotonicTime, time: Duration, bytes: u64) -> bool {
+        self.slowdown(now, time, bytes) < 1.0 / CHANGE_FACTOR
+    }
+
+    /// The ratio of a transfer's actual time to its predicted time.
     fn slowdown(&self, now: MonotonicTime, time: Duration, bytes: u64) -> f64 {
         time.as_secs_f64() / self.measured(now).transfer_time(bytes)
     }
 
     fn record(&mut self, now: MonotonicTime, time: Duration, bytes: u64) {
-        if now < self.progress_at + CHANGE_WINDOW && self.slowdown(now, time, bytes) < 1.0 / CHANGE_FACTOR {
+        let has_recent_progress = now < self.progress_at + CHANGE_WINDOW;
+        if has_recent_progress && self.is_much_faster(now, time, bytes) {
             self.transfers = Samples::default();
         }
         self.transfers.push(Sample { at: now, time, units: bytes });
-        self.micros_per_mb = (seconds_per_unit(self.transfers.recent()) * 1e12) as u32;
+        self.micros_per_mb = (seconds_per_unit(self.transfers.recent()) * TO_MICROS_PER_MB) as u32;
     }
 
     pub fn measured_micros_per_mb(&self, now: MonotonicTime) -> Option<u32> {
@@ -134,15 +168,20 @@ impl Link {
         }
     }
 
-    /// The estimate for comparing links: that of the best of `all`, until this link is proven worse than one of them.
-    /// Only then does its own [`measured`](Self::measured) value count.
+    /// Returns an estimate without noise, for comparing links. This link counts as equal to the best of `all` links,
+    /// unless the samples prove it worse than one of them. In that case, its [`measured`](Self::measured) value is
+    /// used.
     pub fn proven<'a>(&self, now: MonotonicTime, all: impl Iterator<Item = &'a Link>) -> LinkEstimate {
         let mut is_farther = false;
         let mut is_slower = now < self.slowed_at + CHANGE_WINDOW;
         let mut nearest = self.shortest_round_trip;
         for other in all {
-            is_farther |= self.round_trips.is_slower_than(now, &other.round_trips);
-            is_slower |= self.transfers.is_slower_than(now, &other.transfers);
+            if self.round_trips.is_slower_than(now, &other.round_trips) {
+                is_farther = true;
+            }
+            if self.transfers.is_slower_than(now, &other.transfers) {
+                is_slower = true;
+            }
             if other.round_trips.is_known(now) {
                 nearest = nearest.min(other.shortest_round_trip);
             }
@@ -154,7 +193,7 @@ impl Link {
         }
     }
 
-    /// Counts the link's queue and the `wait` for an unanswered request as distance.
+    /// Raises the estimate's round trip to cover the link's queue, and the `wait` so far for an unanswered request.
     pub fn with_delays(&self, now: MonotonicTime, estimate: LinkEstimate, wait: Duration) -> LinkEstimate {
         let queue_micros = (self.measured(now).transfer_time(self.queue) * 1e6) as u32;
         let round_trip_micros = estimate.round_trip_micros.max(queue_micros).max(micros(wait));

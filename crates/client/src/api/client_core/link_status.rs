@@ -6,12 +6,15 @@ use image_cloud_base::units::format::{format_duration, format_rate, format_size}
 
 use super::ClientCore;
 use super::messages::ExchangeId;
-use super::transfers::Phase;
+use super::transfers::{Phase, Transfer};
 use crate::api::error::NodeRequestError;
 use crate::api::http::POOL_IDLE_TIMEOUT;
 
 /// The setting that an error names if a node has probably closed the connection for its age.
 pub(crate) const CONNECTION_LIMIT: &str = "http.connection_s";
+
+/// A rate is computed over at least this many seconds, to avoid dividing by zero.
+const MIN_RATE_SECONDS: f64 = 0.001;
 
 /// A snapshot of a client's transfers.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -34,18 +37,27 @@ pub struct LinkStatus {
 impl LinkStatus {
     /// Describes a congested link, as the likely cause of a timeout.
     pub fn describe_congestion(&self) -> Option<String> {
-        let rates = [(self.upload_rate, "up"), (self.download_rate, "down")].into_iter();
-        let rates: Vec<_> = rates.filter_map(|(rate, way)| Some(format!("{} {way}", format_rate(rate?)))).collect();
-        (self.is_congested && !rates.is_empty()).then(|| format!("the network link carries {}", rates.join(" and ")))
+        if !self.is_congested {
+            return None;
+        }
+        let mut rates = Vec::new();
+        for (rate, direction) in [(self.upload_rate, "up"), (self.download_rate, "down")] {
+            if let Some(rate) = rate {
+                rates.push(format!("{} {direction}", format_rate(rate)));
+            }
+        }
+        if rates.is_empty() {
+            return None;
+        }
+        Some(format!("the network link carries {}", rates.join(" and ")))
     }
 }
 
 impl ClientCore {
     pub fn link_status(&self, now: MonotonicTime) -> LinkStatus {
-        let carried = |direction: usize| self.nodes.all.iter().map(|node| node.link.carried[direction]).sum();
         LinkStatus {
-            uploaded: carried(0),
-            downloaded: carried(1),
+            uploaded: self.nodes.all.iter().map(|node| node.link.uploaded).sum(),
+            downloaded: self.nodes.all.iter().map(|node| node.link.downloaded).sum(),
             upload_rate: self.transfers.window.up.rate(),
             download_rate: self.transfers.window.down.rate(),
             is_congested: self.nodes.is_congested(now),
@@ -62,26 +74,38 @@ impl ClientCore {
     pub(super) fn explain(&self, now: MonotonicTime, id: ExchangeId, error: NodeRequestError) -> NodeRequestError {
         let Some(transfer) = self.transfers.get(id) else { return error };
         let link = self.link_status(now);
-        let time = transfer.moved_at.since(transfer.phase_started_at);
-        let own_rate = (transfer.arrived > 0).then(|| transfer.arrived as f64 / time.as_secs_f64().max(0.001));
-        let rate = format_rate(own_rate.or(link.upload_rate).unwrap_or(0.0));
-        let progress =
-            format!("with {} of {} transferred at {rate}", format_size(transfer.arrived), format_size(transfer.total));
-        // A connection from the pool may have been near its end.
-        let max_age = now.since(transfer.started_at) + POOL_IDLE_TIMEOUT;
-        let is_slow = link.is_congested && transfer.phase != Phase::AtNode;
-        match (error, self.transfers.connection_limit.filter(|limit| is_slow && max_age >= *limit)) {
-            (NodeRequestError::Refused(mut problem), _)
+        let progress = describe_progress(transfer, &link);
+        match error {
+            NodeRequestError::Refused(mut problem)
                 if problem.code == ProblemCode::TooSlow && problem.detail.ends_with("(http.upload_s)") =>
             {
                 problem.detail += &format!(", {progress}; hint: raise http.upload_s on the nodes");
                 NodeRequestError::Refused(problem)
             }
-            (NodeRequestError::Broken(_), Some(limit)) => NodeRequestError::Broken(format!(
-                "the transfer probably exceeded {CONNECTION_LIMIT} ({}), {progress}; hint: raise it on the nodes",
-                format_duration(limit)
-            )),
-            (error, _) => error,
+            NodeRequestError::Broken(_) if link.is_congested && transfer.phase != Phase::AtNode => {
+                let Some(limit) = self.transfers.connection_limit else { return error };
+                // The connection may have been idle in the pool before the transfer started.
+                let possible_connection_age = now.since(transfer.started_at) + POOL_IDLE_TIMEOUT;
+                if possible_connection_age < limit {
+                    return error;
+                }
+                NodeRequestError::Broken(format!(
+                    "the transfer probably exceeded {CONNECTION_LIMIT} ({}), {progress}; hint: raise it on the nodes",
+                    format_duration(limit)
+                ))
+            }
+            _ => error,
         }
     }
+}
+
+fn describe_progress(transfer: &Transfer, link: &LinkStatus) -> String {
+    let bytes_per_second = if transfer.arrived > 0 {
+        let time = transfer.moved_at.since(transfer.phase_started_at);
+        transfer.arrived as f64 / time.as_secs_f64().max(MIN_RATE_SECONDS)
+    } else {
+        link.upload_rate.unwrap_or(0.0)
+    };
+    let rate = format_rate(bytes_per_second);
+    format!("with {} of {} transferred at {rate}", format_size(transfer.arrived), format_size(transfer.total))
 }

@@ -1,4 +1,7 @@
 //! The inputs and effects of the [`ClientCore`](super::ClientCore).
+//!
+//! A *call* is one logical request, and an *attempt* sends it to one node. An *announcement* describes jobs to a node,
+//! without their images. A *probe* checks whether a node responds, and asks for the progress of uploads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,17 +27,19 @@ pub type ExchangeId = u64;
 #[derive(Debug)]
 pub enum ClientInput {
     Call(CallId, Box<CallSpec>),
-    /// Probe the node, and finish once its health is this bad.
+    /// Probe the node, and finish once its health is the given one or worse.
     Watch(CallId, NodeUrl, Health),
     /// Follow the [`Progress`] of a download of this size, which belongs to no call.
     Download(ExchangeId, NodeUrl, u64),
-    /// The caller no longer waits for one of the above.
+    /// The caller no longer waits for this call, watch or download.
     Dropped(CallId),
     /// A request that belongs to no call has ended.
     Observed(NodeUrl, Result<(), NodeRequestError>),
+    /// An announcement has ended. On success, there is one response per announced job.
     Announced(ExchangeId, Result<(Vec<EncryptionResponse>, Option<NodeReport>), NodeRequestError>),
     Probed(NodeUrl, Result<Option<UploadReport>, NodeRequestError>),
     Progress(ExchangeId, Progress),
+    /// An attempt has ended.
     Ended(CallId, ExchangeId, Result<(), NodeRequestError>),
     /// This computer no longer has the address from which it connected to these nodes.
     Disconnected(Vec<NodeUrl>),
@@ -50,7 +55,7 @@ pub enum ClientEffect {
     Probe(Probe),
     /// Results in [`ClientInput::Ended`], unless it is cancelled or its call finishes.
     Send(CallId, Attempt),
-    /// Close the connection of a call's attempt, or else of an announcement.
+    /// Close the connection of a call's attempt. Without a call ID, close the connection of an announcement.
     Cancel(Option<CallId>, ExchangeId),
     /// Tell the user why the call is waiting.
     ReportWait(CallId, NodeRequestError),
@@ -63,7 +68,7 @@ pub struct CallSpec {
     pub kind: CallKind,
     pub rules: RetryRules,
     pub started_at: MonotonicTime,
-    /// The node to try first, which need not be one of the client's.
+    /// The node to try first, which need not be in the client's list of nodes.
     pub preferred: Option<NodeUrl>,
 }
 
@@ -95,6 +100,7 @@ pub struct Announcement {
     /// Empty if the client only needs the node's report.
     pub requests: Vec<EncryptionRequest>,
     pub hints: PlacementHints,
+    /// The job whose signer and request ID authenticate the whole announcement.
     pub signed_as: AnnouncedJob,
     pub timeout: Duration,
 }
@@ -162,7 +168,8 @@ pub struct CallFailure {
 pub enum JobPlacementSource {
     /// The coordinator assigned the node.
     Coordinator,
-    /// The client chose the node, because waiting for the coordinator would not pay or it did not respond in time.
+    /// The client chose the node, because waiting for the coordinator would cost too much or it did not respond in
+    /// time.
     Client,
 }
 

@@ -1,6 +1,9 @@
 //! Every decision about a client's calls, as one pure state machine. `api/driver/` executes its effects over HTTP, and
 //! the simulator executes them in virtual time.
 //!
+//! A *call* is one logical request, such as an image *job*. An *attempt* sends the call to one node, and a *hedge* is
+//! an attempt that starts while another one is open. A *probe* is a small request that checks whether a node responds.
+//!
 //! Start with `advance_call` in `flow.rs`. It asks the questions below, and acts on the answers. The functions that
 //! answer them take `&self` and return a value, which includes when to ask again.
 //!
@@ -14,7 +17,7 @@
 //! When an attempt ends, `outcome` finishes the call, or `call` recovers from the error.
 //!
 //! All of them read one table of `nodes`, which holds each node's `health` and `link`. A write also has a
-//! `retry_window`, which runs on another clock, and is asked at the moment of sending.
+//! `retry_window`, which is checked at the moment of sending, on a clock that also counts the computer's sleep.
 
 mod announcer;
 mod attempt;
@@ -72,14 +75,17 @@ pub struct ClientCore {
     announcers: BTreeMap<NodeIndex, Announcer>,
     transfers: Transfers,
     budget: RetryBudget,
-    /// The sizes and times of the latest jobs, newest first.
-    precedents: VecDeque<(JobWork, Duration)>,
+    /// The latest successful jobs, newest first.
+    finished_jobs: VecDeque<FinishedJob>,
     calls: BTreeMap<CallId, Box<Call>>,
-    watches: BTreeMap<CallId, (NodeIndex, Health)>,
-    /// The calls to advance at the end of this step, and when to advance each of the others.
+    watches: BTreeMap<CallId, Watch>,
+    /// The calls to advance at the end of this step.
     ready: BTreeSet<CallId>,
+    /// When to advance each call again, earliest first.
     timers: BTreeSet<(MonotonicTime, CallId)>,
+    /// When the periodic checks of nodes, transfers and announcements run next.
     tick_at: Option<MonotonicTime>,
+    /// When the next announcement to any node is due.
     announce_at: Option<MonotonicTime>,
     round_robin_turn: usize,
     last_id: u64,
@@ -87,8 +93,20 @@ pub struct ClientCore {
     effects: Vec<ClientEffect>,
 }
 
+struct FinishedJob {
+    work: JobWork,
+    took: Duration,
+}
+
+/// A caller's wait for a node's health to reach `threshold` or worse.
+struct Watch {
+    node: NodeIndex,
+    threshold: Health,
+}
+
 impl ClientCore {
-    /// IDs count up from `first_id`. Nodes tell the uploads of different clients apart only by them, so it must be random.
+    /// Creates a core whose IDs are derived from `first_id`. That number must be random, because nodes tell the uploads
+    /// of different clients apart only by their IDs.
     pub fn new(settings: Arc<ClientSettings>, first_id: u64) -> ClientCore {
         // Separate processes start at different nodes.
         let first_node = (settings.seed % settings.nodes.len().max(1) as u64) as usize;
@@ -101,7 +119,7 @@ impl ClientCore {
             announcers: BTreeMap::new(),
             transfers: Transfers::new(&settings),
             budget: RetryBudget::default(),
-            precedents: VecDeque::new(),
+            finished_jobs: VecDeque::new(),
             calls: BTreeMap::new(),
             watches: BTreeMap::new(),
             ready: BTreeSet::new(),
@@ -109,7 +127,7 @@ impl ClientCore {
             tick_at: None,
             announce_at: None,
             round_robin_turn: first_node,
-            // IDs also order the calls, so they must not wrap around.
+            // IDs also order the calls, so they start in the lower half of the range and never wrap around.
             last_id: first_id / 2,
             rng: SmallRng::seed_from_u64(settings.seed),
             effects: Vec::new(),
@@ -149,15 +167,34 @@ impl ClientCore {
 
     /// Returns when the core needs [`ClientInput::Time`], which may be immediately. Call it after every step.
     pub fn wake_at(&self) -> Option<MonotonicTime> {
-        earliest(earliest(self.tick_at, self.announce_at), self.timers.first().map(|(time, _)| *time))
+        let next_call_at = self.timers.first().map(|(time, _)| *time);
+        earliest(earliest(self.tick_at, self.announce_at), next_call_at)
     }
 
+    /// Handles one input, and returns the effects to execute in order.
     pub fn step(&mut self, now: MonotonicTime, input: ClientInput) -> Vec<ClientEffect> {
-        let is_time = matches!(input, ClientInput::Time);
-        if !is_time && !matches!(input, ClientInput::Probed(..)) {
+        let is_timer = matches!(input, ClientInput::Time);
+        let is_background = matches!(input, ClientInput::Time | ClientInput::Probed(..));
+        if !is_background {
             self.nodes.used_at = now;
         }
+
         self.transfers.advance(now);
+        self.handle_input(now, input);
+        self.advance_ready_calls(now);
+
+        // Even a due announcement waits for the timer, so that calls that start together share one announcement.
+        if is_timer {
+            self.send_announcements(now);
+        }
+        if self.tick_at.is_none() && self.needs_ticks() {
+            self.tick_at = Some(now + TICK_INTERVAL);
+        }
+        debug_assert_eq!(self.timers.len(), self.calls.len(), "each call has exactly one timer");
+        std::mem::take(&mut self.effects)
+    }
+
+    fn handle_input(&mut self, now: MonotonicTime, input: ClientInput) {
         match input {
             ClientInput::Call(id, spec) => {
                 let preferred = spec.preferred.as_ref().and_then(|url| self.nodes.track_if_room(url));
@@ -167,10 +204,11 @@ impl ClientCore {
             ClientInput::Watch(id, url, health) => {
                 let node = self.nodes.track(&url);
                 self.nodes[node].contact.watch(id);
-                self.watches.insert(id, (node, health));
+                self.watches.insert(id, Watch { node, threshold: health });
             }
             ClientInput::Download(id, url, bytes) => {
-                self.transfers.add_download(now, id, self.nodes.track(&url), bytes, &self.nodes);
+                let node = self.nodes.track(&url);
+                self.transfers.add_download(now, id, node, bytes, &self.nodes);
             }
             ClientInput::Dropped(id) => self.forget(id),
             ClientInput::Observed(url, result) => {
@@ -189,32 +227,33 @@ impl ClientCore {
             }
             ClientInput::Time => self.on_time(now),
         }
-        self.advance_ready_calls(now);
-        // Announcements wait for the timer even if they are due, so that calls that start together share one.
-        if is_time {
-            self.send_announcements(now);
-        }
-        if self.tick_at.is_none() && (self.transfers.is_active() || self.nodes.needs_ticks() || self.is_announcing()) {
-            self.tick_at = Some(now + TICK_INTERVAL);
-        }
-        debug_assert_eq!(self.timers.len(), self.calls.len(), "each call has exactly one timer");
-        std::mem::take(&mut self.effects)
+    }
+
+    fn needs_ticks(&self) -> bool {
+        self.transfers.is_active() || self.nodes.needs_ticks() || self.is_announcing()
     }
 
     fn on_time(&mut self, now: MonotonicTime) {
-        while let Some(&(_, call)) = self.timers.first().filter(|(time, _)| *time <= now) {
+        while let Some(&(wake_at, call)) = self.timers.first()
+            && wake_at <= now
+        {
             self.timers.pop_first();
             self.ready.insert(call);
         }
-        if self.tick_at.is_some_and(|time| time > now) {
-            return;
+        if self.tick_at.is_none_or(|time| time <= now) {
+            self.tick(now);
         }
+    }
+
+    /// Runs the periodic checks, and sends the probes that are due.
+    fn tick(&mut self, now: MonotonicTime) {
         self.tick_at = None;
-        // A call may now want its node probed.
+        // Calls go first, because advancing a call can mark its node for probing.
         self.advance_ready_calls(now);
-        let mut probed = self.nodes.tick(now);
-        probed.extend(self.transfers.tick(now, &mut self.nodes));
-        for index in probed {
+
+        let health_probes = self.nodes.tick(now);
+        let progress_probes = self.transfers.tick(now, &mut self.nodes);
+        for index in health_probes.into_iter().chain(progress_probes) {
             let uploads = self.transfers.query(index);
             let timeout = self.transfers.probe_timeout(now, &self.nodes);
             self.effects.push(ClientEffect::Probe(Probe { url: self.nodes[index].url.clone(), uploads, timeout }));
@@ -224,14 +263,21 @@ impl ClientCore {
     }
 
     fn finish_watches(&mut self, now: MonotonicTime) {
-        while let Some((&id, &(node, _))) =
-            self.watches.iter().find(|(_, (node, health))| self.nodes.health(now, *node) >= *health)
-        {
+        while let Some((id, node)) = self.next_finished_watch(now) {
             self.forget(id);
             let result = Ok(self.nodes[node].url.clone());
             let outcome = CallOutcome { result, attempts: Vec::new(), link_wait: Duration::ZERO, trial: None };
             self.effects.push(ClientEffect::Finish(id, Box::new(outcome)));
         }
+    }
+
+    fn next_finished_watch(&self, now: MonotonicTime) -> Option<(CallId, NodeIndex)> {
+        for (id, watch) in &self.watches {
+            if self.nodes.health(now, watch.node) >= watch.threshold {
+                return Some((*id, watch.node));
+            }
+        }
+        None
     }
 
     fn on_probed(&mut self, now: MonotonicTime, url: &str, result: Result<Option<UploadReport>, NodeRequestError>) {
@@ -242,11 +288,12 @@ impl ClientCore {
         }
     }
 
+    /// Removes the call, watch or download with this ID.
     fn forget(&mut self, id: CallId) {
         if let Some(mut call) = self.calls.remove(&id) {
             self.release(&mut call);
-        } else if let Some((node, _)) = self.watches.remove(&id) {
-            self.nodes[node].contact.unwatch(id);
+        } else if let Some(watch) = self.watches.remove(&id) {
+            self.nodes[watch.node].contact.unwatch(id);
         } else {
             self.transfers.end(id);
         }

@@ -15,7 +15,7 @@ use image_cloud_base::time::MonotonicTime;
 use super::contact::Contact;
 use super::link::Link;
 
-/// Redirects add no further addresses to a table of this size, which is a whole IPv4 LAN.
+/// Once the table has this many addresses, as many as a whole IPv4 LAN, redirects cannot add more.
 const MAX_ADDRESSES: usize = 256;
 
 /// A node's base URL.
@@ -26,35 +26,40 @@ pub(super) type NodeIndex = usize;
 #[derive(Debug, Default)]
 pub(super) struct Node {
     pub url: NodeUrl,
-    /// Whether the client was given this address. Any other is used only by a call that names it or is redirected to it.
+    /// Whether the client was given this address. An unlisted node is used only by a call that names it or is
+    /// redirected to it.
     pub is_listed: bool,
     pub id: Option<NodeId>,
     pub contact: Contact,
     pub link: Link,
     pub report: NodeReport,
-    /// `None` for a node before 0.4.0, whose `report` is derived from its load.
+    /// When `report` arrived. It stays `None` for a node before 0.4.0, whose `report` is derived from its load.
     pub reported_at: Option<MonotonicTime>,
     /// This client's jobs at the node, by the IDs of their attempts.
     pub open_jobs: BTreeMap<u64, JobWork>,
+    /// The total work of `open_jobs`.
     pub open_work: u64,
+    /// When the node last got a job from this client, or zero if it never has.
     pub last_job_at: MonotonicTime,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct NodeTable {
     pub all: Vec<Node>,
-    /// Where ties between unused nodes start.
+    /// The node at which comparisons start, so it wins a tie between unused nodes.
     pub first: NodeIndex,
     pub probe_interval: Duration,
-    /// The one with the highest reported term.
+    /// The coordinator with the highest reported term.
     coordinator: Option<ElectedCoordinator>,
     /// The node that completed the last job, until it gets another one.
     pub freed: Option<NodeIndex>,
     /// When a node last reported jobs of other clients.
     pub shared_at: Option<MonotonicTime>,
+    /// The number of jobs sent since the last *trial*, a copy of a job that measures a slow node again.
     pub jobs_since_trial: u32,
     /// When a transfer last showed that the client's link is congested.
     pub congested_at: Option<MonotonicTime>,
+    /// When the client last did anything other than probing.
     pub used_at: MonotonicTime,
     pub ticked_at: MonotonicTime,
     /// Whether a node has fallen silent or returned since the calls were last advanced.
@@ -74,15 +79,16 @@ impl NodeTable {
         self.all.iter().position(|node| node.id == Some(id) && node.is_listed)
     }
 
-    /// Returns the entry for any address.
+    /// Returns the index of an address. An unknown address is added as an unlisted node.
     pub fn track(&mut self, url: &str) -> NodeIndex {
-        self.find(url).unwrap_or_else(|| {
-            self.all.push(Node { url: url.into(), ..Node::default() });
-            self.all.len() - 1
-        })
+        if let Some(index) = self.find(url) {
+            return index;
+        }
+        self.all.push(Node { url: url.into(), ..Node::default() });
+        self.all.len() - 1
     }
 
-    /// The same for an address that a node has supplied.
+    /// Like [`track`](Self::track), but adds nothing to a full table. Use it for addresses that nodes supply.
     pub fn track_if_room(&mut self, url: &str) -> Option<NodeIndex> {
         if self.all.len() < MAX_ADDRESSES { Some(self.track(url)) } else { self.find(url) }
     }
@@ -90,29 +96,33 @@ impl NodeTable {
     pub fn add(&mut self, url: &str, id: Option<NodeId>) {
         let index = self.track(url);
         self[index].is_listed = true;
-        self[index].id = id.or(self[index].id);
+        if id.is_some() {
+            self[index].id = id;
+        }
     }
 
     pub fn listed(&self) -> impl Iterator<Item = (NodeIndex, &Node)> + Clone {
         self.listed_from(0)
     }
 
-    /// Returns the listed nodes in a rotation.
+    /// Returns the listed nodes from `start` onward, wrapping around at the end.
     pub fn listed_from(&self, start: NodeIndex) -> impl Iterator<Item = (NodeIndex, &Node)> + Clone {
-        (start..start + self.all.len()).filter_map(|position| {
-            let index = position % self.all.len();
-            self.all[index].is_listed.then_some((index, &self.all[index]))
-        })
+        (start..start + self.all.len())
+            .map(|position| position % self.all.len())
+            .map(|index| (index, &self.all[index]))
+            .filter(|(_, node)| node.is_listed)
     }
 
     pub fn coordinator(&self) -> Option<NodeIndex> {
         self.find_id(self.coordinator?.node)
     }
 
-    /// Records a node's response to an announced job.
+    /// Records a node's response to an announced job, and derives a report from the load in it. If the node has also
+    /// sent a real report, [`record_report`](Self::record_report) then replaces the derived one.
     pub fn record_response(&mut self, index: NodeIndex, response: &EncryptionResponse) {
         self.coordinator = self.coordinator.max(response.coordinator);
         let node = &mut self[index];
+        // Load is in hundredths of a job per worker, and the derived report assumes one worker.
         let own_load = 100 * node.open_jobs.len() as u32;
         let extra_load = NodeLoad::from_hundredths(response.load.hundredths().saturating_sub(own_load));
         let is_active = response.state == NodeState::Active;
@@ -132,10 +142,13 @@ impl NodeTable {
     /// Counts a job against a node, until it is closed.
     pub fn open_job(&mut self, now: MonotonicTime, index: NodeIndex, id: u64, work: JobWork) {
         self.jobs_since_trial = self.jobs_since_trial.saturating_add(1);
-        self.freed.take_if(|freed| *freed == index);
+        if self.freed == Some(index) {
+            self.freed = None;
+        }
         let node = &mut self[index];
         node.open_jobs.insert(id, work);
         node.open_work += work.0;
+        // Zero is reserved for a node that has never had a job.
         node.last_job_at = now.max(MonotonicTime(1));
     }
 
@@ -147,8 +160,10 @@ impl NodeTable {
         debug_assert!(!node.open_jobs.is_empty() || node.open_work == 0, "only open jobs count as work");
     }
 
-    /// Changes a link's measurements. The slowest link is the last to be measured, and until then it must not seem
-    /// faster than the others.
+    /// Applies `measure` to a node's link, and updates the rate that is assumed for unmeasured links.
+    ///
+    /// They get the best measured rate. The slowest link is the last to be measured, and without that assumption it
+    /// would seem faster than all others until then.
     pub fn measure_link(&mut self, now: MonotonicTime, index: NodeIndex, measure: impl FnOnce(&mut Link)) {
         measure(&mut self[index].link);
         let fastest = self.all.iter().filter_map(|node| node.link.measured_micros_per_mb(now)).min().unwrap_or(0);

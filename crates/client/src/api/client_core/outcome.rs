@@ -1,40 +1,43 @@
 //! Ends attempts and calls: learns from the result, frees what they hold, and reports to the caller.
 
+use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::MonotonicTime;
 
-use super::ClientCore;
 use super::attempt::OpenAttempt;
-use super::call::{Call, Failure, LogEntry};
+use super::call::{Call, Failure};
 use super::messages::{CallFailure, CallId, CallOutcome, ClientEffect, ExchangeId, JobAttempt};
 use super::nodes::NodeIndex;
 use super::rules::Hedging;
 use super::samples::MAX_SAMPLES;
+use super::{ClientCore, FinishedJob};
 use crate::api::error::NodeRequestError;
 
 impl ClientCore {
+    /// Handles the result of an attempt. A success finishes the call, and an error may lead to another attempt.
     pub(super) fn on_ended(
         &mut self,
         now: MonotonicTime,
-        call: CallId,
+        call_id: CallId,
         id: ExchangeId,
         result: Result<(), NodeRequestError>,
     ) {
-        let find = |call: &Call| call.open.iter().copied().find(|attempt| attempt.id == id);
-        let Some(attempt) = self.calls.get(&call).and_then(|call| find(call)) else { return };
-        let Some(mut call) = self.calls.remove(&call) else { return };
+        let Some(attempt) = self.find_attempt(call_id, id) else { return };
+        let Some(mut call) = self.calls.remove(&call_id) else { return };
         self.timers.remove(&(call.wake_at, call.id));
         self.nodes.record_result(now, attempt.node, &result);
         let Err(error) = result else {
             self.learn_from_success(now, &call, &attempt);
-            return self.finish(now, &mut call, Ok(attempt));
+            self.finish(now, &mut call, Ok(attempt));
+            return;
         };
+
         let error = self.explain(now, id, error);
         let is_down = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Broken(_))
             || error.problem_code() == Some(ProblemCode::NotActive);
         if is_down && call.job_size().is_some() {
-            // The node's next report corrects this.
+            // Keep jobs away from the node until its next report shows that it is active.
             self.nodes[attempt.node].report.is_active = false;
         }
         self.fail_attempt(now, &mut call, &attempt, error.clone());
@@ -47,11 +50,18 @@ impl ClientCore {
         }
     }
 
-    /// Replaces the attempts at a node, which is not at fault. Some may be on newer connections that still work, so a
-    /// call that is not idempotent keeps waiting.
+    fn find_attempt(&self, call_id: CallId, id: ExchangeId) -> Option<OpenAttempt> {
+        let call = self.calls.get(&call_id)?;
+        call.open.iter().copied().find(|attempt| attempt.id == id)
+    }
+
+    /// Retries the attempts at a node after this computer's address has changed. The node is not at fault.
+    ///
+    /// A call that is not idempotent keeps waiting, because its attempt may be on a newer connection that still works.
     pub(super) fn on_disconnected(&mut self, now: MonotonicTime, url: &str) {
         let Some(node) = self.nodes.find(url) else { return };
         let error = NodeRequestError::Broken("this computer's address has changed".to_owned());
+        // The calls are moved out during the loop, because `fail_attempt` borrows all of `self`.
         let mut calls = std::mem::take(&mut self.calls);
         for call in calls.values_mut().filter(|call| call.rules.hedging != Hedging::Never) {
             let Some(attempt) = call.attempt_at(node) else { continue };
@@ -72,50 +82,73 @@ impl ClientCore {
     ) {
         let moved_at = self.transfers.active_at(now, attempt.id);
         call.active_at = call.active_at.max(moved_at);
-        if moved_at > attempt.sent_at && now > call.started_at + call.rules.deadline {
+        let has_made_progress = moved_at > attempt.sent_at;
+        let is_past_original_deadline = now > call.started_at + call.rules.deadline;
+        if has_made_progress && is_past_original_deadline {
             call.interruptions += 1;
         }
-        call.outcome_unknown |= error.is_outcome_unknown();
+        if error.is_outcome_unknown() {
+            call.outcome_unknown = true;
+        }
         call.log[attempt.entry].failure = Some((now, error));
         call.open.retain(|open| open.id != attempt.id);
         self.close(attempt);
     }
 
+    /// Updates the budget and the measurements, and records which nodes did worse than the `winner`.
+    ///
     /// Only a success shows that an earlier error or delay was the fault of its node, and not of the request.
     fn learn_from_success(&mut self, now: MonotonicTime, call: &Call, winner: &OpenAttempt) {
         if !call.is_trial() {
             self.budget.record_success();
         }
-        for (node, _) in call.hedged.iter().filter(|(_, hedge)| *hedge == winner.id) {
-            self.nodes[*node].contact.overtaken_at = Some(now);
-        }
-        let Some(size) = call.job_size() else { return };
-        if let Some(at_node) = self.transfers.get(winner.id).and_then(|transfer| transfer.time_at_node) {
-            let concurrency = (winner.concurrency + self.nodes[winner.node].open_jobs.len()) as f64 / 2.0;
-            self.nodes.measure_link(now, winner.node, |link| {
-                link.record_job(now, winner.sent_at, at_node, size.bytes, concurrency);
-            });
-            self.nodes.freed = Some(winner.node);
-            if call.balanced_job().is_some() {
-                self.precedents.truncate(MAX_SAMPLES - 1);
-                self.precedents.push_front((size.work, now.since(winner.sent_at)));
+        for &(overdue_node, hedge) in &call.hedged {
+            if hedge == winner.id {
+                self.nodes[overdue_node].contact.overtaken_at = Some(now);
             }
         }
-        for (node, (_, error)) in call.log.iter().filter_map(|entry| entry.node.zip(entry.failure.as_ref())) {
+        if let Some(size) = call.job_size() {
+            self.record_job_time(now, call, winner, size);
+            self.record_failing_nodes(now, call, winner, size);
+        }
+    }
+
+    fn record_job_time(&mut self, now: MonotonicTime, call: &Call, winner: &OpenAttempt, size: JobSize) {
+        let Some(transfer) = self.transfers.get(winner.id) else { return };
+        let Some(time_at_node) = transfer.time_at_node else { return };
+
+        // Average the number of jobs that shared the link at the start and at the end of the attempt.
+        let concurrency = (winner.concurrency + self.nodes[winner.node].open_jobs.len()) as f64 / 2.0;
+        self.nodes.measure_link(now, winner.node, |link| {
+            link.record_job(now, winner.sent_at, time_at_node, size.bytes, concurrency);
+        });
+        self.nodes.freed = Some(winner.node);
+        if call.balanced_job().is_some() {
+            self.finished_jobs.truncate(MAX_SAMPLES - 1);
+            self.finished_jobs.push_front(FinishedJob { work: size.work, took: now.since(winner.sent_at) });
+        }
+    }
+
+    /// Records the nodes whose errors are likely to recur. A full queue, a missed deadline or an outage does not count,
+    /// because it says nothing about later jobs.
+    fn record_failing_nodes(&mut self, now: MonotonicTime, call: &Call, winner: &OpenAttempt, size: JobSize) {
+        for entry in &call.log {
+            let Some(node) = entry.node else { continue };
+            let Some((_, error)) = &entry.failure else { continue };
             if node == winner.node {
                 continue;
             }
-            // A full queue, a missed deadline or an outage says nothing about later jobs.
-            match (error, error.problem_code()) {
-                (_, Some(ProblemCode::TooLarge)) => self.nodes.record_failure(now, node, size.work),
-                (NodeRequestError::Status(_), _) | (_, Some(ProblemCode::Internal)) => {
-                    self.nodes.record_failure(now, node, JobWork(0));
-                }
-                _ => {}
+            let code = error.problem_code();
+            if code == Some(ProblemCode::TooLarge) {
+                self.nodes.record_failure(now, node, size.work);
+            } else if code == Some(ProblemCode::Internal) || matches!(error, NodeRequestError::Status(_)) {
+                // The node is expected to fail jobs of any size.
+                self.nodes.record_failure(now, node, JobWork(0));
             }
         }
     }
 
+    /// Ends a call, and reports its outcome to the caller.
     pub(super) fn finish(&mut self, now: MonotonicTime, call: &mut Call, result: Result<OpenAttempt, Failure>) {
         let trial = if result.is_ok() { self.due_trial(now, call) } else { None };
         if let Some(node) = trial {
@@ -123,19 +156,21 @@ impl ClientCore {
             self.nodes.jobs_since_trial = 0;
             self.nodes[node].last_job_at = now;
         }
-        let url = |node: NodeIndex| self.nodes[node].url.clone();
+
+        let winning_entry = result.as_ref().ok().map(|winner| winner.entry);
+        let attempts = self.attempt_records(now, call, winning_entry);
+        let url_of = |node: NodeIndex| self.nodes[node].url.clone();
         let outcome_unknown = call.outcome_unknown || !call.open.is_empty();
-        let failure = |(node, error): Failure| CallFailure { url: node.map(url), error, outcome_unknown };
-        let outcome = CallOutcome {
-            attempts: self.attempt_records(now, call, result.as_ref().ok().map(|winner| winner.entry)),
-            result: result.map(|winner| url(winner.node)).map_err(failure),
-            link_wait: call.link_wait,
-            trial: trial.map(url),
+        let result = match result {
+            Ok(winner) => Ok(url_of(winner.node)),
+            Err((node, error)) => Err(CallFailure { url: node.map(url_of), error, outcome_unknown }),
         };
+        let outcome = CallOutcome { result, attempts, link_wait: call.link_wait, trial: trial.map(url_of) };
         self.effects.push(ClientEffect::Finish(call.id, Box::new(outcome)));
         self.release(call);
     }
 
+    /// Returns the node, if any, that should get a *trial*: a copy of this job that measures the node again.
     fn due_trial(&self, now: MonotonicTime, call: &Call) -> Option<NodeIndex> {
         if !self.budget.allows_trial() {
             return None;
@@ -144,28 +179,29 @@ impl ClientCore {
         self.nodes.due_trial(now, size, self.transfers.has_room())
     }
 
+    /// Lists a job's attempts for the caller. `winner` is the position of the successful attempt in the call's log.
     fn attempt_records(&self, now: MonotonicTime, call: &Call, winner: Option<usize>) -> Vec<JobAttempt> {
         if call.job_size().is_none() {
             return Vec::new();
         }
-        let record = |(position, entry): (usize, &LogEntry)| {
-            let was_on_time = || call.open.iter().any(|open| open.entry == position && !open.status().is_overdue());
-            let (ended_at, failure) = match (&entry.failure, winner) {
-                (Some((time, error)), _) => (*time, Some(error.code())),
-                (None, Some(winner)) if position == winner => (now, None),
-                (None, Some(winner)) if position > winner || was_on_time() => (now, Some("cancelled".to_owned())),
-                (None, _) => (now, Some("timeout".to_owned())),
+        let mut attempts = Vec::with_capacity(call.log.len());
+        for (position, entry) in call.log.iter().enumerate() {
+            let (ended_at, failure) = match &entry.failure {
+                Some((failed_at, error)) => (*failed_at, Some(error.code())),
+                None if winner == Some(position) => (now, None),
+                None if was_cancelled(call, position, winner) => (now, Some("cancelled".to_owned())),
+                None => (now, Some("timeout".to_owned())),
             };
-            JobAttempt {
+            attempts.push(JobAttempt {
                 node: entry.node.and_then(|node| self.nodes[node].id),
                 placed_by: entry.placed_by,
                 took: ended_at.since(entry.started_at),
                 announce: entry.sent_at.since(entry.started_at),
                 failure,
-            }
-        };
-        let mut attempts: Vec<JobAttempt> = call.log.iter().enumerate().map(record).collect();
+            });
+        }
         if let Some(winner) = winner {
+            // Move the successful attempt to the end.
             attempts[winner..].rotate_left(1);
         }
         attempts
@@ -185,4 +221,12 @@ impl ClientCore {
         self.nodes.close_job(attempt.node, attempt.id);
         self.transfers.end(attempt.id);
     }
+}
+
+/// Whether the unfinished attempt at this position of the log was merely no longer needed, as opposed to too slow.
+fn was_cancelled(call: &Call, position: usize, winner: Option<usize>) -> bool {
+    let Some(winner) = winner else { return false };
+    let started_after_winner = position > winner;
+    let was_on_time = call.open.iter().any(|attempt| attempt.entry == position && !attempt.status().is_overdue());
+    started_after_winner || was_on_time
 }

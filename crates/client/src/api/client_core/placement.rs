@@ -1,12 +1,14 @@
 //! Chooses the node for an attempt. Only the coordinator knows where other clients are about to send their jobs, so a
 //! job waits for its placement whenever that costs little. Otherwise the client chooses, and announces its choice.
+//!
+//! To ask the coordinator, the client announces the job to all nodes. A [`Round`] collects their responses.
 
-use image_cloud_base::completion_time::JobSize;
+use image_cloud_base::completion_time::{JobSize, Prediction};
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
 use super::ClientCore;
-use super::call::{Call, Round};
+use super::call::{AwaitedCoordinator, Call, Round};
 use super::contact::Health;
 use super::estimates::seconds;
 use super::health::TICK_INTERVAL;
@@ -16,10 +18,12 @@ use super::nodes::NodeIndex;
 use crate::api::error::NodeRequestError;
 use crate::api::placement_policy::PlacementPolicy;
 
-/// What asking the coordinator costs beyond the shortest round trip, in seconds: the resolution of the runtime's timers.
+/// What asking the coordinator costs beyond the shortest round trip, in seconds: the resolution of the runtime's
+/// timers.
 const ASKING_OVERHEAD: f64 = 0.001;
 
-/// Asking may add this fraction to a job's own time, which is less than half of the 5% that we may lose against a proxy.
+/// Asking may add this fraction to a job's own time. The goal is to be at most 5% slower than a load-balancing proxy,
+/// and this is less than half of that.
 const ASKING_SHARE_OF_JOB: f64 = 0.02;
 
 /// Asking is free if the job would wait for a worker for this many round trips anyway: one for the announcement in
@@ -29,7 +33,7 @@ const ROUND_TRIPS_IN_QUEUE: f64 = 3.0;
 pub(super) enum Placement {
     /// Announce the job, and start a [`Round`]. That is urgent if a worker is known to be free.
     Ask {
-        awaited: Option<(NodeIndex, MonotonicTime)>,
+        awaited: Option<AwaitedCoordinator>,
         is_urgent: bool,
     },
     /// Wait for more of the round's responses.
@@ -59,19 +63,20 @@ impl ClientCore {
         Placement::Node(node, JobPlacementSource::Client)
     }
 
+    /// Chooses a node for a job, unless the client knows too little or asking the coordinator is cheap.
     fn choose_or_ask(&self, now: MonotonicTime, size: JobSize, candidates: &[NodeIndex]) -> Placement {
-        let best = if self.nodes.is_current(now) { self.nodes.best(now, size, candidates) } else { None };
-        // A choice can be announced only with the node's ID, which its response to any announced job contains.
-        let Some((node, prediction)) = best.filter(|(node, _)| self.nodes[*node].id.is_some()) else {
+        let Some((node, prediction)) = self.choose_from_reports(now, size, candidates) else {
             return Placement::Ask { awaited: None, is_urgent: false };
         };
         let own_choice = Placement::Node(node, JobPlacementSource::Client);
-        let is_reachable = |index: &NodeIndex| candidates.contains(index) && self.nodes[*index].report.is_active;
-        let Some(coordinator) = self.nodes.coordinator().filter(is_reachable) else { return own_choice };
+        let Some(coordinator) = self.nodes.coordinator() else { return own_choice };
+        let is_reachable = candidates.contains(&coordinator) && self.nodes[coordinator].report.is_active;
+        if !is_reachable {
+            return own_choice;
+        }
 
-        // On a busy computer, a queue moves more slowly than the times of its jobs explain.
-        let measured = self.transfers.window.queue_time().min(self.settings.announce_timeout.as_secs_f64());
-        let worker_wait = if prediction.worker_wait > 0.0 { prediction.worker_wait.max(measured) } else { 0.0 };
+        // Asking is cheap if the job would wait for a worker anyway, or if the job takes much longer than asking.
+        let worker_wait = self.expected_worker_wait(prediction);
         let link = &self.nodes[coordinator].link;
         let cost = link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
         let is_urgent = ROUND_TRIPS_IN_QUEUE * cost > worker_wait;
@@ -79,58 +84,99 @@ impl ClientCore {
             return own_choice;
         }
 
-        // A response is late only once it has taken longer than the recent ones.
+        // Limit the wait for the coordinator, allowing for how much its recent round trips have varied.
         let spread = link.longest_round_trip.saturating_sub(link.shortest_round_trip);
         let max_wait = TICK_INTERVAL + spread.min(self.settings.announce_timeout) + seconds(cost + worker_wait);
         let limit = self.nodes[coordinator].contact.asked_at.unwrap_or(now) + max_wait;
         if limit <= now {
             return own_choice;
         }
-        Placement::Ask { awaited: Some((coordinator, limit)), is_urgent }
+        Placement::Ask { awaited: Some(AwaitedCoordinator { node: coordinator, until: limit }), is_urgent }
+    }
+
+    /// Returns the best candidate, or `None` if the client knows too little to choose.
+    fn choose_from_reports(
+        &self,
+        now: MonotonicTime,
+        size: JobSize,
+        candidates: &[NodeIndex],
+    ) -> Option<(NodeIndex, Prediction)> {
+        if !self.nodes.is_current(now) {
+            return None;
+        }
+        let (node, prediction) = self.nodes.best(now, size, candidates)?;
+        // Announcing the choice needs the node's ID. If it is unknown, the node's response to this job will supply it.
+        let has_id = self.nodes[node].id.is_some();
+        if has_id { Some((node, prediction)) } else { None }
+    }
+
+    /// The seconds that a job would wait for a worker.
+    fn expected_worker_wait(&self, prediction: Prediction) -> f64 {
+        // On a busy computer, a queue moves more slowly than predicted, so the waits of recent jobs count too.
+        let measured = self.transfers.window.queue_time().min(self.settings.announce_timeout.as_secs_f64());
+        if prediction.worker_wait > 0.0 { prediction.worker_wait.max(measured) } else { 0.0 }
     }
 
     /// Follows the coordinator's placement as soon as it arrives. Without one, the client chooses once no useful
     /// response is outstanding.
     fn evaluate_round(&self, now: MonotonicTime, round: &Round, size: JobSize, candidates: &[NodeIndex]) -> Placement {
-        let is_healthy = |node: &NodeIndex| self.nodes.health_for(now, *node, size.work) < Health::Failing;
-        let placed = self.coordinator_placement(round).filter(|node| candidates.contains(node));
-        if let Some(node) = placed.filter(is_healthy) {
+        let assigned = self.coordinator_placement(round).filter(|node| candidates.contains(node));
+        if let Some(node) = assigned
+            && self.nodes.health_for(now, node, size.work) < Health::Failing
+        {
             return Placement::Node(node, JobPlacementSource::Coordinator);
         }
-        let is_pending = |node: &NodeIndex| round.pending.contains(node);
-        let response_due = |node: &NodeIndex| {
-            let asked_at = self.nodes[*node].contact.asked_at.unwrap_or(now);
-            asked_at.min(round.started_at) + self.settings.announce_timeout
-        };
-        let limit = match round.awaited {
-            Some((coordinator, limit)) => is_pending(&coordinator).then_some(limit),
-            None => candidates
-                .iter()
-                .filter(|node| is_pending(node) && !self.has_announcement_failed(**node))
-                .map(response_due)
-                .max(),
-        };
-        if limit.is_some_and(|limit| limit > now) {
-            return Placement::Pending { look_again_at: limit };
+        if let Some(deadline) = self.round_deadline(now, round, candidates)
+            && now < deadline
+        {
+            return Placement::Pending { look_again_at: Some(deadline) };
         }
-        let is_known = |node: &NodeIndex| round.awaited.is_some() || !is_pending(node);
-        let known: Vec<NodeIndex> = candidates.iter().copied().filter(is_known).collect();
-        let has_active = round.responses.iter().any(|response| response.state == NodeState::Active);
-        match (self.nodes.best(now, size, &known), placed, &round.rejection) {
-            (Some((node, _)), ..) => Placement::Node(node, JobPlacementSource::Client),
-            (None, Some(node), _) => Placement::Node(node, JobPlacementSource::Coordinator),
-            (None, None, Some(rejection)) if !has_active => Placement::Failed(rejection.clone()),
-            _ if candidates.iter().any(is_pending) => Placement::Pending { look_again_at: None },
-            _ => Placement::Failed(NodeRequestError::NoNode),
+
+        let mut known = candidates.to_vec();
+        if round.awaited.is_none() {
+            // The client knew too little to choose before this round, so it considers only nodes that have responded.
+            known.retain(|node| !round.pending.contains(node));
         }
+        if let Some((node, _)) = self.nodes.best(now, size, &known) {
+            return Placement::Node(node, JobPlacementSource::Client);
+        }
+        // The assigned node is unhealthy, but the client knows no better one.
+        if let Some(node) = assigned {
+            return Placement::Node(node, JobPlacementSource::Coordinator);
+        }
+
+        let has_active_node = round.responses.iter().any(|response| response.state == NodeState::Active);
+        if !has_active_node && let Some(rejection) = &round.rejection {
+            return Placement::Failed(rejection.clone());
+        }
+        if candidates.iter().any(|node| round.pending.contains(node)) {
+            return Placement::Pending { look_again_at: None };
+        }
+        Placement::Failed(NodeRequestError::NoNode)
     }
 
-    /// Only the coordinator of the highest reported term counts, and only its own response.
+    /// Returns when the last useful response of a round is due, or `None` if none is outstanding.
+    fn round_deadline(&self, now: MonotonicTime, round: &Round, candidates: &[NodeIndex]) -> Option<MonotonicTime> {
+        if let Some(coordinator) = round.awaited {
+            return round.pending.contains(&coordinator.node).then_some(coordinator.until);
+        }
+        let last_asked_at = candidates
+            .iter()
+            .filter(|node| round.pending.contains(node) && !self.has_announcement_failed(**node))
+            .map(|node| self.nodes[*node].contact.asked_at.unwrap_or(now))
+            .max()?;
+        // Announcements that were already in flight when the round started have used up part of the timeout.
+        Some(last_asked_at.min(round.started_at) + self.settings.announce_timeout)
+    }
+
+    /// Returns the node that the coordinator of the highest reported term has assigned in its own response.
     fn coordinator_placement(&self, round: &Round) -> Option<NodeIndex> {
-        let mut responses = round.responses.iter();
-        let latest = responses.clone().filter_map(|response| response.coordinator).max()?;
-        let own = responses.find(|response| response.node == latest.node && response.coordinator == Some(latest))?;
-        self.nodes.find_id(own.placement?)
+        let coordinator = round.responses.iter().filter_map(|response| response.coordinator).max()?;
+        let response = round
+            .responses
+            .iter()
+            .find(|response| response.node == coordinator.node && response.coordinator == Some(coordinator))?;
+        self.nodes.find_id(response.placement?)
     }
 }
 

@@ -1,8 +1,11 @@
 //! Decides how long a write may be sent again.
 //!
-//! The ledger is only sure to remember a request ID for a minute. So once an attempt may have been applied, further
-//! attempts must follow soon, on a clock that counts sleep. A call's deadline does not ensure that: it can be longer,
-//! and it stops while a laptop's lid is closed. Attempts that certainly had no effect set no limit.
+//! The ledger (the replicated state) detects a duplicate write by its request ID, but is only guaranteed to remember
+//! that ID for a minute. So once an attempt may have been applied, further attempts must follow soon. Attempts that
+//! certainly had no effect set no limit.
+//!
+//! A call's deadline does not ensure this: it can be longer, and its clock stops while a laptop sleeps. The retry
+//! window uses a clock that keeps counting.
 
 use std::time::Duration;
 
@@ -15,8 +18,9 @@ pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// The attempts of one write that may have been applied, including the open ones.
 #[derive(Debug, Default)]
 pub struct RetryWindow {
-    /// With their start times, oldest first.
+    /// The attempts and their start times, oldest first.
     uncertain: Vec<(WriteAttempt, ClockReading)>,
+    /// The number of attempts so far, from which each attempt gets its ID.
     attempts: u64,
 }
 
@@ -38,6 +42,7 @@ impl RetryWindow {
 
     /// Whether the attempt may be sent now. Ask again after each wait, e.g. for a connection.
     pub fn may_send(&self, now: ClockReading, attempt: WriteAttempt) -> bool {
+        // An attempt cannot duplicate itself, so only the other attempts set a limit.
         let oldest_other = self.uncertain.iter().find(|(other, _)| *other != attempt);
         oldest_other.is_none_or(|(_, started_at)| now.since(*started_at) < RETRY_WINDOW)
     }

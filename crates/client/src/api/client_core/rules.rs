@@ -1,4 +1,5 @@
-//! The parameters in which kinds of calls differ.
+//! The retry rules of a call: its deadline, when it may *hedge* (try a second node while the first attempt is still
+//! open), and how it continues after each error.
 
 use std::time::Duration;
 
@@ -13,8 +14,10 @@ use crate::api::settings::ClientSettings;
 pub enum Hedging {
     /// The call is not idempotent.
     Never,
+    /// Hedge when the node stops responding.
     OnSilence,
-    /// Also after this long without progress at a live node, which may have a hung worker or be cut off from its peers.
+    /// Also hedge after this long without progress. A node that responds may still have a hung worker, or be
+    /// partitioned from its peers.
     OnSilenceOrAfter(Duration),
 }
 
@@ -48,7 +51,7 @@ pub struct RetryRules {
     /// Whether the deadline counts from the last progress, instead of from the start.
     pub has_stall_timeout: bool,
     pub hedging: Hedging,
-    /// Whether to start over when every node has been excluded, instead of failing.
+    /// Whether to start over when the call has failed at every node, instead of giving up.
     pub outlasts_outages: bool,
     pub recovery: fn(&NodeRequestError) -> Recovery,
     pub backoff_cap: Duration,
@@ -68,16 +71,20 @@ impl RetryRules {
     }
 
     pub fn for_job(settings: &ClientSettings) -> Self {
-        let recovery = |error: &NodeRequestError| match error.problem_code() {
-            // Each node has its own limits, and its own link.
-            Some(ProblemCode::TooLarge | ProblemCode::TooSlow) => Recovery::OtherNodesOnly,
-            _ if !error.is_retryable() => Recovery::Fail,
-            // A new cluster has no ID until all of its nodes have started.
-            Some(ProblemCode::Busy | ProblemCode::NoClusterId) => Recovery::Backoff,
-            _ => Recovery::NextNode,
-        };
-        // Whatever the estimates say, a second attempt gets as much time as the first has had.
-        let hedging = Hedging::OnSilenceOrAfter((settings.request_deadline / 2).max(settings.attempt_timeout));
-        RetryRules { hedging, outlasts_outages: true, ..RetryRules::new(settings, recovery) }
+        // Hedging by half of the deadline leaves the second attempt as much time as the first has had.
+        let progress_timeout = (settings.request_deadline / 2).max(settings.attempt_timeout);
+        let hedging = Hedging::OnSilenceOrAfter(progress_timeout);
+        RetryRules { hedging, outlasts_outages: true, ..RetryRules::new(settings, job_recovery) }
+    }
+}
+
+fn job_recovery(error: &NodeRequestError) -> Recovery {
+    match error.problem_code() {
+        // Another node may have higher limits or a faster link.
+        Some(ProblemCode::TooLarge | ProblemCode::TooSlow) => Recovery::OtherNodesOnly,
+        _ if !error.is_retryable() => Recovery::Fail,
+        // A new cluster has no ID until all of its nodes have started.
+        Some(ProblemCode::Busy | ProblemCode::NoClusterId) => Recovery::Backoff,
+        _ => Recovery::NextNode,
     }
 }

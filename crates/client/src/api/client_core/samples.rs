@@ -14,14 +14,14 @@ const AVERAGING_WINDOW: Duration = Duration::from_secs(1);
 /// Averaging this many samples leaves an eighth of their noise, which is about the precision of placement.
 pub(super) const MAX_SAMPLES: usize = 64;
 
-/// A link that has not been measured for this long is unknown again. The nodes' default limit for one upload is as long.
+/// A link that has not been measured for this long is unknown again. It equals the nodes' default limit for one upload.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
-/// The numbers of latest samples that are examined. Few show a large change quickly, or follow an outlier. Each step
-/// halves the standard error.
+/// The lower bound is computed over each of these numbers of latest samples, and the highest result is used. A short
+/// span shows a large change quickly, and soon leaves an outlier behind. Each longer span halves the standard error.
 const SPANS: [usize; 3] = [4, 16, MAX_SAMPLES];
 
-/// The usual 95% margin for the difference of two means: 2 × √2 standard errors of one.
+/// The usual 95% margin for the difference of two means: 2 × √2 times the standard error of one mean.
 const STANDARD_ERRORS: f64 = 2.8;
 
 /// The first few samples can agree by chance, so this much of their total time may be noise in any case. It is one
@@ -56,7 +56,8 @@ impl Samples {
         self.lower_bound = SPANS.iter().map(|count| self.lower_bound_of(*count)).fold(0.0, f64::max);
     }
 
-    /// The samples in the [`AVERAGING_WINDOW`] before the latest one, so one trial proves that a link has recovered.
+    /// The samples in the [`AVERAGING_WINDOW`] before the latest one. After a pause, that is a single sample, so one
+    /// job suffices to show that a link has recovered.
     pub fn recent(&self) -> impl Iterator<Item = &Sample> {
         let latest = self.all.back().map(|sample| sample.at).unwrap_or_default();
         self.all.iter().rev().take_while(move |sample| latest.since(sample.at) <= AVERAGING_WINDOW)
@@ -71,7 +72,8 @@ impl Samples {
         self.lower_bound > other.mean && self.is_known(now) && other.is_known(now)
     }
 
-    /// What the latest `count` samples prove, in seconds per unit. One sample proves nothing.
+    /// The mean of the latest `count` samples minus their possible noise, in seconds per unit. It is zero for a single
+    /// sample, whose noise is unknown.
     fn lower_bound_of(&self, count: usize) -> f64 {
         let samples = self.all.iter().rev().take(count);
         if samples.len() < 2 {
@@ -85,7 +87,8 @@ impl Samples {
             squared_errors += error * error;
             units += sample.units as f64;
         }
-        mean - (STANDARD_ERRORS * squared_errors.sqrt() + UNSEEN_NOISE.as_secs_f64()) / units
+        let noise_seconds = STANDARD_ERRORS * squared_errors.sqrt() + UNSEEN_NOISE.as_secs_f64();
+        mean - noise_seconds / units
     }
 }
 

@@ -1,8 +1,11 @@
 //! Follows each of a client's transfers, from its wait for the link to its last byte.
 //!
+//! A transfer goes through each [`Phase`] in order. The [`Window`] limits how many uploads run together, and an upload
+//! that it admits has *room*.
+//!
 //! Progress is what has arrived: a node reports the received bytes of uploads in its probe responses, and the client
-//! counts those of downloads. This one measure feeds the [`Window`], and each node's health and link. Nodes before 0.5.0
-//! report nothing, so an upload to them counts when its response begins.
+//! counts those of downloads. This one measure feeds the [`Window`], and each node's health and link. Nodes before
+//! 0.5.0 report nothing, so an upload to them counts when its response begins.
 
 #[cfg(test)]
 mod tests;
@@ -40,8 +43,15 @@ const MIN_OUTAGE: Duration = STALL_TIMEOUT.saturating_mul(2);
 /// How often a node is asked whether it still has a job. That shows a lost response well within the [`STALL_TIMEOUT`].
 const AT_NODE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A link that has not carried a whole TLS record in this time is measured anyway. It has under 130 kbit/s.
+/// A link is measured after this time even if it has not carried a whole TLS record, i.e. below 130 kbit/s.
 const MAX_SAMPLE_TIME: Duration = Duration::from_secs(1);
+
+/// The link counts as idle after this time without transfers. A caller's next job arrives sooner, and is preferred to a
+/// waiting job that would miss its deadline.
+const MIN_IDLE_TIME: Duration = TICK_INTERVAL.saturating_mul(2);
+
+/// Caps the response size that a node claims, so that sums of sizes cannot overflow.
+const MAX_RESPONSE_BYTES: u64 = u32::MAX as u64;
 
 #[derive(Debug)]
 pub(super) struct Transfers {
@@ -50,7 +60,9 @@ pub(super) struct Transfers {
     pub connection_limit: Option<Duration>,
     /// Whether a node has responded to a probe without a report.
     has_older_node: bool,
+    /// The uploads that wait for room, sorted by [`Demand::order`] and then by ID.
     waiting: BTreeMap<(Option<MonotonicTime>, ExchangeId), Demand>,
+    /// All transfers, including the waiting ones.
     open: BTreeMap<ExchangeId, Transfer>,
     /// The uploads that each node's open probe asks about.
     queried: BTreeMap<NodeIndex, Vec<ExchangeId>>,
@@ -58,7 +70,9 @@ pub(super) struct Transfers {
     is_full: bool,
     /// When any transfer last moved.
     moved_at: MonotonicTime,
+    /// When the window last held a transfer.
     busy_at: MonotonicTime,
+    /// When the latest responses began, newest first.
     recent_responses: VecDeque<MonotonicTime>,
     /// How long the last complete upload took. A new client assumes a slow link.
     last_upload_time: Duration,
@@ -89,16 +103,20 @@ impl Transfers {
         self.open.get(&id)
     }
 
-    /// The last time at which a transfer was not stalled. One that waits for the window is stalled only if all are.
+    /// The last time at which a transfer was not stalled, or zero for an unknown ID.
     pub fn active_at(&self, now: MonotonicTime, id: ExchangeId) -> MonotonicTime {
-        self.get(id).map_or(MonotonicTime::default(), |transfer| match transfer.phase {
+        let Some(transfer) = self.get(id) else { return MonotonicTime::default() };
+        match transfer.phase {
+            // Waiting for room is not a stall as long as any other transfer moves.
             Phase::Waiting => self.moved_at,
             Phase::AtNode => now.min(transfer.moved_at + transfer.processing_time),
+            // An older node does not report progress, so it may already be processing the upload.
             Phase::Uploading if self.has_older_node => {
-                now.min(transfer.moved_at.max(transfer.started_at) + transfer.processing_time)
+                let last_seen_at = transfer.moved_at.max(transfer.started_at);
+                now.min(last_seen_at + transfer.processing_time)
             }
             _ => transfer.moved_at,
-        })
+        }
     }
 
     /// Whether the client can see the transfer's progress. An older release does not report on uploads.
@@ -108,7 +126,7 @@ impl Transfers {
 
     /// Whether the transfer is known to wait for the network, and not for its node.
     pub fn is_on_link(&self, transfer: &Transfer) -> bool {
-        self.is_visible(transfer) && (transfer.phase != Phase::AtNode || transfer.has_left_node)
+        if transfer.phase == Phase::AtNode { transfer.has_left_node } else { self.is_visible(transfer) }
     }
 
     /// How long an upload may delay other requests, including the probes that ask about it.
@@ -121,7 +139,8 @@ impl Transfers {
         self.waiting.is_empty() && self.window.has_room()
     }
 
-    /// Tells each link with how many bytes another job would share it. Fast transfers are not followed that closely.
+    /// Sets each link's `queue` to the bytes that a new job would compete with. Without congestion, the queues are
+    /// zero, because fast transfers are not tracked closely enough.
     pub fn update_link_queues(&self, now: MonotonicTime, nodes: &mut NodeTable) {
         for node in &mut nodes.all {
             node.link.queue = 0;
@@ -131,13 +150,14 @@ impl Transfers {
         }
         for transfer in self.open.values().filter(|transfer| transfer.phase != Phase::Admitted) {
             let Some(Running { demand, upload, download, .. }) = transfer.remaining() else { continue };
-            // Sharing the uplink costs three delays: of the new upload, of this one, and of its response.
-            let response = download.unwrap_or((demand.bytes as f64 * self.window.response_ratio()) as u64);
+            let expected_response = (demand.bytes as f64 * self.window.response_ratio()) as u64;
+            let response = download.unwrap_or(expected_response);
+            // Upload bytes count three times: sharing the uplink delays the new upload, this upload, and its response.
             nodes[transfer.node].link.queue += 3 * upload + response;
         }
     }
 
-    /// Must be called before anything else changes.
+    /// Accounts for the time since the last step. Call it before changing any transfer.
     pub fn advance(&mut self, now: MonotonicTime) {
         self.window.advance(now);
         if !self.window.is_idle() {
@@ -172,18 +192,18 @@ impl Transfers {
         }
         let waiting = self.waiting.iter().map(|(key, demand)| (*key, *demand));
         let running = self.open.values().filter_map(Transfer::remaining);
-        // A caller's next job arrives within this time, and is preferred to one that would be late.
-        let has_been_idle = self.window.is_idle() && now.since(self.busy_at) >= 2 * TICK_INTERVAL;
+        let has_been_idle = self.window.is_idle() && now.since(self.busy_at) >= MIN_IDLE_TIME;
         let Some((order, id)) = self.window.choose(now, waiting, running, has_been_idle) else {
             self.is_full = true;
             return None;
         };
+
         self.waiting.remove(&(order, id));
         let link_moved_at = self.moved_at;
         let admitted = self.update(id, |transfer| {
             transfer.phase = Phase::Admitted;
             transfer.link_wait = now.since(transfer.started_at);
-            // The wait behind moving transfers was no stall.
+            // The time spent waiting behind moving transfers does not count as a stall.
             if !transfer.link_wait.is_zero() {
                 transfer.moved_at = link_moved_at;
             }
@@ -209,8 +229,7 @@ impl Transfers {
         let mark = self.window.down.mark;
         self.open.entry(id).or_insert(Transfer { node, started_at: now, ..Transfer::default() });
         self.update(id, |transfer| {
-            // A node can claim any size, and sums must not overflow.
-            transfer.total = bytes.min(u32::MAX.into());
+            transfer.total = bytes.min(MAX_RESPONSE_BYTES);
             transfer.arrived = 0;
             transfer.has_yielded_room = false;
             transfer.moved_at = now;
@@ -229,7 +248,7 @@ impl Transfers {
 
     pub fn end(&mut self, id: ExchangeId) {
         if let Some(transfer) = self.open.remove(&id) {
-            transfer.count(&mut self.window, -1);
+            transfer.remove_from(&mut self.window);
             self.waiting.remove(&(transfer.demand.order(), id));
             self.is_full = false;
         }
@@ -240,7 +259,8 @@ impl Transfers {
         let Some(transfer) = self.open.get_mut(&id) else { return };
         match progress {
             Progress::Buffered => {
-                // Even a hung node's kernel accepts the first bytes.
+                // Even a hung node's kernel accepts the first bytes, so only later ones show that the upload moves.
+                // They count as zero bytes, because only the node's report says how many have arrived.
                 let first_buffered_at = *transfer.first_buffered_at.get_or_insert(now);
                 if now.since(first_buffered_at) >= JITTER {
                     self.record_arrival(now, id, 0, now, nodes);
@@ -258,45 +278,55 @@ impl Transfers {
         let Some(transfer) = self.open.get_mut(&id) else { return };
         transfer.time_at_node = head.queue_and_work.map(|(queue, work)| queue + work);
         let Transfer { node, phase, demand, started_at, time_at_node, .. } = *transfer;
-        nodes[node].id = head.node.or(nodes[node].id);
+        if head.node.is_some() {
+            nodes[node].id = head.node;
+        }
         if let Some(report) = head.report {
             nodes.record_report(now, node, report);
         }
         self.recent_responses.truncate(FREQUENT_RESPONSES - 1);
         self.recent_responses.push_front(now);
         self.is_full = false;
+
         if phase == Phase::Uploading {
+            // The response shows that the rest of the upload has arrived.
             let arrived_at = time_at_node.map_or(started_at, |time| now - time);
             self.record_arrival(now, id, demand.bytes, arrived_at, nodes);
         }
         if demand.has_download {
             let (queue, work) = head.queue_and_work.unwrap_or_default();
-            self.window.record_job(demand.bytes, head.bytes.min(u32::MAX.into()), queue.min(STALL_TIMEOUT), work);
+            self.window.record_job(demand.bytes, head.bytes.min(MAX_RESPONSE_BYTES), queue.min(STALL_TIMEOUT), work);
             self.add_download(now, id, node, head.bytes, nodes);
         }
     }
 
-    /// After this time, a probe is replaced by one on another connection. Behind slow uploads, each step of its
-    /// handshake can wait for one.
+    /// The time after which an unanswered probe is replaced by one on another connection.
     pub fn probe_timeout(&self, now: MonotonicTime, nodes: &NodeTable) -> Duration {
-        let queue = if nodes.is_congested(now) { self.usual_upload_time() } else { Duration::ZERO };
-        STALL_TIMEOUT + (HANDSHAKE_ROUND_TRIPS - 1) * queue.max(self.window.round_trip.min(STALL_TIMEOUT))
+        // On a congested link, each round trip of the TCP and TLS handshakes can wait behind a whole upload.
+        let queue_delay = if nodes.is_congested(now) { self.usual_upload_time() } else { Duration::ZERO };
+        let round_trip = self.window.round_trip.min(STALL_TIMEOUT);
+        let connect_time = (HANDSHAKE_ROUND_TRIPS - 1) * queue_delay.max(round_trip);
+        STALL_TIMEOUT + connect_time
     }
 
     /// Returns the uploads that a probe of this node should ask about, oldest first. If there are too many, they take
     /// turns. Those in the window go first, because they occupy it until a report shows that they have arrived.
     pub fn query(&mut self, node: NodeIndex) -> Vec<ExchangeId> {
-        let is_open = |open: &Transfer| open.node == node && matches!(open.phase, Phase::Uploading | Phase::AtNode);
-        let can_wait = |open: &Transfer| open.phase == Phase::AtNode || !open.is_in_window();
-        let turn = |(id, open): (&ExchangeId, &Transfer)| (can_wait(open), open.listed_at, *id);
-        let turns: BTreeSet<_> = self.open.iter().filter(|(_, open)| is_open(open)).map(turn).collect();
-        let mut ids: Vec<ExchangeId> = turns.iter().take(MAX_QUERIED_UPLOADS).map(|(.., id)| *id).collect();
+        // The order is: uploads in the window first, then the least recently queried, then the oldest.
+        let mut by_priority = BTreeSet::new();
+        for (id, transfer) in &self.open {
+            if transfer.node == node && matches!(transfer.phase, Phase::Uploading | Phase::AtNode) {
+                let can_wait = transfer.phase == Phase::AtNode || !transfer.is_in_window();
+                by_priority.insert((can_wait, transfer.listed_at, *id));
+            }
+        }
+        let mut ids: Vec<ExchangeId> = by_priority.iter().take(MAX_QUERIED_UPLOADS).map(|(_, _, id)| *id).collect();
         ids.sort_unstable();
         self.queried.insert(node, ids.clone());
         ids
     }
 
-    /// Handles the response to that probe.
+    /// Handles the response to a probe, which reports on the uploads that [`query`](Self::query) returned.
     pub fn on_report(
         &mut self,
         now: MonotonicTime,
@@ -314,27 +344,31 @@ impl Transfers {
             self.window.upload_time_limit =
                 Duration::from_millis(limits.upload_ms.min(limits.connection_ms)).max(JITTER);
         }
+
         let sent_at = nodes[node].contact.probed_at.unwrap_or(now);
         let mut oldest_unfinished = None;
         for (id, received) in ids.into_iter().zip(received) {
             let Some(transfer) = self.open.get_mut(&id) else { continue };
             transfer.is_known_to_node = received.is_some();
             transfer.listed_at = sent_at;
-            match (transfer.phase, received) {
-                (Phase::AtNode, None) if !transfer.has_left_node => {
+            match received {
+                // The node no longer has the job, so its response has been on the way since the previous probe at most.
+                None if transfer.phase == Phase::AtNode && !transfer.has_left_node => {
                     transfer.has_left_node = true;
                     transfer.phase_started_at = transfer.probed_at;
                 }
-                (Phase::Uploading, Some(received @ 1..)) => {
-                    if received < transfer.total && oldest_unfinished.is_none() {
+                Some(bytes) if transfer.phase == Phase::Uploading && bytes > 0 => {
+                    if bytes < transfer.total && oldest_unfinished.is_none() {
                         oldest_unfinished = Some(id);
                     }
-                    self.record_received(now, id, received, nodes);
+                    self.record_received(now, id, bytes, nodes);
                 }
                 _ => {}
             }
         }
-        // The wait for a turn is neither a stall nor an outage.
+
+        // Transfers that did not fit into this probe count as probed too. Otherwise, waiting for their turn would look
+        // like a stall or an outage.
         for transfer in self.open.values_mut().filter(|open| open.node == node) {
             transfer.probed_at = sent_at;
         }
@@ -345,8 +379,12 @@ impl Transfers {
 
     /// Records that the node has received this much of an upload in total.
     fn record_received(&mut self, now: MonotonicTime, id: ExchangeId, received: u64, nodes: &mut NodeTable) {
-        let Some(transfer) = self.open.get_mut(&id).filter(|transfer| received > transfer.arrived) else { return };
-        let gap = now.since(transfer.probed_at.max(transfer.moved_at).max(transfer.started_at));
+        let Some(transfer) = self.open.get_mut(&id) else { return };
+        if received <= transfer.arrived {
+            return;
+        }
+        let last_seen_at = transfer.probed_at.max(transfer.moved_at).max(transfer.started_at);
+        let gap = now.since(last_seen_at);
         let is_after_outage = gap >= MIN_OUTAGE;
         transfer.outage = if is_after_outage { gap } else { Duration::ZERO };
         if is_after_outage && transfer.continuity == Continuity::Steady {
@@ -359,12 +397,9 @@ impl Transfers {
 
     /// Frees the room of stalled transfers, and returns the nodes to probe for progress.
     pub fn tick(&mut self, now: MonotonicTime, nodes: &mut NodeTable) -> Vec<NodeIndex> {
-        let live = nodes.listed().filter(|(_, node)| !node.contact.is_silent());
-        self.window.nodes = live.clone().count();
-        self.window.has_queue = live.clone().all(|(_, node)| node.link.has_queue());
-        self.window.has_loss = live.clone().any(|(_, node)| node.link.has_loss(now));
-        self.window.round_trip = live.map(|(_, node)| node.link.current_round_trip).max().unwrap_or_default();
+        self.update_link_conditions(now, nodes);
         self.is_full = false;
+
         let upload_interval = self.upload_probe_interval(nodes);
         let stall_timeout = self.stall_timeout();
         let is_congested = nodes.is_congested(now);
@@ -375,12 +410,17 @@ impl Transfers {
             let is_slow = is_congested && transfer.is_trickling(contact);
             let has_stalled = !is_slow && transfer.stall(contact) >= stall_timeout;
             if contact.is_silent() || has_stalled {
-                transfer.count(&mut self.window, -1);
+                transfer.remove_from(&mut self.window);
                 transfer.continuity = Continuity::Interrupted;
             }
+
+            // A download needs no probes, because the client sees its progress directly.
+            if transfer.phase == Phase::Downloading {
+                continue;
+            }
             let interval = if transfer.phase == Phase::Uploading { upload_interval } else { AT_NODE_PROBE_INTERVAL };
-            let is_due = transfer.phase != Phase::Downloading && now.since(transfer.started_at) >= interval / 2;
-            if is_due && contact.is_probe_due(now, interval) {
+            let is_old_enough = now.since(transfer.started_at) >= interval / 2;
+            if is_old_enough && contact.is_probe_due(now, interval) {
                 contact.start_probe(now);
                 probed.push(transfer.node);
             }
@@ -388,7 +428,17 @@ impl Transfers {
         probed
     }
 
-    /// Only a report frees room in a full window, so a fast link then needs more of them.
+    /// Summarizes the links to all live nodes for the window.
+    fn update_link_conditions(&mut self, now: MonotonicTime, nodes: &NodeTable) {
+        let live = nodes.listed().filter(|(_, node)| !node.contact.is_silent());
+        self.window.nodes = live.clone().count();
+        self.window.has_queue = live.clone().all(|(_, node)| node.link.has_queue());
+        self.window.has_loss = live.clone().any(|(_, node)| node.link.has_loss(now));
+        self.window.round_trip = live.map(|(_, node)| node.link.current_round_trip).max().unwrap_or_default();
+    }
+
+    /// How often to probe a node for the progress of uploads. A full window gains room only when a probe reports
+    /// progress, so a fast link is then probed more often.
     fn upload_probe_interval(&self, nodes: &NodeTable) -> Duration {
         if self.has_room() {
             return nodes.probe_interval;
@@ -398,20 +448,23 @@ impl Transfers {
         seconds(probed_nodes as f64 * BYTES_PER_PROBE / rate).min(nodes.probe_interval)
     }
 
-    /// Without reports, an upload is invisible for as long as it takes.
+    /// The time without progress after which a transfer loses its room.
     fn stall_timeout(&self) -> Duration {
-        match self.window.up.rate() {
-            Some(rate) if self.has_older_node => STALL_TIMEOUT + seconds(2.0 * self.window.up.backlog as f64 / rate),
-            _ => STALL_TIMEOUT,
+        if self.has_older_node
+            && let Some(rate) = self.window.up.rate()
+        {
+            // An older node shows no progress until the upload ends, so allow twice the time that the backlog needs.
+            return STALL_TIMEOUT + seconds(2.0 * self.window.up.backlog as f64 / rate);
         }
+        STALL_TIMEOUT
     }
 
     /// Changes a transfer, unless it has ended, and keeps the window's sums consistent.
     fn update(&mut self, id: ExchangeId, change: impl FnOnce(&mut Transfer)) -> Option<&Transfer> {
         let transfer = self.open.get_mut(&id)?;
-        transfer.count(&mut self.window, -1);
+        transfer.remove_from(&mut self.window);
         change(transfer);
-        transfer.count(&mut self.window, 1);
+        transfer.add_to(&mut self.window);
         Some(transfer)
     }
 
@@ -431,9 +484,16 @@ impl Transfers {
             direction.record_delivery(bytes, transfer.mark);
             transfer.mark = direction.mark;
         }
-        nodes[transfer.node].link.carried[transfer.direction()] += bytes;
+        let link = &mut nodes[transfer.node].link;
+        if transfer.phase == Phase::Downloading {
+            link.downloaded += bytes;
+        } else {
+            link.uploaded += bytes;
+        }
+        // Progress is a sign of life, like a successful request.
         nodes.record_result(now, transfer.node, &Ok(()));
-        transfer.count(&mut self.window, -1);
+
+        transfer.remove_from(&mut self.window);
         if transfer.continuity == Continuity::Interrupted {
             transfer.continuity = Continuity::Resumed;
         }
@@ -447,26 +507,35 @@ impl Transfers {
         } else if transfer.phase == Phase::Uploading {
             transfer.upload_time = now.since(transfer.started_at);
         }
-        transfer.count(&mut self.window, 1);
-        if transfer.continuity == Continuity::Steady && arrived_at.since(transfer.phase_started_at) >= SLOW_TRANSFER {
-            if self.recent_responses.get(FREQUENT_RESPONSES - 1).is_none_or(|time| now.since(*time) > STALL_TIMEOUT) {
+        transfer.add_to(&mut self.window);
+
+        let is_slow = arrived_at.since(transfer.phase_started_at) >= SLOW_TRANSFER;
+        if is_slow && transfer.continuity == Continuity::Steady {
+            if !self.has_frequent_responses(now) {
                 nodes.congested_at = Some(now);
             }
             self.window.record_saturation(now);
         }
     }
 
+    fn has_frequent_responses(&self, now: MonotonicTime) -> bool {
+        let Some(oldest) = self.recent_responses.get(FREQUENT_RESPONSES - 1) else { return false };
+        now.since(*oldest) <= STALL_TIMEOUT
+    }
+
     /// Measures a node's link by all bytes that it has carried while this transfer kept it busy.
     fn sample_link(&mut self, now: MonotonicTime, id: ExchangeId, nodes: &mut NodeTable) {
-        let Some(transfer) = self.open.get_mut(&id).filter(|transfer| transfer.continuity == Continuity::Steady) else {
+        let Some(transfer) = self.open.get_mut(&id) else { return };
+        if transfer.continuity != Continuity::Steady {
             return;
-        };
-        let carried = nodes[transfer.node].link.carried[transfer.direction()];
-        let (started_at, carried_before) = transfer.sample_start;
-        let time = now.since(started_at);
-        let bytes = carried - carried_before;
-        if time >= MAX_SAMPLE_TIME || (time >= JITTER && bytes >= RECORD_BYTES) {
-            transfer.sample_start = (now, carried);
+        }
+        let carried = transfer.bytes_carried_by_link(nodes);
+        let time = now.since(transfer.sample_started_at);
+        let bytes = carried - transfer.carried_before_sample;
+        let is_large_enough = time >= JITTER && bytes >= RECORD_BYTES;
+        if is_large_enough || time >= MAX_SAMPLE_TIME {
+            transfer.sample_started_at = now;
+            transfer.carried_before_sample = carried;
             nodes.measure_link(now, transfer.node, |link| link.record_progress(now, bytes, time));
         }
     }

@@ -8,14 +8,15 @@
 //! | `size`, in bytes | What the link carries in the *horizon* of 0.3 to 1.5 s, and at least 64 KiB | With the measured rate and the round trip, up to four times the recently delivered bytes | When those fall. Deliveries fade on an idle link. |
 //! | `width`, in uploads | Twice the *parallelism* | While doubling the uploads adds 25% to the rate. Packet loss slows each connection, so it allows more. | When doubling adds less, or packets queue on the way to every node |
 //!
-//! The parallelism is the total rate divided by the best rate of one connection (`direction.rs`). Once more uploads stop
-//! helping, the width falls to 1.25 times the parallelism. If they have never helped, it is one.
+//! The parallelism is the total rate divided by the best rate of one connection (`direction.rs`). Once more uploads
+//! stop helping, the width falls to 1.25 times the parallelism. If they have never helped, it is one.
 //!
 //! An upload frees its room as its bytes arrive at the node. It frees all of it while its node is silent, and once it
 //! has not moved for 3 s, or 9 s on a congested link.
 //!
 //! Even with room, a job waits if its response would queue on the downlink. On a *saturated* link, it also waits if it
-//! would miss a time limit, or make another job miss one. Only a paid hedge to a much faster node skips the window.
+//! would miss a time limit, or make another job miss one. Only a *hedge*, a second attempt of a slow job, can skip the
+//! window, if it spends the retry budget and goes to a much faster node.
 
 mod direction;
 mod forecast;
@@ -35,8 +36,18 @@ use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
 /// The window of an unmeasured link, in bytes: what 1 Mbit/s carries in half a second.
 const MIN_WINDOW: f64 = 4.0 * RECORD_BYTES as f64;
 
-/// The window is at most this multiple of the delivered bytes. TCP's slow start grows as fast in a job's two round trips.
+/// The window is at most this multiple of the delivered bytes. TCP's slow start grows as fast in a job's two round
+/// trips.
 const MAX_GROWTH: f64 = 4.0;
+
+/// The nodes' default `http.upload_s`, which is assumed until a node reports its own.
+const DEFAULT_UPLOAD_TIME_LIMIT: Duration = Duration::from_secs(60);
+
+/// The number of jobs over which [`RecentJobs`] is smoothed. Nodes average over the same number.
+const SMOOTHED_JOBS: f64 = 8.0;
+
+/// The size of a full network packet.
+const PACKET_BYTES: f64 = 1500.0;
 
 /// What an upload needs from the link.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,7 +55,7 @@ pub(super) struct Demand {
     pub bytes: u64,
     /// Whether the response is an image.
     pub has_download: bool,
-    /// Whether the retry budget pays for it to go to a much faster node, in which case it does not wait.
+    /// Whether the upload starts without waiting for room.
     pub skips_window: bool,
     /// The start of the call, so that a retry keeps its place in the order.
     pub since: MonotonicTime,
@@ -52,8 +63,10 @@ pub(super) struct Demand {
 }
 
 impl Demand {
+    /// The sort key of waiting uploads. Those that skip the window get `None`, which sorts first. The oldest call is
+    /// next.
     pub fn order(&self) -> Option<MonotonicTime> {
-        (!self.skips_window).then_some(self.since)
+        if self.skips_window { None } else { Some(self.since) }
     }
 }
 
@@ -67,7 +80,7 @@ pub(super) struct Running {
     pub download: Option<u64>,
 }
 
-/// Smoothed properties of the recent jobs.
+/// Sums over the recent jobs, in bytes and seconds, in which older jobs weigh less. Dividing by `count` gives a mean.
 #[derive(Debug, Default)]
 struct RecentJobs {
     count: f64,
@@ -89,7 +102,7 @@ pub(super) struct Window {
     pub awaited_bytes: i64,
     /// The nodes' `http.upload_s`, or less if their connections end sooner.
     pub upload_time_limit: Duration,
-    /// Includes the queue of the link.
+    /// The longest current round trip to a live node, including the time that packets queue on the link.
     pub round_trip: Duration,
     /// Whether packets queue on the way to every node, so that more connections would only take from other clients.
     pub has_queue: bool,
@@ -105,10 +118,10 @@ pub(super) struct Window {
 
 impl Window {
     pub fn new(request_deadline: Duration) -> Window {
-        Window { upload_time_limit: Duration::from_secs(60), request_deadline, ..Window::default() }
+        Window { upload_time_limit: DEFAULT_UPLOAD_TIME_LIMIT, request_deadline, ..Window::default() }
     }
 
-    /// Must be called before the transfers change.
+    /// Accounts for the time since the last step. Call it before the transfers change.
     pub fn advance(&mut self, now: MonotonicTime) {
         if now > self.updated_at {
             let seconds = now.since(self.updated_at).as_secs_f64();
@@ -119,8 +132,7 @@ impl Window {
     }
 
     pub fn record_job(&mut self, uploaded: u64, downloaded: u64, queue: Duration, work: Duration) {
-        // Nodes also average over eight jobs.
-        let add = |sum: f64, value: f64| sum * 7.0 / 8.0 + value;
+        let add = |sum: f64, value: f64| sum * (SMOOTHED_JOBS - 1.0) / SMOOTHED_JOBS + value;
         self.jobs = RecentJobs {
             count: add(self.jobs.count, 1.0),
             uploaded: add(self.jobs.uploaded, uploaded as f64),
@@ -135,8 +147,8 @@ impl Window {
         self.mean(self.jobs.queue)
     }
 
-    /// Records that the link is full: a transfer was slow, or an upload found the `size` used up. Only then are the
-    /// measured rates its limits, and a reason to hold a job back.
+    /// Records that the link is full: a transfer was slow, or an upload found the `size` used up. Only on a full link
+    /// do the measured rates show its capacity, so only then are jobs held back because of their time limits.
     pub fn record_saturation(&mut self, now: MonotonicTime) {
         self.saturated_until = now + STALL_TIMEOUT;
     }
@@ -154,6 +166,7 @@ impl Window {
     }
 
     /// Returns the upload to start now, if any. The `waiting` ones are sorted by [`Demand::order`].
+    /// `has_been_idle` says whether the link has had no transfers for a while.
     pub fn choose<K>(
         &self,
         now: MonotonicTime,
@@ -169,6 +182,7 @@ impl Window {
         if !self.has_room() {
             return None;
         }
+
         let Some(forecast) = self.forecast() else { return Some(first) };
         let is_saturated = now < self.saturated_until;
         let (key, job) = if is_saturated {
@@ -180,17 +194,20 @@ impl Window {
         if has_been_idle {
             return Some(key);
         }
-        // The uploads of one horizon must still fit while those of the previous one are downloaded.
+
+        // A response may wait for two horizons, so that one horizon's jobs can upload while the previous ones download.
         let fits_downlink = self.download_wait(&forecast, &job) <= 2.0 * self.horizon();
         if !is_saturated {
             return fits_downlink.then_some(key);
         }
+
         let mut jobs: Vec<Remainder> = running.map(|other| self.remainder(now, other)).collect();
         if self.should_try_another_node(&forecast, &job, &jobs) {
             return Some(key);
         }
         jobs.push(job);
-        (fits_downlink && self.fits_upload_limit(&job) && forecast.is_safe(&jobs)).then_some(key)
+        let may_start = fits_downlink && self.fits_upload_limit(&job) && forecast.is_safe(&jobs);
+        may_start.then_some(key)
     }
 
     /// Returns the first job that would comfortably meet its deadline, or else the one with the most time to spare.
@@ -202,29 +219,38 @@ impl Window {
         waiting: impl Iterator<Item = (K, Demand)>,
     ) -> Option<(K, Remainder)> {
         let mut best = None;
+        let mut best_slack = 0.0;
         for (key, demand) in waiting {
             let job = self.unstarted(now, demand);
             let time = forecast.alone(&job).job;
+            let time_with_waits = time + self.queue_time() + 2.0 * self.horizon();
             // Sharing the link may double the time.
-            let comfortable = 2.0 * SAFETY_FACTOR * (time + self.queue_time() + 2.0 * self.horizon());
-            if job.limits.job >= comfortable {
+            let comfortable_time = 2.0 * SAFETY_FACTOR * time_with_waits;
+            if job.limits.job >= comfortable_time {
                 return Some((key, job));
             }
             let slack = job.limits.job - time;
-            if best.as_ref().is_none_or(|(max_slack, _)| slack > *max_slack) {
-                best = Some((slack, (key, job)));
+            if best.is_none() || slack > best_slack {
+                best = Some((key, job));
+                best_slack = slack;
             }
         }
-        best.map(|(_, choice)| choice)
+        best
     }
 
-    /// Whether no job could meet its deadline at the measured rate. That rate may belong to one node's link, and there
-    /// is nothing to lose.
+    /// Whether to start a job although neither it nor any running job could meet its deadline at the measured rate.
+    /// That rate may be due to one node's slow link, and trying another node cannot make things worse.
     fn should_try_another_node(&self, forecast: &Forecast, job: &Remainder, running: &[Remainder]) -> bool {
         let deadline = self.request_deadline.as_secs_f64();
-        let is_hopeless = |other: &Remainder| forecast.alone(other).job > 2.0 * deadline.min(other.limits.job + 1.0);
         let would_fail = job.limits.job.is_finite() && forecast.alone(job).job > deadline;
-        self.is_size_used_up() && would_fail && running.iter().all(is_hopeless)
+        self.is_size_used_up() && would_fail && running.iter().all(|other| self.is_hopeless(forecast, other))
+    }
+
+    /// Whether a job would need over twice its remaining time even if it had the link to itself.
+    fn is_hopeless(&self, forecast: &Forecast, job: &Remainder) -> bool {
+        const GRACE_SECONDS: f64 = 1.0;
+        let time_left = self.request_deadline.as_secs_f64().min(job.limits.job + GRACE_SECONDS);
+        forecast.alone(job).job > 2.0 * time_left
     }
 
     /// Whether an upload beside the running ones would safely meet the node's time limit, whose rejection is final.
@@ -232,10 +258,13 @@ impl Window {
         if self.uploads() == 0 {
             return true;
         }
-        // More connections may not deliver their measured gain.
-        let beside_another = self.upload_load(job).min(2.0 * job.stages[UPLOAD]) * self.up.parallelism();
-        let load = self.upload_load(job).max(beside_another);
-        self.up.rate().is_some_and(|rate| SAFETY_FACTOR * load / rate <= job.limits.upload)
+        let Some(rate) = self.up.rate() else { return false };
+        let load = self.upload_load(job);
+        // The total rate may come from several nodes' links. In the worst case, this upload and one other go to the
+        // same node, and share the rate of one connection, which is lower by the parallelism.
+        let load_of_pair = load.min(2.0 * job.stages[UPLOAD]);
+        let worst_load = load.max(load_of_pair * self.up.parallelism());
+        SAFETY_FACTOR * worst_load / rate <= job.limits.upload
     }
 
     /// The predicted time for the response to an upload of this size.
@@ -245,16 +274,20 @@ impl Window {
         Duration::try_from_secs_f64(seconds).unwrap_or_default()
     }
 
-    /// Very small uploads say little about the size of other responses.
+    /// The expected size of a response relative to its upload. Both sums are padded, which keeps the ratio near 1 after
+    /// very small uploads, since those say little about other responses.
     pub fn response_ratio(&self) -> f64 {
         (self.jobs.downloaded + MIN_WINDOW) / (self.jobs.uploaded + MIN_WINDOW)
     }
 
-    /// It takes three round trips to learn of an upload's progress, place the next job and start it. A job passes two
-    /// horizons, which must neither look like a stall nor take over a quarter of a time limit.
+    /// The seconds of upload that the window holds, so that the link stays busy until the next upload starts.
     fn horizon(&self) -> f64 {
-        let limit = STALL_TIMEOUT.min(self.request_deadline.min(self.upload_time_limit) / 4) / 2;
-        (HANDSHAKE_ROUND_TRIPS * (self.round_trip + JITTER)).min(limit).as_secs_f64()
+        // It takes three round trips to learn of an upload's progress, place the next job and start it.
+        let refill_time = HANDSHAKE_ROUND_TRIPS * (self.round_trip + JITTER);
+        // A job can wait for two horizons. That must neither look like a stall nor take over a quarter of a time limit.
+        let time_limit = self.request_deadline.min(self.upload_time_limit);
+        let max_wait = STALL_TIMEOUT.min(time_limit / 4);
+        refill_time.min(max_wait / 2).as_secs_f64()
     }
 
     /// The bytes that the running uploads may have left to send.
@@ -274,16 +307,19 @@ impl Window {
     /// The number of transfers that may run, however large they are.
     fn width(&self, direction: &Direction) -> f64 {
         if self.is_limited_by_loss() {
-            // Rates under loss are noisy, so the best measurement counts. A queue still halves the width.
+            // Rates under loss are noisy, so the peak parallelism is used. Behind a queue, the usual factor of 2
+            // applies.
             if self.has_queue {
                 return 2.0 * direction.peak_parallelism.max(1.0);
             }
-            // A connection is twice as fast until its first losses, so the parallelism seems half as high as it is.
+            // Otherwise the factor is doubled. A connection is twice as fast until its first losses, which inflates the
+            // best rate of one connection, so the measured parallelism is only half of the real one.
             return 4.0 * self.up.peak_parallelism.max(direction.peak_parallelism);
         }
         if self.has_queue {
             // The link is full, so the width stops doubling. Each node may still have a link of its own.
-            let useful = direction.parallelism().round().max(self.nodes.max(2) as f64);
+            let possible_links = self.nodes.max(2) as f64;
+            let useful = direction.parallelism().round().max(possible_links);
             return direction.width().min(useful);
         }
         direction.width()
@@ -291,8 +327,9 @@ impl Window {
 
     /// Whether packet loss slows each connection, so that more of them raise the rate.
     fn is_limited_by_loss(&self) -> bool {
-        // Despite loss, TCP sends a packet of 1,500 bytes per round trip. If connections get less, the link is full.
-        let has_spare_capacity = self.up.connection_rate() * self.round_trip.as_secs_f64() >= 1500.0;
+        // Despite loss, TCP sends one packet per round trip. If connections get less, the link is full.
+        let bytes_per_round_trip = self.up.connection_rate() * self.round_trip.as_secs_f64();
+        let has_spare_capacity = bytes_per_round_trip >= PACKET_BYTES;
         self.has_loss && has_spare_capacity && self.up.peak_parallelism >= MIN_GAIN
     }
 
@@ -300,49 +337,72 @@ impl Window {
         sum / self.jobs.count.max(1.0)
     }
 
+    /// Returns the capacities for predicting jobs, or `None` if the uplink has not been measured.
+    ///
     /// Workers count as unlimited, because a node itself rejects a job that would wait for too long.
     fn forecast(&self) -> Option<Forecast> {
         let up = self.up.capacity(1.0)?;
-        // Downloads follow the uploads, so their parallelism shows later.
+        // Downloads follow the uploads, so they are measured later. Until then, expect them to behave like uploads.
         let down = self.down.capacity(up.connections).unwrap_or(up);
-        Some(Forecast([up, Capacity::UNLIMITED_WORKERS, down]))
+        Some(Forecast { stages: [up, Capacity::UNLIMITED_WORKERS, down] })
     }
 
     fn unstarted(&self, now: MonotonicTime, demand: Demand) -> Remainder {
         self.remainder(now, Running { demand, started_at: now, upload: demand.bytes, download: None })
     }
 
-    fn remainder(&self, now: MonotonicTime, Running { demand, started_at, upload, download }: Running) -> Remainder {
+    /// Converts a transfer to the forecast's terms: what is left of its upload, work and download, and of its time
+    /// limits.
+    fn remainder(&self, now: MonotonicTime, running: Running) -> Remainder {
+        let Running { demand, started_at, upload, download } = running;
         let response = if demand.has_download { demand.bytes as f64 * self.response_ratio() } else { 0.0 };
         let stages = match download {
             Some(bytes) => [0.0, 0.0, bytes as f64],
             None => [upload as f64, self.mean(self.jobs.work), response],
         };
-        let left = |end: Option<MonotonicTime>| {
-            end.map_or(f64::INFINITY, |end| end.since(now).saturating_sub(self.round_trip).as_secs_f64())
-        };
         let upload_deadline = (upload > 0).then_some(started_at + self.upload_time_limit);
-        Remainder { stages, limits: Ends { upload: left(upload_deadline), job: left(demand.deadline) } }
+        let limits =
+            Ends { upload: self.seconds_left(now, upload_deadline), job: self.seconds_left(now, demand.deadline) };
+        Remainder { stages, limits }
     }
 
-    /// The bytes that the link carries during a new upload. Each other upload sends at most as much.
+    /// The seconds until a deadline, minus one round trip.
+    fn seconds_left(&self, now: MonotonicTime, deadline: Option<MonotonicTime>) -> f64 {
+        match deadline {
+            Some(deadline) => deadline.since(now).saturating_sub(self.round_trip).as_secs_f64(),
+            None => f64::INFINITY,
+        }
+    }
+
+    /// The bytes that the link carries while a new job uploads.
     fn upload_load(&self, job: &Remainder) -> f64 {
-        job.stages[UPLOAD] + self.backlog().min(job.stages[UPLOAD] * self.uploads() as f64)
+        let own_bytes = job.stages[UPLOAD];
+        // Uploads share the link equally, so each running one sends at most as much as the new one in that time.
+        let other_bytes = self.backlog().min(own_bytes * self.uploads() as f64);
+        own_bytes + other_bytes
     }
 
-    /// How long earlier responses would delay that of a new job, beyond the width. Each does so by its size at most.
+    /// The seconds by which earlier responses would delay the response of a new job.
     fn download_wait(&self, forecast: &Forecast, job: &Remainder) -> f64 {
         if self.down.rate().is_none() {
             return 0.0;
         }
-        let down = forecast.0[DOWNLOAD];
-        let response = job.stages[DOWNLOAD];
-        let upload_time = self.upload_load(job) / forecast.0[UPLOAD].rate;
+        let down = forecast.stages[DOWNLOAD];
+        let response_bytes = job.stages[DOWNLOAD];
+
+        // Predict how much of the earlier responses is left when the new response is ready.
+        let upload_time = self.upload_load(job) / forecast.stages[UPLOAD].rate;
         let ready_in = upload_time.max(forecast.alone(job).upload) + self.queue_time() + job.stages[WORK];
-        let expected = self.down.backlog as f64 + self.awaited_bytes as f64 * self.response_ratio();
-        let backlog = expected - down.rate * ready_in;
-        let ahead = backlog.min((self.down.transfers + self.awaited_jobs) as f64 * response);
+        let backlog_now = self.down.backlog as f64 + self.awaited_bytes as f64 * self.response_ratio();
+        let backlog_when_ready = backlog_now - down.rate * ready_in;
+
+        // Downloads share the link equally, so each earlier response competes with at most the size of the new one.
+        let earlier_responses = (self.down.transfers + self.awaited_jobs) as f64;
+        let competing_bytes = backlog_when_ready.min(earlier_responses * response_bytes);
+
+        // The responses that fit into the width beside the new one do not count as a delay.
         let width = self.width(&self.down).max(down.connections);
-        (ahead - (width - 1.0) * response) / down.rate
+        let parallel_bytes = (width - 1.0) * response_bytes;
+        (competing_bytes - parallel_bytes) / down.rate
     }
 }

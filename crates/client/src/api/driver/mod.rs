@@ -1,5 +1,5 @@
-//! Executes the effects of the [`ClientCore`]. A call's attempts run in the caller's task, so dropping its future closes
-//! their connections. Announcements, probes and the timer have their own tasks.
+//! Executes the effects of the [`ClientCore`]. A call's attempts run in the caller's task, so dropping its future
+//! closes their connections. Announcements, probes and the timer have their own tasks.
 
 mod pool;
 mod requests;
@@ -31,6 +31,10 @@ use super::error::{ClientError, NodeRequestError};
 use super::request_signer::new_request_id;
 use super::settings::ClientSettings;
 
+/// A waiting call wakes the core at this interval. Its deadline thus holds even if the timer task has stopped, along
+/// with the runtime that created the client.
+const FALLBACK_TIMER_INTERVAL: Duration = Duration::from_secs(1);
+
 type Request<'a> = BoxFuture<'a, Result<(), NodeRequestError>>;
 
 pub(crate) struct Driver {
@@ -40,13 +44,15 @@ pub(crate) struct Driver {
     state: Mutex<State>,
     settings: Arc<ClientSettings>,
     runtime: Handle,
+    /// Wakes the timer task when its due time moves earlier, or when the driver is dropped.
     timer: Arc<Notify>,
     has_reported_wait: AtomicBool,
 }
 
 struct State {
     core: ClientCore,
-    /// The nodes and the retry budget bound the effects for a caller that is not polled.
+    /// The channel to each caller's task. It needs no bound even if the caller is not polled, because the number of
+    /// nodes and the retry budget limit a call's effects.
     callers: BTreeMap<CallId, UnboundedSender<ClientEffect>>,
     announcements: BTreeMap<ExchangeId, AbortHandle>,
     timer_due: Option<MonotonicTime>,
@@ -95,6 +101,7 @@ impl Driver {
         self.step_locked(&mut self.state.lock(), input);
     }
 
+    /// Passes an input with a new ID to the core. The registration receives the effects for that ID.
     pub fn register(self: &Arc<Self>, input: impl FnOnce(CallId) -> ClientInput) -> Registration {
         let (sender, effects) = unbounded();
         let mut state = self.state.lock();
@@ -112,7 +119,8 @@ impl Driver {
         send: impl Fn(NodeUrl) -> F + Sync,
     ) -> Result<(NodeUrl, T), CallFailure> {
         let spec = CallSpec { kind: CallKind::Request, rules, started_at: now(), preferred };
-        self.call(spec, |attempt| send(attempt.url)).await.0
+        let (result, _outcome) = self.call(spec, |attempt| send(attempt.url)).await;
+        result
     }
 
     /// Runs any call. `send` performs one attempt.
@@ -121,14 +129,23 @@ impl Driver {
         spec: CallSpec,
         send: impl Fn(Attempt) -> F + Sync,
     ) -> (Result<(NodeUrl, T), CallFailure>, Box<CallOutcome>) {
-        // The response bypasses `drive`, so that one compiled copy of it serves all types of calls.
+        // The successful attempt stores its response here. `drive` thus need not know the type, and is compiled once.
         let response = Mutex::new(None);
-        let outcome =
-            self.drive(spec, &|attempt| send(attempt).map_ok(|value| *response.lock() = Some(value)).boxed()).await;
-        let with_response = |url| (url, response.lock().take().expect("the successful attempt stored its response"));
-        (outcome.result.clone().map(with_response), outcome)
+        let store_response = |value| *response.lock() = Some(value);
+        let send_and_store = |attempt| send(attempt).map_ok(store_response).boxed();
+        let outcome = self.drive(spec, &send_and_store).await;
+
+        let result = match outcome.result.clone() {
+            Ok(url) => {
+                let value = response.lock().take().expect("the successful attempt stored its response");
+                Ok((url, value))
+            }
+            Err(failure) => Err(failure),
+        };
+        (result, outcome)
     }
 
+    /// Starts and cancels a call's attempts as the core directs, and reports their results, until the call finishes.
     async fn drive<'a>(
         self: &Arc<Self>,
         spec: CallSpec,
@@ -151,34 +168,48 @@ impl Driver {
                             canceller.abort();
                         }
                     }
-                    ClientEffect::ReportWait(_, reason) if !self.has_reported_wait.swap(true, Ordering::Relaxed) => {
-                        (self.settings.on_wait)(&reason.describe_wait());
-                    }
+                    ClientEffect::ReportWait(_, reason) => self.report_first_wait(&reason),
                     ClientEffect::Finish(_, mut outcome) => {
-                        // If the caller was not polled in time, the response to a small request may have arrived.
+                        // If the caller was not polled in time, a call may have timed out although its response has
+                        // arrived. Use that response, except for a job, whose outcome already lists its attempts.
                         if outcome.result.is_err()
                             && outcome.attempts.is_empty()
-                            && let Some(Some((Attempt { url, .. }, Ok(Ok(()))))) = attempts.next().now_or_never()
+                            && let Some((attempt, result)) = attempts.next().now_or_never().flatten()
+                            && matches!(result, Ok(Ok(())))
                         {
-                            outcome.result = Ok(url);
+                            outcome.result = Ok(attempt.url);
                         }
                         return outcome;
                     }
                     _ => {}
                 },
                 Some((Attempt { id, url, .. }, result)) = attempts.next() => {
+                    // The outer error means that the core has cancelled the attempt, and expects no result.
                     let Ok(result) = result else { continue };
-                    self.step(ClientInput::Ended(call.id, id, result.inspect_err(|error| verbose!("{url}: {error}"))));
+                    if let Err(error) = &result {
+                        verbose!("{url}: {error}");
+                    }
+                    self.step(ClientInput::Ended(call.id, id, result));
                 }
-                // Deadlines also hold if the runtime that created the client has stopped.
-                () = async { sleep(Duration::from_secs(1)).await } => self.step(ClientInput::Time),
+                // The `async` block creates the timer only if this branch is polled.
+                () = async { sleep(FALLBACK_TIMER_INTERVAL).await } => self.step(ClientInput::Time),
             }
+        }
+    }
+
+    /// Tells the user why a call is waiting, but only once per client.
+    fn report_first_wait(&self, reason: &NodeRequestError) {
+        let was_reported = self.has_reported_wait.swap(true, Ordering::Relaxed);
+        if !was_reported {
+            (self.settings.on_wait)(&reason.describe_wait());
         }
     }
 
     /// Probes the node, and resolves once its health is at least this bad.
     pub async fn wait_for(self: &Arc<Self>, url: &str, health: Health) {
-        self.register(|id| ClientInput::Watch(id, url.into(), health)).effects.next().await;
+        let mut watch = self.register(|id| ClientInput::Watch(id, url.into(), health));
+        // The only effect of a watch is its end.
+        watch.effects.next().await;
     }
 
     /// Runs a request that cannot fail over. It times out after `limit`, or once the node's health is this bad.
@@ -191,8 +222,10 @@ impl Driver {
     ) -> Result<T, NodeRequestError> {
         let start = now();
         let give_up = async {
+            // A request that ends within one probe interval causes no probes.
             sleep(self.settings.probe_interval.min(limit)).await;
-            match timeout(limit.saturating_sub(now().since(start)), self.wait_for(url, health)).await {
+            let time_left = limit.saturating_sub(now().since(start));
+            match timeout(time_left, self.wait_for(url, health)).await {
                 // Round down to a tenth of a second, for the error message.
                 Ok(()) => Duration::from_millis(now().since(start).as_millis() as u64 / 100 * 100),
                 Err(_) => limit,
@@ -203,11 +236,15 @@ impl Driver {
             result = request => result,
             waited = give_up => Err(NodeRequestError::Timeout(waited)),
         };
-        self.step(ClientInput::Observed(url.into(), result.as_ref().map(drop).map_err(Clone::clone)));
+        let observed = match &result {
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.clone()),
+        };
+        self.step(ClientInput::Observed(url.into(), observed));
         result
     }
 
-    /// Effects are dispatched under the lock, which keeps them in order.
+    /// Steps the core and dispatches its effects. Both happen under the lock, which keeps the effects in order.
     fn step_locked(self: &Arc<Self>, state: &mut State, input: ClientInput) {
         if let ClientInput::Announced(id, _) = &input {
             state.announcements.remove(id);
@@ -216,10 +253,14 @@ impl Driver {
         for effect in state.core.step(now(), input) {
             match effect {
                 ClientEffect::Announce(announcement) => {
-                    state.announcements.insert(announcement.id, self.spawn(self.clone().announce(announcement)));
+                    let id = announcement.id;
+                    let task = self.spawn(self.clone().announce(announcement));
+                    state.announcements.insert(id, task);
                 }
                 ClientEffect::Probe(probe) => {
-                    disconnected.extend(self.pool.renew_if_moved(&probe.url));
+                    // A node may seem silent because this computer's address has changed.
+                    let affected_nodes = self.pool.renew_if_moved(&probe.url);
+                    disconnected.extend(affected_nodes);
                     self.spawn(requests::probe(self.pool.clone(), probe));
                 }
                 ClientEffect::Cancel(None, id) => {
@@ -241,18 +282,37 @@ impl Driver {
                 }
             }
         }
+
         if !disconnected.is_empty() {
             self.step_locked(state, ClientInput::Disconnected(disconnected));
         }
-        if let Some(due) = state.core.wake_at().filter(|due| state.timer_due.is_none_or(|set| *due < set)) {
+        if let Some(due) = state.core.wake_at()
+            && state.timer_due.is_none_or(|scheduled| due < scheduled)
+        {
             state.timer_due = Some(due);
             self.timer.notify_one();
         }
     }
 
+    /// Runs a request in its own task, and passes its result to the core if the driver still exists.
     fn spawn(self: &Arc<Self>, request: impl Future<Output = ClientInput> + Send + 'static) -> AbortHandle {
         let driver = Arc::downgrade(self);
-        self.runtime.spawn(request.map(move |input| driver.upgrade().map(|driver| driver.step(input)))).abort_handle()
+        let task = request.map(move |input| {
+            if let Some(driver) = driver.upgrade() {
+                driver.step(input);
+            }
+        });
+        self.runtime.spawn(task).abort_handle()
+    }
+
+    /// Steps the core if the timer is due, and returns the time until it is due next.
+    fn fire_timer_if_due(self: &Arc<Self>) -> Duration {
+        let mut state = self.state.lock();
+        if state.timer_due.is_some_and(|due| due <= now()) {
+            self.step_locked(&mut state, ClientInput::Time);
+            state.timer_due = state.core.wake_at();
+        }
+        state.timer_due.map_or(Duration::MAX, |due| due.since(now()))
     }
 }
 
@@ -262,16 +322,13 @@ impl Drop for Driver {
     }
 }
 
+/// Wakes the core whenever it is due, until the driver is dropped. The task holds no strong reference while it sleeps.
 async fn run_timer(driver: Weak<Driver>, changed: Arc<Notify>) {
-    let fire = |driver: Arc<Driver>| {
-        let mut state = driver.state.lock();
-        if state.timer_due.is_some_and(|due| due <= now()) {
-            driver.step_locked(&mut state, ClientInput::Time);
-            state.timer_due = state.core.wake_at();
-        }
-        state.timer_due.map_or(Duration::MAX, |due| due.since(now()))
-    };
-    while let Some(delay) = driver.upgrade().map(fire) {
+    loop {
+        let delay = match driver.upgrade() {
+            Some(driver) => driver.fire_timer_if_due(),
+            None => return,
+        };
         let _ = timeout(delay, changed.notified()).await;
     }
 }

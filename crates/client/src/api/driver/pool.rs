@@ -1,5 +1,6 @@
 //! The client's connection pool. When this computer's address changes, its connections become half-open, and a request
-//! that reused one would wait without an error.
+//! that reused one would wait without an error. The pool therefore records the local address of its connections, and
+//! discards them once that address is gone.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,7 +25,8 @@ struct Route {
 }
 
 impl Route {
-    /// A computer without any address may get the same one back, and its connections then continue.
+    /// Whether this computer has lost the local address, and now reaches the node from another one. Merely being
+    /// offline does not count: the computer may get the same address back, and its connections then continue.
     fn is_replaced(&self) -> bool {
         route_source(self.remote).is_some_and(|source| source != self.local) && !is_local(self.local)
     }
@@ -46,9 +48,10 @@ impl ConnectionPool {
     }
 
     pub(super) fn record_route(&self, url: &NodeUrl, response: &Response) {
-        if let Some(info) = response.extensions().get::<HttpInfo>().filter(|info| !info.local_addr().ip().is_loopback())
-        {
-            let (local, remote) = (info.local_addr().ip(), info.remote_addr().ip());
+        let Some(info) = response.extensions().get::<HttpInfo>() else { return };
+        let local = info.local_addr().ip();
+        let remote = info.remote_addr().ip();
+        if !local.is_loopback() {
             self.routes.lock().insert(Route { url: url.clone(), local, remote });
         }
     }
@@ -57,10 +60,12 @@ impl ConnectionPool {
     /// all nodes that it reached from there.
     pub(super) fn renew_if_moved(&self, url: &NodeUrl) -> Vec<NodeUrl> {
         let mut routes = self.routes.lock();
-        let lost = routes.iter().find(|route| route.url == *url && route.is_replaced()).map(|route| route.local);
-        let Some((lost, Ok(client))) = lost.map(|lost| (lost, build_http_client(&self.settings))) else {
+        let Some(replaced) = routes.iter().find(|route| route.url == *url && route.is_replaced()) else {
             return Vec::new();
         };
+        let lost = replaced.local;
+        let Ok(client) = build_http_client(&self.settings) else { return Vec::new() };
+
         verbose!("this computer no longer has the address {lost}; reconnecting");
         *self.client.lock() = client;
         let urls = routes.iter().filter(|route| route.local == lost).map(|route| route.url.clone()).collect();

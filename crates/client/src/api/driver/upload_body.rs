@@ -15,24 +15,20 @@ use reqwest::RequestBuilder;
 use super::Driver;
 use crate::api::client_core::{ClientInput, ExchangeId, Progress, RECORD_BYTES};
 
-/// The HTTP client queues 16 frames of a body without sending any.
+/// The HTTP client queues 16 frames of a body without sending any, so only bytes beyond these show progress.
 const BUFFERED_BYTES: u64 = 16 * RECORD_BYTES;
-/// A connection takes many frames at once, and timers cannot tell shorter times apart.
+/// The minimum time between two progress reports, so that a burst of frames causes only one.
 const REPORT_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Driver {
     /// Adds the body to an attempt's request, so that its progress is followed.
     pub fn with_upload(self: &Arc<Self>, request: RequestBuilder, id: ExchangeId, bytes: Bytes) -> RequestBuilder {
-        request.header(UPLOAD_ID, id).body(match bytes.len() as u64 {
-            ..=BUFFERED_BYTES => bytes.into(),
-            _ => reqwest::Body::wrap(TrackedBody {
-                remaining: bytes,
-                accepted: 0,
-                next_report: now(),
-                driver: self.clone(),
-                id,
-            }),
-        })
+        let request = request.header(UPLOAD_ID, id);
+        if bytes.len() as u64 <= BUFFERED_BYTES {
+            return request.body(bytes);
+        }
+        let body = TrackedBody { remaining: bytes, accepted: 0, next_report: now(), driver: self.clone(), id };
+        request.body(reqwest::Body::wrap(body))
     }
 }
 
@@ -55,7 +51,11 @@ impl Body for TrackedBody {
             self.next_report = now() + REPORT_INTERVAL;
             self.driver.step(ClientInput::Progress(self.id, Progress::Buffered));
         }
-        Poll::Ready((length > 0).then(|| Ok(Frame::data(self.remaining.split_to(length)))))
+        if length == 0 {
+            return Poll::Ready(None);
+        }
+        let chunk = self.remaining.split_to(length);
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -1,4 +1,6 @@
 //! The state of one transfer: an upload, its time at the node, and the download of the response.
+//!
+//! The [`Window`] limits how many transfers share the link. A transfer that counts toward that limit has *room* in it.
 
 use std::time::Duration;
 
@@ -56,18 +58,23 @@ pub(in crate::api::client_core) struct Transfer {
     pub(super) is_known_to_node: bool,
     /// Whether the node no longer has the request, so that its response must be on the way.
     pub(super) has_left_node: bool,
-    /// The time without reports before the last progress, which may thus be that much older than it seems.
+    /// The length of the gap in the node's reports that preceded the last progress, or zero. That progress may have
+    /// happened at any time during the gap.
     pub(super) outage: Duration,
-    /// When the node's last answered probe was sent, and the last one that listed this transfer.
+    /// When the node's last answered probe was sent.
     pub(super) probed_at: MonotonicTime,
+    /// When the last answered probe that asked about this transfer was sent.
     pub(super) listed_at: MonotonicTime,
     pub(super) first_buffered_at: Option<MonotonicTime>,
     pub(super) continuity: Continuity,
-    /// Whether it has left its room to a hedge. It still measures the link, since congestion may be why it is overdue.
+    /// Whether the transfer is overdue, and has left its room to another attempt of its call. Unlike an interrupted
+    /// transfer, it still measures the link, because congestion may be the cause.
     pub(super) has_yielded_room: bool,
-    /// The start of the current link sample, and the link's byte count at that time.
-    pub(super) sample_start: (MonotonicTime, u64),
-    /// When the window last counted its bytes.
+    /// When the current measurement of the link started.
+    pub(super) sample_started_at: MonotonicTime,
+    /// The link's byte count at `sample_started_at`.
+    pub(super) carried_before_sample: u64,
+    /// When the window last counted this transfer's bytes.
     pub(super) mark: Mark,
 }
 
@@ -76,8 +83,16 @@ impl Transfer {
         self.phase != Phase::Waiting && self.continuity != Continuity::Interrupted && !self.has_yielded_room
     }
 
-    /// Adds the transfer to the window, or removes it if `sign` is -1.
-    pub(super) fn count(&self, window: &mut Window, sign: i64) {
+    pub(super) fn add_to(&self, window: &mut Window) {
+        self.adjust_totals(window, 1);
+    }
+
+    pub(super) fn remove_from(&self, window: &mut Window) {
+        self.adjust_totals(window, -1);
+    }
+
+    /// Adds the transfer to the window's totals if `sign` is 1, and subtracts it if `sign` is -1.
+    fn adjust_totals(&self, window: &mut Window, sign: i64) {
         if !self.is_in_window() {
             return;
         }
@@ -97,14 +112,22 @@ impl Transfer {
         }
     }
 
+    /// What is left of the transfer, or `None` if it does not occupy the window.
     pub(super) fn remaining(&self) -> Option<Running> {
-        let bytes = self.total - self.arrived;
-        let (upload, download) = if self.phase == Phase::Downloading { (0, Some(bytes)) } else { (bytes, None) };
-        let running = Running { demand: self.demand, started_at: self.started_at, upload, download };
-        self.is_in_window().then_some(running)
+        if !self.is_in_window() {
+            return None;
+        }
+        let bytes_left = self.total - self.arrived;
+        let is_downloading = self.phase == Phase::Downloading;
+        Some(Running {
+            demand: self.demand,
+            started_at: self.started_at,
+            upload: if is_downloading { 0 } else { bytes_left },
+            download: if is_downloading { Some(bytes_left) } else { None },
+        })
     }
 
-    /// Whether a crowded link could explain why the receiver, which has seen the start of the body, still waits for the rest.
+    /// Whether the body has started to arrive, and any stall since is short enough for a crowded link to explain.
     pub fn is_trickling(&self, contact: &Contact) -> bool {
         let is_being_received =
             self.phase == Phase::Downloading || (self.phase == Phase::Uploading && self.is_known_to_node);
@@ -117,17 +140,23 @@ impl Transfer {
         self.total - self.arrived + response
     }
 
-    /// 0 is up, and 1 is down.
-    pub(super) fn direction(&self) -> usize {
-        usize::from(self.phase == Phase::Downloading)
+    /// All bytes that the node's link has carried in this transfer's current direction, including other transfers.
+    pub(super) fn bytes_carried_by_link(&self, nodes: &NodeTable) -> u64 {
+        let link = &nodes[self.node].link;
+        if self.phase == Phase::Downloading { link.downloaded } else { link.uploaded }
     }
 
-    /// How long it has not moved, although its node responded. Only a probe can show that an upload has moved.
+    /// How long the transfer has not moved, although its node responded.
     pub fn stall(&self, contact: &Contact) -> Duration {
-        let checked_at =
-            if self.phase == Phase::Uploading { contact.last_probe.map(|(time, _)| time) } else { contact.heard_at };
-        let stall = checked_at.unwrap_or_default().since(self.moved_at.max(self.phase_started_at));
-        // If nothing follows the first progress after an outage, that progress dates from before the outage.
+        let checked_at = if self.phase == Phase::Uploading {
+            // Only a probe can show that an upload has moved.
+            contact.last_probe.map(|probe| probe.sent_at)
+        } else {
+            contact.heard_at
+        };
+        let stalled_since = self.moved_at.max(self.phase_started_at);
+        let stall = checked_at.unwrap_or_default().since(stalled_since);
+        // If the transfer has not moved since the first report after an outage, it probably stopped before the outage.
         if stall >= JITTER { stall + self.outage } else { stall }
     }
 
@@ -136,6 +165,7 @@ impl Transfer {
         self.phase_started_at = now;
         self.mark = mark;
         self.outage = Duration::ZERO;
-        self.sample_start = (now, nodes[self.node].link.carried[self.direction()]);
+        self.sample_started_at = now;
+        self.carried_before_sample = self.bytes_carried_by_link(nodes);
     }
 }

@@ -3,6 +3,9 @@
 //! One connection may not fill the link: packet loss limits each one, and each node may have a slow link of its own.
 //! The *parallelism* is the total rate divided by the best rate that a connection has had among fewer transfers. It
 //! grows while another connection raises the rate, and stays when that only slows down the others.
+//!
+//! The *width* is the number of transfers that may run. It is normally twice the parallelism, to test whether more
+//! connections would help.
 
 use super::forecast::Capacity;
 use crate::api::client_core::health::TICK_INTERVAL;
@@ -10,8 +13,8 @@ use crate::api::client_core::health::TICK_INTERVAL;
 /// A rate is averaged over this many seconds of transfer, in which an upload is reported ten times.
 const AVERAGING_TIME: f64 = 2.0;
 
-/// Measurements fade with this time constant, in seconds. One expires after about half a minute, so that repeating a
-/// useless one takes 2% of the time.
+/// Measurements fade with this time constant, in seconds. A measurement expires after about half a minute, so
+/// retesting a width that did not help takes 2% of the time.
 const FADING_TIME: f64 = 20.0;
 
 /// Doubling the connections must raise the rate by this factor, so growth may stop at 80% of the best rate.
@@ -20,21 +23,27 @@ pub const MIN_GAIN: f64 = 1.25;
 /// Rates are measured per *level*: for about 1, 2, 4, … concurrent transfers, up to the default limit of 256 jobs.
 const LEVELS: usize = 9;
 
-/// A level is measured after this many seconds, in which an upload is reported twice. A link may pass a shorter burst
-/// at any rate.
+/// A measurement is *current* while it covers this many seconds, in which an upload is reported twice. A shorter one is
+/// unreliable, because even a slow link may let a short burst through quickly.
 const MIN_MEASURED_TIME: f64 = 0.5;
+
+/// A rate is computed over at least this many seconds, to avoid dividing by zero.
+const MIN_RATE_SECONDS: f64 = 1e-6;
 
 /// A point in time, on two clocks that count seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Mark {
+    /// Real time.
     time: f64,
-    /// Runs slower by the number of transfers, and thus counts one transfer's share of the link's time.
+    /// One transfer's share of the link's time. With n transfers, this clock runs at 1/n of the real speed.
     share: f64,
 }
 
+/// A moving average of a rate, kept as sums in which older deliveries fade.
 #[derive(Clone, Copy, Debug, Default)]
 struct RateMeter {
     bytes: f64,
+    /// The time for which the link was busy.
     seconds: f64,
     /// The sum of the times of all transfers.
     transfer_seconds: f64,
@@ -47,7 +56,9 @@ impl RateMeter {
         self.bytes += bytes;
         self.seconds += seconds;
         self.transfer_seconds += transfer_seconds;
-        self.fade(1.0 / (1.0 + seconds / AVERAGING_TIME));
+        // This weight makes `self.seconds` converge to the averaging time.
+        let weight = 1.0 / (1.0 + seconds / AVERAGING_TIME);
+        self.fade(weight);
         if self.is_current() {
             self.connection_rate = self.bytes / self.transfer_seconds;
         }
@@ -63,6 +74,7 @@ impl RateMeter {
         self.seconds >= MIN_MEASURED_TIME
     }
 
+    /// The mean number of concurrent transfers.
     fn transfers(&self) -> f64 {
         (self.transfer_seconds / self.seconds).max(1.0)
     }
@@ -71,13 +83,15 @@ impl RateMeter {
 #[derive(Debug, Default)]
 pub struct Direction {
     pub transfers: i64,
+    /// The bytes that the running transfers have yet to deliver.
     pub backlog: i64,
+    /// The current time.
     pub mark: Mark,
     total: RateMeter,
     by_level: [RateMeter; LEVELS],
     parallelism: f64,
     width: f64,
-    /// The highest of all current measurements.
+    /// The highest parallelism of any level with a current measurement.
     pub peak_parallelism: f64,
     /// The time since the measurements last faded.
     elapsed: f64,
@@ -105,9 +119,10 @@ impl Direction {
     pub fn record_delivery(&mut self, bytes: u64, since: Mark) {
         let share = self.mark.share - since.share;
         let time = self.mark.time - since.time;
+        // The ratio of the two clocks is the mean number of concurrent transfers since the mark.
         let transfers = if share > 0.0 { time / share } else { self.transfers as f64 };
         self.total.record(bytes as f64, share, time);
-        self.by_level[level(transfers)].record(bytes as f64, share, time);
+        self.by_level[level_of(transfers)].record(bytes as f64, share, time);
     }
 
     fn fade(&mut self) {
@@ -121,7 +136,7 @@ impl Direction {
 
     /// Sets the width to twice the parallelism, unless that many transfers have recently gained too little.
     fn update_width(&mut self) {
-        let current_level = level(self.transfers as f64);
+        let current_level = level_of(self.transfers as f64);
         let mut parallelism = 0.0_f64;
         // The parallelism at which more transfers stop helping. Levels below the current one are ignored.
         let mut plateau = None;
@@ -132,20 +147,25 @@ impl Direction {
             if !meter.is_current() {
                 continue;
             }
-            let measured = meter.bytes / meter.seconds / best_connection_rate;
+
+            let total_rate = meter.bytes / meter.seconds;
+            let measured = total_rate / best_connection_rate;
             self.peak_parallelism = self.peak_parallelism.max(measured);
             if level <= current_level {
                 parallelism = measured;
             } else if level == current_level + 1 {
-                // The number of transfers dips whenever one ends, which must not undo the growth.
+                // The next level counts too, so that the width does not shrink each time one transfer ends.
                 parallelism = parallelism.max(measured);
             }
-            // Compare with half as many transfers, each at the best rate of one connection.
+
+            // Half as many transfers could reach a parallelism of half this level's transfers. The level must beat
+            // that.
             let gains_too_little = measured < MIN_GAIN * meter.transfers() / 2.0;
             if level >= current_level && gains_too_little && plateau.is_none() {
                 plateau = Some(measured.max(parallelism));
             }
         }
+
         self.parallelism = if self.is_proven(parallelism) { parallelism } else { 1.0 };
         let doubled = (2.0 * parallelism).round();
         self.width = match plateau {
@@ -155,10 +175,12 @@ impl Direction {
         };
     }
 
-    /// Whether a parallelism is a gain over the fewest transfers that were measured. Otherwise one may be just as fast.
+    /// Whether a parallelism is clearly above the fewest concurrent transfers that were measured. If it is not, a
+    /// single transfer might be just as fast.
     fn is_proven(&self, parallelism: f64) -> bool {
-        let fewest = self.by_level.iter().find(|meter| meter.connection_rate > 0.0).map_or(1.0, RateMeter::transfers);
-        parallelism >= MIN_GAIN * fewest
+        let lowest_measured_level = self.by_level.iter().find(|meter| meter.connection_rate > 0.0);
+        let fewest_transfers = lowest_measured_level.map_or(1.0, RateMeter::transfers);
+        parallelism >= MIN_GAIN * fewest_transfers
     }
 
     /// The number of connections that the [`capacity`](Self::capacity) needs.
@@ -182,11 +204,12 @@ impl Direction {
 
     /// Bytes per second of transfer, if any have arrived recently.
     pub fn rate(&self) -> Option<f64> {
-        (self.total.bytes >= 1.0).then(|| self.total.bytes / self.total.seconds.max(1e-6))
+        let seconds = self.total.seconds.max(MIN_RATE_SECONDS);
+        if self.total.bytes >= 1.0 { Some(self.total.bytes / seconds) } else { None }
     }
 
-    /// The rate with all useful connections, and their number. If each connection has added its rate so far, the
-    /// `expected` number of them will too.
+    /// Returns the number of useful connections, and their total rate. If the rate has so far grown in proportion to
+    /// the connections, it is assumed to keep growing up to the `expected` number of connections.
     pub fn capacity(&self, expected: f64) -> Option<Capacity> {
         let has_scaled = MIN_GAIN * self.parallelism() >= self.total.transfers();
         let connections = if has_scaled { self.parallelism().max(expected) } else { self.parallelism() };
@@ -195,6 +218,6 @@ impl Direction {
     }
 }
 
-fn level(transfers: f64) -> usize {
+fn level_of(transfers: f64) -> usize {
     (transfers.log2().round() as usize).min(LEVELS - 1)
 }

@@ -3,16 +3,26 @@
 /// Transfers do not share a link exactly equally: TCP's rate swings by this factor around a connection's fair share.
 pub const SAFETY_FACTOR: f64 = 1.5;
 
-/// Playing the jobs forward takes quadratic time, and one more among this many delays the others by only 2%.
-const MAX_PLAYED_JOBS: usize = 50;
+/// Above this many jobs, a rough estimate replaces the simulation. Simulating takes quadratic time, and one more job
+/// among this many delays the others by only 2%.
+const MAX_SIMULATED_JOBS: usize = 50;
+
+/// A stage with no more than this amount left is complete, which absorbs rounding errors.
+const NEGLIGIBLE_AMOUNT: f64 = 1e-3;
+
+/// A job counts as delayed if its time grows by more than this factor.
+const MIN_DELAY_FACTOR: f64 = 1.01;
 
 /// The stages of a job, as indexes.
 pub const UPLOAD: usize = 0;
 pub const WORK: usize = 1;
 pub const DOWNLOAD: usize = 2;
+const STAGES: usize = 3;
 
-/// The capacity of each stage.
-pub struct Forecast(pub [Capacity; 3]);
+pub struct Forecast {
+    /// The capacity of each stage.
+    pub stages: [Capacity; STAGES],
+}
 
 #[derive(Clone, Copy, Debug)]
 pub struct Capacity {
@@ -35,7 +45,8 @@ impl Capacity {
 #[derive(Clone, Copy, Debug)]
 pub struct Remainder {
     /// The bytes of the upload, the time on a worker, and the bytes of the download.
-    pub stages: [f64; 3],
+    pub stages: [f64; STAGES],
+    /// The times by which the upload and the whole job must end.
     pub limits: Ends,
 }
 
@@ -50,20 +61,21 @@ impl Forecast {
     /// Whether the last of these jobs would meet its limits, without making another one miss them.
     pub fn is_safe(&self, jobs: &[Remainder]) -> bool {
         let Some((new, running)) = jobs.split_last() else { return true };
-        let link_time =
-            |job: &Remainder| job.stages[UPLOAD] / self.0[UPLOAD].rate + job.stages[DOWNLOAD] / self.0[DOWNLOAD].rate;
-        let serial: f64 = jobs.iter().map(link_time).sum();
-        let could_go_last =
-            |job: &Remainder| SAFETY_FACTOR * (serial + self.alone(job).job) < job.limits.upload.min(job.limits.job);
-        if jobs.iter().all(could_go_last) {
+
+        // No simulation is needed if each job could wait for all transfers and still meet its limits.
+        let total_link_time: f64 = jobs.iter().map(|job| self.link_time(job)).sum();
+        if jobs.iter().all(|job| self.can_wait(job, total_link_time)) {
             return true;
         }
-        if running.len() > MAX_PLAYED_JOBS {
-            return SAFETY_FACTOR * serial.max(self.alone(new).job) < new.limits.job;
+        if running.len() > MAX_SIMULATED_JOBS {
+            let rough_end = total_link_time.max(self.alone(new).job);
+            return SAFETY_FACTOR * rough_end < new.limits.job;
         }
-        let mut before = self.play(running);
+
+        // Compare each job's ends before and after adding the new job. The new job is compared with running alone.
+        let mut before = self.simulate(running);
         before.push(self.alone(new));
-        let after = self.play(jobs);
+        let after = self.simulate(jobs);
         for (index, job) in jobs.iter().enumerate() {
             let alone = self.alone(job);
             if is_made_late(alone.upload, before[index].upload, after[index].upload, job.limits.upload)
@@ -72,50 +84,78 @@ impl Forecast {
                 return false;
             }
         }
-        after[running.len()].job <= new.limits.job
+        let new_ends = after[running.len()];
+        new_ends.job <= new.limits.job
+    }
+
+    /// The time for a job's upload and download at the link's full rate.
+    fn link_time(&self, job: &Remainder) -> f64 {
+        job.stages[UPLOAD] / self.stages[UPLOAD].rate + job.stages[DOWNLOAD] / self.stages[DOWNLOAD].rate
+    }
+
+    /// Whether a job would safely meet both of its limits if it started after `wait`.
+    fn can_wait(&self, job: &Remainder, wait: f64) -> bool {
+        let end = wait + self.alone(job).job;
+        SAFETY_FACTOR * end < job.limits.upload.min(job.limits.job)
     }
 
     /// When the job would end without other jobs.
     pub fn alone(&self, job: &Remainder) -> Ends {
-        let time = |stage: usize| self.0[stage].time(job.stages[stage], 1.0);
+        let time = |stage: usize| self.stages[stage].time(job.stages[stage], 1.0);
         let upload = time(UPLOAD);
         Ends { upload, job: upload + time(WORK) + time(DOWNLOAD) }
     }
 
     /// When each job ends if they all run together.
-    fn play(&self, jobs: &[Remainder]) -> Vec<Ends> {
-        let mut left: Vec<_> = jobs.iter().map(|job| job.stages).collect();
+    fn simulate(&self, jobs: &[Remainder]) -> Vec<Ends> {
+        let mut amounts_left: Vec<_> = jobs.iter().map(|job| job.stages).collect();
         let mut ends = vec![Ends::default(); jobs.len()];
-        let stage_of = |stages: &[f64; 3]| stages.iter().position(|amount| *amount > 1e-3);
         let mut time = 0.0;
-        // Each step ends a stage of at least one job.
-        for _ in 0..3 * jobs.len() {
-            let mut sharing = [0.0; 3];
-            for stage in left.iter().filter_map(stage_of) {
-                sharing[stage] += 1.0;
-            }
-            let paces = [UPLOAD, WORK, DOWNLOAD].map(|stage| self.0[stage].time(1.0, sharing[stage]));
-            let times = left.iter().filter_map(|stages| stage_of(stages).map(|stage| stages[stage] * paces[stage]));
+        // Each step advances the time until the next job completes a stage.
+        for _ in 0..STAGES * jobs.len() {
+            let paces = self.paces(&amounts_left);
+            let times = amounts_left.iter().filter_map(|amounts| time_to_complete_stage(amounts, &paces));
             let Some(step) = times.reduce(f64::min) else { break };
             time += step;
-            for (stages, ends) in left.iter_mut().zip(&mut ends) {
-                let Some(stage) = stage_of(stages) else { continue };
-                stages[stage] -= step / paces[stage];
-                ends.job = time;
+
+            for (amounts, job_ends) in amounts_left.iter_mut().zip(&mut ends) {
+                let Some(stage) = current_stage(amounts) else { continue };
+                amounts[stage] -= step / paces[stage];
+                job_ends.job = time;
                 if stage == UPLOAD {
-                    ends.upload = time;
+                    job_ends.upload = time;
                 }
             }
         }
         ends
     }
+
+    /// Returns each stage's *pace*: the seconds that one job needs per unit, given how many jobs now share the stage.
+    fn paces(&self, amounts_left: &[[f64; STAGES]]) -> [f64; STAGES] {
+        let mut jobs_in_stage = [0.0; STAGES];
+        for stage in amounts_left.iter().filter_map(current_stage) {
+            jobs_in_stage[stage] += 1.0;
+        }
+        std::array::from_fn(|stage| self.stages[stage].time(1.0, jobs_in_stage[stage]))
+    }
 }
 
-/// Whether a new job, which moves an end from `before` to `after`, would be the reason that it misses its limit.
+/// Returns a job's first incomplete stage, or `None` if the job has ended.
+fn current_stage(amounts: &[f64; STAGES]) -> Option<usize> {
+    amounts.iter().position(|amount| *amount > NEGLIGIBLE_AMOUNT)
+}
+
+fn time_to_complete_stage(amounts: &[f64; STAGES], paces: &[f64; STAGES]) -> Option<f64> {
+    let stage = current_stage(amounts)?;
+    Some(amounts[stage] * paces[stage])
+}
+
+/// Whether adding a new job would cause a job to miss its `limit`. That job ends at `alone` if it has the link to
+/// itself, at `before` without the new job, and at `after` with the new job.
 fn is_made_late(alone: f64, before: f64, after: f64, limit: f64) -> bool {
-    let is_delayed = after > before * 1.01;
+    let is_delayed = after > before * MIN_DELAY_FACTOR;
     let had_a_chance = before < SAFETY_FACTOR * limit;
-    // Only the time that sharing adds is uncertain.
+    // Only the time that sharing adds is uncertain, so the safety factor applies only to that part.
     let cautious = after + (SAFETY_FACTOR - 1.0) * (after - alone);
     is_delayed && had_a_chance && cautious > limit
 }
