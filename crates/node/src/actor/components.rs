@@ -1,4 +1,6 @@
-//! The arguments of [`NodeActor::new`](super::NodeActor::new), under their released names.
+//! The arguments of [`NodeActor::new`](super::NodeActor::new).
+//!
+//! The field names are part of the released API, so some differ from the names that the actor uses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +21,13 @@ pub struct NodeActorComponents {
     pub desk: JobQueue,
     /// Connections to peers.
     pub links: PeerPool,
-    /// Blocks peer traffic while the node is Failed.
+    /// Blocks peer traffic during a simulated failure.
     pub gate: FailureGate,
     pub raft: RaftNode,
     /// Number of image workers.
     pub workers: u32,
     /// Unused: `cores` schedules the ticks.
     pub tick: Duration,
+    /// The node's state machines.
     pub cores: NodeCore,
 }

@@ -4,13 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
-use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::id::{MemberId, NodeId, Term};
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage};
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_core::election::{ElectionEffect, ElectionInput, RaftElectionToggle};
 use image_cloud_core::failure_detector::{FailureDetectorEffect, FailureDetectorInput, PortProbeOutcome};
 use image_cloud_core::failure_injection::FailureInjectorEffect;
@@ -48,7 +47,7 @@ pub trait NodeHost {
     /// Returns the addresses that a member has advertised. All nodes therefore bootstrap with identical addresses.
     fn addresses(&self, member: MemberId) -> Option<MemberAddresses>;
 
-    /// Throttles heartbeats (E8), or resumes them.
+    /// Throttles heartbeats, or resumes them. A leader without a quorum is muted so that its peers can replace it.
     fn set_muted(&self, is_muted: bool);
 
     /// Blocks all peer traffic for a simulated failure, or resumes it.
@@ -63,8 +62,12 @@ pub fn execute(host: &impl NodeHost, effect: &NodeCoreEffect) {
             probe(host, node, after, limit);
         }
         NodeCoreEffect::Recovery(NodeRecoveryEffect::AskStateSync { peer, applied, limit }) => {
-            let response = host.sync_state(peer, StateSync { node: host.raft().me().node, applied }, limit);
-            host.spawn(response.map(|response| Some(NodeRecoveryInput::Synced(response?).into())).boxed());
+            let request = StateSync { node: host.raft().me().node, applied };
+            let pending_response = host.sync_state(peer, request, limit);
+            host.spawn(Box::pin(async move {
+                let response = pending_response.await?;
+                Some(NodeRecoveryInput::Synced(response).into())
+            }));
         }
         NodeCoreEffect::Recovery(NodeRecoveryEffect::ProveLeadership) => propose(host, RaftCommand::ProveLeadership),
         NodeCoreEffect::Recovery(NodeRecoveryEffect::StateChanged { to: NodeState::Failed, .. }) => {
@@ -87,11 +90,13 @@ pub fn propose(host: &impl NodeHost, command: RaftCommand) {
     }));
 }
 
+/// Probes the node's port after `delay`, and delivers the outcome to the failure detector.
 fn probe<H: NodeHost>(host: &H, node: NodeId, delay: Duration, timeout: Duration) {
-    let outcome = host.probe(node, timeout);
+    let pending_probe = host.probe(node, timeout);
     host.spawn(Box::pin(async move {
         H::Runtime::sleep(delay).await;
-        Some(FailureDetectorInput::Probed { node, outcome: outcome.await }.into())
+        let outcome = pending_probe.await;
+        Some(FailureDetectorInput::Probed { node, outcome }.into())
     }));
 }
 
@@ -99,25 +104,20 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
     match *effect {
         ElectionEffect::Send { to, ref message } => host.send(to, message.clone()),
         ElectionEffect::Campaign { campaign, term, vacancy, ref members } => {
-            let addresses = members.iter().map(|member| Ok((*member, host.addresses(*member).ok_or(*member)?)));
-            let (raft, addresses) = (host.raft().clone(), addresses.collect::<Result<BTreeMap<_, _>, MemberId>>());
-            host.spawn(Box::pin(async move {
-                let why = match (campaign, addresses) {
-                    (_, Err(member)) => format!("node {member} has not advertised its addresses"),
-                    (CampaignKind::Initialise, Ok(addresses)) => raft.initialize(addresses).await.err()?.to_string(),
-                    _ => raft.campaign(campaign, vacancy).await.err()?.to_string(),
-                };
-                Some(ElectionInput::CampaignRefused { term, why }.into())
-            }));
+            start_campaign(host, campaign, term, vacancy, members);
         }
         ElectionEffect::HandOver { to, term, with_entries, .. } => {
             let raft = host.raft().clone();
             host.spawn(Box::pin(async move {
-                let result = match with_entries {
-                    true => raft.transfer_leadership(to).await,
-                    false => raft.force_transfer_leadership(to).await,
+                let result = if with_entries {
+                    raft.transfer_leadership(to).await
+                } else {
+                    raft.force_transfer_leadership(to).await
                 };
-                Some(ElectionInput::HandOverRefused { term, why: result.err()?.to_string() }.into())
+                match result {
+                    Ok(()) => None,
+                    Err(error) => Some(ElectionInput::HandOverRefused { term, why: error.to_string() }.into()),
+                }
             }));
         }
         ElectionEffect::FallSilent | ElectionEffect::SpeakAgain => {
@@ -136,6 +136,46 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
         | ElectionEffect::Alarm(_)
         | ElectionEffect::Waiting { .. } => {}
     }
+}
+
+/// Asks Raft to elect this node. The task reports only a failure, because a success changes the Raft state.
+fn start_campaign(
+    host: &impl NodeHost,
+    kind: CampaignKind,
+    term: Term,
+    vacancy: Option<ElectedCoordinator>,
+    initial_members: &[MemberId],
+) {
+    let raft = host.raft().clone();
+    let addresses = advertised_addresses(host, initial_members);
+    host.spawn(Box::pin(async move {
+        let addresses = match addresses {
+            Ok(addresses) => addresses,
+            Err(why) => return Some(ElectionInput::CampaignRefused { term, why }.into()),
+        };
+        let result = match kind {
+            CampaignKind::Initialise => raft.initialize(addresses).await,
+            CampaignKind::AgreedDeath | CampaignKind::PreVote => raft.campaign(kind, vacancy).await,
+        };
+        match result {
+            Ok(()) => None,
+            Err(error) => Some(ElectionInput::CampaignRefused { term, why: error.to_string() }.into()),
+        }
+    }));
+}
+
+fn advertised_addresses(
+    host: &impl NodeHost,
+    members: &[MemberId],
+) -> Result<BTreeMap<MemberId, MemberAddresses>, String> {
+    let mut by_member = BTreeMap::new();
+    for &member in members {
+        let Some(addresses) = host.addresses(member) else {
+            return Err(format!("node {member} has not advertised its addresses"));
+        };
+        by_member.insert(member, addresses);
+    }
+    Ok(by_member)
 }
 
 /// Returns what the node reports about itself, to clients and in its heartbeats.

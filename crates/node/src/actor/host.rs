@@ -42,14 +42,15 @@ impl NodeHost for ActorHost<'_> {
     fn send(&self, to: NodeId, message: ElectionMessage) {
         let node = self.node.shared.node();
         verbose!("node {node}: sending to node {to}: {message:?}");
-        self.raft().votes().count_sent(match message {
+        let metric_label = match message {
             ElectionMessage::LoadQuery { .. } => "load_query",
             ElectionMessage::LoadResponse { .. } => "load_response",
             ElectionMessage::Election { .. } => "election",
             ElectionMessage::Ok { .. } => "ok",
             ElectionMessage::Coordinator { .. } => "coordinator",
             ElectionMessage::HandingOver { .. } => "handing_over",
-        });
+        };
+        self.raft().votes().count_sent(metric_label);
         if let Err(error) = self.node.peers.election(to, message) {
             verbose!("node {node}: dropped a message to node {to}: {error}");
         }
@@ -68,8 +69,13 @@ impl NodeHost for ActorHost<'_> {
     ) -> BoxFuture<'static, Option<StateSyncResponse>> {
         let peers = self.node.peers.clone();
         Box::pin(async move {
-            let response = peers.state_sync(peer, request, timeout).await;
-            response.inspect_err(|error| verbose!("StateSync request to node {peer} failed: {error}")).ok()
+            match peers.state_sync(peer, request, timeout).await {
+                Ok(response) => Some(response),
+                Err(error) => {
+                    verbose!("StateSync request to node {peer} failed: {error}");
+                    None
+                }
+            }
         })
     }
 
@@ -77,8 +83,9 @@ impl NodeHost for ActorHost<'_> {
         if member == self.node.shared.member {
             return Some(self.node.shared.place.clone());
         }
-        let (known, addresses) = self.node.peers.peer_identity(member.node)?;
-        (known == member).then_some(addresses)
+        // The peer with this node ID may be a different member, e.g. a replacement.
+        let (peer, addresses) = self.node.peers.peer_identity(member.node)?;
+        if peer == member { Some(addresses) } else { None }
     }
 
     fn set_muted(&self, is_muted: bool) {

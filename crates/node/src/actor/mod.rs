@@ -1,10 +1,18 @@
-//! The node actor: converts messages into inputs for the pure state machines and executes their effects. It contains no
-//! decision logic.
+//! The node actor, which connects a node's pure state machines ([`NodeCore`]) to its timer, its peers and Raft.
+//!
+//! The actor makes no decisions. It handles every event in the same three steps:
+//!
+//! 1. A message arrives, or the timer fires (a *tick*).
+//! 2. The core processes the event and returns *effects*, such as "send this message" or "probe that port".
+//! 3. The actor executes the effects (`executor.rs`), logs them (`report.rs`) and sets the timer for the next tick.
+//!
+//! An effect that takes time runs as a background task, whose result returns to the actor as a [`NodeCoreInput`].
+//! Requests for the node's status and for job placements are handled in `queries.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, SpawnHandle, WrapFuture};
+use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message, SpawnHandle, WrapFuture};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::platform::process::TIMER_RESOLUTION;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
@@ -15,11 +23,12 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_base::timer::sleep_until;
-use image_cloud_core::election::{self, RaftView};
+use image_cloud_core::election::{ElectionInput, ElectionPhase, RaftView};
 use image_cloud_core::membership::Membership;
 use tokio::sync::watch;
 
 use crate::actor::host::ActorHost;
+use crate::actor::narrator::Narrator;
 use crate::actor::node_core::{HeartbeatDetails, NodeCore, NodeCoreEffect, NodeCoreInput};
 use crate::cluster_upgrade::initialize_cluster_version;
 use crate::console::{self, detail};
@@ -52,13 +61,15 @@ pub struct NodeActor {
     core: NodeCore,
     raft: RaftNode,
     peers: PeerPool,
-    /// Blocks peer traffic while the node is Failed.
+    /// Blocks peer traffic during a simulated failure.
     gate: FailureGate,
     jobs: JobQueue,
+    /// Number of image workers.
     workers: u32,
     worker_context: Arc<WorkerContext>,
-    /// What other threads read.
+    /// The state that other threads read, e.g. the HTTP handlers and the heartbeat task.
     shared: Arc<SharedNodeState>,
+    /// Receives each new membership from Raft.
     memberships: watch::Receiver<Membership>,
     /// Number of jobs that this node has assigned as coordinator.
     placements: u64,
@@ -66,14 +77,43 @@ pub struct NodeActor {
     skewed_clocks: Vec<ClockSkew>,
     started_at: MonotonicTime,
     last_tick: MonotonicTime,
+    /// The timer of the next tick.
     timer: Option<SpawnHandle>,
-    narrator: narrator::Narrator,
+    narrator: Narrator,
+}
+
+impl Actor for NodeActor {
+    type Context = Context<Self>;
+
+    fn started(&mut self, context: &mut Self::Context) {
+        context.set_mailbox_capacity(MAILBOX_CAPACITY);
+
+        // A restarted node must know its stored voters, or its first tick would try to bootstrap the cluster again.
+        let raft_views = self.raft.views();
+        let stored_view = raft_views.borrow().clone();
+        if !stored_view.voters.is_empty() {
+            self.handle(RaftChanged(stored_view), context);
+        }
+
+        // Tick immediately, so that the local load is known before the first message arrives.
+        self.tick(context);
+
+        spawn(forward_raft_changes(raft_views, context.address()));
+        spawn(forward_membership_dispute(self.peers.membership_status(), context.address()));
+        detail!(Info, "node {}: started in state Recovering", self.node_id());
+    }
+
+    fn stopped(&mut self, _context: &mut Self::Context) {
+        // This also runs after a normal shutdown. It is harmless then, because nothing watches the supervisor any more.
+        Supervisor::current().fail("the node actor stopped unexpectedly".to_owned());
+    }
 }
 
 impl NodeActor {
     /// Creates the actor without starting it.
     pub fn new(components: NodeActorComponents) -> Self {
         let mut memberships = components.raft.memberships();
+        // The first call of `sync_membership` must apply the membership that Raft already has.
         memberships.mark_changed();
         NodeActor {
             core: components.cores,
@@ -90,7 +130,7 @@ impl NodeActor {
             started_at: time::now(),
             last_tick: time::now(),
             timer: None,
-            narrator: narrator::Narrator::default(),
+            narrator: Narrator::default(),
         }
     }
 
@@ -98,129 +138,161 @@ impl NodeActor {
         self.shared.node()
     }
 
+    /// Passes the current time and the node's measurements to the core.
     fn tick(&mut self, context: &mut Context<Self>) {
         panic_if_requested("actor");
         let now = time::now();
-        let planned = self.core.tick_due().unwrap_or(now).since(std::mem::replace(&mut self.last_tick, now));
-        self.jobs.record_tick(now, planned + TIMER_RESOLUTION);
+        self.measure_tick_lateness(now);
+
         let sample = self.jobs.sample_load();
         let timings = executor::raft_timings(self.raft.group(), self.raft.disk_wait_time());
         let effects = self.core.on_tick(now, self.workers, &sample, timings);
-        *self.shared.heartbeat_acks.lock() = self.core.election.heartbeat_acks(now);
-        *self.shared.agreeing_peers.lock() = self.core.agreeing_peers();
-        *self.shared.quorum_round_trip.lock() = self.core.election.quorum_round_trip();
-        self.perform(effects, context);
+        self.publish_peer_state(now);
+        self.apply_effects(effects, context);
+
         self.report_clock_skew();
-        self.narrate(|narrator, core| narrator.tick(now, core));
+        if console::is_concise() {
+            show_narration(self.narrator.tick(now, &self.core));
+        }
         console::summarize_jobs(now, sample.load);
     }
 
-    fn narrate(&mut self, describe: impl FnOnce(&mut narrator::Narrator, &NodeCore) -> Option<String>) {
-        if console::is_concise()
-            && let Some(text) = describe(&mut self.narrator, &self.core)
-        {
-            log::info!("{text}");
-        }
-    }
-
-    /// On the leader, reports each member whose clock has become skewed. Cluster time tolerates a single bad clock, but
-    /// signatures created on that machine are rejected.
-    fn report_clock_skew(&mut self) {
-        let is_leader = self.core.raft.leader == Some(self.node_id());
-        let skewed = if is_leader { self.raft.skewed_clocks() } else { Vec::new() };
-        let reported = std::mem::replace(&mut self.skewed_clocks, skewed);
-        for clock in self.skewed_clocks.iter().filter(|clock| reported.iter().all(|old| old.node != clock.node)) {
-            let text = clock.to_string();
-            self.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
-        }
-    }
-
-    /// Publishes the current view, then executes and reports the effects in order.
-    fn perform(&mut self, effects: Vec<NodeCoreEffect>, context: &mut Context<Self>) {
-        // A suspicion may have cleared the coordinator, but its event must name the previous one.
+    /// Publishes the core's new state, executes and reports the effects in order, and sets the timer.
+    fn apply_effects(&mut self, effects: Vec<NodeCoreEffect>, context: &mut Context<Self>) {
+        // The core forgets a coordinator that it suspects of failure. The report of that suspicion must still name the
+        // coordinator, so read it from the old view.
         let previous_coordinator = self.shared.view().coordinator;
         self.publish_view();
+
         for effect in effects {
             executor::execute(&ActorHost { node: self, context }, &effect);
-            self.narrate(|narrator, core| narrator.effect(core, &effect));
+            if console::is_concise() {
+                show_narration(self.narrator.effect(&self.core, &effect));
+            }
             self.report(effect, previous_coordinator);
         }
+
         self.record_election(context);
         if let Some(due) = self.core.schedule_tick(time::now()) {
-            let timer = sleep_until(due).into_actor(self).map(|(), actor, context| {
-                actor.timer = None;
-                actor.tick(context);
-            });
-            self.timer.replace(context.spawn(timer)).map(|previous| context.cancel_future(previous));
+            self.set_timer(due, context);
         }
     }
 
-    /// Proposes the next record of the election history, if one is due.
-    fn record_election(&mut self, context: &Context<Self>) {
-        let NodeActor { core, raft, peers, .. } = self;
-        let last_recorded = || raft.group().machine().last_recorded_election();
-        let Some(result) = core.election_to_record(time::now(), last_recorded) else { return };
-        if last_recorded().is_none() {
-            spawn(initialize_cluster_version(raft.clone(), peers.clone()));
+    /// Schedules the next tick for `due`, and cancels the timer that was set before.
+    fn set_timer(&mut self, due: MonotonicTime, context: &mut Context<Self>) {
+        let sleep = sleep_until(due).into_actor(self);
+        let sleep_then_tick = sleep.map(|(), actor, context| {
+            actor.timer = None;
+            actor.tick(context);
+        });
+        let timer = context.spawn(sleep_then_tick);
+        if let Some(previous_timer) = self.timer {
+            context.cancel_future(previous_timer);
         }
-        executor::propose(&ActorHost { node: self, context }, RaftCommand::RecordElection(result));
+        self.timer = Some(timer);
     }
 
+    /// Reports this tick to the job queue, which measures the load. A late tick means that the node is starved of CPU.
+    fn measure_tick_lateness(&mut self, now: MonotonicTime) {
+        let due = self.core.tick_due().unwrap_or(now);
+        let planned_interval = due.since(self.last_tick);
+        self.last_tick = now;
+        // Even on an idle machine, a timer can be late by its resolution.
+        self.jobs.record_tick(now, planned_interval + TIMER_RESOLUTION);
+    }
+
+    /// Publishes the node's state, term and coordinator to the other threads.
     fn publish_view(&self) {
         let is_syncing = self.core.recovery.state_for_elections() == NodeState::Recovering;
         self.shared.is_syncing.store(is_syncing, Ordering::Relaxed);
         self.shared.publish(executor::leadership_view(&self.core));
     }
 
+    /// Publishes the core's knowledge of the peers to the other threads.
+    fn publish_peer_state(&self, now: MonotonicTime) {
+        *self.shared.heartbeat_acks.lock() = self.core.election.heartbeat_acks(now);
+        *self.shared.agreeing_peers.lock() = self.core.agreeing_peers();
+        *self.shared.quorum_round_trip.lock() = self.core.election.quorum_round_trip();
+    }
+
+    /// Proposes the next record of the replicated election history, if one is due.
+    fn record_election(&mut self, context: &Context<Self>) {
+        let last_recorded = || self.raft.group().machine().last_recorded_election();
+        let Some(result) = self.core.election_to_record(time::now(), last_recorded) else { return };
+
+        let is_new_cluster = last_recorded().is_none();
+        if is_new_cluster {
+            spawn(initialize_cluster_version(self.raft.clone(), self.peers.clone()));
+        }
+        executor::propose(&ActorHost { node: self, context }, RaftCommand::RecordElection(result));
+    }
+
+    /// On the leader, warns about each member whose clock has become skewed. The cluster tolerates a single bad clock,
+    /// but it rejects the requests that users sign on that machine.
+    fn report_clock_skew(&mut self) {
+        let is_leader = self.core.raft.leader == Some(self.node_id());
+        let skewed_clocks = if is_leader { self.raft.skewed_clocks() } else { Vec::new() };
+        for clock in &skewed_clocks {
+            let is_reported = self.skewed_clocks.iter().any(|reported| reported.node == clock.node);
+            if !is_reported {
+                self.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: clock.to_string() });
+            }
+        }
+        self.skewed_clocks = skewed_clocks;
+    }
+
+    /// Passes the cluster ID to the image workers once Raft knows it. The workers cannot encrypt images without it.
+    fn sync_cluster_id(&self) {
+        let workers_have_id = self.worker_context.cluster_id.get().is_some();
+        let Some(id) = self.raft.cluster_id() else { return };
+        if !workers_have_id {
+            detail!(Info, "node {}: cluster ID is {id}", self.node_id());
+            // Cannot fail: only this actor sets the ID, and it is still unset.
+            let _ = self.worker_context.cluster_id.set(id);
+        }
+    }
+
+    /// Passes a changed membership first to the peer connections and then to the core.
+    fn sync_membership(&mut self, now: MonotonicTime, context: &mut Context<Self>) {
+        let Some(membership) = self.take_membership_change() else { return };
+        self.peers.update_membership(&membership);
+
+        let voters_changed = membership.voters != self.core.peers.membership().voters;
+        if voters_changed && !membership.is_changing() {
+            self.log_voters(&membership);
+        }
+
+        let effects = self.core.on_membership_change(now, membership);
+        self.apply_effects(effects, context);
+    }
+
+    /// Returns the membership if it has changed since the last call.
+    fn take_membership_change(&mut self) -> Option<Membership> {
+        let membership = self.memberships.borrow_and_update();
+        if membership.has_changed() { Some(membership.clone()) } else { None }
+    }
+
+    fn log_voters(&self, membership: &Membership) {
+        let voters: Vec<String> = membership.voters.iter().map(ToString::to_string).collect();
+        detail!(Info, "node {}: voters are now {}", self.node_id(), voters.join(", "));
+        if let Some(warning) = cluster_size_warning(membership.voters.len()) {
+            detail!(Warn, "node {}: {warning}", self.node_id());
+        }
+    }
+
     fn role(&self) -> RaftRole {
         let view = &self.core.raft;
+        let is_bootstrapped = !view.voters.is_empty();
         let is_voter = view.voters.contains(&self.shared.member);
-        match view.leader {
-            Some(leader) if leader == self.node_id() => RaftRole::Leader,
-            _ if !is_voter && !view.voters.is_empty() => RaftRole::Learner,
-            _ if self.core.election.phase() == election::ElectionPhase::Campaigning => RaftRole::Candidate,
-            _ => RaftRole::Follower,
+        if view.leader == Some(self.node_id()) {
+            RaftRole::Leader
+        } else if is_bootstrapped && !is_voter {
+            RaftRole::Learner
+        } else if self.core.election.phase() == ElectionPhase::Campaigning {
+            RaftRole::Candidate
+        } else {
+            RaftRole::Follower
         }
-    }
-}
-
-impl Actor for NodeActor {
-    type Context = Context<Self>;
-
-    fn started(&mut self, context: &mut Self::Context) {
-        context.set_mailbox_capacity(MAILBOX_CAPACITY);
-        let mut views = self.raft.views();
-        // Without the stored membership, the first tick would try to bootstrap the cluster again.
-        let stored = views.borrow().clone();
-        if !stored.voters.is_empty() {
-            self.handle(RaftChanged(stored), context);
-        }
-        // Tick immediately, so that the local load is known before the first message arrives.
-        self.tick(context);
-
-        let actor = context.address();
-        spawn(async move {
-            loop {
-                let view = views.borrow_and_update().clone();
-                if actor.send(RaftChanged(view)).await.is_err() || views.changed().await.is_err() {
-                    return;
-                }
-            }
-        });
-        let mut local_status = self.peers.membership_status();
-        let actor = context.address();
-        spawn(async move {
-            if local_status.wait_for(|status| *status == OwnMembershipStatus::Unknown).await.is_ok() {
-                // A closed mailbox means that the node is already stopping.
-                let _ = actor.send(NodeCoreInput::Election(election::ElectionInput::NotAMember)).await;
-            }
-        });
-        detail!(Info, "node {}: started in state Recovering", self.node_id());
-    }
-
-    fn stopped(&mut self, _context: &mut Self::Context) {
-        // After a normal shutdown, the supervisor is no longer observed.
-        Supervisor::current().fail("the node actor stopped unexpectedly".to_owned());
     }
 }
 
@@ -228,6 +300,18 @@ impl Actor for NodeActor {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct RaftChanged(pub RaftView);
+
+impl Handler<RaftChanged> for NodeActor {
+    type Result = ();
+
+    fn handle(&mut self, RaftChanged(view): RaftChanged, context: &mut Self::Context) {
+        let now = time::now();
+        self.sync_cluster_id();
+        self.sync_membership(now, context);
+        let effects = self.core.on_raft_state(now, view, self.raft.group().overwritten_entries());
+        self.apply_effects(effects, context);
+    }
+}
 
 /// A heartbeat from a peer.
 #[derive(Message)]
@@ -238,8 +322,16 @@ pub struct HeartbeatReceived {
     pub at: MonotonicTime,
 }
 
-/// A heartbeat from a peer, with what later cluster versions add. They form one message, so that no job is placed
-/// between them.
+impl Handler<HeartbeatReceived> for NodeActor {
+    type Result = ();
+
+    fn handle(&mut self, heartbeat: HeartbeatReceived, context: &mut Self::Context) {
+        self.handle(DetailedHeartbeatReceived { heartbeat, details: HeartbeatDetails::default() }, context);
+    }
+}
+
+/// A heartbeat from a peer, with the details that newer cluster versions add, such as the load report. Both are in one
+/// message, so that the coordinator never places a job using a new heartbeat and an old load report.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(crate) struct DetailedHeartbeatReceived {
@@ -247,10 +339,33 @@ pub(crate) struct DetailedHeartbeatReceived {
     pub details: HeartbeatDetails,
 }
 
+impl Handler<DetailedHeartbeatReceived> for NodeActor {
+    type Result = ();
+
+    fn handle(&mut self, message: DetailedHeartbeatReceived, context: &mut Self::Context) {
+        let HeartbeatReceived { heartbeat, at } = message.heartbeat;
+        if !self.core.has_failed() {
+            self.raft.record_clock_sample(heartbeat.member, UnixMillis(heartbeat.unix_ms), at);
+            self.shared.record_heartbeat(heartbeat.member, at);
+        }
+        let effects = self.core.on_detailed_heartbeat(at, heartbeat, message.details);
+        self.apply_effects(effects, context);
+    }
+}
+
 /// A peer's heartbeat connection closed.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct PeerConnectionClosed(pub MemberId);
+
+impl Handler<PeerConnectionClosed> for NodeActor {
+    type Result = ();
+
+    fn handle(&mut self, PeerConnectionClosed(member): PeerConnectionClosed, context: &mut Self::Context) {
+        let effects = self.core.on_disconnect(time::now(), member);
+        self.apply_effects(effects, context);
+    }
+}
 
 /// An election message from a peer.
 #[derive(Message)]
@@ -260,73 +375,19 @@ pub struct ElectionMessageReceived {
     pub message: ElectionMessage,
 }
 
-/// Stops the node for the given reason: it rejects new jobs and transfers leadership if it is the leader. Returns
-/// `true` if the process should wait for the transfer, i.e. this node is the leader and a peer is reachable.
-#[derive(Message)]
-#[rtype(result = "bool")]
-pub struct StopNode(pub &'static str);
-
-impl Handler<RaftChanged> for NodeActor {
-    type Result = ();
-
-    fn handle(&mut self, RaftChanged(view): RaftChanged, context: &mut Self::Context) {
-        let now = time::now();
-        if let (None, Some(id)) = (self.worker_context.cluster_id.get(), self.raft.cluster_id()) {
-            detail!(Info, "node {}: cluster ID is {id}", self.node_id());
-            // Cannot fail: only this actor sets the ID, and it is still unset.
-            let _ = self.worker_context.cluster_id.set(id);
-        }
-        self.sync_membership(now, context);
-        let effects = self.core.on_raft_state(now, view, self.raft.group().overwritten_entries());
-        self.perform(effects, context);
-    }
-}
-
-impl Handler<HeartbeatReceived> for NodeActor {
-    type Result = ();
-
-    fn handle(&mut self, heartbeat: HeartbeatReceived, context: &mut Self::Context) {
-        self.handle(DetailedHeartbeatReceived { heartbeat, details: HeartbeatDetails::default() }, context);
-    }
-}
-
-impl Handler<DetailedHeartbeatReceived> for NodeActor {
-    type Result = ();
-
-    fn handle(&mut self, message: DetailedHeartbeatReceived, context: &mut Self::Context) {
-        let DetailedHeartbeatReceived { heartbeat: HeartbeatReceived { heartbeat, at }, details } = message;
-        if !self.core.has_failed() {
-            self.raft.record_clock_sample(heartbeat.member, UnixMillis(heartbeat.unix_ms), at);
-            self.shared.record_heartbeat(heartbeat.member, at);
-        }
-        let effects = self.core.on_detailed_heartbeat(at, heartbeat, details);
-        self.perform(effects, context);
-    }
-}
-
-impl Handler<PeerConnectionClosed> for NodeActor {
-    type Result = ();
-
-    fn handle(&mut self, PeerConnectionClosed(member): PeerConnectionClosed, context: &mut Self::Context) {
-        let effects = self.core.on_disconnect(time::now(), member);
-        self.perform(effects, context);
-    }
-}
-
 impl Handler<ElectionMessageReceived> for NodeActor {
     type Result = ();
 
-    fn handle(
-        &mut self,
-        ElectionMessageReceived { from, message }: ElectionMessageReceived,
-        context: &mut Self::Context,
-    ) {
+    fn handle(&mut self, received: ElectionMessageReceived, context: &mut Self::Context) {
+        let ElectionMessageReceived { from, message } = received;
         verbose!("node {}: from node {}: {message:?}", self.node_id(), from.node);
-        if let ElectionMessage::Coordinator { result, .. } = &message {
-            self.narrate(|narrator, _| narrator.election(result));
+        if let ElectionMessage::Coordinator { result, .. } = &message
+            && console::is_concise()
+        {
+            show_narration(self.narrator.election(result));
         }
         let effects = self.core.receive(time::now(), from, message);
-        self.perform(effects, context);
+        self.apply_effects(effects, context);
     }
 }
 
@@ -340,32 +401,15 @@ impl Handler<NodeCoreInput> for NodeActor {
 
     fn handle(&mut self, input: NodeCoreInput, context: &mut Self::Context) {
         let effects = self.core.step(time::now(), input);
-        self.perform(effects, context);
+        self.apply_effects(effects, context);
     }
 }
 
-impl NodeActor {
-    /// Propagates a membership change, first to the peer connections and then to the state machines.
-    fn sync_membership(&mut self, now: MonotonicTime, context: &mut Context<Self>) {
-        let membership = {
-            let membership = self.memberships.borrow_and_update();
-            if !membership.has_changed() {
-                return;
-            }
-            membership.clone()
-        };
-        self.peers.update_membership(&membership);
-        if membership.voters != self.core.peers.membership().voters && !membership.is_changing() {
-            let voters: Vec<String> = membership.voters.iter().map(ToString::to_string).collect();
-            detail!(Info, "node {}: voters are now {}", self.node_id(), voters.join(", "));
-            if let Some(warning) = cluster_size_warning(membership.voters.len()) {
-                detail!(Warn, "node {}: {warning}", self.node_id());
-            }
-        }
-        let effects = self.core.on_membership_change(now, membership);
-        self.perform(effects, context);
-    }
-}
+/// Stops the node for the given reason: it rejects new jobs and transfers leadership if it is the leader. Returns
+/// `true` if the process should wait for the transfer, i.e. this node is the leader and a peer is reachable.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub struct StopNode(pub &'static str);
 
 impl Handler<StopNode> for NodeActor {
     type Result = bool;
@@ -373,7 +417,36 @@ impl Handler<StopNode> for NodeActor {
     fn handle(&mut self, StopNode(reason): StopNode, context: &mut Self::Context) -> bool {
         let now = time::now();
         let effects = self.core.on_stop(now, reason, self.jobs.sample_load().load);
-        self.perform(effects, context);
+        self.apply_effects(effects, context);
         self.role() == RaftRole::Leader && self.core.peers.has_reachable_peer(now)
+    }
+}
+
+/// Sends Raft's current state and each later change to the actor, until Raft or the actor stops.
+async fn forward_raft_changes(mut views: watch::Receiver<RaftView>, actor: Addr<NodeActor>) {
+    loop {
+        let view = views.borrow_and_update().clone();
+        if actor.send(RaftChanged(view)).await.is_err() {
+            return;
+        }
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Notifies the core the first time that a peer does not recognize this node as a member.
+async fn forward_membership_dispute(mut statuses: watch::Receiver<OwnMembershipStatus>, actor: Addr<NodeActor>) {
+    let is_disputed = statuses.wait_for(|status| *status == OwnMembershipStatus::Unknown).await.is_ok();
+    if is_disputed {
+        // A closed mailbox means that the node is already stopping.
+        let _ = actor.send(NodeCoreInput::Election(ElectionInput::NotAMember)).await;
+    }
+}
+
+/// Logs the [`Narrator`]'s text, which replaces the detailed log lines when the node runs in a terminal.
+fn show_narration(text: Option<String>) {
+    if let Some(text) = text {
+        log::info!("{text}");
     }
 }

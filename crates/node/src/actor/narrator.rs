@@ -1,4 +1,5 @@
-//! Tells a terminal about elections and peers, and what the node is waiting for.
+//! The short messages that a node shows in a terminal instead of its detailed log: elections, failed peers, and the
+//! node's *situation*, i.e. which coordinator it follows or which nodes it is waiting for.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::narration;
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_base::protocol::status::{NodeState, PeerStatus};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::ElectionEffect;
 use image_cloud_core::failure_detector::FailureDetectorEffect;
@@ -18,18 +19,23 @@ use super::node_core::{NodeCore, NodeCoreEffect};
 /// How long a situation must last to be shown. By then, a new coordinator's result has usually arrived.
 const SETTLE_DELAY: Duration = Duration::from_millis(300);
 
-/// Each method returns the text to show, if any.
+/// Remembers what has been shown, to avoid repeating it. Each method returns the text to show, if any.
 #[derive(Default)]
 pub struct Narrator {
     /// The latest term whose election has been shown.
     shown_term: Term,
-    /// What the node is waiting for or whom it follows, and when to show that.
-    situation: (String, Option<MonotonicTime>),
+    /// The current situation. Empty if there is nothing to show.
+    situation: String,
+    /// When to show the situation. `None` once it has been shown.
+    show_at: Option<MonotonicTime>,
 }
 
 impl Narrator {
     pub fn election(&mut self, result: &ElectionResult) -> Option<String> {
-        let term = Some(result.coordinator.term).filter(|term| *term > self.shown_term)?;
+        let term = result.coordinator.term;
+        if term <= self.shown_term {
+            return None;
+        }
         self.shown_term = term;
         Some(narration::election(result, &format!(" in term {term}")))
     }
@@ -38,7 +44,10 @@ impl Narrator {
         match effect {
             NodeCoreEffect::Election(ElectionEffect::Decided(result)) => self.election(result),
             NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => {
-                core.liveness.last_heard(*node)?;
+                let has_ever_responded = core.liveness.last_heard(*node).is_some();
+                if !has_ever_responded {
+                    return None;
+                }
                 let role = if core.raft.leader == Some(*node) { "; it was the coordinator" } else { "" };
                 let what = if *cause == ElectionCause::ConnectionRefused { "has exited" } else { "stopped responding" };
                 Some(format!("node {node} {what}{role}"))
@@ -55,20 +64,27 @@ impl Narrator {
     pub fn tick(&mut self, now: MonotonicTime, core: &NodeCore) -> Option<String> {
         let situation = match core.election.coordinator() {
             Some(elected) if elected.term <= self.shown_term => String::new(),
-            // After a restart, the log names a coordinator that may be gone.
+            // After a restart, the log names a coordinator that may be gone, so wait for its first heartbeat.
             Some(elected) if core.liveness.last_heard(elected.node).is_some() => {
                 format!("node {} is the coordinator in term {}", elected.node, elected.term)
             }
             _ => describe_wait(now, core).unwrap_or_default(),
         };
-        if situation != self.situation.0 {
-            self.situation = (situation, Some(now + SETTLE_DELAY));
+        if situation != self.situation {
+            self.situation = situation;
+            self.show_at = Some(now + SETTLE_DELAY);
         }
-        self.situation.1.take_if(|due| now >= *due).map(|_| self.situation.0.clone()).filter(|text| !text.is_empty())
+
+        let show_at = self.show_at?;
+        if now < show_at {
+            return None;
+        }
+        self.show_at = None;
+        if self.situation.is_empty() { None } else { Some(self.situation.clone()) }
     }
 }
 
-/// Names the nodes without which there can be no election.
+/// Describes the missing nodes that prevent an election, if any.
 pub fn describe_wait(now: MonotonicTime, core: &NodeCore) -> Option<String> {
     if core.has_failed() || core.election.is_excluded() {
         return None;
@@ -76,19 +92,26 @@ pub fn describe_wait(now: MonotonicTime, core: &NodeCore) -> Option<String> {
     let peers = core.peers.statuses(now, |_| None);
     let missing = peers.iter().filter(|peer| peer.last_seen_ms.is_none() || core.election.suspects(peer.node));
     let missing: Vec<NodeId> = missing.map(|peer| peer.node).collect();
-    let (nodes, names) = (peers.len() + 1, missing.iter().map(|node| format!("node {node}")).collect::<Vec<_>>());
-    match core.raft.voters.is_empty() {
-        true => missing.first().map(|first| {
-            let is_local = peers.iter().all(|peer| {
-                peer.address
-                    .as_ref()
-                    .is_some_and(|address| address.parse().is_ok_and(|address: HostAndPort| address.is_loopback()))
-            });
-            let place = if is_local { " in this directory" } else { "" };
-            format!("waiting for {} to start (run `cloud-node {first}`{place})", names.join(" and "))
-        }),
-        false => (nodes - missing.len() < majority(nodes)).then(|| {
-            format!("waiting for {}: an election needs {} of {nodes} nodes", names.join(" or "), majority(nodes))
-        }),
+    let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
+
+    // The first election needs all nodes.
+    let is_bootstrapping = core.raft.voters.is_empty();
+    if is_bootstrapping {
+        let first = missing.first()?;
+        let place = if peers.iter().all(is_on_this_machine) { " in this directory" } else { "" };
+        return Some(format!("waiting for {} to start (run `cloud-node {first}`{place})", names.join(" and ")));
     }
+
+    // Later elections need a majority.
+    let nodes = peers.len() + 1;
+    let reachable = nodes - missing.len();
+    if reachable >= majority(nodes) {
+        return None;
+    }
+    Some(format!("waiting for {}: an election needs {} of {nodes} nodes", names.join(" or "), majority(nodes)))
+}
+
+fn is_on_this_machine(peer: &PeerStatus) -> bool {
+    let Some(address) = &peer.address else { return false };
+    address.parse::<HostAndPort>().is_ok_and(|address| address.is_loopback())
 }

@@ -1,7 +1,11 @@
-//! Pure composition of a node's state machines.
+//! The pure core of a node: its state machines, and the routing between them.
 //!
-//! Each state machine makes one kind of decision. This module delivers their inputs in order and routes the effects of
-//! each to the others. Real and simulated nodes call one method per event, and `executor.rs` executes the effects.
+//! Each state machine makes one kind of decision. It takes *inputs* and returns *effects*, and performs no I/O. An
+//! effect of one machine is often an input of another, e.g. the failure detector's suspicion goes to the election.
+//! This module delivers those inputs in order. Real and simulated nodes call one method per event, and `executor.rs`
+//! executes the returned effects.
+//!
+//! A node that is replaced keeps its [`NodeId`], but becomes a new *incarnation* with a different [`MemberId`].
 
 mod election_history;
 mod events;
@@ -20,12 +24,12 @@ use image_cloud_base::protocol::load::{CandidateLoadParts, LoadParts, LoadReport
 use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
-use image_cloud_core::election::{self, Election, RaftView};
-use image_cloud_core::failure_detector::{self, FailureDetector};
-use image_cloud_core::failure_injection::{self, FailureInjector};
-use image_cloud_core::job_placement::{self, NodeLoadTable};
+use image_cloud_core::election::{self, Election, ElectionEffect, ElectionInput, RaftView};
+use image_cloud_core::failure_detector::{self, FailureDetector, FailureDetectorEffect, FailureDetectorInput};
+use image_cloud_core::failure_injection::{self, FailureInjector, FailureInjectorEffect, FailureInjectorInput};
+use image_cloud_core::job_placement::{self, JobPlacementInput, NodeLoadTable};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::node_lifecycle::{self, NodeRecovery};
+use image_cloud_core::node_lifecycle::{self, NodeRecovery, NodeRecoveryEffect, NodeRecoveryInput};
 
 use election_history::UnrecordedElections;
 pub use events::{HeartbeatDetails, RaftTimings};
@@ -33,15 +37,21 @@ pub use peers::KnownPeers;
 
 /// The state machines of one node.
 pub struct NodeCore {
+    /// Decides which node is the coordinator.
     pub election: Election,
+    /// Decides which peers are suspected of failure.
     pub liveness: FailureDetector,
+    /// Decides which node runs a job.
     pub placement: NodeLoadTable,
+    /// Decides this node's state, e.g. when it has caught up and becomes Active.
     pub recovery: NodeRecovery,
+    /// Decides when this node simulates a failure.
     pub failures: FailureInjector,
     pub peers: KnownPeers,
     /// The most recently reported Raft state.
     pub raft: RaftView,
     member: MemberId,
+    /// When Raft last accepted an append from the leader, as of the last tick.
     last_append: Option<MonotonicTime>,
     /// The latest parts of each node's load, including this node's.
     load_parts: BTreeMap<NodeId, LoadParts>,
@@ -68,19 +78,19 @@ pub struct NodeCoreSettings {
 /// An input for one of the state machines.
 #[derive(Clone, Debug, PartialEq)]
 pub enum NodeCoreInput {
-    Election(election::ElectionInput),
-    Liveness(failure_detector::FailureDetectorInput),
-    Recovery(node_lifecycle::NodeRecoveryInput),
-    Failure(failure_injection::FailureInjectorInput),
+    Election(ElectionInput),
+    Liveness(FailureDetectorInput),
+    Recovery(NodeRecoveryInput),
+    Failure(FailureInjectorInput),
 }
 
 /// A side effect for the caller to execute. It has already been propagated to the other state machines.
 #[derive(Clone, Debug, PartialEq)]
 pub enum NodeCoreEffect {
-    Election(election::ElectionEffect),
-    Liveness(failure_detector::FailureDetectorEffect),
-    Recovery(node_lifecycle::NodeRecoveryEffect),
-    Failure(failure_injection::FailureInjectorEffect),
+    Election(ElectionEffect),
+    Liveness(FailureDetectorEffect),
+    Recovery(NodeRecoveryEffect),
+    Failure(FailureInjectorEffect),
 }
 
 /// The node's local measurements at one tick.
@@ -123,14 +133,17 @@ impl NodeCore {
         }
     }
 
+    /// Whether this node is in a simulated failure.
     pub fn has_failed(&self) -> bool {
         self.recovery.state() == NodeState::Failed
     }
 
     /// Whether this node is the leader and has applied an entry from its own term.
     pub fn has_applied_own_term(&self) -> bool {
-        let RaftView { term, leader, last_log, applied, .. } = &self.raft;
-        *leader == Some(self.peers.me()) && last_log.term == *term && *applied >= last_log.length
+        let is_leader = self.raft.leader == Some(self.peers.me());
+        let log_ends_in_own_term = self.raft.last_log.term == self.raft.term;
+        let is_log_applied = self.raft.applied >= self.raft.last_log.length;
+        is_leader && log_ends_in_own_term && is_log_applied
     }
 
     /// Returns the response to a recovering peer's `StateSync` request.
@@ -144,7 +157,7 @@ impl NodeCore {
         }
     }
 
-    /// Returns the election that this node must now propose for the history (E7). Call it after every input.
+    /// Returns the election that this node must now propose for the history. Call it after every input.
     /// `last_recorded` returns the latest term in the applied history.
     pub fn election_to_record(
         &mut self,
@@ -164,7 +177,7 @@ impl NodeCore {
         effects
     }
 
-    /// Lets a settled node tick only when it sends a heartbeat, at `phase` after each multiple of `interval`.
+    /// Aligns the regular ticks with the heartbeats, which are sent at `phase` after each multiple of `interval`.
     pub fn with_heartbeat_timer(mut self, interval: Duration, phase: Duration) -> NodeCore {
         self.schedule.follow_heartbeats(interval, phase);
         self
@@ -172,12 +185,21 @@ impl NodeCore {
 
     /// Returns the time of the next tick, if the caller must set its timer or bring it forward. Call it after every input.
     pub fn schedule_tick(&mut self, now: MonotonicTime) -> Option<MonotonicTime> {
-        let is_in_transition =
-            self.ticked_state != self.recovery.state_for_elections() || self.election.is_changing_coordinator(now);
-        let suspicion = self.liveness.deadline(now).filter(|_| !self.has_failed());
-        let deadlines =
-            [is_in_transition.then_some(now), suspicion, self.failures.deadline(), self.recovery.deadline(now)];
-        self.schedule.update(now, deadlines.into_iter().flatten().min()).inspect(|due| self.liveness.expect_tick(*due))
+        let deadline = self.earliest_deadline(now);
+        let due = self.schedule.update(now, deadline)?;
+        self.liveness.expect_tick(due);
+        Some(due)
+    }
+
+    /// Returns the earliest time at which a state machine needs a tick.
+    fn earliest_deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let has_state_changed = self.ticked_state != self.recovery.state_for_elections();
+        let is_in_transition = has_state_changed || self.election.is_changing_coordinator(now);
+        let election_deadline = if is_in_transition { Some(now) } else { None };
+        let liveness_deadline = if self.has_failed() { None } else { self.liveness.deadline(now) };
+
+        let deadlines = [election_deadline, liveness_deadline, self.failures.deadline(), self.recovery.deadline(now)];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Returns the last result of [`schedule_tick`](Self::schedule_tick), until that tick has run.
@@ -187,77 +209,76 @@ impl NodeCore {
 
     /// Advances timers and feeds in the latest measurements.
     pub fn tick(&mut self, now: MonotonicTime, sample: NodeTickMeasurements) -> Vec<NodeCoreEffect> {
-        let NodeTickMeasurements {
-            load,
-            pressure,
-            workers,
-            jobs_accepted,
-            last_append,
-            disk_waits,
-            unconfirmed,
-            round_trip,
-        } = sample;
         self.schedule.record_tick(now);
-        let mut effects = self.step(now, failure_injection::FailureInjectorInput::Tick);
-        let (node, state) = (self.peers.me(), self.recovery.state());
-        self.placement.step(
-            now,
-            job_placement::JobPlacementInput::Report { node, state, load: pressure, workers, jobs_accepted },
-        );
+        let mut effects = self.step(now, FailureInjectorInput::Tick);
+
+        let own_report = JobPlacementInput::Report {
+            node: self.peers.me(),
+            state: self.recovery.state(),
+            load: sample.pressure,
+            workers: sample.workers,
+            jobs_accepted: sample.jobs_accepted,
+        };
+        self.placement.step(now, own_report);
+
         if !self.has_failed() {
-            if std::mem::replace(&mut self.last_append, last_append) != last_append {
-                self.dispatch(now, failure_detector::FailureDetectorInput::Appended, &mut effects);
+            if self.last_append != sample.last_append {
+                self.last_append = sample.last_append;
+                self.dispatch(now, FailureDetectorInput::Appended, &mut effects);
             }
-            self.dispatch(now, failure_detector::FailureDetectorInput::Tick, &mut effects);
+            self.dispatch(now, FailureDetectorInput::Tick, &mut effects);
         }
+
         let state = self.recovery.state_for_elections();
         self.ticked_state = state;
-        for input in [
-            election::ElectionInput::Own { load, state },
-            election::ElectionInput::Disk { waits: disk_waits },
-            election::ElectionInput::Entries { unconfirmed },
-            election::ElectionInput::RoundTrip(round_trip),
-            election::ElectionInput::Tick,
-        ] {
-            self.dispatch(now, input, &mut effects);
-        }
-        self.dispatch(now, node_lifecycle::NodeRecoveryInput::ActivePeers(self.peers.active(now)), &mut effects);
-        self.dispatch(now, node_lifecycle::NodeRecoveryInput::Outsider(self.election.is_excluded()), &mut effects);
-        self.dispatch(now, node_lifecycle::NodeRecoveryInput::Tick, &mut effects);
+        self.dispatch(now, ElectionInput::Own { load: sample.load, state }, &mut effects);
+        self.dispatch(now, ElectionInput::Disk { waits: sample.disk_waits }, &mut effects);
+        self.dispatch(now, ElectionInput::Entries { unconfirmed: sample.unconfirmed }, &mut effects);
+        self.dispatch(now, ElectionInput::RoundTrip(sample.round_trip), &mut effects);
+        self.dispatch(now, ElectionInput::Tick, &mut effects);
+
+        self.dispatch(now, NodeRecoveryInput::ActivePeers(self.peers.active(now)), &mut effects);
+        self.dispatch(now, NodeRecoveryInput::Outsider(self.election.is_excluded()), &mut effects);
+        self.dispatch(now, NodeRecoveryInput::Tick, &mut effects);
         effects
     }
 
     /// Handles a change of the Raft state.
     pub fn on_raft_change(&mut self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> {
         self.raft = view.clone();
-        let applied =
-            node_lifecycle::NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
-        // The election comes first, or the end of a suspicion would restore the previous term's coordinator.
-        let mut effects = self.step(now, election::ElectionInput::Raft(view));
+        let applied = NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
+        // The election must learn the new term first. A new leader can make the failure detector trust the old
+        // coordinator again, and an election that is still in the old term would then restore that coordinator.
+        let mut effects = self.step(now, ElectionInput::Raft(view));
         self.dispatch(now, self.expected_appends(), &mut effects);
         self.dispatch(now, applied, &mut effects);
         effects
     }
 
-    /// Names the node that must send appends. A coordinator that only peers have reported may no longer lead, although
-    /// its heartbeats arrive.
+    /// Returns the input that names the peer from which the failure detector must expect Raft appends.
+    ///
+    /// This node may know its coordinator only from the reports of peers. Such a coordinator may have lost its
+    /// leadership and still send heartbeats, so only the missing appends reveal the loss.
     fn expected_appends(&self) -> NodeCoreInput {
-        let reported = self
-            .last_coordinator
-            .filter(|known| known.term >= self.raft.term && self.raft.voters.contains(&self.member));
-        let leader = reported.map(|known| known.node).or(self.raft.leader).filter(|leader| *leader != self.peers.me());
-        failure_detector::FailureDetectorInput::Follows { leader }.into()
+        let is_voter = self.raft.voters.contains(&self.member);
+        let leader = match self.last_coordinator {
+            Some(coordinator) if is_voter && coordinator.term >= self.raft.term => Some(coordinator.node),
+            _ => self.raft.leader,
+        };
+        let remote_leader = leader.filter(|leader| *leader != self.peers.me());
+        FailureDetectorInput::Follows { leader: remote_leader }.into()
     }
 
     /// Handles a peer's heartbeat. Must not be called during a simulated failure.
     pub fn on_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<NodeCoreEffect> {
-        let MemberId { node, .. } = heartbeat.member;
+        let node = heartbeat.member.node;
         self.peers.record_heartbeat(heartbeat.clone(), now);
-        // During a replacement, a node has two incarnations. Ignore the one that its node ID does not refer to.
+        // During a replacement, a node has two incarnations. Only the current one reaches the state machines.
         if !self.peers.is_current_incarnation(heartbeat.member) {
             return Vec::new();
         }
-        let report = job_placement::JobPlacementInput::Report {
+
+        let report = JobPlacementInput::Report {
             node,
             state: heartbeat.state,
             load: heartbeat.pressure,
@@ -265,9 +286,10 @@ impl NodeCore {
             jobs_accepted: heartbeat.jobs_accepted,
         };
         self.placement.step(now, report);
+
         self.liveness.measure_link(now, node, heartbeat.unix_ms);
-        let mut effects = self.step(now, failure_detector::FailureDetectorInput::Heard { node });
-        self.dispatch(now, election::ElectionInput::Heartbeat(heartbeat), &mut effects);
+        let mut effects = self.step(now, FailureDetectorInput::Heard { node });
+        self.dispatch(now, ElectionInput::Heartbeat(heartbeat), &mut effects);
         effects
     }
 
@@ -280,16 +302,19 @@ impl NodeCore {
     pub fn on_load_report(&mut self, now: MonotonicTime, member: MemberId, report: LoadReport) {
         if !self.has_failed() && self.peers.is_current_incarnation(member) {
             self.load_parts.insert(member.node, report.parts);
-            self.placement.step(now, job_placement::JobPlacementInput::Work(member.node, report.work));
+            self.placement.step(now, JobPlacementInput::Work(member.node, report.work));
         }
     }
 
-    /// Returns the parts of the loads in an election that has just ended, for the candidates that report them.
+    /// Breaks down each candidate's load in an election that has just ended. Omits candidates without a load report.
     pub fn candidate_load_parts(&self, result: &ElectionResult) -> Vec<CandidateLoadParts> {
-        let parts_of = |CandidateStatus { member, load, .. }: &CandidateStatus| {
-            Some(CandidateLoadParts { node: member.node, parts: self.load_parts.get(&member.node)?.with_total(*load) })
-        };
-        result.standings.iter().filter_map(parts_of).collect()
+        let mut candidates = Vec::new();
+        for CandidateStatus { member, load, .. } in &result.standings {
+            if let Some(parts) = self.load_parts.get(&member.node) {
+                candidates.push(CandidateLoadParts { node: member.node, parts: parts.with_total(*load) });
+            }
+        }
+        candidates
     }
 
     /// Handles the loss of the connection that carried `member`'s heartbeats.
@@ -297,7 +322,7 @@ impl NodeCore {
         if self.has_failed() || !self.peers.is_current_incarnation(member) {
             return Vec::new();
         }
-        self.step(now, failure_detector::FailureDetectorInput::Closed { node: member.node })
+        self.step(now, FailureDetectorInput::Closed { node: member.node })
     }
 
     /// Handles an election message from a peer.
@@ -309,9 +334,10 @@ impl NodeCore {
             && result.coordinator.node == from.node
             && self.raft.voters.contains(&from)
         {
+            // If this node leads later, it may have to record this election in place of the winner.
             self.unrecorded.remember(result.clone());
         }
-        self.step(now, election::ElectionInput::Received { from, message })
+        self.step(now, ElectionInput::Received { from, message })
     }
 
     /// Handles a membership change.
@@ -321,56 +347,81 @@ impl NodeCore {
         Vec::new()
     }
 
-    /// Makes the state machines watch the members and the coordinator, and forget each incarnation that has left. The
-    /// coordinator is not a member here if it has been removed, or if this node's log lags. Its failure must still be
-    /// detected.
+    /// Makes the state machines watch the other members and the coordinator.
+    ///
+    /// The local membership lacks the coordinator if the coordinator has been removed, or if this node's log lags. The
+    /// coordinator's failure must still be detected.
     fn watch_peers(&mut self, now: MonotonicTime) {
-        let (me, membership) = (self.peers.me(), self.peers.membership());
-        let coordinator = self.last_coordinator.map(|known| known.node);
+        let membership = self.peers.membership();
         if !membership.is_empty() {
-            let peers = membership.nodes().into_iter().chain(coordinator).filter(|node| *node != me);
-            let watched: BTreeMap<_, _> = peers.map(|node| (node, membership.resolve_member(node))).collect();
-            let previous = std::mem::replace(&mut self.watched, watched.clone());
-            let (mut remaining, all): (BTreeSet<_>, BTreeSet<_>) =
-                (watched.keys().copied().collect(), watched.keys().copied().collect());
-            for (node, _) in previous.into_iter().filter(|(node, member)| watched.get(node) != Some(member)) {
-                remaining.remove(&node);
-                self.election.forget_peer(node);
-                self.load_parts.remove(&node);
+            let mut peers = membership.nodes();
+            if let Some(coordinator) = self.last_coordinator {
+                peers.insert(coordinator.node);
             }
-            for peers in [remaining, all] {
-                let nodes = peers.iter().copied().chain([me]).collect();
-                self.placement.step(now, job_placement::JobPlacementInput::Nodes(nodes));
-                self.liveness.step(now, failure_detector::FailureDetectorInput::Peers(peers));
-            }
+            peers.remove(&self.peers.me());
+            let watched = peers.into_iter().map(|node| (node, membership.resolve_member(node))).collect();
+            self.replace_watched(now, watched);
         }
-        if let Some(coordinator) = coordinator {
-            self.liveness.expect_heartbeats(now, coordinator);
+        if let Some(coordinator) = self.last_coordinator {
+            self.liveness.expect_heartbeats(now, coordinator.node);
         }
     }
 
+    /// Replaces the watched peers, and makes the state machines forget each incarnation that has left.
+    fn replace_watched(&mut self, now: MonotonicTime, watched: BTreeMap<NodeId, Option<MemberId>>) {
+        let all_peers: BTreeSet<NodeId> = watched.keys().copied().collect();
+        let mut peers_except_replaced = all_peers.clone();
+        for (node, incarnation) in &self.watched {
+            let has_left = watched.get(node) != Some(incarnation);
+            if has_left {
+                peers_except_replaced.remove(node);
+                self.election.forget_peer(*node);
+                self.load_parts.remove(node);
+            }
+        }
+        self.watched = watched;
+
+        // Remove the replaced nodes and add them again, so that a new incarnation inherits no state from the old one.
+        self.set_peers(now, peers_except_replaced);
+        self.set_peers(now, all_peers);
+    }
+
+    /// Sets the peers of the placement table and the failure detector, which forget all other peers.
+    fn set_peers(&mut self, now: MonotonicTime, peers: BTreeSet<NodeId>) {
+        let nodes = peers.iter().copied().chain([self.peers.me()]).collect();
+        self.placement.step(now, JobPlacementInput::Nodes(nodes));
+        self.liveness.step(now, FailureDetectorInput::Peers(peers));
+    }
+
+    /// Delivers `input`, and then each input that results from it, until none is left. Appends to `effects`.
     fn dispatch(&mut self, now: MonotonicTime, input: impl Into<NodeCoreInput>, effects: &mut Vec<NodeCoreEffect>) {
         let mut inputs = VecDeque::from([input.into()]);
         while let Some(input) = inputs.pop_front() {
-            let produced: Vec<NodeCoreEffect> = match input {
-                NodeCoreInput::Election(input) => {
-                    self.election.step(now, input).into_iter().map(NodeCoreEffect::Election).collect()
-                }
-                NodeCoreInput::Liveness(input) => {
-                    self.liveness.step(now, input).into_iter().map(NodeCoreEffect::Liveness).collect()
-                }
-                NodeCoreInput::Recovery(input) => {
-                    self.recovery.step(now, input).into_iter().map(NodeCoreEffect::Recovery).collect()
-                }
-                NodeCoreInput::Failure(input) => {
-                    self.failures.step(now, input).into_iter().map(NodeCoreEffect::Failure).collect()
-                }
-            };
-            for effect in produced {
+            for effect in self.deliver(now, input) {
                 self.propagate(now, &effect, &mut inputs);
-                let follow_up = self.track_election(now, &effect);
+                let announcement = self.track_election(now, &effect);
                 effects.push(effect);
-                effects.extend(follow_up);
+                if let Some(announcement) = announcement {
+                    effects.push(announcement);
+                }
+            }
+        }
+    }
+
+    /// Delivers one input to its state machine, and returns that machine's effects.
+    fn deliver(&mut self, now: MonotonicTime, input: NodeCoreInput) -> Vec<NodeCoreEffect> {
+        match input {
+            NodeCoreInput::Election(input) => {
+                self.election.step(now, input).into_iter().map(NodeCoreEffect::Election).collect()
+            }
+            NodeCoreInput::Liveness(input) => {
+                self.liveness.step(now, input).into_iter().map(NodeCoreEffect::Liveness).collect()
+            }
+            NodeCoreInput::Recovery(input) => {
+                self.recovery.step(now, input).into_iter().map(NodeCoreEffect::Recovery).collect()
+            }
+            NodeCoreInput::Failure(input) => {
+                self.failures.step(now, input).into_iter().map(NodeCoreEffect::Failure).collect()
             }
         }
     }
@@ -378,80 +429,81 @@ impl NodeCore {
     /// Retains the result of an election that this node won. If the election ended in a transfer, returns a second
     /// announcement for the successor, which records the result and may have missed the first.
     fn track_election(&mut self, now: MonotonicTime, effect: &NodeCoreEffect) -> Option<NodeCoreEffect> {
-        let NodeCoreEffect::Election(election::ElectionEffect::Decided(result)) = effect else { return None };
+        let NodeCoreEffect::Election(ElectionEffect::Decided(result)) = effect else { return None };
         self.unrecorded.on_decided(now, result.clone());
         let to = result.handed_over_to?;
         let message = ElectionMessage::Coordinator { leadership: result.coordinator, result: result.clone() };
-        Some(NodeCoreEffect::Election(election::ElectionEffect::Send { to, message }))
+        Some(NodeCoreEffect::Election(ElectionEffect::Send { to, message }))
     }
 
     /// Enqueues the inputs that `effect` implies for the other state machines.
     fn propagate(&mut self, now: MonotonicTime, effect: &NodeCoreEffect, inputs: &mut VecDeque<NodeCoreInput>) {
-        let mut enqueue = |input: NodeCoreInput| inputs.push_back(input);
         match effect {
-            NodeCoreEffect::Election(election::ElectionEffect::AskFinding { round, node }) => {
-                enqueue(failure_detector::FailureDetectorInput::Asked { round: *round, node: *node }.into());
+            NodeCoreEffect::Election(ElectionEffect::AskFinding { round, node }) => {
+                inputs.push_back(FailureDetectorInput::Asked { round: *round, node: *node }.into());
             }
-            NodeCoreEffect::Election(election::ElectionEffect::CoordinatorConfirmed(coordinator)) => {
+            NodeCoreEffect::Election(ElectionEffect::CoordinatorConfirmed(coordinator)) => {
                 self.last_coordinator = Some(*coordinator);
                 self.watch_peers(now);
-                enqueue(self.expected_appends());
-                enqueue(node_lifecycle::NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
+                inputs.push_back(self.expected_appends());
+                inputs.push_back(NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
             }
-            NodeCoreEffect::Election(election::ElectionEffect::CoordinatorLost) => {
-                // The other followers see that in this node's next heartbeat, if they have not lost it themselves.
-                self.liveness.expect_full_rate(now + self.election.quorum_round_trip().unwrap_or_default());
-                enqueue(node_lifecycle::NodeRecoveryInput::Coordinator(None).into());
+            NodeCoreEffect::Election(ElectionEffect::CoordinatorLost) => {
+                // Followers of the same coordinator send each other fewer heartbeats. They return to the full rate when
+                // they see the loss in this node's next heartbeat, so expect that rate only after a round trip.
+                let round_trip = self.election.quorum_round_trip().unwrap_or_default();
+                self.liveness.expect_full_rate(now + round_trip);
+                inputs.push_back(NodeRecoveryInput::Coordinator(None).into());
             }
-            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Found { round, node, finding }) => {
-                enqueue(election::ElectionInput::Found { round: *round, node: *node, finding: *finding }.into());
+            NodeCoreEffect::Liveness(FailureDetectorEffect::Found { round, node, finding }) => {
+                inputs.push_back(ElectionInput::Found { round: *round, node: *node, finding: *finding }.into());
             }
-            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Suspected { node, cause }) => {
-                self.placement.step(now, job_placement::JobPlacementInput::Lost(*node));
-                enqueue(election::ElectionInput::Suspected { node: *node, cause: *cause }.into());
+            NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => {
+                self.placement.step(now, JobPlacementInput::Lost(*node));
+                inputs.push_back(ElectionInput::Suspected { node: *node, cause: *cause }.into());
             }
-            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Trusted { node }) => {
-                enqueue(election::ElectionInput::Trusted { node: *node }.into());
+            NodeCoreEffect::Liveness(FailureDetectorEffect::Trusted { node }) => {
+                inputs.push_back(ElectionInput::Trusted { node: *node }.into());
             }
-            NodeCoreEffect::Recovery(node_lifecycle::NodeRecoveryEffect::Adopt(response)) => {
-                self.placement.step(now, job_placement::JobPlacementInput::Adopt(response.placements.clone()));
+            NodeCoreEffect::Recovery(NodeRecoveryEffect::Adopt(response)) => {
+                self.placement.step(now, JobPlacementInput::Adopt(response.placements.clone()));
                 if let Some(coordinator) = response.coordinator {
-                    enqueue(election::ElectionInput::Learned(coordinator).into());
+                    inputs.push_back(ElectionInput::Learned(coordinator).into());
                 }
             }
-            NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Fail { duration }) => {
+            NodeCoreEffect::Failure(FailureInjectorEffect::Fail { duration }) => {
                 let reason = format!("simulated failure for {:.1} s", duration.as_secs_f64());
-                enqueue(node_lifecycle::NodeRecoveryInput::Failed { why: reason }.into());
+                inputs.push_back(NodeRecoveryInput::Failed { why: reason }.into());
             }
-            NodeCoreEffect::Failure(failure_injection::FailureInjectorEffect::Recover) => {
-                enqueue(failure_detector::FailureDetectorInput::Resumed.into());
-                enqueue(node_lifecycle::NodeRecoveryInput::FailureOver.into());
+            NodeCoreEffect::Failure(FailureInjectorEffect::Recover) => {
+                inputs.push_back(FailureDetectorInput::Resumed.into());
+                inputs.push_back(NodeRecoveryInput::FailureOver.into());
             }
             NodeCoreEffect::Election(_) | NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) => {}
         }
     }
 }
 
-impl From<election::ElectionInput> for NodeCoreInput {
-    fn from(input: election::ElectionInput) -> NodeCoreInput {
+impl From<ElectionInput> for NodeCoreInput {
+    fn from(input: ElectionInput) -> NodeCoreInput {
         NodeCoreInput::Election(input)
     }
 }
 
-impl From<failure_detector::FailureDetectorInput> for NodeCoreInput {
-    fn from(input: failure_detector::FailureDetectorInput) -> NodeCoreInput {
+impl From<FailureDetectorInput> for NodeCoreInput {
+    fn from(input: FailureDetectorInput) -> NodeCoreInput {
         NodeCoreInput::Liveness(input)
     }
 }
 
-impl From<node_lifecycle::NodeRecoveryInput> for NodeCoreInput {
-    fn from(input: node_lifecycle::NodeRecoveryInput) -> NodeCoreInput {
+impl From<NodeRecoveryInput> for NodeCoreInput {
+    fn from(input: NodeRecoveryInput) -> NodeCoreInput {
         NodeCoreInput::Recovery(input)
     }
 }
 
-impl From<failure_injection::FailureInjectorInput> for NodeCoreInput {
-    fn from(input: failure_injection::FailureInjectorInput) -> NodeCoreInput {
+impl From<FailureInjectorInput> for NodeCoreInput {
+    fn from(input: FailureInjectorInput) -> NodeCoreInput {
         NodeCoreInput::Failure(input)
     }
 }

@@ -30,11 +30,12 @@ pub struct HeartbeatInputs {
     pub agreeing_peers: BTreeSet<NodeId>,
 }
 
-/// A heartbeat, the additions that every member understands, and its recipients.
+/// A heartbeat that is ready to send. `report` and `acks` are `None` if the cluster version does not support them.
 pub struct OutgoingHeartbeat {
     pub heartbeat: Heartbeat,
     pub report: Option<LoadReport>,
     pub acks: Option<HeartbeatAcks>,
+    /// Which peers receive the heartbeat.
     pub plan: HeartbeatPlan,
 }
 
@@ -53,12 +54,15 @@ pub fn next_heartbeat(filter: &mut HeartbeatFilter, inputs: HeartbeatInputs) -> 
         last_log: inputs.last_log,
         coordinator: inputs.view.coordinator,
     };
+
     let version = inputs.version;
+    // With sparse heartbeats, followers of the same coordinator send each other fewer heartbeats.
     let followers = if version >= ClusterVersion::SPARSE_HEARTBEATS { inputs.agreeing_peers } else { BTreeSet::new() };
     let plan = filter.plan(&heartbeat, &inputs.acks, followers);
     if plan.is_empty() {
         return None;
     }
+
     let report = (version >= ClusterVersion::LOAD_REPORTS).then_some(inputs.sample.report);
     let acks = (version >= ClusterVersion::HEARTBEAT_ACKS).then_some(inputs.acks);
     Some(OutgoingHeartbeat { heartbeat, report, acks, plan })

@@ -24,11 +24,10 @@ pub fn usage() -> ResourceUsage {
     let pid = Pid::from_u32(std::process::id());
     let mut system = System::new();
     let kind = ProcessRefreshKind::nothing().with_cpu().with_memory();
-    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, kind);
-    system.process(pid).map_or_else(ResourceUsage::default, |process| ResourceUsage {
-        cpu: Duration::from_millis(process.accumulated_cpu_time()),
-        memory_bytes: process.memory(),
-    })
+    let remove_dead_processes = false;
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), remove_dead_processes, kind);
+    let Some(process) = system.process(pid) else { return ResourceUsage::default() };
+    ResourceUsage { cpu: Duration::from_millis(process.accumulated_cpu_time()), memory_bytes: process.memory() }
 }
 
 static LATEST: Mutex<ResourceUsage> = Mutex::new(ResourceUsage { cpu: Duration::ZERO, memory_bytes: 0 });
@@ -40,16 +39,16 @@ pub(super) fn latest() -> ResourceUsage {
 
 /// Measures the usage on the blocking pool. Stops waiting if that takes too long.
 pub(crate) async fn refresh() {
-    // A stalled measurement must occupy only one thread of the pool, which Raft also uses.
-    static TURN: Semaphore = Semaphore::const_new(1);
+    // If measurements stall, they must not fill the blocking pool, which Raft also uses.
+    static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
     let measure = async {
-        let turn = TURN.acquire().await;
-        let store = move || {
+        let permit = ONE_AT_A_TIME.acquire().await;
+        spawn_blocking(move || {
             let usage = usage();
             *LATEST.lock() = usage;
-            drop(turn);
-        };
-        spawn_blocking(store).await
+            drop(permit);
+        })
+        .await
     };
     let _ = tokio::time::timeout(MEASUREMENT_TIMEOUT, measure).await;
 }

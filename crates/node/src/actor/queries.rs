@@ -65,7 +65,8 @@ impl Handler<PlaceJobs> for NodeActor {
     fn handle(&mut self, PlaceJobs(batch, hints): PlaceJobs, _context: &mut Self::Context) -> Self::Result {
         let requests = &batch.requests;
         let load = self.jobs.sample_load().pressure;
-        // The client chooses the sizes and the hints, and a placement is only advice.
+        // The sizes and hints are untrusted input, so a panic here must not stop the node. A placement is only advice,
+        // so the node can respond without one.
         let outcomes = isolate(|| {
             panic_if_requested("placement");
             self.core.place_jobs(time::now(), requests, hints, load)
@@ -77,35 +78,6 @@ impl Handler<PlaceJobs> for NodeActor {
             }
         }
         outcomes.into_iter().map(|outcome| outcome.response).collect()
-    }
-}
-
-impl NodeActor {
-    /// Describes the problem with the connection to `node`, if it is down or drops log entries.
-    fn link_problem(&self, node: NodeId) -> Option<String> {
-        let entry_loss = || {
-            let member = self.core.peers.membership().resolve_member(node)?;
-            let message = "heartbeats arrive but log entries do not; check whether the link drops large packets (MTU)";
-            self.raft.group().loses_entries_to(member).then(|| message.to_owned())
-        };
-        self.peers.last_dial_error(node).or_else(entry_loss)
-    }
-
-    /// Counts and logs a placement. One without a `reason` was the client's choice.
-    fn report_placement(&mut self, request: &EncryptionRequest, node: NodeId, reason: Option<PlacementReason>) {
-        let EncryptionRequest { request_id, operation, size_bytes } = request;
-        if reason.is_some() {
-            self.placements += 1;
-        }
-        let decider = if reason.is_some() { "" } else { "the client " };
-        let explanation = reason.map_or("its own choice", PlacementReason::description);
-        console::show_job(Some(node), || {
-            format!("{decider}placed a job of {} on node {node}: {explanation}", format_size(*size_bytes))
-        });
-        verbose!(
-            "node {}: {decider}assigned {operation} {request_id} ({size_bytes} bytes) to node {node}: {explanation}",
-            self.node_id()
-        );
     }
 }
 
@@ -124,11 +96,12 @@ impl Handler<GetStatus> for NodeActor {
         let now = time::now();
         let shared = &self.shared;
         let LoadSample { load, counters, report, added, .. } = self.jobs.sample_load();
-        let health = shared.signs.lock().clone();
+        let (resources, warnings) = shared.signs.lock().clone();
         let view = &self.core.raft;
         let without_quorum = time_without_quorum(shared);
-        let coordinator = self.core.election.coordinator().filter(|_| without_quorum.is_none());
+        let coordinator = if without_quorum.is_some() { None } else { self.core.election.coordinator() };
         let usage = process_stats::latest();
+
         let status = NodeStatus {
             node: self.node_id(),
             incarnation: shared.member.incarnation,
@@ -166,10 +139,42 @@ impl Handler<GetStatus> for NodeActor {
             cluster_id: self.worker_context.cluster_id.get().map(ToString::to_string),
             faults: self.peers.faults().active_faults(),
             wrong_clocks: self.skewed_clocks.clone(),
-            resources: health.0,
-            warnings: health.1,
+            resources,
+            warnings,
             peers: self.core.peers.statuses(now, |node| self.link_problem(node)),
         };
         MessageResult(Box::new(status))
+    }
+}
+
+impl NodeActor {
+    /// Describes the problem with the connection to `node`, if it is down or drops log entries.
+    fn link_problem(&self, node: NodeId) -> Option<String> {
+        if let Some(error) = self.peers.last_dial_error(node) {
+            return Some(error);
+        }
+        let member = self.core.peers.membership().resolve_member(node)?;
+        if self.raft.group().loses_entries_to(member) {
+            let message = "heartbeats arrive but log entries do not; check whether the link drops large packets (MTU)";
+            return Some(message.to_owned());
+        }
+        None
+    }
+
+    /// Counts and logs a placement. `reason` is `None` if the client chose the node.
+    fn report_placement(&mut self, request: &EncryptionRequest, node: NodeId, reason: Option<PlacementReason>) {
+        let EncryptionRequest { request_id, operation, size_bytes } = request;
+        if reason.is_some() {
+            self.placements += 1;
+        }
+        let decider = if reason.is_some() { "" } else { "the client " };
+        let explanation = reason.map_or("its own choice", PlacementReason::description);
+        console::show_job(Some(node), || {
+            format!("{decider}placed a job of {} on node {node}: {explanation}", format_size(*size_bytes))
+        });
+        verbose!(
+            "node {}: {decider}assigned {operation} {request_id} ({size_bytes} bytes) to node {node}: {explanation}",
+            self.node_id()
+        );
     }
 }

@@ -1,9 +1,12 @@
-//! Logs the effects of the state machines, and records them as events.
+//! Logs the effects of the state machines, and records the important ones in the node's event log.
+//!
+//! In a terminal, the output is *concise*: `detail!` lines are omitted, and `narrator.rs` shows a summary instead.
 
 use std::io::IsTerminal;
 
+use image_cloud_base::id::NodeId;
 use image_cloud_base::output::log_to_stdout;
-use image_cloud_base::protocol::election::CampaignKind;
+use image_cloud_base::protocol::election::{CampaignKind, ElectionResult};
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::now;
@@ -18,15 +21,17 @@ use super::node_core::NodeCoreEffect;
 use crate::console::{detail, is_concise};
 
 impl NodeActor {
-    /// Reports one effect. `coordinator` is the one that was known before the input that caused it.
-    pub(super) fn report(&self, effect: NodeCoreEffect, coordinator: Option<ElectedCoordinator>) {
-        let (shared, node_id) = (&self.shared, self.node_id());
+    /// Reports one effect. `previous_coordinator` is the coordinator before the input that caused the effect.
+    pub(super) fn report(&self, effect: NodeCoreEffect, previous_coordinator: Option<ElectedCoordinator>) {
+        let shared = &self.shared;
+        let node_id = self.node_id();
         match effect {
-            // A muted leader retries every few seconds. That is not logged, and its success is a `CoordinatorKnown` event.
+            // A leader without a quorum pauses its heartbeats, and resumes them every few seconds to try again. These
+            // retries are not logged. One that succeeds is recorded as a `CoordinatorKnown` event.
             NodeCoreEffect::Election(ElectionEffect::FallSilent | ElectionEffect::SpeakAgain)
-                if coordinator.is_none() && shared.view().coordinator.is_none() => {}
+                if previous_coordinator.is_none() && shared.view().coordinator.is_none() => {}
             NodeCoreEffect::Election(effect) => self.report_election(effect),
-            NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => match coordinator {
+            NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => match previous_coordinator {
                 Some(coordinator) if coordinator.node == node => {
                     shared.record(Level::Warn, NodeEventKind::Suspected { coordinator, why: cause.to_string() });
                 }
@@ -49,7 +54,7 @@ impl NodeActor {
     fn report_election(&self, effect: ElectionEffect) {
         let shared = &self.shared;
         match effect {
-            // The candidacy itself is logged once Raft has started it, which a rejected pre-vote prevents.
+            // The candidacy is logged separately when Raft starts it, i.e. only if the pre-vote succeeds.
             ElectionEffect::Campaign { campaign: CampaignKind::PreVote, term, .. } => {
                 detail!(Info, "node {}: requesting pre-votes for term {}", self.node_id(), term.0 + 1);
             }
@@ -75,41 +80,49 @@ impl NodeActor {
             ElectionEffect::CoordinatorConfirmed(coordinator) => {
                 shared.record(Level::Info, NodeEventKind::CoordinatorKnown { coordinator });
             }
+            ElectionEffect::Decided(result) => self.report_victory(&result),
+            ElectionEffect::CampaignRefused { term, why } => {
+                let event = NodeEventKind::CampaignRefused { campaign_term: term, why };
+                shared.record(Level::Warn, event);
+            }
+            ElectionEffect::HandOverRefused { to, term, why } => {
+                let coordinator = ElectedCoordinator { term, node: self.node_id() };
+                let event = NodeEventKind::HandOverRefused { coordinator, to, why };
+                shared.record(Level::Warn, event);
+            }
+            ElectionEffect::Alarm(text) => self.report_alarm(text),
+            ElectionEffect::Waiting { missing } => self.report_bootstrap_wait(&missing),
             ElectionEffect::Send { .. }
             | ElectionEffect::Campaign { .. }
             | ElectionEffect::AskFinding { .. }
             | ElectionEffect::CoordinatorLost => {}
-            ElectionEffect::Decided(result) => {
-                if !is_concise() || !std::io::stdout().is_terminal() {
-                    log_to_stdout(&result.to_string());
-                }
-                shared.record(Level::Info, NodeEventKind::Elected(result.clone()));
-                shared.record_load_parts(result.coordinator, self.core.candidate_load_parts(&result));
-            }
-            ElectionEffect::CampaignRefused { term, why: reason } => {
-                let event = NodeEventKind::CampaignRefused { campaign_term: term, why: reason };
-                shared.record(Level::Warn, event);
-            }
-            ElectionEffect::HandOverRefused { to, term, why: reason } => {
-                let coordinator = ElectedCoordinator { term, node: self.node_id() };
-                let event = NodeEventKind::HandOverRefused { coordinator, to, why: reason };
-                shared.record(Level::Warn, event);
-            }
-            // A terminal has said once which nodes are missing.
-            ElectionEffect::Alarm(text) if is_concise() && describe_wait(now(), &self.core).is_some() => {
-                shared.record(Level::Debug, NodeEventKind::Alarm { text });
-            }
-            ElectionEffect::Alarm(text) => shared.record(Level::Error, NodeEventKind::Alarm { text }),
-            ElectionEffect::Waiting { missing } => {
-                let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
-                detail!(
-                    Info,
-                    "node {}: waiting for {} to join before bootstrapping the cluster; start each one the same way \
-                     as this node",
-                    self.node_id(),
-                    names.join(" and ")
-                );
-            }
         }
+    }
+
+    fn report_victory(&self, result: &ElectionResult) {
+        let is_shown_by_narrator = is_concise() && std::io::stdout().is_terminal();
+        if !is_shown_by_narrator {
+            log_to_stdout(&result.to_string());
+        }
+        self.shared.record(Level::Info, NodeEventKind::Elected(result.clone()));
+        self.shared.record_load_parts(result.coordinator, self.core.candidate_load_parts(result));
+    }
+
+    fn report_alarm(&self, text: String) {
+        // If the narrator already shows which nodes are missing, the alarm would only repeat that.
+        let is_shown_by_narrator = is_concise() && describe_wait(now(), &self.core).is_some();
+        let level = if is_shown_by_narrator { Level::Debug } else { Level::Error };
+        self.shared.record(level, NodeEventKind::Alarm { text });
+    }
+
+    fn report_bootstrap_wait(&self, missing: &[NodeId]) {
+        let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
+        detail!(
+            Info,
+            "node {}: waiting for {} to join before bootstrapping the cluster; start each one the same way \
+             as this node",
+            self.node_id(),
+            names.join(" and ")
+        );
     }
 }

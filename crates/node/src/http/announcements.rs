@@ -1,4 +1,4 @@
-//! The endpoint for job announcements.
+//! The endpoint for job announcements, in which a client lists its image jobs and asks which node should run each.
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
@@ -35,7 +35,9 @@ pub async fn announcements(
         );
         return Err(ApiError::new(ProblemCode::TooLarge, detail));
     }
-    let responses = node.place_jobs(announcement, parse_hints(&request).unwrap_or_default()).await?;
+
+    let hints = parse_hints(&request).unwrap_or_default();
+    let responses = node.place_jobs(announcement, hints).await?;
     let mut response = HttpResponse::Ok();
     job_clients::add_node_report(&mut response, &node, &request);
     Ok(response.json(responses))
@@ -44,5 +46,8 @@ pub async fn announcements(
 /// Hints are optional, so invalid ones are ignored.
 fn parse_hints(request: &HttpRequest) -> Option<PlacementHints> {
     let header = request.headers().get(route::PLACEMENT_HINTS)?;
-    (header.len() <= PlacementHints::MAX_BYTES).then(|| serde_json::from_slice(header.as_bytes()).ok())?
+    if header.len() > PlacementHints::MAX_BYTES {
+        return None;
+    }
+    serde_json::from_slice(header.as_bytes()).ok()
 }

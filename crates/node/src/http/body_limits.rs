@@ -1,5 +1,8 @@
 //! Size, time and memory limits for request bodies (except images) and large ledger responses.
 //!
+//! A handler chooses its limits through its extractor. A *small* body has a fixed maximum size. A *large* body may
+//! contain values for the ledger (the replicated state), and must first reserve memory from a shared budget.
+//!
 //! actix-web has two problems that cannot be fixed here. It busy-polls, occupying a CPU core, while more than 128 KiB
 //! of input is pending. Its own 400, 408 and 431 responses have no body.
 
@@ -22,26 +25,26 @@ use super::error::{self, ApiError};
 use crate::services::{Node, RequestLimits};
 
 /// Limits for draining the body of a rejected request. A longer or slower body closes the connection.
-pub const MAX_DRAIN_BYTES: usize = 64 << 10;
+pub const MAX_DRAIN_BYTES: usize = 64 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Memory budget for all in-flight request bodies: 64 MiB. Large responses have a separate budget of the same size.
-const MAX_BUFFERED_BYTES: u32 = 64 << 20;
+const MAX_BUFFERED_BYTES: u32 = 64 * 1024 * 1024;
 
 /// `Retry-After` value when a budget is exhausted, in milliseconds.
 const RETRY_AFTER_MS: u64 = 100;
 
 /// Maximum size of a small body, such as a node command or an announcement. Small bodies are exempt from the memory
 /// budget, so an overloaded node still accepts commands.
-const MAX_SMALL_BODY_BYTES: usize = 64 << 10;
+const MAX_SMALL_BODY_BYTES: usize = 64 * 1024;
 
 /// Base timeout for reading a body. [`MIN_UPLOAD_RATE`] extends it in proportion to the body size.
 const BASE_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Minimum upload rate in bytes per second, so that slow clients cannot hog the memory budget.
-const MIN_UPLOAD_RATE: usize = 64 << 10;
+const MIN_UPLOAD_RATE: usize = 64 * 1024;
 
-/// Memory budgets for request bodies and large responses.
+/// Memory budgets for request bodies and large responses. One permit stands for one byte.
 pub struct BodyMemoryBudget {
     requests: Arc<Semaphore>,
     responses: Arc<Semaphore>,
@@ -97,12 +100,12 @@ impl<T: DeserializeOwned + 'static> FromRequest for SmallJsonBody<T> {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let upload_timeout = request.app_data::<web::Data<Node>>().map(|node| node.limits.upload_time);
+        let read_timeout = small_body_timeout(request);
         // Ignore the content type, because `curl -d` always sends a form type.
-        let body = JsonBody::new(request, payload, None, false).limit(MAX_SMALL_BODY_BYTES);
+        let is_content_type_required = false;
+        let body = JsonBody::new(request, payload, None, is_content_type_required).limit(MAX_SMALL_BODY_BYTES);
         let request = request.clone();
         async move {
-            let read_timeout = body_timeout(MAX_SMALL_BODY_BYTES, upload_timeout.unwrap_or(BASE_READ_TIMEOUT));
             match timeout(read_timeout, body).await {
                 Ok(body) => body.map(SmallJsonBody).map_err(|error| error::json_error(error, &request)),
                 Err(_) => Err(timeout_error(read_timeout).into()),
@@ -117,15 +120,16 @@ impl FromRequest for SmallRawBody {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let upload_timeout = request.app_data::<web::Data<Node>>().map(|node| node.limits.upload_time);
-        let body = web::Payload::from_request(request, payload).into_inner();
+        let read_timeout = small_body_timeout(request);
+        let stream = web::Payload::from_request(request, payload).into_inner();
         async move {
-            let body = body?.to_bytes_limited(MAX_SMALL_BODY_BYTES);
-            let read_timeout = body_timeout(MAX_SMALL_BODY_BYTES, upload_timeout.unwrap_or(BASE_READ_TIMEOUT));
-            match timeout(read_timeout, body).await {
-                Ok(Ok(body)) => body.map(SmallRawBody),
-                Ok(Err(_)) => Err(error::payload_error(&PayloadError::Overflow, MAX_SMALL_BODY_BYTES).into()),
-                Err(_) => Err(timeout_error(read_timeout).into()),
+            let read = stream?.to_bytes_limited(MAX_SMALL_BODY_BYTES);
+            let Ok(result) = timeout(read_timeout, read).await else {
+                return Err(timeout_error(read_timeout).into());
+            };
+            match result {
+                Ok(body) => body.map(SmallRawBody),
+                Err(_too_large) => Err(error::payload_error(&PayloadError::Overflow, MAX_SMALL_BODY_BYTES).into()),
             }
         }
         .boxed_local()
@@ -137,8 +141,12 @@ impl<T: DeserializeOwned + 'static> FromRequest for LargeJsonBody<T> {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let body = read_large_body::<web::Json<T>>(request, payload, RequestLimits::json_bytes);
-        async move { Ok(LargeJsonBody(body?.await?.into_inner())) }.boxed_local()
+        let read = read_large_body::<web::Json<T>>(request, payload, RequestLimits::json_bytes);
+        async move {
+            let json = read?.await?;
+            Ok(LargeJsonBody(json.into_inner()))
+        }
+        .boxed_local()
     }
 }
 
@@ -147,9 +155,13 @@ impl FromRequest for LargeRawBody {
     type Future = LocalBoxFuture<'static, Result<Self, Error>>;
 
     fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let body = read_large_body::<web::Bytes>(request, payload, RequestLimits::request_bytes);
-        // Copy the body, or it would pin its receive buffer of at least 8 KiB for its whole lifetime.
-        async move { Ok(LargeRawBody(bytes::Bytes::copy_from_slice(&body?.await?))) }.boxed_local()
+        let read = read_large_body::<web::Bytes>(request, payload, RequestLimits::request_bytes);
+        async move {
+            let body = read?.await?;
+            // Copy the body, or it would pin its receive buffer of at least 8 KiB for its whole lifetime.
+            Ok(LargeRawBody(bytes::Bytes::copy_from_slice(&body)))
+        }
+        .boxed_local()
     }
 }
 
@@ -168,51 +180,61 @@ pub async fn drain(mut body: web::Payload) {
     let _ = timeout(DRAIN_TIMEOUT, read).await;
 }
 
-/// Reserves memory for a body and reads it. The reservation is released once the body is complete.
+/// Reserves memory for a body, or fails immediately. The returned future reads the body and releases the reservation.
 fn read_large_body<T>(
     request: &HttpRequest,
     payload: &mut Payload,
-    limit: fn(&RequestLimits) -> usize,
+    select_limit: fn(&RequestLimits) -> usize,
 ) -> Result<impl Future<Output = Result<T, Error>> + use<T>, Error>
 where
     T: FromRequest,
     T::Future: 'static,
 {
-    let (Some(node), Some(budget)) =
-        (request.app_data::<web::Data<Node>>(), request.app_data::<web::Data<BodyMemoryBudget>>())
-    else {
-        return Err(ApiError::new(ProblemCode::Internal, "node is missing from the server state").into());
-    };
-    let limits = node.limits;
-    let bytes = limit(&limits);
-    let permit = budget.reserve_request(request, bytes)?;
-    let read_timeout = body_timeout(permit.num_permits(), limits.upload_time);
+    let missing_state = || ApiError::new(ProblemCode::Internal, "node is missing from the server state");
+    let node = request.app_data::<web::Data<Node>>().ok_or_else(missing_state)?;
+    let budget = request.app_data::<web::Data<BodyMemoryBudget>>().ok_or_else(missing_state)?;
+
+    let max_bytes = select_limit(&node.limits);
+    let permit = budget.reserve_request(request, max_bytes)?;
+    let reserved_bytes = permit.num_permits();
+    let read_timeout = body_timeout(reserved_bytes, node.limits.upload_time);
     let body = T::from_request(request, payload);
     Ok(async move {
         let _permit = permit;
         let Ok(body) = timeout(read_timeout, body).await else {
             return Err(timeout_error(read_timeout).into());
         };
-        body.map_err(|error| {
-            let error = error.into();
-            match error.as_error::<PayloadError>() {
-                Some(payload_error) => error::payload_error(payload_error, bytes).into(),
-                None => error,
-            }
-        })
+        body.map_err(|error| explain_payload_error(error.into(), max_bytes))
     })
+}
+
+/// Replaces actix-web's error for an oversized or interrupted body with an API error. Other errors are unchanged.
+fn explain_payload_error(error: Error, max_bytes: usize) -> Error {
+    match error.as_error::<PayloadError>() {
+        Some(payload_error) => error::payload_error(payload_error, max_bytes).into(),
+        None => error,
+    }
+}
+
+fn small_body_timeout(request: &HttpRequest) -> Duration {
+    let upload_timeout = match request.app_data::<web::Data<Node>>() {
+        Some(node) => node.limits.upload_time,
+        None => BASE_READ_TIMEOUT,
+    };
+    body_timeout(MAX_SMALL_BODY_BYTES, upload_timeout)
 }
 
 /// Returns the read timeout for a body of this size, capped at `upload_timeout`.
 fn body_timeout(bytes: usize, upload_timeout: Duration) -> Duration {
-    (BASE_READ_TIMEOUT + Duration::from_secs_f64(bytes as f64 / MIN_UPLOAD_RATE as f64)).min(upload_timeout)
+    let transfer_time = Duration::from_secs_f64(bytes as f64 / MIN_UPLOAD_RATE as f64);
+    (BASE_READ_TIMEOUT + transfer_time).min(upload_timeout)
 }
 
 fn timeout_error(read_timeout: Duration) -> ApiError {
     let detail = format!(
         "request body timed out after {} s; hint: send at least {} KiB/s and finish within http.upload_s",
         read_timeout.as_secs_f64(),
-        MIN_UPLOAD_RATE >> 10
+        MIN_UPLOAD_RATE / 1024
     );
     ApiError::new(ProblemCode::TooSlow, detail)
 }

@@ -11,15 +11,22 @@ const MAX_CONSECUTIVE_REQUESTS: u32 = 8;
 
 /// Tracks the last connection served on this thread and its number of consecutive requests.
 #[derive(Default)]
-pub struct ConnectionYieldBudget(Cell<(Option<SocketAddr>, u32)>);
+pub struct ConnectionYieldBudget {
+    last_connection: Cell<Option<SocketAddr>>,
+    consecutive_requests: Cell<u32>,
+}
 
 impl ConnectionYieldBudget {
     /// Yields to the thread's other tasks if `connection` has reached its limit of consecutive requests.
     pub async fn maybe_yield(&self, connection: Option<SocketAddr>) {
-        let (last, consecutive) = self.0.get();
-        let consecutive = if connection == last { consecutive + 1 } else { 1 };
-        self.0.set((connection, consecutive % MAX_CONSECUTIVE_REQUESTS));
-        if consecutive == MAX_CONSECUTIVE_REQUESTS {
+        if connection != self.last_connection.get() {
+            self.last_connection.set(connection);
+            self.consecutive_requests.set(0);
+        }
+        self.consecutive_requests.set(self.consecutive_requests.get() + 1);
+
+        if self.consecutive_requests.get() == MAX_CONSECUTIVE_REQUESTS {
+            self.consecutive_requests.set(0);
             // Yield twice, because actix-web may poll a new request twice before returning to the runtime.
             yield_now().await;
             yield_now().await;

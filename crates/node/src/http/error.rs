@@ -39,20 +39,21 @@ impl ResponseError for ApiError {
     }
 
     fn error_response(&self) -> HttpResponse {
+        let ApiError(problem) = self;
         let mut response = HttpResponse::build(self.status_code());
         response.insert_header((CONTENT_TYPE, "application/problem+json"));
-        if let Some(milliseconds) = self.0.retry_after_ms {
+        if let Some(milliseconds) = problem.retry_after_ms {
             response.insert_header((RETRY_AFTER, milliseconds.div_ceil(1000).to_string()));
         }
-        if self.0.code == ProblemCode::Unauthorized {
+        if problem.code == ProblemCode::Unauthorized {
             response.insert_header((WWW_AUTHENTICATE, "Bearer"));
             // Makes browsers prompt for credentials, which they then send with every request, including event streams.
             response.append_header((WWW_AUTHENTICATE, "Basic realm=\"Image Cloud: the admin token is the password\""));
         }
-        if self.0.code == ProblemCode::SignatureRefused {
+        if problem.code == ProblemCode::SignatureRefused {
             response.insert_header((WWW_AUTHENTICATE, AUTH_SCHEME));
         }
-        response.body(serde_json::to_vec(&self.0).unwrap_or_default())
+        response.body(serde_json::to_vec(problem).unwrap_or_default())
     }
 }
 
@@ -103,9 +104,9 @@ pub fn payload_error(error: &PayloadError, limit: usize) -> ApiError {
     match error {
         PayloadError::Overflow => {
             let detail = format!("the request body exceeds this route's limit of {limit} bytes");
-            let mut api_error = ApiError::new(ProblemCode::TooLarge, detail);
-            api_error.0.have = Some(limit as u64);
-            api_error
+            let mut problem = ProblemDetails::new(ProblemCode::TooLarge, detail);
+            problem.have = Some(limit as u64);
+            ApiError(problem)
         }
         other => ApiError::new(ProblemCode::BadRequest, format!("the upload was interrupted: {other}")),
     }

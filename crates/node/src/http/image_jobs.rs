@@ -1,4 +1,7 @@
-//! Endpoints for image jobs: sealing and labeling.
+//! Endpoints for image jobs. *Sealing* encrypts an image, and *labeling* embeds recipients and a quota in its pixels.
+//!
+//! The job queue admits a job before its image is read, so a busy node rejects it without buffering the upload. A
+//! *claim* is a request's unverified signature. It includes the hash of the body, which is checked after the upload.
 
 use std::collections::BTreeMap;
 
@@ -105,8 +108,9 @@ pub async fn seal(
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let claim = signature_auth::parse_claim(&request)?;
+    let grants_permissions = to.is_some() || expires.is_some() || leases_returnable;
     let terms = match &claim {
-        None if to.is_some() || expires.is_some() || leases_returnable => {
+        None if grants_permissions => {
             let detail =
                 "only an owner can grant permissions; hint: sign the request, e.g. with `client encrypt --owner NAME`";
             return Err(ApiError::new(ProblemCode::SignatureRefused, detail));
@@ -129,8 +133,12 @@ async fn resolve_rights(
 ) -> Result<(UserId, BTreeMap<UserId, u64>), ApiError> {
     signature_auth::check_timestamp(node, claim)?;
     let signer = signature_auth::authenticate(node, request, claim.clone()).await?;
-    let grants = to.map_or(Ok(Vec::new()), parse_rights);
-    let grants = grants.map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("to={error}")))?;
+    let grants = match to {
+        Some(text) => {
+            parse_rights(text).map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("to={error}")))?
+        }
+        None => Vec::new(),
+    };
     let rights = node.rights.resolve(grants)?;
     Ok((signer.user, rights))
 }
@@ -163,19 +171,20 @@ pub async fn label(
 ) -> Result<HttpResponse, ApiError> {
     let EmbedLabelUrlQuery { to, quota, encoding: form } = query.into_inner();
     let usernames: Vec<String> = to.split(',').map(|name| name.trim().to_owned()).collect();
-    if usernames.len() > MAX_LABEL_USERS
-        || usernames.iter().any(|name| name.is_empty() || name.chars().any(char::is_control))
-    {
+    let is_invalid = |name: &String| name.is_empty() || name.chars().any(char::is_control);
+    if usernames.len() > MAX_LABEL_USERS || usernames.iter().any(is_invalid) {
         let detail = format!("to= requires 1 to {MAX_LABEL_USERS} comma-separated names, e.g. to=alice,bob");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
     let claim = signature_auth::parse_claim(&request)?;
-    run_job(&node, &request, ImageTask::Label { label: ImageLabel { usernames, quota }, form }, claim.as_ref(), body)
-        .await
+    let task = ImageTask::Label { label: ImageLabel { usernames, quota }, form };
+    run_job(&node, &request, task, claim.as_ref(), body).await
 }
 
-/// Runs a job, and cancels it if the client has asked for that and closes the connection. Workers skip a job whose
-/// result nobody awaits, and a waiting duplicate is then admitted in its place. A running job completes and is cached.
+/// Runs a job. With the `x-cancel-on-close` header, closing the connection cancels the job.
+///
+/// A cancelled job that has not started is skipped. If a request with the same ID is waiting for it, that request is
+/// admitted instead. A job that has already started completes, and its result is cached.
 async fn run_job(
     node: &web::Data<Node>,
     request: &HttpRequest,
@@ -185,7 +194,8 @@ async fn run_job(
 ) -> Result<HttpResponse, ApiError> {
     let cancels_on_close = request.headers().get(route::CANCEL_ON_CLOSE).is_some_and(|value| value == "true");
     tokio::select! {
-        // A node that resumes after a pause finds requests whose clients have long failed over.
+        // Check the connection first. A node that resumes after a pause finds requests whose clients have long
+        // failed over, and must not start those jobs.
         biased;
         () = server::peer_closed(request), if cancels_on_close => {
             let detail = "the job was cancelled because the connection was closed; hint: keep the connection open, or \
@@ -216,10 +226,12 @@ async fn admit_and_run(
             return Err(problem.into());
         }
     };
+
     let counter = UploadCounter::new(request);
     let body = counter.count(body);
     let (output, times) = match admission {
         Admission::Repeated { output, checksum } => {
+            // The cached response is valid only if the retry contains the same image.
             if body_checksum(node, body, length, claim).await? != checksum {
                 return Err(ProblemDetails::reused_id(id).into());
             }
@@ -233,31 +245,34 @@ async fn admit_and_run(
     Ok(job_response(node, request, output, times))
 }
 
-/// `times` is `None` for a cached response.
+/// Builds the response for a completed job. `times` is `None` for a cached response.
 fn job_response(
     node: &web::Data<Node>,
     request: &HttpRequest,
     output: CompletedJob,
     times: Option<JobStageTimes>,
 ) -> HttpResponse {
-    // Some client generators support no other binary media type.
+    // Some clients that are generated from the OpenAPI document accept binary data only as `application/octet-stream`.
     let accepts_only_bytes = request.headers().get(ACCEPT).is_some_and(|accept| accept == "application/octet-stream");
     let mut response = HttpResponse::Ok();
     response
         .content_type(if accepts_only_bytes { "application/octet-stream" } else { "image/png" })
         .insert_header((route::NODE, node.shared.node().to_string()))
         .insert_header((route::JOB_MICROS, output.took.as_micros().to_string()));
-    match times {
-        Some(JobStageTimes { queue, work }) => response
-            .insert_header((route::QUEUE_MICROS, queue.as_micros() as u64))
-            .insert_header((route::WORK_MICROS, work.as_micros() as u64)),
-        None => response.insert_header((route::REPEATED, "true")),
-    };
+    if let Some(times) = times {
+        response.insert_header((route::QUEUE_MICROS, times.queue.as_micros() as u64));
+        response.insert_header((route::WORK_MICROS, times.work.as_micros() as u64));
+    } else {
+        response.insert_header((route::REPEATED, "true"));
+    }
     job_clients::add_node_report(&mut response, node, request);
+
+    // The image counts against the job queue's memory limit until it has been sent.
     let transfer_guard = node.desk.track_response(output.image.len() as u64);
     response.body(ChunkedBody::from_image(output.image, Box::new(transfer_guard)))
 }
 
+/// Returns the declared size of the image, after checking it against the limit.
 fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, ApiError> {
     // Memory is reserved before the body is read, so its length must be known.
     if request.headers().contains_key(TRANSFER_ENCODING) {
@@ -270,16 +285,15 @@ fn content_length(node: &web::Data<Node>, request: &HttpRequest) -> Result<u64, 
     let declared = declared.unwrap_or(0);
     let limit = node.limits.original_bytes;
     if declared > limit {
-        let mut error = ApiError::new(
-            ProblemCode::TooLarge,
-            format!(
-                "the image size of {} exceeds the limit of {} (limits.original_mib)",
-                format_size(declared),
-                format_size(limit)
-            ),
+        let detail = format!(
+            "the image size of {} exceeds the limit of {} (limits.original_mib)",
+            format_size(declared),
+            format_size(limit)
         );
-        (error.0.need, error.0.have) = (Some(declared), Some(limit));
-        return Err(error);
+        let mut problem = ProblemDetails::new(ProblemCode::TooLarge, detail);
+        problem.need = Some(declared);
+        problem.have = Some(limit);
+        return Err(problem.into());
     }
     Ok(declared)
 }
@@ -319,7 +333,7 @@ async fn for_each_chunk(
 ) -> Result<(), ApiError> {
     let read = async {
         let mut received = 0;
-        let mut hasher = claim.map(|_| blake3::Hasher::new());
+        let mut hasher = if claim.is_some() { Some(blake3::Hasher::new()) } else { None };
         while let Some(chunk) = body.next().await {
             let chunk = chunk.map_err(|error| {
                 ApiError::new(ProblemCode::BadRequest, format!("the upload was interrupted: {error}"))
@@ -335,13 +349,17 @@ async fn for_each_chunk(
                 hasher.update(&chunk);
             }
         }
-        match (claim, hasher) {
-            (Some(claim), Some(hasher)) => signature_auth::check_hash(claim, BodyHash(*hasher.finalize().as_bytes())),
-            _ => Ok(()),
+        if let Some(claim) = claim
+            && let Some(hasher) = hasher
+        {
+            signature_auth::check_hash(claim, BodyHash(*hasher.finalize().as_bytes()))?;
         }
+        Ok(())
     };
+
     let upload_timeout = node.limits.upload_time;
-    tokio::time::timeout(upload_timeout, read)
-        .await
-        .unwrap_or_else(|_| Err(error::upload_timeout_error(upload_timeout)))
+    match tokio::time::timeout(upload_timeout, read).await {
+        Ok(result) => result,
+        Err(_) => Err(error::upload_timeout_error(upload_timeout)),
+    }
 }

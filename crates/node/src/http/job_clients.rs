@@ -1,4 +1,5 @@
-//! The headers in which a client identifies itself and states its deadline, and the node's report in response.
+//! Identifies the client of an image job, so that the queue can share the workers fairly among clients. A client that
+//! sends its ID also gets a report of the node's load in a response header.
 
 use std::time::Duration;
 
@@ -13,19 +14,31 @@ use image_cloud_core::job_scheduler::JobTerms;
 use super::error::ApiError;
 use crate::services::{Node, UnverifiedSignature};
 
-/// A client is the signing user, or else the ID that its process has chosen, or else its IP address.
-pub fn job_terms(request: &HttpRequest, claim: Option<&UnverifiedSignature>) -> Result<JobTerms, ApiError> {
-    let address = || digest("address", request.peer_addr().map(|peer| peer.ip().to_string()).unwrap_or_default());
-    let process = process_id(request).unwrap_or_else(address);
-    let client = claim.map_or(process, |claim| digest("user", claim.authorization.user.0));
-    let timeout = request.headers().get(route::TIMEOUT_MS).map(parse_timeout).transpose()?;
-    Ok(JobTerms { client, process, deadline: timeout.map(|timeout| now() + timeout) })
+/// Returns the sender and the deadline of a job.
+///
+/// The sending process is identified by its client ID header, or else by its IP address. The client is the user who
+/// signed the request, or else that process.
+pub fn job_terms(request: &HttpRequest, signature: Option<&UnverifiedSignature>) -> Result<JobTerms, ApiError> {
+    let process = process_id(request).unwrap_or_else(|| address_id(request));
+    let client = match signature {
+        Some(signature) => digest("user", signature.authorization.user.0),
+        None => process,
+    };
+    let deadline = match request.headers().get(route::TIMEOUT_MS) {
+        Some(header) => {
+            let timeout = parse_timeout(header)?;
+            Some(now() + timeout)
+        }
+        None => None,
+    };
+    Ok(JobTerms { client, process, deadline })
 }
 
 /// Adds the node's report to the response, if the client has identified itself.
 pub fn add_node_report(response: &mut HttpResponseBuilder, node: &Node, request: &HttpRequest) {
     let Some(process) = process_id(request) else { return };
-    let report = node.desk.report_to(process, node.shared.view().state == NodeState::Active);
+    let is_active = node.shared.view().state == NodeState::Active;
+    let report = node.desk.report_to(process, is_active);
     if let Ok(json) = serde_json::to_string(&report) {
         response.insert_header((route::NODE_REPORT, json));
     }
@@ -35,16 +48,26 @@ fn process_id(request: &HttpRequest) -> Option<u64> {
     request.headers().get(route::CLIENT_ID).map(|id| digest("process", id))
 }
 
+fn address_id(request: &HttpRequest) -> u64 {
+    let ip = request.peer_addr().map(|peer| peer.ip().to_string()).unwrap_or_default();
+    digest("address", ip)
+}
+
 fn parse_timeout(value: &HeaderValue) -> Result<Duration, ApiError> {
-    let milliseconds = value.to_str().ok().and_then(|text| text.parse::<u64>().ok()).ok_or_else(|| {
+    let text = value.to_str().unwrap_or_default();
+    let Ok(milliseconds) = text.parse::<u64>() else {
         let detail = format!("{} must be a whole number of milliseconds, e.g. 30000", route::TIMEOUT_MS);
-        ApiError::new(ProblemCode::BadRequest, detail)
-    })?;
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
+    };
     Ok(Duration::from_millis(milliseconds.min(u32::MAX.into())))
 }
 
+/// Hashes a name to a 64-bit ID. `kind` keeps equal names of different kinds apart.
 fn digest(kind: &str, name: impl AsRef<[u8]>) -> u64 {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(kind.as_bytes());
+    hasher.update(name.as_ref());
     let mut bytes = [0; 8];
-    blake3::Hasher::new().update(kind.as_bytes()).update(name.as_ref()).finalize_xof().fill(&mut bytes);
+    hasher.finalize_xof().fill(&mut bytes);
     u64::from_le_bytes(bytes)
 }

@@ -9,7 +9,7 @@ use actix_web::body::{BoxBody, EitherBody, MessageBody};
 use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::http::header::{HOST, HeaderName, HeaderValue, ORIGIN};
 use actix_web::middleware::Next;
-use actix_web::{Error, HttpRequest, web};
+use actix_web::{Error, HttpRequest, HttpResponse, web};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv;
 use image_cloud_base::protocol::problem_details::ProblemCode;
@@ -33,15 +33,12 @@ pub async fn pre_routing(
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
-    let measurement = RequestMetricLabel::classify(&request).map(|kind| (kind, now(), metrics));
+    let measurement = RequestMetricLabel::classify(&request).map(|kind| (kind, now()));
     scheduler.maybe_yield(request.peer_addr()).await;
     let mut response = serve_unless_failed(&node, &access, request, next).await?;
-    let leader =
-        node.ledger.remote_leader_url().map(|leader| lan_addresses::url_for_client(response.request(), leader));
-    if let Some(leader) = leader.and_then(|leader| HeaderValue::from_str(&leader).ok()) {
-        response.headers_mut().insert(HeaderName::from_static(route::LEADER), leader);
-    }
-    if let Some((kind, start, metrics)) = measurement {
+
+    add_leader_header(&node, &mut response);
+    if let Some((kind, start)) = measurement {
         metrics.record(kind, now().since(start), response.status());
     }
     server::close_if_expired(&mut response);
@@ -62,8 +59,6 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
     request: ServiceRequest,
     next: Next<B>,
 ) -> Result<ServiceResponse<EitherBody<B>>, Error> {
-    let dropped_error =
-        || ApiError::new(ProblemCode::Dropped, "the node failed while handling the request; hint: retry the request");
     if let Some(recovery) = node.shared.until_failure_ends() {
         recovery.await;
         // Still serve watches: a browser's `EventSource` never reconnects after an error response.
@@ -71,26 +66,48 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
             return Ok(request.error_response(dropped_error()).map_into_right_body());
         }
     }
+
     let failures_before = node.shared.failures();
     // Only the request that triggers the failure still gets its response.
     let is_fail_command = request.match_info().as_str() == route::FAIL;
     let local_addr = request.app_config().local_addr();
     let arrival = server::request_arrival(request.request());
-    let response = match check_host_and_origin(local_addr, |name| node.has_host_name(name), access, request.request()) {
+    let host_check = check_host_and_origin(local_addr, |name| node.has_host_name(name), access, request.request());
+    let response = match host_check {
         Ok(()) => pause::serve_request(arrival, next.call(request)).await?.map_into_left_body(),
         Err(error) => request.error_response(error).map_into_right_body(),
     };
+
     if !is_fail_command && node.shared.failures() != failures_before {
         if let Some(recovery) = node.shared.until_failure_ends() {
             recovery.await;
         }
         return Ok(response.error_response(dropped_error()).map_into_right_body());
     }
-    let error = response.response().error().and_then(|error| error.as_error::<ApiError>());
-    let rewrite_url = |leader| lan_addresses::url_for_client(response.request(), leader);
-    match error.and_then(|error| error::redirect_to_leader(error, response.request(), rewrite_url)) {
+    match leader_redirect(&response) {
         Some(redirect) => Ok(response.into_response(redirect).map_into_right_body()),
         None => Ok(response),
+    }
+}
+
+fn dropped_error() -> ApiError {
+    ApiError::new(ProblemCode::Dropped, "the node failed while handling the request; hint: retry the request")
+}
+
+/// Returns a redirect if the response is an error that refers the client to the leader.
+fn leader_redirect<B>(response: &ServiceResponse<B>) -> Option<HttpResponse> {
+    let error = response.response().error()?;
+    let api_error = error.as_error::<ApiError>()?;
+    let request = response.request();
+    error::redirect_to_leader(api_error, request, |leader| lan_addresses::url_for_client(request, leader))
+}
+
+/// Adds the leader's URL to the response, if another node is the leader.
+fn add_leader_header<B>(node: &Node, response: &mut ServiceResponse<B>) {
+    let Some(internal_url) = node.ledger.remote_leader_url() else { return };
+    let url = lan_addresses::url_for_client(response.request(), internal_url);
+    if let Ok(value) = HeaderValue::from_str(&url) {
+        response.headers_mut().insert(HeaderName::from_static(route::LEADER), value);
     }
 }
 
@@ -98,7 +115,7 @@ async fn serve_unless_failed<B: MessageBody + 'static>(
 /// requests with an unsafe method (CSRF).
 pub(super) fn check_host_and_origin(
     local_addr: SocketAddr,
-    is_known_name: impl Fn(&str) -> bool,
+    is_node_name: impl Fn(&str) -> bool,
     access: &HttpAccessPolicy,
     request: &HttpRequest,
 ) -> Result<(), ApiError> {
@@ -110,10 +127,11 @@ pub(super) fn check_host_and_origin(
         );
         return Err(ApiError::new(ProblemCode::WrongCluster, detail));
     }
+
     let host = header(HOST).unwrap_or_default();
-    // HTTP/1.0 requests may omit `Host`. DNS rebinding requires a browser, which always sends it.
     let is_known_name =
-        |name: &str| is_known_name(name) || access.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
+        |name: &str| is_node_name(name) || access.hosts.iter().any(|allowed| allowed.eq_ignore_ascii_case(name));
+    // HTTP/1.0 requests may omit `Host`. DNS rebinding requires a browser, which always sends it.
     if request.headers().contains_key(HOST) && !is_allowed_host(host, local_addr.ip(), is_known_name) {
         let detail = format!(
             "unknown host \"{host}\"; hint: connect to {local_addr}, or add \"{}\" to hosts in the [http] section of \
@@ -122,9 +140,10 @@ pub(super) fn check_host_and_origin(
         );
         return Err(ApiError::new(ProblemCode::Forbidden, detail));
     }
+
     if !request.method().is_safe()
         && let Some(origin) = header(ORIGIN)
-        && origin.strip_prefix("https://").or(origin.strip_prefix("http://")) != Some(host)
+        && strip_scheme(origin) != Some(host)
     {
         let detail = format!("cross-origin writes from {origin} are not allowed");
         return Err(ApiError::new(ProblemCode::Forbidden, detail));
@@ -142,7 +161,8 @@ pub async fn shed_writes(
     next: Next<BoxBody>,
 ) -> Result<ServiceResponse, Error> {
     let Some(problem) = node.ledger.overload_error() else { return next.call(request).await };
-    body_limits::drain(request.extract::<web::Payload>().await?).await;
+    let body = request.extract::<web::Payload>().await?;
+    body_limits::drain(body).await;
     Ok(request.error_response(ApiError::from(problem)))
 }
 
@@ -155,6 +175,10 @@ fn is_allowed_host(host: &str, local_ip: IpAddr, is_known_name: impl Fn(&str) ->
         Err(_) => name.eq_ignore_ascii_case("localhost"),
     };
     is_local || is_known_name(name)
+}
+
+fn strip_scheme(origin: &str) -> Option<&str> {
+    origin.strip_prefix("https://").or(origin.strip_prefix("http://"))
 }
 
 /// Strips the port, and the brackets of an IPv6 address.

@@ -83,52 +83,74 @@ pub struct HttpServerSettings {
 
 /// Starts one HTTP server per listener. Each runs until it is stopped. Must be called inside an actor system.
 pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> std::io::Result<Vec<RunningHttpServer>> {
-    let node_data = web::Data::from(node);
-    let watch_slots = web::Data::new(kv_watch::WatcherLimiter::default());
-    let body_budget = web::Data::new(body_limits::BodyMemoryBudget::default());
-    let backup_limiter = web::Data::new(backup::BackupLimiter::default());
-    let guesses = web::Data::new(join::GuessLimiter::default());
-    let mailbox = web::Data::new(parking_lot::Mutex::new(mailbox::Mailbox::default()));
-    let relays = web::Data::new(relay::RelayState::default());
-    let request_metrics = web::Data::new(request_metrics::RequestMetrics::new().map_err(std::io::Error::other)?);
-    let limits = node_data.limits;
+    let state = SharedAppState::new(node)?;
+    let mut servers = Vec::new();
+    for listener in listeners {
+        servers.push(start_server(listener, state.clone(), threads)?);
+    }
+    Ok(servers)
+}
+
+fn start_server(listener: HttpListener, state: SharedAppState, threads: usize) -> std::io::Result<RunningHttpServer> {
+    let HttpServerSettings { access, tls, connections, connection_time } = listener.settings;
+    let request_limits = state.node.limits;
+    let access = web::Data::new(access);
+    let uploads = web::Data::new(upload_progress::OpenUploads::new(request_limits.upload_time, connection_time));
     // The content type of a body is ignored here and in `SmallJsonBody`.
-    let json_config = web::JsonConfig::default().limit(limits.json_bytes()).content_type_required(false);
-    let json_config = json_config.error_handler(error::json_error);
-    let start_server = |HttpListener { listener, settings }: HttpListener| {
-        let HttpServerSettings { access, tls, connections, connection_time } = settings;
-        let access = web::Data::new(access);
-        let uploads = web::Data::new(upload_progress::OpenUploads::new(limits.upload_time, connection_time));
-        let (node_data, watch_slots, body_budget) = (node_data.clone(), watch_slots.clone(), body_budget.clone());
-        let (backup_limiter, relays, json_config) = (backup_limiter.clone(), relays.clone(), json_config.clone());
-        let (request_metrics, guesses, mailbox) = (request_metrics.clone(), guesses.clone(), mailbox.clone());
-        let app = move || {
-            // Runs once per server thread.
-            thread_scheduling::set_batch_scheduling();
-            App::new()
-                .app_data(web::Data::new(connection_fairness::ConnectionYieldBudget::default()))
-                .app_data(node_data.clone())
-                .app_data(access.clone())
-                .app_data(uploads.clone())
-                .app_data(watch_slots.clone())
-                .app_data(body_budget.clone())
-                .app_data(backup_limiter.clone())
-                .app_data(guesses.clone())
-                .app_data(mailbox.clone())
-                .app_data(relays.clone())
-                .app_data(request_metrics.clone())
-                .app_data(web::PayloadConfig::new(limits.request_bytes()))
-                .app_data(json_config.clone())
-                .app_data(web::QueryConfig::default().error_handler(error::query_error))
-                .wrap(from_fn(middleware::pre_routing))
-                .configure(|config| routes::register(config, &access))
-        };
-        RunningHttpServer::start(
-            listener,
-            tls,
-            &server::HttpServerLimits { threads, connections, connection_time },
-            app,
-        )
+    let json_config = web::JsonConfig::default()
+        .limit(request_limits.json_bytes())
+        .content_type_required(false)
+        .error_handler(error::json_error);
+
+    // Each server thread calls this once.
+    let build_app = move || {
+        thread_scheduling::set_batch_scheduling();
+        App::new()
+            .app_data(web::Data::new(connection_fairness::ConnectionYieldBudget::default()))
+            .app_data(state.node.clone())
+            .app_data(access.clone())
+            .app_data(uploads.clone())
+            .app_data(state.watcher_limiter.clone())
+            .app_data(state.body_budget.clone())
+            .app_data(state.backup_limiter.clone())
+            .app_data(state.guess_limiter.clone())
+            .app_data(state.mailbox.clone())
+            .app_data(state.relays.clone())
+            .app_data(state.request_metrics.clone())
+            .app_data(web::PayloadConfig::new(request_limits.request_bytes()))
+            .app_data(json_config.clone())
+            .app_data(web::QueryConfig::default().error_handler(error::query_error))
+            .wrap(from_fn(middleware::pre_routing))
+            .configure(|config| routes::register(config, &access))
     };
-    listeners.into_iter().map(start_server).collect()
+    let server_limits = server::HttpServerLimits { threads, connections, connection_time };
+    RunningHttpServer::start(listener.listener, tls, &server_limits, build_app)
+}
+
+/// The state that the servers of all listeners share.
+#[derive(Clone)]
+struct SharedAppState {
+    node: web::Data<Node>,
+    watcher_limiter: web::Data<kv_watch::WatcherLimiter>,
+    body_budget: web::Data<body_limits::BodyMemoryBudget>,
+    backup_limiter: web::Data<backup::BackupLimiter>,
+    guess_limiter: web::Data<join::GuessLimiter>,
+    mailbox: web::Data<parking_lot::Mutex<mailbox::Mailbox>>,
+    relays: web::Data<relay::RelayState>,
+    request_metrics: web::Data<request_metrics::RequestMetrics>,
+}
+
+impl SharedAppState {
+    fn new(node: Arc<Node>) -> std::io::Result<SharedAppState> {
+        Ok(SharedAppState {
+            node: web::Data::from(node),
+            watcher_limiter: web::Data::default(),
+            body_budget: web::Data::default(),
+            backup_limiter: web::Data::default(),
+            guess_limiter: web::Data::default(),
+            mailbox: web::Data::default(),
+            relays: web::Data::default(),
+            request_metrics: web::Data::new(request_metrics::RequestMetrics::new().map_err(std::io::Error::other)?),
+        })
+    }
 }

@@ -22,15 +22,6 @@ pub enum RequestMetricLabel {
     Image,
 }
 
-const KIND_LABELS: [(RequestMetricLabel, &str); 4] = [
-    (RequestMetricLabel::Read, "read"),
-    (RequestMetricLabel::Write, "write"),
-    (RequestMetricLabel::Rights, "rights"),
-    (RequestMetricLabel::Image, "image"),
-];
-
-const RESULT_LABELS: [&str; 3] = ["done", "refused", "failed"];
-
 impl RequestMetricLabel {
     /// Returns the kind of a request, or `None` if it is not measured.
     pub fn classify(request: &ServiceRequest) -> Option<RequestMetricLabel> {
@@ -50,35 +41,69 @@ impl RequestMetricLabel {
 pub struct RequestMetrics {
     latency: HistogramVec,
     results: IntCounterVec,
-    /// Cached metric handles, indexed by kind and result to avoid label lookups.
-    by_kind: Vec<(Histogram, [IntCounter; 3])>,
+    read: KindMetrics,
+    write: KindMetrics,
+    rights: KindMetrics,
+    image: KindMetrics,
 }
 
 impl RequestMetrics {
     pub fn new() -> prometheus::Result<RequestMetrics> {
-        let latency = HistogramOpts::new(
+        let latency_options = HistogramOpts::new(
             "image_cloud_request_seconds",
             "Latency from request headers to response headers, in seconds.",
         );
-        let latency = HistogramVec::new(latency.buckets(LATENCY_BUCKETS.to_vec()), &["kind"])?;
-        let results = Opts::new("image_cloud_requests_total", "Number of requests by result: 2xx, 4xx or 5xx.");
-        let results = IntCounterVec::new(results, &["kind", "result"])?;
-        let handles_for = |(_, kind): &(RequestMetricLabel, &str)| {
-            let counters = RESULT_LABELS.map(|result| results.with_label_values(&[*kind, result]));
-            (latency.with_label_values(&[*kind]), counters)
-        };
-        let by_kind = KIND_LABELS.iter().map(handles_for).collect();
-        Ok(RequestMetrics { latency, results, by_kind })
+        let latency = HistogramVec::new(latency_options.buckets(LATENCY_BUCKETS.to_vec()), &["kind"])?;
+        let result_options = Opts::new("image_cloud_requests_total", "Number of requests by result: 2xx, 4xx or 5xx.");
+        let results = IntCounterVec::new(result_options, &["kind", "result"])?;
+        Ok(RequestMetrics {
+            read: KindMetrics::new("read", &latency, &results),
+            write: KindMetrics::new("write", &latency, &results),
+            rights: KindMetrics::new("rights", &latency, &results),
+            image: KindMetrics::new("image", &latency, &results),
+            latency,
+            results,
+        })
     }
 
     pub fn record(&self, kind: RequestMetricLabel, elapsed: Duration, status: StatusCode) {
-        let Some((latency, results)) = self.by_kind.get(kind as usize) else { return };
-        latency.observe(elapsed.as_secs_f64());
-        results[if status.is_server_error() { 2 } else { usize::from(status.is_client_error()) }].inc();
+        let metrics = match kind {
+            RequestMetricLabel::Read => &self.read,
+            RequestMetricLabel::Write => &self.write,
+            RequestMetricLabel::Rights => &self.rights,
+            RequestMetricLabel::Image => &self.image,
+        };
+        metrics.latency.observe(elapsed.as_secs_f64());
+        if status.is_server_error() {
+            metrics.failed.inc();
+        } else if status.is_client_error() {
+            metrics.refused.inc();
+        } else {
+            metrics.done.inc();
+        }
     }
 
     pub fn collectors(&self) -> [Box<dyn Collector>; 2] {
         [Box::new(self.latency.clone()), Box::new(self.results.clone())]
+    }
+}
+
+/// The metrics of one kind of request. Holding these handles avoids a label lookup per request.
+struct KindMetrics {
+    done: IntCounter,
+    refused: IntCounter,
+    failed: IntCounter,
+    latency: Histogram,
+}
+
+impl KindMetrics {
+    fn new(kind: &str, latency: &HistogramVec, results: &IntCounterVec) -> KindMetrics {
+        KindMetrics {
+            done: results.with_label_values(&[kind, "done"]),
+            refused: results.with_label_values(&[kind, "refused"]),
+            failed: results.with_label_values(&[kind, "failed"]),
+            latency: latency.with_label_values(&[kind]),
+        }
     }
 }
 

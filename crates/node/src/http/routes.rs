@@ -1,13 +1,14 @@
 //! The route table: path, method, required authentication and handler. Paths and methods come from the handlers'
 //! OpenAPI annotations, so the server cannot diverge from its documentation.
-
-use std::iter;
+//!
+//! utoipa turns the annotation of a handler `name` into a type `__path_name`. By default, a route requires the admin
+//! token unless it is served on loopback. Functions such as [`public`] and [`signed`] change that requirement.
 
 use actix_web::guard::GuardContext;
 use actix_web::http::Method;
 use actix_web::http::header::Allow;
 use actix_web::middleware::from_fn;
-use actix_web::{FromRequest, Handler, HttpRequest, Responder, Route, web};
+use actix_web::{FromRequest, Handler, HttpRequest, Resource, Responder, Route, web};
 use image_cloud_base::protocol::kv::route::KV;
 use utoipa::openapi::HttpMethod;
 
@@ -30,7 +31,8 @@ pub struct ApiRoute {
 /// Returns all routes. Routes with the same path must be adjacent, because [`register`] groups consecutive entries.
 pub fn all() -> Vec<ApiRoute> {
     vec![
-        // Routes are tried in order, and each one with a parameter costs a regular expression match.
+        // The busiest routes come first, because routes are tried in order, and each one with a parameter costs a
+        // regular expression match.
         user_or_admin(endpoint::<announcements::__path_announcements, _, _>(announcements::announcements)),
         user_or_admin(endpoint::<image_jobs::__path_seal, _, _>(image_jobs::seal)),
         user_or_admin(endpoint::<image_jobs::__path_label, _, _>(image_jobs::label)),
@@ -161,23 +163,37 @@ pub fn register(config: &mut web::ServiceConfig, access: &HttpAccessPolicy) {
     ));
     let mut routes = all().into_iter().peekable();
     while let Some(first) = routes.next() {
-        let path = first.path.clone();
-        // The method-not-allowed fallback is not an admin action.
-        let auth = if first.auth == RequiredAuth::Token { RequiredAuth::TokenIfRemote } else { first.auth };
-        let others = iter::from_fn(|| routes.next_if(|next| next.path == path));
-        let path_routes: Vec<ApiRoute> = iter::once(first).chain(others).collect();
-        let allowed = Allow(path_routes.iter().flat_map(ApiRoute::methods).collect());
-        let fallback = move |request: HttpRequest| {
-            let allowed = allowed.clone();
-            async { error::method_not_allowed(request).await.customize().insert_header(allowed) }
-        };
-        let fallback = access.protect(web::to(fallback), auth, SignatureCheckStage::Middleware);
-        // Keys may contain slashes.
-        let resource = web::resource(path.replace("{key}", "{key:.*}")).default_service(fallback);
-        config.service(
-            path_routes.into_iter().fold(resource, |resource, route| resource.route(route.into_route(access))),
-        );
+        let mut same_path = vec![first];
+        while let Some(route) = routes.next_if(|next| next.path == same_path[0].path) {
+            same_path.push(route);
+        }
+        config.service(path_resource(same_path, access));
     }
+}
+
+/// Combines one or more routes with the same path into a resource.
+fn path_resource(routes: Vec<ApiRoute>, access: &HttpAccessPolicy) -> Resource {
+    let first = &routes[0];
+    // Rejecting a method is not an admin action, so it needs no token on loopback.
+    let fallback_auth = if first.auth == RequiredAuth::Token { RequiredAuth::TokenIfRemote } else { first.auth };
+    let allowed = Allow(routes.iter().flat_map(ApiRoute::methods).collect());
+    let fallback = access.protect(method_not_allowed(allowed), fallback_auth, SignatureCheckStage::Middleware);
+
+    // Keys may contain slashes.
+    let pattern = first.path.replace("{key}", "{key:.*}");
+    let mut resource = web::resource(pattern).default_service(fallback);
+    for route in routes {
+        resource = resource.route(route.into_route(access));
+    }
+    resource
+}
+
+/// Returns a route that rejects every request and lists the `allowed` methods.
+fn method_not_allowed(allowed: Allow) -> Route {
+    web::to(move |request: HttpRequest| {
+        let allowed = allowed.clone();
+        async { error::method_not_allowed(request).await.customize().insert_header(allowed) }
+    })
 }
 
 fn to_actix_method(method: &HttpMethod) -> Method {

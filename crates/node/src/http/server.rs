@@ -42,10 +42,17 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Grace period for in-flight responses during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Interval at which a shutdown checks for open connections.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// References to the connection tracker that belong to no connection: one in [`RunningHttpServer`] and one in the
+/// `on_connect` callback.
+const BASE_REF_COUNT: usize = 2;
+
 /// Interval at which [`peer_closed`] checks the connection.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// An app without its type, so that actix-web's HTTP and TLS code is compiled once for all of a node's servers.
+/// A type-erased app, so that actix-web's HTTP and TLS code is compiled once for all of a node's servers.
 type BoxedApp = boxed::BoxServiceFactory<AppConfig, Request, ServiceResponse, Error, ()>;
 
 /// A running server. Shut it down with [`stop`](Self::stop).
@@ -78,9 +85,14 @@ impl RunningHttpServer {
             + 'static,
         B: MessageBody + 'static,
     {
+        // The threads share one closure, and the mutex makes it `Sync`.
         let app = Mutex::new(app);
-        let boxed_app = move || boxed::factory(app.lock()().into_factory().map(ServiceResponse::map_into_boxed_body));
-        RunningHttpServer::start_boxed(listener, tls, limits, Arc::new(boxed_app))
+        let build_boxed_app = Arc::new(move || {
+            let build_app = app.lock();
+            let factory = build_app().into_factory();
+            boxed::factory(factory.map(ServiceResponse::map_into_boxed_body))
+        });
+        RunningHttpServer::start_boxed(listener, tls, limits, build_boxed_app)
     }
 
     fn start_boxed(
@@ -92,11 +104,14 @@ impl RunningHttpServer {
         let accept_queue = Arc::new(listener.try_clone()?);
         accept_queue.set_nonblocking(true)?;
         pause::register_listener(&accept_queue);
+
         let tracker = Arc::new(());
-        let (connection_tracker, ttl) = (tracker.clone(), limits.connection_time);
+        let connection_tracker = tracker.clone();
+        let max_age = limits.connection_time;
+        let connections_per_thread = (limits.connections as usize).div_ceil(limits.threads);
         let server = HttpServer::new(move || app())
             .workers(limits.threads)
-            .max_connections((limits.connections as usize).div_ceil(limits.threads))
+            .max_connections(connections_per_thread)
             .keep_alive(IDLE_TIMEOUT)
             .client_request_timeout(HEADER_TIMEOUT)
             .client_disconnect_timeout(DISCONNECT_TIMEOUT)
@@ -106,7 +121,7 @@ impl RunningHttpServer {
             .shutdown_timeout(SHUTDOWN_TIMEOUT.as_secs())
             .on_connect(move |connection, data| {
                 data.insert(pause::observe().connection_arrival());
-                if let Some(deadline) = ConnectionDeadline::start(connection, ttl, connection_tracker.clone()) {
+                if let Some(deadline) = ConnectionDeadline::start(connection, max_age, connection_tracker.clone()) {
                     data.insert(deadline);
                 }
             });
@@ -114,6 +129,7 @@ impl RunningHttpServer {
             None => server.listen(listener)?,
             Some(tls) => server.listen_rustls_0_23(listener, tls)?,
         };
+
         let server = server.run();
         let handle = server.handle();
         rt::spawn(async move {
@@ -127,44 +143,40 @@ impl RunningHttpServer {
     /// Closes the listener and waits up to `SHUTDOWN_TIMEOUT` for in-flight responses.
     pub async fn stop(self) {
         drop(self.accept_queue);
+        let graceful = true;
         // Not awaited, because actix-web checks for closed connections only once per second.
-        let _stop_future = self.handle.stop(true);
+        let _stop_future = self.handle.stop(graceful);
         let deadline = now() + SHUTDOWN_TIMEOUT;
         while Arc::strong_count(&self.tracker) > BASE_REF_COUNT && now() < deadline {
-            sleep(Duration::from_millis(5)).await;
+            sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
 }
-
-/// References to the connection tracker that belong to no connection: one in [`RunningHttpServer`] and one in the
-/// `on_connect` callback.
-const BASE_REF_COUNT: usize = 2;
 
 /// Enforces the maximum age of a connection.
 struct ConnectionDeadline {
     expires_at: MonotonicTime,
     /// A duplicate of the connection's socket.
     socket: Arc<std::net::TcpStream>,
+    /// Closes the socket at twice the maximum age.
     close_task: JoinHandle<()>,
     /// Held while a graceful shutdown must wait for this connection.
     tracker: Mutex<Option<Arc<()>>>,
 }
 
 impl ConnectionDeadline {
-    fn start(connection: &dyn Any, ttl: Duration, tracker: Arc<()>) -> Option<ConnectionDeadline> {
-        let plaintext = connection.downcast_ref::<TcpStream>();
-        let tls = || connection.downcast_ref::<TlsStream<TcpStream>>().map(|tls| tls.get_ref().0);
-        let stream = plaintext.or_else(tls)?;
-        // Otherwise, a client that stops reading would hold its connection slot until `close_task` ends.
+    fn start(connection: &dyn Any, max_age: Duration, tracker: Arc<()>) -> Option<ConnectionDeadline> {
+        let stream = tcp_stream(connection)?;
+        // Without this timeout, a client that stops reading would hold its connection slot until `close_task` ends.
         let _ = net::set_user_timeout(stream, IDLE_TIMEOUT);
         let socket = Arc::new(net::duplicate(stream).ok()?);
         let expiring_socket = socket.clone();
         let close_task = rt::spawn(async move {
-            sleep(2 * ttl).await;
+            sleep(2 * max_age).await;
             // An error means that the connection is already closed.
             let _ = expiring_socket.shutdown(Shutdown::Both);
         });
-        Some(ConnectionDeadline { expires_at: now() + ttl, socket, close_task, tracker: Mutex::new(Some(tracker)) })
+        Some(ConnectionDeadline { expires_at: now() + max_age, socket, close_task, tracker: Mutex::new(Some(tracker)) })
     }
 }
 
@@ -174,11 +186,25 @@ impl Drop for ConnectionDeadline {
     }
 }
 
+/// Returns the socket of a plain or TLS connection.
+fn tcp_stream(connection: &dyn Any) -> Option<&TcpStream> {
+    if let Some(stream) = connection.downcast_ref::<TcpStream>() {
+        return Some(stream);
+    }
+    let tls = connection.downcast_ref::<TlsStream<TcpStream>>()?;
+    let (stream, _session) = tls.get_ref();
+    Some(stream)
+}
+
 /// Resolves once the client has closed its sending side. actix-web keeps running the handler then, because a client
 /// that half-closes still expects its response.
 pub async fn peer_closed(request: &HttpRequest) {
-    let is_closed = |connection: &ConnectionDeadline| net::has_peer_closed(&connection.socket);
-    while !request.conn_data::<ConnectionDeadline>().is_some_and(is_closed) {
+    loop {
+        if let Some(connection) = request.conn_data::<ConnectionDeadline>()
+            && net::has_peer_closed(&connection.socket)
+        {
+            return;
+        }
         sleep(CLOSE_POLL_INTERVAL).await;
     }
 }
@@ -187,11 +213,12 @@ pub async fn peer_closed(request: &HttpRequest) {
 pub fn exempt_from_deadline(request: &HttpRequest) {
     if let Some(deadline) = request.conn_data::<ConnectionDeadline>() {
         deadline.close_task.abort();
-        deadline.tracker.lock().take();
+        *deadline.tracker.lock() = None;
     }
 }
 
-/// Returns the arrival of a request whose headers were just read.
+/// Returns the [`Arrival`] of a request whose headers were just read. The arrival later shows whether the request may
+/// have waited through a pause of the process.
 pub fn request_arrival(request: &HttpRequest) -> Arrival {
     let detector = pause::observe();
     match request.conn_data::<Arrival>() {
@@ -200,7 +227,7 @@ pub fn request_arrival(request: &HttpRequest) -> Arrival {
     }
 }
 
-/// Closes the connection after this response if it has exceeded its maximum age, or is left from a pause. The
+/// Closes the connection after this response if it has exceeded its maximum age, or was open during a pause. The
 /// `Connection: close` header makes the client reconnect, so no request is lost.
 pub fn close_if_expired<B>(response: &mut ServiceResponse<B>) {
     let request = response.request();

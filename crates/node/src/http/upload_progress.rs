@@ -1,4 +1,7 @@
-//! Counts the received bytes of open uploads, and reports them to the clients' probes.
+//! Counts the received bytes of open uploads, so that a client can distinguish a slow upload from a stalled one.
+//!
+//! The client gives each upload an ID in a header. It then lists the IDs in a separate request, a *probe*, and the
+//! response reports how many bytes of each upload have arrived.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,36 +17,54 @@ use parking_lot::Mutex;
 
 /// The uploads of one listener. An entry lasts as long as its request, so the connection limit bounds their number.
 pub struct OpenUploads {
+    /// The number of received bytes, by upload ID.
     received: Mutex<BTreeMap<u64, Arc<AtomicU64>>>,
     limits: UploadTimeLimits,
 }
 
 impl OpenUploads {
     pub fn new(upload_time: Duration, connection_time: Duration) -> OpenUploads {
-        let [upload_ms, connection_ms] = [upload_time, connection_time].map(|time| time.as_millis() as u64);
-        OpenUploads { received: Mutex::default(), limits: UploadTimeLimits { upload_ms, connection_ms } }
+        let limits = UploadTimeLimits {
+            upload_ms: upload_time.as_millis() as u64,
+            connection_ms: connection_time.as_millis() as u64,
+        };
+        OpenUploads { received: Mutex::default(), limits }
+    }
+
+    /// Returns `None` if `id` is not the ID of an open upload.
+    fn received_bytes(&self, id: &str) -> Option<u64> {
+        let id: u64 = id.trim().parse().ok()?;
+        let received = self.received.lock();
+        let counter = received.get(&id)?;
+        Some(counter.load(Ordering::Relaxed))
     }
 }
 
 /// Keeps an upload visible to probes until it is dropped.
 pub struct UploadCounter {
+    /// The table in which the upload is registered, and its ID there.
     entry: Option<(web::Data<OpenUploads>, u64)>,
     received: Arc<AtomicU64>,
 }
 
 impl UploadCounter {
-    /// A request without a valid ID is not reported.
+    /// Registers the upload of `request`. A request without a valid ID is not reported.
     pub fn new(request: &HttpRequest) -> UploadCounter {
-        let id = request.headers().get(UPLOAD_ID).and_then(|id| id.to_str().ok()?.parse().ok());
-        let (entry, received) = (request.app_data::<web::Data<OpenUploads>>().cloned().zip(id), Arc::default());
-        if let Some((uploads, id)) = &entry {
-            uploads.received.lock().insert(*id, Arc::clone(&received));
+        let mut counter = UploadCounter { entry: None, received: Arc::default() };
+        if let Some(id) = upload_id(request)
+            && let Some(uploads) = request.app_data::<web::Data<OpenUploads>>()
+        {
+            uploads.received.lock().insert(id, Arc::clone(&counter.received));
+            counter.entry = Some((uploads.clone(), id));
         }
-        UploadCounter { entry, received }
+        counter
     }
 
+    /// Wraps `body`, so that each chunk is counted as it is read.
     pub fn count(&self, body: web::Payload) -> impl UploadBody {
-        body.inspect_ok(|chunk| _ = self.received.fetch_add(chunk.len() as u64, Ordering::Relaxed))
+        body.inspect_ok(|chunk| {
+            self.received.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        })
     }
 }
 
@@ -55,15 +76,25 @@ impl Drop for UploadCounter {
     }
 }
 
+/// A request body as a stream of chunks.
 pub trait UploadBody: Stream<Item = Result<Bytes, PayloadError>> + Unpin {}
 
 impl<T: Stream<Item = Result<Bytes, PayloadError>> + Unpin> UploadBody for T {}
 
 /// Returns the report for the uploads that a probe lists, as JSON.
 pub fn report(probe: &HttpRequest) -> Option<String> {
-    let (ids, uploads) = (probe.headers().get(UPLOAD_ID)?.to_str().ok()?, probe.app_data::<web::Data<OpenUploads>>()?);
-    let received = |id: &str| Some(uploads.received.lock().get(&id.trim().parse().ok()?)?.load(Ordering::Relaxed));
-    let received: Vec<Option<u64>> = ids.split(',').take(MAX_QUERIED_UPLOADS).map(received).collect();
-    let limits = received.iter().any(Option::is_some).then_some(uploads.limits);
+    let id_list = probe.headers().get(UPLOAD_ID)?.to_str().ok()?;
+    let uploads = probe.app_data::<web::Data<OpenUploads>>()?;
+    let ids = id_list.split(',').take(MAX_QUERIED_UPLOADS);
+    let received: Vec<Option<u64>> = ids.map(|id| uploads.received_bytes(id)).collect();
+
+    // Probes need no credentials, so only a client with an open upload learns the limits.
+    let has_open_upload = received.iter().any(Option::is_some);
+    let limits = if has_open_upload { Some(uploads.limits) } else { None };
     serde_json::to_string(&UploadReport { received, limits }).ok()
+}
+
+fn upload_id(request: &HttpRequest) -> Option<u64> {
+    let text = request.headers().get(UPLOAD_ID)?.to_str().ok()?;
+    text.parse().ok()
 }

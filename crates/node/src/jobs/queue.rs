@@ -1,6 +1,9 @@
 //! The image job queue: admits jobs (`job_admission.rs` in the core crate), passes them to the workers in a fair order
 //! (`job_scheduler.rs`) and caches responses for retried requests. It also measures the node's load.
 //!
+//! A job is admitted, uploads its image, waits for its *turn* and runs on a worker. Until its turn comes, the job can
+//! still be rejected, e.g. *evicted* to make room for another client. `queue_state.rs` makes these decisions.
+//!
 //! The state is behind a mutex, because an actor would cost each upload two thread switches for a few map operations.
 //! A job enters the workers' mailbox only when its turn has come, because a mailbox is unbounded and cannot be reordered.
 
@@ -28,86 +31,15 @@ use super::queue_state::{AdmissionOutcome, JobQueueState, LoadSample, Turn};
 /// Decode memory represented by one semaphore permit. One permit per byte would overflow tokio's 32-bit permit count.
 const BYTES_PER_PERMIT: u64 = 1024;
 
-/// The metadata of a job, known before its image is read.
-#[derive(Clone, Debug)]
-pub struct JobAdmissionRequest {
-    /// The request ID, which retries reuse.
-    pub id: RequestId,
-    pub work: ImageTask,
-    /// Size of the image in bytes.
-    pub bytes: u64,
-}
-
-impl JobAdmissionRequest {
-    fn size(&self) -> (u64, JobWork) {
-        let operation = match self.work {
-            ImageTask::Seal { .. } => ImageJobKind::Seal,
-            ImageTask::Label { .. } => ImageJobKind::Label,
-        };
-        (max_capacity(self.bytes), JobWork::new(operation, self.bytes))
-    }
-}
-
-/// The admission result for a [`JobAdmissionRequest`].
-pub(crate) enum Admission {
-    /// The job's image may be read. Dropping the job releases its slot.
-    Admitted(Box<AdmittedJob>),
-    /// A response for this request ID is cached. It is valid only if the new image has the same CRC-32.
-    Repeated { output: CompletedJob, checksum: u32 },
-}
-
-/// How a job's time divides after its upload.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct JobStageTimes {
-    pub queue: Duration,
-    pub work: Duration,
-}
-
-/// A job with its image, ready for a worker.
-#[derive(Message)]
-#[rtype(result = "Result<CompletedJob, ProblemDetails>")]
-pub struct QueuedImageJob {
-    /// The job's queue slot, released on drop.
-    pub ticket: JobPermit,
-    pub work: ImageTask,
-    pub image: Bytes,
-    /// Reserves memory for decoding the image.
-    pub permit: OwnedSemaphorePermit,
-}
-
-/// A job's output and the request that produced it, so that a different request that reuses the ID can be detected.
-#[derive(Clone)]
-struct CachedJobResponse {
-    output: CompletedJob,
-    task: ImageTask,
-    bytes: u64,
-    checksum: u32,
-}
-
-/// The queue's state, and the requests that wait for their turn.
-struct SharedQueue {
-    state: JobQueueState<CachedJobResponse>,
-    waiting: BTreeMap<Ticket, oneshot::Sender<Turn>>,
-}
-
-impl SharedQueue {
-    /// Changes the state, and signals its decisions.
-    fn update<T>(&mut self, change: impl FnOnce(&mut JobQueueState<CachedJobResponse>) -> T) -> T {
-        let result = change(&mut self.state);
-        for (ticket, turn) in self.state.take_turns() {
-            // If the request is gone, its permit is about to end the job.
-            let _ = self.waiting.remove(&ticket).map(|request| request.send(turn));
-        }
-        result
-    }
-}
-
 /// A node's job queue. Clones share the same state.
 #[derive(Clone)]
 pub struct JobQueue {
     shared: Arc<Mutex<SharedQueue>>,
+    /// Notified whenever a job ends.
     finished: Arc<Notify>,
+    /// The unreserved part of `decode_bytes`, in units of [`BYTES_PER_PERMIT`].
     decode_memory: Arc<Semaphore>,
+    /// The memory budget for all images that are being decoded.
     decode_bytes: u64,
     workers: Recipient<QueuedImageJob>,
     limits: ImageSizeLimits,
@@ -151,7 +83,7 @@ impl JobQueue {
         self.state().busy_time(time::now())
     }
 
-    /// Returns the load as one client process needs it.
+    /// Returns the load report for a client process. Its backlog omits that process's own jobs.
     pub(crate) fn report_to(&self, process: u64, is_active: bool) -> NodeReport {
         self.state().report_to(time::now(), process, is_active)
     }
@@ -175,10 +107,12 @@ impl JobQueue {
         request: JobAdmissionRequest,
         terms: JobTerms,
     ) -> Result<Admission, ProblemDetails> {
+        // A retry replaces an earlier upload with the same ID that is stuck.
         self.shared.lock().update(|state| state.supersede(time::now(), request.id));
         loop {
             // Subscribe before checking, to avoid a lost wakeup.
-            let (finished, admitted_at) = (self.finished.notified(), time::now());
+            let finished = self.finished.notified();
+            let admitted_at = time::now();
             let (sender, turn) = oneshot::channel();
             let outcome = {
                 let mut shared = self.shared.lock();
@@ -188,6 +122,7 @@ impl JobQueue {
                 }
                 outcome
             };
+
             match outcome {
                 AdmissionOutcome::Admitted(ticket) => {
                     let permit = JobPermit {
@@ -197,13 +132,18 @@ impl JobQueue {
                         started_at: Arc::default(),
                         cached: None,
                     };
-                    return Ok(Admission::Admitted(Box::new(AdmittedJob { permit, task: request.work, turn })));
+                    let job = AdmittedJob { permit, task: request.work, turn };
+                    return Ok(Admission::Admitted(Box::new(job)));
                 }
-                AdmissionOutcome::Repeated(cached) if cached.task == request.work && cached.bytes == request.bytes => {
+                AdmissionOutcome::Repeated(cached) => {
+                    let is_same_job = cached.task == request.work && cached.bytes == request.bytes;
+                    if !is_same_job {
+                        return Err(ProblemDetails::reused_id(request.id));
+                    }
                     return Ok(Admission::Repeated { output: cached.output, checksum: cached.checksum });
                 }
-                AdmissionOutcome::Repeated(_) => return Err(ProblemDetails::reused_id(request.id)),
                 AdmissionOutcome::Rejected(error) => return Err(error),
+                // A job with the same ID has not ended yet. Check again whenever a job ends.
                 AdmissionOutcome::InProgress => finished.await,
             }
         }
@@ -229,8 +169,102 @@ impl JobQueue {
         ResponseMemoryGuard { queue: self.clone(), bytes }
     }
 
+    /// Returns the number of `decode_memory` permits that a job needs.
+    ///
+    /// An image that exceeds the whole budget takes all of it and runs alone. Every image within the limits is thus
+    /// eventually processed, and memory use is bounded by `decode_bytes` or the largest image.
+    fn decode_permits(&self, task: &ImageTask, image: &[u8]) -> Result<u32, ProblemDetails> {
+        let required_bytes = match task {
+            ImageTask::Seal { .. } => image_cloud_image::estimate_seal_memory(image.len() as u64),
+            ImageTask::Label { .. } => {
+                image_cloud_image::estimate_label_memory(image, &self.limits).map_err(|error| error.problem())?
+            }
+        };
+        let reserved_bytes = required_bytes.min(self.decode_bytes);
+        Ok(reserved_bytes.div_ceil(BYTES_PER_PERMIT) as u32)
+    }
+
     fn state(&self) -> MappedMutexGuard<'_, JobQueueState<CachedJobResponse>> {
         MutexGuard::map(self.shared.lock(), |shared| &mut shared.state)
+    }
+}
+
+/// The metadata of a job, known before its image is read.
+#[derive(Clone, Debug)]
+pub struct JobAdmissionRequest {
+    /// The request ID, which retries reuse.
+    pub id: RequestId,
+    pub work: ImageTask,
+    /// Size of the image in bytes.
+    pub bytes: u64,
+}
+
+impl JobAdmissionRequest {
+    /// Returns the memory to reserve for the image, in bytes, and the amount of work.
+    fn size(&self) -> (u64, JobWork) {
+        let operation = match self.work {
+            ImageTask::Seal { .. } => ImageJobKind::Seal,
+            ImageTask::Label { .. } => ImageJobKind::Label,
+        };
+        (max_capacity(self.bytes), JobWork::new(operation, self.bytes))
+    }
+}
+
+/// The admission result for a [`JobAdmissionRequest`].
+pub(crate) enum Admission {
+    /// The job's image may be read. Dropping the job releases its slot.
+    Admitted(Box<AdmittedJob>),
+    /// A response for this request ID is cached. It is valid only if the new image has the same CRC-32.
+    Repeated { output: CompletedJob, checksum: u32 },
+}
+
+/// How a job's time divides after its upload.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct JobStageTimes {
+    /// Time spent waiting for a worker.
+    pub queue: Duration,
+    /// Time on the worker.
+    pub work: Duration,
+}
+
+/// A job with its image, ready for a worker.
+#[derive(Message)]
+#[rtype(result = "Result<CompletedJob, ProblemDetails>")]
+pub struct QueuedImageJob {
+    /// The job's queue slot, released on drop.
+    pub ticket: JobPermit,
+    pub work: ImageTask,
+    pub image: Bytes,
+    /// Reserves memory for decoding the image.
+    pub permit: OwnedSemaphorePermit,
+}
+
+/// A job's output and the request that produced it, so that a different request that reuses the ID can be detected.
+#[derive(Clone)]
+struct CachedJobResponse {
+    output: CompletedJob,
+    task: ImageTask,
+    bytes: u64,
+    checksum: u32,
+}
+
+/// The queue's state, and the requests that wait for their turn.
+struct SharedQueue {
+    state: JobQueueState<CachedJobResponse>,
+    waiting: BTreeMap<Ticket, oneshot::Sender<Turn>>,
+}
+
+impl SharedQueue {
+    /// Changes the state, and then notifies each request whose job may now start or has been rejected.
+    fn update<T>(&mut self, change: impl FnOnce(&mut JobQueueState<CachedJobResponse>) -> T) -> T {
+        let result = change(&mut self.state);
+        for (ticket, turn) in self.state.take_turns() {
+            if let Some(request) = self.waiting.remove(&ticket) {
+                // Sending fails if the request was cancelled. Dropping its `JobPermit` then ends the job.
+                let _ = request.send(turn);
+            }
+        }
+        result
     }
 }
 
@@ -249,31 +283,35 @@ impl AdmittedJob {
     ) -> Result<(CompletedJob, JobStageTimes), E> {
         let AdmittedJob { permit: job_permit, task, mut turn } = self;
         let queue = job_permit.queue.clone();
-        let stopping = || ProblemDetails::new(ProblemCode::Dropped, "the node is stopping");
+
         let image = tokio::select! {
             biased;
             Ok(Err(eviction)) = &mut turn => return Err(eviction.into()),
             image = upload => image?,
         };
-        let required_bytes = match task {
-            ImageTask::Seal { .. } => image_cloud_image::estimate_seal_memory(image.len() as u64),
-            ImageTask::Label { .. } => {
-                image_cloud_image::estimate_label_memory(&image, &queue.limits).map_err(|error| error.problem())?
-            }
-        };
-        let (admitted_at, queued_at) = (job_permit.admitted_at, time::now());
+        let decode_permits = queue.decode_permits(&task, &image)?;
+
+        // Wait for a free worker, and then for the memory to decode the image.
+        let admitted_at = job_permit.admitted_at;
+        let queued_at = time::now();
         queue.shared.lock().update(|state| state.enqueue(queued_at, job_permit.ticket));
-        turn.await.map_err(|_| stopping())??;
-        // An image that exceeds the whole budget takes all of it and runs alone. Every image within the limits is thus
-        // eventually processed, and memory use is bounded by `decode_bytes` or the largest image.
-        let permits = required_bytes.min(queue.decode_bytes).div_ceil(BYTES_PER_PERMIT) as u32;
-        let permit = queue.decode_memory.clone().acquire_many_owned(permits).await.map_err(|_| stopping())?;
-        let started_at = job_permit.started_at.clone();
-        let result = queue.workers.send(QueuedImageJob { ticket: job_permit, work: task, image, permit }).await;
-        let output = result.map_err(|_| stopping())??;
-        let started_at = started_at.get().copied().unwrap_or(queued_at);
-        let work = (admitted_at + output.took).since(started_at);
-        Ok((output, JobStageTimes { queue: started_at.since(queued_at), work }))
+        let decision = turn.await.map_err(|_| stopping_error())?;
+        if let Err(rejection) = decision {
+            return Err(rejection.into());
+        }
+        let decode_memory = queue.decode_memory.clone();
+        let memory_permit = decode_memory.acquire_many_owned(decode_permits).await.map_err(|_| stopping_error())?;
+
+        // Run the job. The worker fills in the start time.
+        let start_time = job_permit.started_at.clone();
+        let job = QueuedImageJob { ticket: job_permit, work: task, image, permit: memory_permit };
+        let result = queue.workers.send(job).await.map_err(|_| stopping_error())?;
+        let output = result?;
+
+        let started_at = start_time.get().copied().unwrap_or(queued_at);
+        let finished_at = admitted_at + output.took;
+        let times = JobStageTimes { queue: started_at.since(queued_at), work: finished_at.since(started_at) };
+        Ok((output, times))
     }
 }
 
@@ -296,19 +334,23 @@ pub struct JobPermit {
     ticket: Ticket,
     admitted_at: MonotonicTime,
     started_at: Arc<OnceLock<MonotonicTime>>,
+    /// The response to cache when the slot is released. `None` unless the job has completed.
     cached: Option<CachedJobResponse>,
 }
 
 impl JobPermit {
     /// Marks the job as running.
     pub fn start(&mut self) {
-        self.queue.state().start(*self.started_at.get_or_init(time::now), self.ticket);
+        let mut state = self.queue.state();
+        let started_at = *self.started_at.get_or_init(time::now);
+        state.start(started_at, self.ticket);
     }
 
     /// Marks the job as complete and caches the output for retries with the same input.
     pub fn finish(mut self, image: Bytes, task: ImageTask, original: &[u8]) -> CompletedJob {
         let output = CompletedJob { image, took: time::now().since(self.admitted_at) };
-        let (bytes, checksum) = (original.len() as u64, crc32fast::hash(original));
+        let bytes = original.len() as u64;
+        let checksum = crc32fast::hash(original);
         self.cached = Some(CachedJobResponse { output: output.clone(), task, bytes, checksum });
         output
     }
@@ -316,11 +358,19 @@ impl JobPermit {
 
 impl Drop for JobPermit {
     fn drop(&mut self) {
-        let size = self.cached.as_ref().map(|cached| max_capacity(cached.output.image.len() as u64));
+        let response_with_size = self.cached.take().map(|response| {
+            let size = max_capacity(response.output.image.len() as u64);
+            (response, size)
+        });
+
         let mut shared = self.queue.shared.lock();
         shared.waiting.remove(&self.ticket);
-        shared.update(|state| state.end(time::now(), self.ticket, self.cached.take().zip(size)));
+        shared.update(|state| state.end(time::now(), self.ticket, response_with_size));
         drop(shared);
         self.queue.finished.notify_waiters();
     }
+}
+
+fn stopping_error() -> ProblemDetails {
+    ProblemDetails::new(ProblemCode::Dropped, "the node is stopping")
 }

@@ -1,4 +1,8 @@
 //! The pure state of a node's job queue: composes admission, scheduling and the measurement of load and speed.
+//!
+//! The caller reports each step of a job: `admit` before its upload, `enqueue` after the upload, `start` on a worker,
+//! and `end`. A [`Ticket`] identifies an admitted job. A step of one job can let another job start, or reject it. The
+//! caller collects these decisions, called *turns*, with `take_turns`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +21,7 @@ use image_cloud_core::service_time::ServiceTimeEstimator;
 
 const TOO_LATE: &str = "the job would not finish before its deadline";
 
-/// Either a worker is free for an admitted job, or the job is rejected after all.
+/// The decision on an admitted job: `Ok` if a worker is free for it, or `Err` if it is rejected after all.
 pub type Turn = Result<(), ProblemDetails>;
 
 /// A node's load at one instant.
@@ -34,11 +38,14 @@ pub struct LoadSample {
 
 pub enum AdmissionOutcome<R> {
     Admitted(Ticket),
+    /// A job with the same request ID has not ended yet.
     InProgress,
+    /// A job with the same request ID has completed, and this is its cached response.
     Repeated(R),
     Rejected(ProblemDetails),
 }
 
+/// A job that has been admitted and has not ended.
 struct OpenJob {
     id: RequestId,
     bytes: u64,
@@ -46,7 +53,7 @@ struct OpenJob {
     started_at: Option<MonotonicTime>,
 }
 
-/// `R` is a response, which is cached for retries.
+/// The state of the queue. `R` is the type of the responses that are cached for retries.
 pub struct JobQueueState<R> {
     pub admission: AdmissionController<R>,
     pub external_load: ExternalLoad,
@@ -56,7 +63,8 @@ pub struct JobQueueState<R> {
     workers: u32,
     simulated_load: NodeLoad,
     /// The workers' time on the jobs that have ended.
-    worked: Duration,
+    ended_jobs_time: Duration,
+    /// The decisions that the caller has not taken yet.
     turns: Vec<(Ticket, Turn)>,
 }
 
@@ -70,7 +78,7 @@ impl<R: Clone> JobQueueState<R> {
             external_load: ExternalLoad::default(),
             service_time: ServiceTimeEstimator::default(),
             jobs: BTreeMap::new(),
-            worked: Duration::ZERO,
+            ended_jobs_time: Duration::ZERO,
             turns: Vec::new(),
         }
     }
@@ -78,6 +86,17 @@ impl<R: Clone> JobQueueState<R> {
     /// Returns the decisions since the last call. Call it after `supersede`, `admit`, `enqueue` and `end`.
     pub fn take_turns(&mut self) -> Vec<(Ticket, Turn)> {
         std::mem::take(&mut self.turns)
+    }
+
+    /// Rejects a slow upload with the same ID as a new request, because the upload's connection has probably died.
+    ///
+    /// An upload that has only just started continues. The new request is then a duplicate, and gets the same result.
+    pub fn supersede(&mut self, now: MonotonicTime, id: RequestId) {
+        let stuck_upload =
+            self.jobs.iter().find(|(ticket, job)| job.id == id && self.scheduler.is_slow_upload(now, **ticket));
+        let Some((&ticket, _)) = stuck_upload else { return };
+        let detail = "a newer upload with the same request ID has replaced this one; hint: use its response";
+        self.reject(now, ticket, ProblemDetails::new(ProblemCode::Dropped, detail));
     }
 
     /// Decides on a job whose image has not been read yet. An admitted job must end with [`JobQueueState::end`].
@@ -89,6 +108,8 @@ impl<R: Clone> JobQueueState<R> {
         terms: JobTerms,
     ) -> AdmissionOutcome<R> {
         let is_too_late = self.scheduler.is_too_late(now, terms, work, |work| self.service_time.min_time(work));
+
+        // While the queue is full, evict jobs of the client that has the most.
         loop {
             let busy = match self.admission.try_admit(now, id, bytes) {
                 JobAdmissionDecision::Admitted => break,
@@ -97,15 +118,23 @@ impl<R: Clone> JobQueueState<R> {
                 JobAdmissionDecision::Busy(busy) => busy,
             };
             let error = busy_error(&format!("limit on {} reached", busy.bound), busy.retry_after);
-            match self.job_to_evict(terms.client, bytes).filter(|_| !is_too_late) {
+            if is_too_late {
+                return AdmissionOutcome::Rejected(error);
+            }
+            match self.job_to_evict(terms.client, bytes) {
                 Some(ticket) => self.reject(now, ticket, error),
                 None => return AdmissionOutcome::Rejected(error),
             }
         }
+
+        // The deadline is enforced only now, so that a late retry still gets its cached response above.
         if is_too_late {
+            // Release the slot that the job has just taken.
             self.admission.finish(now, id, bytes, JobPhase::Queued, None);
-            return AdmissionOutcome::Rejected(busy_error(TOO_LATE, self.admission.record_rejection()));
+            let retry_after = self.admission.record_rejection();
+            return AdmissionOutcome::Rejected(busy_error(TOO_LATE, retry_after));
         }
+
         let ticket = self.scheduler.add(now, terms, work);
         self.jobs.insert(ticket, OpenJob { id, bytes, work, started_at: None });
         AdmissionOutcome::Admitted(ticket)
@@ -126,39 +155,49 @@ impl<R: Clone> JobQueueState<R> {
         }
     }
 
-    /// Ends a job, unless it has been rejected. Its `response`, if any, is cached, and has the given size.
+    /// Ends a job, unless it has been rejected. `response` is the response to cache, with its size in bytes.
     pub fn end(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<(R, u64)>) {
         self.release(now, ticket, response);
         self.dispatch(now);
     }
 
     pub fn sample_load(&mut self, now: MonotonicTime) -> LoadSample {
-        let (other_parts, work) = (self.non_job_load(now), self.backlog(now, None));
-        // The admission controller's load consists of the jobs and the simulated load.
+        let non_job_load = self.non_job_load(now);
+        let work = self.backlog(now, None);
+
+        // The admission controller's smoothed load includes the simulated load. The remainder is the load of the jobs.
         let simulated = LoadParts { simulated: self.simulated_load, ..LoadParts::default() };
-        let parts = LoadParts { jobs: simulated.with_total(self.admission.load(now)).jobs, ..other_parts };
-        let jobs = NodeLoad::from(f64::from(work.jobs) / f64::from(self.workers));
+        let admission_load = simulated.with_total(self.admission.load(now));
+        let smoothed = LoadParts { jobs: admission_load.jobs, ..non_job_load };
+
+        let jobs_per_worker = NodeLoad::from(f64::from(work.jobs) / f64::from(self.workers));
+        let instantaneous = LoadParts { jobs: jobs_per_worker, ..non_job_load };
         LoadSample {
-            load: parts.total(),
-            pressure: LoadParts { jobs, ..parts }.total(),
+            load: smoothed.total(),
+            pressure: instantaneous.total(),
             counters: self.admission.counters(),
-            report: LoadReport { parts, work, ..LoadReport::default() },
+            report: LoadReport { parts: smoothed, work, ..LoadReport::default() },
             added: self.external_load.added(now),
         }
     }
 
+    /// Returns the time that all workers have spent on jobs, including the running ones.
     pub fn busy_time(&self, now: MonotonicTime) -> Duration {
-        self.worked + self.jobs.values().filter_map(|job| Some(now.since(job.started_at?))).sum::<Duration>()
+        let start_times = self.jobs.values().filter_map(|job| job.started_at);
+        let running_jobs_time: Duration = start_times.map(|started_at| now.since(started_at)).sum();
+        self.ended_jobs_time + running_jobs_time
     }
 
+    /// Returns the load report for a client process. Its backlog omits that process's own jobs.
     pub fn report_to(&self, now: MonotonicTime, process: u64, is_active: bool) -> NodeReport {
+        let jobs_in_backlog = u64::from(self.scheduler.backlog(now, None).jobs);
         NodeReport {
             is_active,
             workers: self.workers,
             others: self.backlog(now, Some(process)),
             jobs_ahead: self.scheduler.jobs_ahead_of(process),
             extra_load: self.non_job_load(now).total(),
-            jobs_ended: self.admission.counters().accepted - u64::from(self.scheduler.backlog(now, None).jobs),
+            jobs_ended: self.admission.counters().accepted - jobs_in_backlog,
         }
     }
 
@@ -175,33 +214,26 @@ impl<R: Clone> JobQueueState<R> {
         }
     }
 
+    /// Gives the free workers to waiting jobs, and rejects jobs that would miss their deadline.
     fn dispatch(&mut self, now: MonotonicTime) {
         for effect in self.scheduler.dispatch(now, |work| self.service_time.min_time(work)) {
             match effect {
                 SchedulerEffect::Start(ticket) => self.turns.push((ticket, Ok(()))),
                 SchedulerEffect::Reject(ticket) => {
-                    let error = busy_error(TOO_LATE, self.admission.record_rejection());
-                    self.reject(now, ticket, error);
+                    let retry_after = self.admission.record_rejection();
+                    self.reject(now, ticket, busy_error(TOO_LATE, retry_after));
                 }
             }
         }
     }
 
-    /// When a request arrives, ends an unfinished upload with its ID, whose connection has probably died. One that has only
-    /// just begun is a concurrent duplicate, and both requests get its result.
-    pub fn supersede(&mut self, now: MonotonicTime, id: RequestId) {
-        let is_stuck =
-            |(ticket, job): &(&Ticket, &OpenJob)| job.id == id && self.scheduler.is_slow_upload(now, **ticket);
-        let Some((&ticket, _)) = self.jobs.iter().find(is_stuck) else { return };
-        let detail = "a newer upload with the same request ID has replaced this one; hint: use its response";
-        self.reject(now, ticket, ProblemDetails::new(ProblemCode::Dropped, detail));
-    }
-
-    /// Returns the next job to evict, if evictions can make enough room. Running jobs and responses also hold memory.
+    /// Returns the next job to evict in favor of `client`'s image of `bytes` bytes. Returns `None` if evictions cannot
+    /// free enough memory, e.g. because running jobs and responses hold it.
     fn job_to_evict(&self, client: u64, bytes: u64) -> Option<Ticket> {
         let tickets = self.scheduler.evictable_jobs(client);
         let evictable_bytes: u64 = tickets.iter().filter_map(|ticket| self.jobs.get(ticket)).map(|job| job.bytes).sum();
-        tickets.first().copied().filter(|_| evictable_bytes >= self.admission.missing_bytes(bytes))
+        let first = *tickets.first()?;
+        if evictable_bytes >= self.admission.missing_bytes(bytes) { Some(first) } else { None }
     }
 
     /// Rejects a job that has been admitted.
@@ -210,14 +242,23 @@ impl<R: Clone> JobQueueState<R> {
         self.turns.push((ticket, Err(error)));
     }
 
+    /// Removes a job, frees its slot and memory, and records how long it ran.
     fn release(&mut self, now: MonotonicTime, ticket: Ticket, response: Option<(R, u64)>) {
         self.scheduler.remove(ticket);
         let Some(job) = self.jobs.remove(&ticket) else { return };
-        self.worked += now.since(job.started_at.unwrap_or(now));
+
+        let mut phase = JobPhase::Queued;
+        let mut was_paused = false;
+        if let Some(started_at) = job.started_at {
+            let took = now.since(started_at);
+            self.ended_jobs_time += took;
+            phase = JobPhase::Running { took };
+            was_paused = self.external_load.was_paused_since(now, started_at);
+        }
+
         // A failed job would make a broken node seem the fastest, and a paused job would make a healthy node seem slow.
-        let was_paused = job.started_at.is_some_and(|start| self.external_load.was_paused_since(now, start));
-        self.service_time.finish(now, ticket, response.is_some() && !was_paused);
-        let phase = job.started_at.map_or(JobPhase::Queued, |start| JobPhase::Running { took: now.since(start) });
+        let counts_toward_speed = response.is_some() && !was_paused;
+        self.service_time.finish(now, ticket, counts_toward_speed);
         self.admission.finish(now, job.id, job.bytes, phase, response);
     }
 }

@@ -23,7 +23,7 @@ use crate::supervisor::{Supervisor, isolate};
 
 /// Keys, limits and settings shared by all workers.
 pub struct WorkerContext {
-    /// The cluster keys that wrap headers.
+    /// The cluster keys that encrypt the header of a sealed (encrypted) image.
     pub keys: Arc<ClusterKeyFileCache>,
     /// Unset until the node learns the cluster ID. Seal jobs fail until then.
     pub cluster_id: OnceLock<ClusterId>,
@@ -42,7 +42,8 @@ pub struct ImageWorker {
 
 /// Starts a pool of `count` workers. Their mailbox is unbounded, so the job queue limits its length.
 pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<ImageWorker> {
-    let (worker_context, supervisor) = (Arc::clone(worker_context), Supervisor::current());
+    let worker_context = Arc::clone(worker_context);
+    let supervisor = Supervisor::current();
     SyncArbiter::start(count as usize, move || ImageWorker {
         worker_context: Arc::clone(&worker_context),
         supervisor: supervisor.clone(),
@@ -60,35 +61,42 @@ impl Actor for ImageWorker {
 impl Handler<QueuedImageJob> for ImageWorker {
     type Result = Result<CompletedJob, ProblemDetails>;
 
-    fn handle(&mut self, item: QueuedImageJob, _context: &mut Self::Context) -> Self::Result {
-        let result = self.supervisor.clone().run_thread(|| self.run_job(item));
+    fn handle(&mut self, job: QueuedImageJob, _context: &mut Self::Context) -> Self::Result {
+        // The result is `None` after a panic, which makes the supervisor stop the node.
+        let result = self.supervisor.clone().run_thread(|| self.run_job(job));
         result.unwrap_or_else(|| Err(ProblemDetails::new(ProblemCode::Dropped, "the node is stopping")))
     }
 }
 
 impl ImageWorker {
-    fn run_job(&self, item: QueuedImageJob) -> Result<CompletedJob, ProblemDetails> {
-        let QueuedImageJob { ticket: mut job_permit, work: task, image, permit } = item;
+    fn run_job(&self, job: QueuedImageJob) -> Result<CompletedJob, ProblemDetails> {
+        let QueuedImageJob { ticket: mut job_permit, work: task, image, permit: memory_permit } = job;
         panic_if_requested("image-worker");
         job_permit.start();
         let started = time::now();
+
         // If a decoder panics on a malicious file, only that request fails.
         let result = isolate(|| self.process(&task, &image, &mut process_pool()).map(buffers::freeze));
-        drop(permit);
-        let output = result.unwrap_or_else(|| {
-            Err(ProblemDetails::new(ProblemCode::BadImage, "cannot decode the file: it is corrupt or malicious"))
-        })?;
-        let remaining_delay = self.worker_context.simulated_delay.saturating_sub(time::now().since(started));
+        drop(memory_permit);
+        let Some(result) = result else {
+            return Err(ProblemDetails::new(
+                ProblemCode::BadImage,
+                "cannot decode the file: it is corrupt or malicious",
+            ));
+        };
+        let output = result?;
+
+        let elapsed = time::now().since(started);
+        let remaining_delay = self.worker_context.simulated_delay.saturating_sub(elapsed);
         if !remaining_delay.is_zero() {
             std::thread::sleep(remaining_delay);
         }
+
         console::show_job(None, || {
             let verb = if matches!(task, ImageTask::Seal { .. }) { "encrypted" } else { "labeled" };
-            format!(
-                "{verb} an image of {} in {:.1} ms",
-                format_size(image.len() as u64),
-                time::now().since(started).as_secs_f64() * 1000.0
-            )
+            let size = format_size(image.len() as u64);
+            let took_ms = time::now().since(started).as_secs_f64() * 1000.0;
+            format!("{verb} an image of {size} in {took_ms:.1} ms")
         });
         Ok(job_permit.finish(output, task, &image))
     }

@@ -1,6 +1,6 @@
-//! Decides which election the leader records next (E7).
+//! Decides which election the leader records next in the election history, which Raft replicates.
 //!
-//! A winner cannot always record its own election: it may transfer leadership as the election's last step (E1), or
+//! A winner cannot always record its own election: it may transfer leadership as the election's last step, or
 //! fail first. Every node therefore retains the results that winners announce, and each leader records those that the
 //! history lacks, oldest first, followed by its own.
 
@@ -21,20 +21,29 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before a record that has not appeared in the history is proposed again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// The election results that may be missing from the history.
 #[derive(Default)]
 pub struct UnrecordedElections {
     results: BTreeMap<Term, ElectionResult>,
-    /// This node's latest leadership, from its election's last step until that election is recorded.
-    leadership: Option<Recording>,
+    /// Set from the time that this node wins an election until that election is recorded.
+    recording: Option<Recording>,
 }
 
+/// A leader's progress in recording the elections up to its own.
 struct Recording {
+    /// The term that this node won.
     term: Term,
     decided_at: MonotonicTime,
-    /// The history is current once this many entries are applied.
+    /// The number of log entries that must be applied before the local copy of the history is up to date.
     barrier: Option<u64>,
-    /// The term of the last proposed record, and the time to retry it.
-    proposed: Option<(Term, MonotonicTime)>,
+    proposed: Option<Proposal>,
+}
+
+/// The record that the leader proposed last.
+#[derive(Clone, Copy)]
+struct Proposal {
+    term: Term,
+    retry_at: MonotonicTime,
 }
 
 impl UnrecordedElections {
@@ -49,46 +58,73 @@ impl UnrecordedElections {
     /// Retains the result of an election that this node won.
     pub fn on_decided(&mut self, now: MonotonicTime, result: ElectionResult) {
         let term = result.coordinator.term;
-        self.leadership = Some(Recording { term, decided_at: now, barrier: None, proposed: None });
+        self.recording = Some(Recording { term, decided_at: now, barrier: None, proposed: None });
         self.remember(result);
     }
 
-    /// Returns the record to propose now. Called only on the leader.
+    /// Returns the record to propose now. Called only on the leader. `read_last_recorded` returns the latest term in
+    /// the applied history.
     pub fn next(
         &mut self,
         now: MonotonicTime,
         raft: &RaftView,
-        last_recorded: impl FnOnce() -> Option<Term>,
+        read_last_recorded: impl FnOnce() -> Option<Term>,
     ) -> Option<ElectionResult> {
-        let recording =
-            self.leadership.as_mut().filter(|own| own.term == raft.term && own.term == raft.last_log.term)?;
-        if recording.proposed.take_if(|(_, retry_at)| now >= *retry_at).is_some() {
-            recording.barrier = None;
-        }
-        if raft.applied < *recording.barrier.get_or_insert(raft.last_log.length) {
+        let recording = self.recording.as_mut()?;
+        if recording.term != raft.term || recording.term != raft.last_log.term {
             return None;
         }
-        let last_recorded = last_recorded();
-        self.results.retain(|term, _| Some(*term) > last_recorded);
+        recording.expire_proposal(now);
+
+        // Entries that are not applied yet may contain records, so wait for them before reading the history.
+        let barrier = *recording.barrier.get_or_insert(raft.last_log.length);
+        if raft.applied < barrier {
+            return None;
+        }
+        let last_recorded = read_last_recorded();
+        let is_unrecorded = |term: Term| last_recorded.is_none_or(|last| term > last);
+
+        self.results.retain(|term, _| is_unrecorded(*term));
         if !self.results.contains_key(&recording.term) {
-            self.leadership = None;
+            // This node's own election is recorded last, so nothing is left to do.
+            self.recording = None;
             return None;
         }
-        let mut results = self.results.values();
-        let mut result = results.next()?.clone();
-        let is_in_flight = recording.proposed.is_some_and(|(term, _)| Some(term) > last_recorded);
-        let awaits_predecessor = result.campaign.is_none()
-            && result.vacancy.is_some_and(|vacancy| Some(vacancy.term) > last_recorded)
-            && now.since(recording.decided_at) < ANNOUNCEMENT_TIMEOUT;
-        if is_in_flight || awaits_predecessor {
+
+        let mut oldest_first = self.results.values();
+        let mut result = oldest_first.next()?.clone();
+        let is_proposal_pending = recording.proposed.is_some_and(|proposal| is_unrecorded(proposal.term));
+        // `vacancy` is the leadership that the winner replaced. The target of a transfer wins without a campaign.
+        let lacks_predecessor =
+            result.campaign.is_none() && result.vacancy.is_some_and(|vacancy| is_unrecorded(vacancy.term));
+        let awaits_predecessor = lacks_predecessor && now.since(recording.decided_at) < ANNOUNCEMENT_TIMEOUT;
+        if is_proposal_pending || awaits_predecessor {
             return None;
         }
-        // A winner first announces its result before the transfer.
-        let successor = results.next().filter(|next| {
-            next.cause == ElectionCause::HandOver && next.campaign.is_none() && next.vacancy == Some(result.coordinator)
-        });
-        result.handed_over_to = result.handed_over_to.or(successor.map(|next| next.coordinator.node));
-        recording.proposed = Some((result.coordinator.term, now + RETRY_DELAY));
+
+        // A result that was announced before a transfer lacks the transfer's target. The next result reveals it.
+        if result.handed_over_to.is_none()
+            && let Some(next) = oldest_first.next()
+            && is_transfer(&result, next)
+        {
+            result.handed_over_to = Some(next.coordinator.node);
+        }
+        recording.proposed = Some(Proposal { term: result.coordinator.term, retry_at: now + RETRY_DELAY });
         Some(result)
     }
+}
+
+impl Recording {
+    /// Forgets a proposal that is due for a retry. The retry needs a new barrier, as the proposal may be in the log.
+    fn expire_proposal(&mut self, now: MonotonicTime) {
+        if self.proposed.is_some_and(|proposal| now >= proposal.retry_at) {
+            self.proposed = None;
+            self.barrier = None;
+        }
+    }
+}
+
+/// Whether the winner of `previous` transferred leadership to the winner of `next`.
+fn is_transfer(previous: &ElectionResult, next: &ElectionResult) -> bool {
+    next.cause == ElectionCause::HandOver && next.campaign.is_none() && next.vacancy == Some(previous.coordinator)
 }

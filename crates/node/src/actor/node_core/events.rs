@@ -1,4 +1,5 @@
-//! The events that take several steps of the [`NodeCore`], in the order that those steps require.
+//! The [`NodeCore`]'s handlers for events that take several steps, such as a tick or a client's announcement of jobs.
+//! The actor and the simulator both call them, so both run the steps in the same order.
 
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ pub struct RaftTimings {
 pub struct HeartbeatDetails {
     pub report: Option<LoadReport>,
     pub acks: Option<HeartbeatAcks>,
-    /// The time until the next heartbeat, if the peer sends them sparsely.
+    /// The time until the next heartbeat, if the peer sends them at a reduced rate.
     pub sparse_interval: Option<Duration>,
 }
 
@@ -91,7 +92,9 @@ impl NodeCore {
         if let Some(report) = details.report {
             self.on_load_report(now, member, report);
         }
-        if let Some(interval) = details.sparse_interval.filter(|_| self.peers.is_current_incarnation(member)) {
+        if let Some(interval) = details.sparse_interval
+            && self.peers.is_current_incarnation(member)
+        {
             self.liveness.expect_sparse_heartbeat(member.node, interval);
         }
         self.election.record_acks(now, member, details.acks.as_ref());
@@ -109,7 +112,7 @@ impl NodeCore {
         self.place_jobs(now, requests, hints, load).into_iter().map(|outcome| outcome.response).collect()
     }
 
-    /// The same, with the reason for each placement.
+    /// Like [`on_announcement`](Self::on_announcement), but also returns the reason for each placement.
     pub(crate) fn place_jobs(
         &mut self,
         now: MonotonicTime,
@@ -118,33 +121,44 @@ impl NodeCore {
         load: NodeLoad,
     ) -> Vec<AnnouncementOutcome> {
         let mut outcomes = self.unplaced_outcomes(requests, load);
-        if self.election.coordinator().is_some_and(|coordinator| coordinator.node == self.member.node) {
-            // The table learns this node's own state only at the next tick.
-            if self.recovery.state() != NodeState::Active {
-                self.placement.step(now, JobPlacementInput::Lost(self.member.node));
-            }
-            let mut chosen = std::mem::take(&mut hints.chosen).into_iter();
-            for (request, outcome) in requests.iter().zip(&mut outcomes) {
-                let size = JobSize::new(request.operation, request.size_bytes);
-                if let Some(node) = chosen.next().flatten() {
-                    // A job that the client has already sent is not pending: the node's heartbeats count it.
-                    outcome.response.placement = Some(node);
-                } else if let Some(choice) = self.placement.place_with_reason(now, size, &mut hints) {
-                    outcome.response.placement = Some(choice.node);
-                    outcome.reason = Some(choice.reason);
-                }
+        let is_coordinator = self.election.coordinator().is_some_and(|elected| elected.node == self.member.node);
+        if !is_coordinator {
+            return outcomes;
+        }
+
+        // An inactive node must not place jobs on itself, but the table learns its state only at the next tick.
+        if self.recovery.state() != NodeState::Active {
+            self.placement.step(now, JobPlacementInput::Lost(self.member.node));
+        }
+
+        let client_choices = std::mem::take(&mut hints.chosen);
+        for (index, request) in requests.iter().enumerate() {
+            let outcome = &mut outcomes[index];
+            let size = JobSize::new(request.operation, request.size_bytes);
+            let client_choice = client_choices.get(index).copied().flatten();
+            if let Some(node) = client_choice {
+                // The client has already sent this job. The node's heartbeats count it, so the table must not add it.
+                outcome.response.placement = Some(node);
+            } else if let Some(choice) = self.placement.place_with_reason(now, size, &mut hints) {
+                outcome.response.placement = Some(choice.node);
+                outcome.reason = Some(choice.reason);
             }
         }
         outcomes
     }
 
+    /// Returns one response per job that describes this node, but assigns the job to no node.
     pub(crate) fn unplaced_outcomes(&self, requests: &[EncryptionRequest], load: NodeLoad) -> Vec<AnnouncementOutcome> {
-        let (node, state, coordinator) = (self.member.node, self.recovery.state(), self.election.coordinator());
-        let response = |request_id| EncryptionResponse { request_id, node, state, load, coordinator, placement: None };
-        requests
-            .iter()
-            .map(|request| AnnouncementOutcome { response: response(request.request_id), reason: None })
-            .collect()
+        let node = self.member.node;
+        let state = self.recovery.state();
+        let coordinator = self.election.coordinator();
+        let mut outcomes = Vec::with_capacity(requests.len());
+        for request in requests {
+            let request_id = request.request_id;
+            let response = EncryptionResponse { request_id, node, state, load, coordinator, placement: None };
+            outcomes.push(AnnouncementOutcome { response, reason: None });
+        }
+        outcomes
     }
 
     /// Begins a graceful shutdown. The election learns of it immediately, so that a coordinator transfers leadership.

@@ -1,12 +1,12 @@
 //! The peer table, with the latest heartbeat from each peer.
 //!
-//! During a replacement, a node has two incarnations. Both send heartbeats, but the node ID refers to only one of them
-//! (`Membership::resolve_member`).
+//! While a node is being replaced, two members share its node ID: the old and the new *incarnation*. Both send
+//! heartbeats, but the node ID refers to only one of them, the current incarnation (`Membership::resolve_member`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, PeerStatus};
@@ -88,19 +88,27 @@ impl KnownPeers {
 
     /// Returns the status of each peer. `problem` describes any fault in the connection to a peer.
     pub fn statuses(&self, now: MonotonicTime, problem: impl Fn(NodeId) -> Option<String>) -> Vec<PeerStatus> {
-        let others = self.addresses().into_iter().filter(|(node, _)| *node != self.me);
-        let status = |(node, address): (NodeId, HostAndPort)| {
-            let latest = self.last_heartbeat(node);
-            PeerStatus {
+        let mut statuses = Vec::new();
+        for (node, address) in self.addresses() {
+            if node == self.me {
+                continue;
+            }
+            let mut status = PeerStatus {
                 node,
                 address: Some(address.to_string()),
-                state: latest.map_or(NodeState::Recovering, |(heartbeat, _)| heartbeat.state),
-                load: latest.map_or_else(Default::default, |(heartbeat, _)| heartbeat.load),
-                last_seen_ms: latest.map(|(_, received_at)| now.since(*received_at).as_millis() as u64),
+                state: NodeState::Recovering,
+                load: NodeLoad::default(),
+                last_seen_ms: None,
                 problem: problem(node),
+            };
+            if let Some((heartbeat, received_at)) = self.last_heartbeat(node) {
+                status.state = heartbeat.state;
+                status.load = heartbeat.load;
+                status.last_seen_ms = Some(now.since(*received_at).as_millis() as u64);
             }
-        };
-        others.map(status).collect()
+            statuses.push(status);
+        }
+        statuses
     }
 
     /// Returns the HTTP address of each node.
@@ -112,10 +120,11 @@ impl KnownPeers {
         self.membership.nodes().into_iter().filter_map(http_address).collect()
     }
 
-    /// Returns the latest heartbeat from the current incarnation of `node`.
+    /// Returns the latest heartbeat from the current incarnation of `node`, or from any if the node is not a member.
     fn last_heartbeat(&self, node: NodeId) -> Option<&(Heartbeat, MonotonicTime)> {
-        let current = self.membership.resolve_member(node);
-        let is_current = |member: &MemberId| current.map_or(member.node == node, |current| current == *member);
-        self.heartbeats.iter().find(|(member, _)| is_current(member)).map(|(_, latest)| latest)
+        match self.membership.resolve_member(node) {
+            Some(current) => self.heartbeats.get(&current),
+            None => self.heartbeats.values().find(|(heartbeat, _)| heartbeat.member.node == node),
+        }
     }
 }

@@ -1,27 +1,29 @@
-//! Decides when a node ticks next.
+//! Decides when a node ticks next, i.e. when its timer runs the state machines. A node ticks:
 //!
-//! A settled node ticks to sample its load and disk, in the wakeup that also sends its heartbeat, and at the deadlines
-//! of its state machines. It ticks at the timer's resolution only while a deadline has passed, and after a late tick,
-//! because CPU starvation is measured by the lateness of ticks.
+//! - Regularly, to sample its load and disk. These ticks coincide with its heartbeats, so one wakeup serves both.
+//! - Just after the earliest deadline of its state machines, and at the highest rate while that deadline is overdue.
+//! - At the highest rate for a while after a late tick, because the lateness of ticks measures CPU starvation.
 
 use std::time::Duration;
 
 use image_cloud_base::time::MonotonicTime;
 
-/// Upper bound of the interval between samples. A slow sync must not fall between two.
+/// Upper bound of the interval between samples, so that a slow fsync cannot start and end unnoticed.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
-/// A tick that is this late may indicate starvation. The timers of Windows are up to 16 ms late without it.
+/// A tick that is this late may indicate starvation. On Windows, even an idle timer is up to 16 ms late.
 const MIN_LATENESS: Duration = Duration::from_millis(18);
 /// How long starvation is measured closely after a late tick.
 const STARVATION_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct TickSchedule {
+    /// The interval between ticks at the highest rate.
     resolution: Duration,
     sample_interval: Duration,
     /// The offset of the samples from the multiples of their interval.
     phase: Duration,
     last_tick: MonotonicTime,
+    /// The end of the [`STARVATION_WINDOW`] after the last late tick.
     starved_until: MonotonicTime,
     /// The time that the timer is set to.
     pub due: Option<MonotonicTime>,
@@ -32,30 +34,49 @@ impl TickSchedule {
         TickSchedule { resolution, sample_interval: resolution, ..TickSchedule::default() }
     }
 
+    /// Aligns the samples with the heartbeats, which are sent at `phase` after each multiple of `interval`.
     pub fn follow_heartbeats(&mut self, interval: Duration, phase: Duration) {
-        (self.sample_interval, self.phase) = (interval.min(MAX_SAMPLE_INTERVAL).max(self.resolution), phase);
+        self.sample_interval = interval.min(MAX_SAMPLE_INTERVAL).max(self.resolution);
+        self.phase = phase;
     }
 
     pub fn record_tick(&mut self, now: MonotonicTime) {
-        if self.due.take().is_some_and(|due| now.since(due) >= MIN_LATENESS) {
+        let is_late = self.due.is_some_and(|due| now.since(due) >= MIN_LATENESS);
+        if is_late {
             self.starved_until = now + STARVATION_WINDOW;
         }
+        self.due = None;
         self.last_tick = now;
     }
 
     /// Returns the time to set the timer to, unless it already fires early enough.
     pub fn update(&mut self, now: MonotonicTime, deadline: Option<MonotonicTime>) -> Option<MonotonicTime> {
-        let sample = (self.last_tick - self.phase).next_multiple_of(self.sample_interval) + self.phase;
-        let earliest = self.last_tick + self.resolution;
-        let due = match deadline {
-            _ if now < self.starved_until => earliest,
-            Some(deadline) if deadline < sample => {
-                earliest.max(deadline + Duration::from_micros(1)).max(now.min(sample))
+        let due = self.next_tick(now, deadline);
+        if self.due.is_some_and(|current| current <= due) {
+            return None;
+        }
+        self.due = Some(due);
+        Some(due)
+    }
+
+    fn next_tick(&self, now: MonotonicTime, deadline: Option<MonotonicTime>) -> MonotonicTime {
+        // This time is in the past if the process has stalled since its last tick. The next tick then counts as late.
+        let next_sample = (self.last_tick - self.phase).next_multiple_of(self.sample_interval) + self.phase;
+        let earliest_allowed = self.last_tick + self.resolution;
+        if now < self.starved_until {
+            return earliest_allowed;
+        }
+
+        match deadline {
+            Some(deadline) if deadline < next_sample => {
+                let just_after_deadline = deadline + Duration::from_micros(1);
+                // A tick that is scheduled in the past counts as late. That is correct if a sample was missed, but an
+                // overdue deadline is not a sign of starvation.
+                let not_before = now.min(next_sample);
+                just_after_deadline.max(earliest_allowed).max(not_before)
             }
-            // This may have passed, if the process stalled during its last tick. The next one is then late.
-            _ => sample,
-        };
-        self.due.is_none_or(|set| due < set).then(|| *self.due.insert(due))
+            _ => next_sample,
+        }
     }
 }
 
