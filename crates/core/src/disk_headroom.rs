@@ -34,15 +34,20 @@ impl PeerDiskHeadroom {
         self.reports.insert(member, HeadroomReport { bytes, received_at: now });
     }
 
-    /// Returns whether a leader that has room itself may propose a write of `bytes`, and deducts them if so. Without
-    /// a report of a full disk, e.g. from nodes of an older release, every write is admitted.
+    /// Returns whether the leader may propose a write of `bytes`, and if so, deducts them from each member's headroom.
+    /// The caller checks the leader's own disk. A write is rejected only if a voter has reported too little space, so
+    /// nodes of an older release, which send no reports, never block writes by themselves.
     pub fn admit(&mut self, now: MonotonicTime, voters: &BTreeSet<MemberId>, bytes: u64) -> bool {
         let reports = voters.iter().filter_map(|voter| self.reports.get(voter));
         let current = reports.filter(|report| now.since(report.received_at) < REPORT_TTL);
         let with_room = current.clone().filter(|report| report.bytes > bytes).count();
-        let is_admitted = with_room == current.count() || with_room + 1 >= majority(voters.len());
+        let all_have_room = with_room == current.count();
+        let with_room_including_leader = with_room + 1;
+        let is_admitted = all_have_room || with_room_including_leader >= majority(voters.len());
         if is_admitted {
-            self.reports.values_mut().for_each(|report| report.bytes = report.bytes.saturating_sub(bytes));
+            for report in self.reports.values_mut() {
+                report.bytes = report.bytes.saturating_sub(bytes);
+            }
         }
         is_admitted
     }

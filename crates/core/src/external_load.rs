@@ -3,8 +3,9 @@
 //! Starvation is measured as the fraction of time by which the node's timer fires late. This works on every platform
 //! and covers every cause: other processes, CPU quotas, stolen time and swapping.
 //!
-//! The load is linear in that fraction. The ratio of late to punctual time would be the number of competing processes,
-//! but it amplifies small differences between nodes that are all starved, and leadership would flap.
+//! The load grows linearly with that fraction. Dividing the late time by the punctual time would instead estimate the
+//! number of competing processes. However, that ratio amplifies small differences between nodes that are all starved,
+//! so leadership would move back and forth.
 
 use std::time::Duration;
 
@@ -39,8 +40,8 @@ pub struct ExternalLoad {
     resumed_at: Option<MonotonicTime>,
     /// Moving average of the fraction of time spent waiting for a tick that was due.
     late_fraction: f64,
-    /// The added load and its expiry time.
-    added: (NodeLoad, MonotonicTime),
+    added_load: NodeLoad,
+    added_load_expires_at: MonotonicTime,
 }
 
 impl ExternalLoad {
@@ -50,12 +51,17 @@ impl ExternalLoad {
         if self.is_resuming(now) {
             self.resumed_at = Some(now);
         }
-        let Some(last_tick) = self.last_tick.replace(now) else { return };
-        let elapsed = now.since(last_tick);
-        let lateness = Some(elapsed.saturating_sub(interval)).filter(|late| *late >= MIN_LATENESS).unwrap_or_default();
-        let decay = |time: Duration| (-time.div_duration_f64(SMOOTHING_WINDOW)).exp();
-        self.late_fraction *= decay(elapsed - lateness);
-        self.late_fraction = 1.0 - (1.0 - self.late_fraction) * decay(lateness.min(MAX_LATENESS));
+        let previous_tick = self.last_tick.replace(now);
+        let Some(previous_tick) = previous_tick else { return };
+        let elapsed = now.since(previous_tick);
+        let delay = elapsed.saturating_sub(interval);
+        let lateness = if delay >= MIN_LATENESS { delay } else { Duration::ZERO };
+
+        // The late fraction decays while the timer is punctual, and the punctual fraction decays while it is late.
+        self.late_fraction *= decay_factor(elapsed - lateness);
+        let mut punctual_fraction = 1.0 - self.late_fraction;
+        punctual_fraction *= decay_factor(lateness.min(MAX_LATENESS));
+        self.late_fraction = 1.0 - punctual_fraction;
     }
 
     /// Whether the process has been paused since `start`, e.g. by a suspend or a virtual machine migration.
@@ -76,15 +82,23 @@ impl ExternalLoad {
 
     /// Adds `load` for `duration`, replacing any load that was added before.
     pub fn set_added(&mut self, now: MonotonicTime, load: NodeLoad, duration: Duration) {
-        self.added = (load, now + duration);
+        self.added_load = load;
+        self.added_load_expires_at = now + duration;
     }
 
     /// Returns the added load, unless it is zero or has expired.
     pub fn added(&self, now: MonotonicTime) -> Option<AddedLoad> {
-        let (load, expires_at) = self.added;
-        let remaining_ms = expires_at.since(now).as_micros().div_ceil(1000) as u64;
-        (load.hundredths() > 0 && remaining_ms > 0).then_some(AddedLoad { load, remaining_ms })
+        let remaining_ms = self.added_load_expires_at.since(now).as_micros().div_ceil(1000) as u64;
+        if self.added_load.hundredths() == 0 || remaining_ms == 0 {
+            return None;
+        }
+        Some(AddedLoad { load: self.added_load, remaining_ms })
     }
+}
+
+/// Returns the weight that the moving average's old value still has after `time`.
+fn decay_factor(time: Duration) -> f64 {
+    (-time.div_duration_f64(SMOOTHING_WINDOW)).exp()
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub enum FailureInjectorInput {
     Tick,
     /// Fail for the given duration. Restarts the timer if the node has already failed.
     Command(Duration),
-    /// End the current failure. A no-op if there is none.
+    /// End the current failure. If there is none, this acts like a tick.
     End,
 }
 
@@ -61,17 +61,13 @@ impl FailureInjector {
     pub fn step(&mut self, now: MonotonicTime, input: FailureInjectorInput) -> Vec<FailureInjectorEffect> {
         match input {
             FailureInjectorInput::Command(duration) => self.fail(now, duration),
-            FailureInjectorInput::End => {
-                self.failed_until = self.failed_until.map(|end| end.min(now));
-                self.step(now, FailureInjectorInput::Tick)
-            }
+            FailureInjectorInput::End => match self.failed_until {
+                Some(_) => self.recover(now),
+                None => self.maybe_fail(now),
+            },
             FailureInjectorInput::Tick => match self.failed_until {
                 Some(end) if now < end => Vec::new(),
-                Some(_) => {
-                    self.failed_until = None;
-                    self.next_trial = now + self.settings.every;
-                    vec![FailureInjectorEffect::Recover]
-                }
+                Some(_) => self.recover(now),
                 None => self.maybe_fail(now),
             },
         }
@@ -79,7 +75,11 @@ impl FailureInjector {
 
     /// Returns when the current failure ends, or the next trial is due.
     pub fn deadline(&self) -> Option<MonotonicTime> {
-        self.failed_until.or(self.settings.random.then_some(self.next_trial))
+        match self.failed_until {
+            Some(end) => Some(end),
+            None if self.settings.random => Some(self.next_trial),
+            None => None,
+        }
     }
 
     fn maybe_fail(&mut self, now: MonotonicTime) -> Vec<FailureInjectorEffect> {
@@ -95,8 +95,15 @@ impl FailureInjector {
     }
 
     fn fail(&mut self, now: MonotonicTime, duration: Duration) -> Vec<FailureInjectorEffect> {
-        let already_failed = self.failed_until.replace(now + duration).is_some();
+        let already_failed = self.failed_until.is_some();
+        self.failed_until = Some(now + duration);
         if already_failed { Vec::new() } else { vec![FailureInjectorEffect::Fail { duration }] }
+    }
+
+    fn recover(&mut self, now: MonotonicTime) -> Vec<FailureInjectorEffect> {
+        self.failed_until = None;
+        self.next_trial = now + self.settings.every;
+        vec![FailureInjectorEffect::Recover]
     }
 }
 

@@ -12,7 +12,8 @@
 //! Only one entry is in flight at a time. Pipelining two half-sized entries is no faster, even with hundreds of
 //! clients.
 //!
-//! The leader cannot distinguish closed-loop from open-loop clients. Under heavy open-loop load, batches are three
+//! The policy assumes closed-loop clients, which write again after each response. The leader cannot distinguish them
+//! from open-loop clients, which write at their own rate. Under heavy open-loop load, the wait makes batches three
 //! times as large, and write latency is up to four times the entry latency instead of twice.
 
 use std::time::Duration;
@@ -37,15 +38,18 @@ impl GroupCommitPolicy {
     /// Returns how much longer to wait for more writes, or `None` to propose immediately. `batched` is the current
     /// batch size and `elapsed` is the time spent waiting so far.
     pub fn wait(&self, batched: usize, elapsed: Duration) -> Option<Duration> {
-        if self.expected < MIN_EXPECTED_WRITES || batched >= self.expected || self.max_wait < MIN_BATCH_DELAY {
+        let is_worth_waiting = self.expected >= MIN_EXPECTED_WRITES && self.max_wait >= MIN_BATCH_DELAY;
+        let is_batch_complete = batched >= self.expected;
+        if !is_worth_waiting || is_batch_complete || elapsed >= self.max_wait {
             return None;
         }
-        self.max_wait.checked_sub(elapsed).filter(|remaining| !remaining.is_zero())
+        Some(self.max_wait - elapsed)
     }
 
     /// Records a completed entry: its batch size, its latency and the number of writes already queued behind it.
     pub fn entry_done(&mut self, writes: usize, latency: Duration, queued: usize) {
-        *self = GroupCommitPolicy { expected: writes + queued, max_wait: (2 * latency).min(MAX_BATCH_DELAY) };
+        self.expected = writes + queued;
+        self.max_wait = (2 * latency).min(MAX_BATCH_DELAY);
     }
 }
 

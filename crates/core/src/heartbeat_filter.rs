@@ -1,10 +1,12 @@
 //! Decides which peers get the heartbeat that is due, because heartbeats are most of an idle node's work.
 //!
-//! - The coordinator omits none, so that its link can stall for as long as possible without causing an election.
-//! - A follower omits every second one while it has no news. A failure is detected no later for it, since the timeout
-//!   runs from the last heartbeat.
-//! - Two followers of the same coordinator exchange *sparse* heartbeats, from cluster version 12. Nothing waits for
-//!   them, until either one loses the coordinator. What the next election will need is still sent immediately.
+//! - The coordinator sends every heartbeat, so that its link can stall for as long as possible without causing an
+//!   election.
+//! - A follower omits every second heartbeat while the contents stay the same. That does not delay the detection of a
+//!   failure, because the timeout runs from the last heartbeat.
+//! - From cluster version 12, two followers of the same coordinator exchange only *sparse* heartbeats, about four per
+//!   second. Followers do not depend on each other until one of them loses the coordinator. A change that the next
+//!   election will need (`SparseNews`) is still sent immediately.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,10 +29,11 @@ const NOTABLE_SYNC_MS: u32 = 50;
 pub struct HeartbeatFilter {
     interval: Duration,
     may_omit: bool,
-    /// The news in the previous heartbeat, if that was sent.
+    /// The previous heartbeat without its timestamp and sequence number, or `None` if it was omitted.
     previous: Option<Heartbeat>,
-    /// The news in the last sparse heartbeat, and the number of heartbeats since.
-    last_sparse: Option<(SparseNews, u32)>,
+    /// The news in the last sparse heartbeat.
+    last_sparse_news: Option<SparseNews>,
+    heartbeats_since_sparse: u32,
 }
 
 /// A change to any of these is sent to the other followers immediately.
@@ -39,14 +42,17 @@ struct SparseNews {
     recipients: BTreeSet<NodeId>,
     state: NodeState,
     notable_sync_ms: Option<u32>,
+    /// Each acknowledged peer, and whether it is reachable.
     reachable: Vec<(MemberId, bool)>,
 }
 
 /// The recipients of one heartbeat.
 #[derive(Clone, Debug)]
 pub struct HeartbeatPlan {
+    /// Whether the peers at the full rate get this heartbeat.
     is_due: bool,
     sparse_peers: BTreeSet<NodeId>,
+    /// Whether `sparse_peers` get this heartbeat.
     is_sparse_due: bool,
     /// The time within which the next sparse heartbeat follows.
     pub sparse_interval: Duration,
@@ -67,9 +73,10 @@ impl HeartbeatPlan {
 
     /// Returns `None` if `peer` does not get this heartbeat.
     pub fn rate(&self, peer: NodeId) -> Option<HeartbeatRate> {
-        match self.sparse_peers.contains(&peer) {
-            true => self.is_sparse_due.then_some(HeartbeatRate::Sparse),
-            false => self.is_due.then_some(HeartbeatRate::Full),
+        if self.sparse_peers.contains(&peer) {
+            self.is_sparse_due.then_some(HeartbeatRate::Sparse)
+        } else {
+            self.is_due.then_some(HeartbeatRate::Full)
         }
     }
 }
@@ -77,7 +84,7 @@ impl HeartbeatPlan {
 impl HeartbeatFilter {
     pub fn new(interval: Duration, suspicion: Duration) -> HeartbeatFilter {
         let may_omit = suspicion >= MIN_HEARTBEATS_PER_TIMEOUT * interval;
-        HeartbeatFilter { interval, may_omit, previous: None, last_sparse: None }
+        HeartbeatFilter { interval, may_omit, previous: None, last_sparse_news: None, heartbeats_since_sparse: 0 }
     }
 
     /// Plans the heartbeat that is due. `followers` are the peers that follow this node's coordinator, and understand
@@ -85,23 +92,34 @@ impl HeartbeatFilter {
     pub fn plan(&mut self, heartbeat: &Heartbeat, acks: &HeartbeatAcks, followers: BTreeSet<NodeId>) -> HeartbeatPlan {
         let coordinator = heartbeat.coordinator.map(|coordinator| coordinator.node);
         let is_follower = coordinator.is_some_and(|coordinator| coordinator != heartbeat.member.node);
-        let news = Some(Heartbeat { unix_ms: 0, sequence: 0, ..heartbeat.clone() });
-        let is_due = !self.may_omit || !is_follower || self.previous != news;
-        self.previous = news.filter(|_| is_due);
+        let contents = Heartbeat { unix_ms: 0, sequence: 0, ..heartbeat.clone() };
+        let is_repeat = self.previous.as_ref() == Some(&contents);
+        let is_omitted = self.may_omit && is_follower && is_repeat;
+        self.previous = if is_omitted { None } else { Some(contents) };
 
+        // The peers at the sparse rate get one in every `period` heartbeats.
         let period = MAX_SPARSE_INTERVAL.div_duration_f64(self.interval) as u32;
-        let mut sparse_peers = followers;
-        sparse_peers.retain(|peer| is_follower && period > 1 && Some(*peer) != coordinator);
+        let mut sparse_peers = if is_follower && period > 1 { followers } else { BTreeSet::new() };
+        if let Some(coordinator) = coordinator {
+            sparse_peers.remove(&coordinator);
+        }
+
+        let is_sync_notable = heartbeat.disk_waits_ms >= NOTABLE_SYNC_MS;
         let news = SparseNews {
             recipients: sparse_peers.clone(),
             state: heartbeat.state,
-            notable_sync_ms: Some(heartbeat.disk_waits_ms).filter(|millis| *millis >= NOTABLE_SYNC_MS),
+            notable_sync_ms: is_sync_notable.then_some(heartbeat.disk_waits_ms),
             reachable: acks.peers.iter().map(|ack| (ack.member, ack.is_reachable)).collect(),
         };
-        let age =
-            self.last_sparse.take().filter(|(last, _)| *last == news).map_or(0, |(_, age)| (age + 1) % period.max(1));
-        self.last_sparse = Some((news, age));
-        let is_sparse_due = age == 0 && !sparse_peers.is_empty();
-        HeartbeatPlan { is_due, sparse_peers, is_sparse_due, sparse_interval: period * self.interval }
+        let has_news = self.last_sparse_news.as_ref() != Some(&news);
+        self.last_sparse_news = Some(news);
+        self.heartbeats_since_sparse += 1;
+        let starts_period = has_news || self.heartbeats_since_sparse >= period;
+        if starts_period {
+            self.heartbeats_since_sparse = 0;
+        }
+
+        let is_sparse_due = starts_period && !sparse_peers.is_empty();
+        HeartbeatPlan { is_due: !is_omitted, sparse_peers, is_sparse_due, sparse_interval: period * self.interval }
     }
 }

@@ -8,6 +8,15 @@ use bytes::Bytes;
 use image_cloud_base::id::{NodeLoad, RequestId};
 use image_cloud_base::time::MonotonicTime;
 
+/// The mean job time that is assumed at startup.
+const INITIAL_JOB_TIME: Duration = Duration::from_millis(10);
+
+/// The moving average of the job time spans about this many jobs.
+const JOB_TIME_WINDOW: u32 = 16;
+
+/// Lower bound of the smoothed load's time constant, which avoids a division by zero.
+const MIN_SMOOTHING_SECS: f64 = 1e-6;
+
 /// A completed job.
 #[derive(Clone, Debug)]
 pub struct CompletedJob {
@@ -72,6 +81,7 @@ pub struct AdmissionController<A> {
     smoothed_at: MonotonicTime,
     mean_job_time: Duration,
     in_progress: BTreeSet<RequestId>,
+    /// The responses of completed jobs, each with its size in bytes.
     cache: BTreeMap<RequestId, (A, u64)>,
     eviction_queue: VecDeque<RequestId>,
     cached_bytes: u64,
@@ -108,7 +118,7 @@ impl<A: Clone> AdmissionController<A> {
             rejected: 0,
             cache_hits: 0,
             smoothed_at: now,
-            mean_job_time: Duration::from_millis(10),
+            mean_job_time: INITIAL_JOB_TIME,
             in_progress: BTreeSet::new(),
             cache: BTreeMap::new(),
             eviction_queue: VecDeque::new(),
@@ -133,7 +143,8 @@ impl<A: Clone> AdmissionController<A> {
             self.reserved_bytes > 0 && self.reserved_bytes + bytes > self.settings.transfer_bytes;
         if is_queue_full || is_over_memory_limit {
             let bound = if is_queue_full { "jobs waiting" } else { "memory for images" };
-            return JobAdmissionDecision::Busy(OverloadRejection { retry_after: self.record_rejection(), bound });
+            let retry_after = self.record_rejection();
+            return JobAdmissionDecision::Busy(OverloadRejection { retry_after, bound });
         }
         self.update_smoothed_load(now);
         self.in_progress.insert(id);
@@ -145,7 +156,9 @@ impl<A: Clone> AdmissionController<A> {
 
     /// Returns how much memory must be released before an image of `bytes` bytes fits.
     pub fn missing_bytes(&self, bytes: u64) -> u64 {
-        (self.reserved_bytes + bytes).saturating_sub(self.settings.transfer_bytes).min(self.reserved_bytes)
+        let excess = (self.reserved_bytes + bytes).saturating_sub(self.settings.transfer_bytes);
+        // Releasing everything is always enough, because a sole job is admitted regardless of its size.
+        excess.min(self.reserved_bytes)
     }
 
     /// Counts a rejected job, and returns how long its client should wait before the next attempt.
@@ -178,7 +191,7 @@ impl<A: Clone> AdmissionController<A> {
             JobPhase::Queued => self.queued = self.queued.saturating_sub(1),
             JobPhase::Running { took } => {
                 self.running = self.running.saturating_sub(1);
-                self.mean_job_time = (self.mean_job_time * 15 + took) / 16;
+                self.mean_job_time = (self.mean_job_time * (JOB_TIME_WINDOW - 1) + took) / JOB_TIME_WINDOW;
             }
         }
         if let Some((response, size)) = response {
@@ -221,13 +234,15 @@ impl<A: Clone> AdmissionController<A> {
     }
 
     fn instant_load(&self) -> f64 {
-        f64::from(self.queued + self.running) / f64::from(self.settings.workers.max(1)) + self.settings.simulated_load
+        let jobs_per_worker = f64::from(self.queued + self.running) / f64::from(self.settings.workers.max(1));
+        jobs_per_worker + self.settings.simulated_load
     }
 
     /// Updates the moving average, weighting the instantaneous load by the time since the last update.
     fn update_smoothed_load(&mut self, now: MonotonicTime) {
         let elapsed = now.since(self.smoothed_at).as_secs_f64();
-        let weight = 1.0 - (-elapsed / self.settings.smoothing.as_secs_f64().max(1e-6)).exp();
+        let time_constant = self.settings.smoothing.as_secs_f64().max(MIN_SMOOTHING_SECS);
+        let weight = 1.0 - (-elapsed / time_constant).exp();
         self.smoothed_load += (self.instant_load() - self.smoothed_load) * weight;
         self.smoothed_at = now;
     }

@@ -1,14 +1,26 @@
-//! The coordinator's job placement: assigns each job to the Active node that is expected to complete it first
-//! ([`image_cloud_base::completion_time`]). Backlogs and speeds come from heartbeats, and links from the client's hints.
-//! Nodes that report only their load, as in a cluster that runs an older release, count as equally fast.
+//! The coordinator's job placement: assigns each job to the Active node that is expected to complete it first.
+//!
+//! A client *announces* its jobs to the coordinator, which picks a node for each one with [`NodeLoadTable::place`].
+//! [`image_cloud_base::completion_time`] predicts the completion times from two sources:
+//!
+//! - A node's heartbeats *report* its *backlog* (its queued and running jobs) and its speed. Nodes that report only
+//!   their load, as in a cluster that runs an older release, count as equally fast.
+//! - The announcement carries *hints*: what the client knows about each node, such as the speed of its network link.
+//!
+//! The size of a job is called its *work*.
+//!
+//! # Pending placements
 //!
 //! Load reports are always slightly stale. A coordinator that relied on them alone would send a burst of 50 jobs to the
 //! one node that last reported as idle (Mitzenmacher, "How Useful Is Old Information?", 2000). Each placement therefore
-//! counts toward its node's load until a report reflects it. Reports include the node's accepted job count for this
-//! purpose.
+//! counts toward its node's backlog until a report shows that the node has accepted another job. Until then, the
+//! placement is *pending* (`uncovered` in field names).
+//!
+//! # Trials
 //!
 //! A slow node may receive no jobs at all, and then cannot show that it has recovered. Its measurements therefore
-//! expire, and it counts as fast for one job, called a trial. A client that sends many jobs runs its own trials instead.
+//! expire, and it counts as fast for one job, called a *trial*. A client that sends many jobs runs its own trials
+//! instead.
 
 mod pending;
 
@@ -24,6 +36,22 @@ use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 
 use self::pending::PendingPlacements;
+
+/// The cluster is *congested* if every fast node has at least this many jobs per worker.
+const CONGESTED_JOBS_PER_WORKER: u32 = 2;
+
+/// A congested cluster needs the capacity of its slow nodes, so they get trials sooner: after being idle for this
+/// multiple of their mean job time. A slow node then spends about a third of its time on trials.
+const CONGESTED_IDLE_FACTOR: f64 = 2.0;
+
+const SECONDS_PER_MICROSECOND: f64 = 1e-6;
+
+/// The coordinator's view of each node's load.
+#[derive(Clone, Debug)]
+pub struct NodeLoadTable {
+    settings: JobPlacementSettings,
+    nodes: BTreeMap<NodeId, NodeLoadEntry>,
+}
 
 /// Placement settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +85,7 @@ pub enum JobPlacementInput {
     },
     /// The membership changed. Holds all nodes, including this one.
     Nodes(BTreeSet<NodeId>),
-    /// A node is suspected.
+    /// A node is suspected of having failed.
     Lost(NodeId),
     /// A client requests a node for a job of unknown size.
     Place,
@@ -78,141 +106,43 @@ pub enum JobPlacementEffect {
     NoActiveNode,
 }
 
-/// The placement state of one node.
-#[derive(Clone, Debug, Default)]
-struct NodeLoadEntry {
-    is_active: bool,
-    load: NodeLoad,
-    workers: u32,
-    jobs_accepted: u64,
-    /// `None` if the node reports only its load.
-    work: Option<WorkReport>,
-    /// Jobs that a client knows to have ended since the report.
-    ended_since_report: u32,
-    pending: PendingPlacements,
-    last_placed_at: MonotonicTime,
-    /// When the node last reported a job.
-    last_busy_at: MonotonicTime,
-}
-
-impl NodeLoadEntry {
-    fn service_time(&self) -> Option<ServiceTime> {
-        self.work?.service_time
-    }
-
-    fn record_ended(&mut self, jobs_ended: u64) {
-        let Some(work) = self.work else { return };
-        let ended = jobs_ended.saturating_sub(self.jobs_accepted.saturating_sub(work.jobs.into()));
-        let max_ended = u64::from(work.jobs) + self.pending.len() as u64;
-        // A higher count is from before a restart, or false.
-        if ended <= max_ended {
-            self.ended_since_report = self.ended_since_report.max(ended as u32);
-        }
-    }
-
-    /// The node's backlog includes pending placements, and at least the jobs that the client has open.
-    fn candidate(&self, hint: &NodeHint) -> Candidate {
-        let report = self.work.unwrap_or_default();
-        let job_load = NodeLoad::from(f64::from(report.jobs) / f64::from(self.workers.max(1)));
-        let counted = report.jobs.saturating_add(self.pending.len() as u32);
-        let jobs = counted.saturating_sub(self.ended_since_report);
-        let work = report.work.0.saturating_add(self.pending.work()) / u64::from(counted.max(1)) * u64::from(jobs);
-        let (jobs, work) =
-            if hint.open_jobs >= jobs { (hint.open_jobs, hint.open_work) } else { (jobs, JobWork(work)) };
-        Candidate {
-            workers: self.workers,
-            backlog: WorkReport { jobs, work, ..report },
-            extra_load: NodeLoad::from_hundredths(self.load.hundredths().saturating_sub(job_load.hundredths())),
-            link: hint.link,
-            last_used_at: self.last_placed_at,
-            jobs_ended: self
-                .jobs_accepted
-                .saturating_sub(report.jobs.into())
-                .saturating_add(self.ended_since_report.into()),
-        }
-    }
-
-    /// Whether the node, if it is slow, has been idle for long enough to get a trial.
-    fn is_trial_due(&self, now: MonotonicTime, model: &CompletionModel, is_congested: bool) -> bool {
-        let Some(service_time) = self.service_time() else { return false };
-        // While jobs queue on all other nodes, the cluster needs the capacity, and a trial may take a third of its time.
-        let early = if is_congested { 2e-6 * service_time.mean_micros as f64 } else { f64::INFINITY };
-        let idle_time = now.since(self.last_busy_at.max(self.last_placed_at));
-        self.pending.len() == 0 && idle_time.as_secs_f64() >= model.expiry().min(early)
-    }
-}
-
-/// The coordinator's view of each node's load.
-#[derive(Clone, Debug)]
-pub struct NodeLoadTable {
-    settings: JobPlacementSettings,
-    nodes: BTreeMap<NodeId, NodeLoadEntry>,
-}
-
 impl NodeLoadTable {
     /// Creates an empty table, which is populated by load reports.
     pub fn new(settings: JobPlacementSettings) -> Self {
         NodeLoadTable { settings, nodes: BTreeMap::new() }
     }
 
-    /// Processes one input and returns the resulting effects.
+    /// Processes one input and returns the resulting effects. Only a request for a node has an effect.
     pub fn step(&mut self, now: MonotonicTime, input: JobPlacementInput) -> Vec<JobPlacementEffect> {
         match input {
             JobPlacementInput::Report { node, state, load, workers, jobs_accepted } => {
-                let node_entry = self.nodes.entry(node).or_default();
-                // A lower count means that the node restarted, so its pending jobs will never arrive.
-                let arrived = if jobs_accepted < node_entry.jobs_accepted {
-                    u64::MAX
-                } else {
-                    jobs_accepted - node_entry.jobs_accepted
-                };
-                node_entry.pending.record_arrivals(usize::try_from(arrived).unwrap_or(usize::MAX));
-                (node_entry.work, node_entry.ended_since_report) = (None, 0);
-                (node_entry.is_active, node_entry.load, node_entry.workers, node_entry.jobs_accepted) =
-                    (state == NodeState::Active, load, workers, jobs_accepted);
-                Vec::new()
-            }
-            JobPlacementInput::Nodes(nodes) => {
-                self.nodes.retain(|node, _| nodes.contains(node));
-                Vec::new()
-            }
-            JobPlacementInput::Lost(node) => {
-                if let Some(node_entry) = self.nodes.get_mut(&node) {
-                    node_entry.is_active = false;
-                    node_entry.pending = PendingPlacements::default();
-                }
-                Vec::new()
-            }
-            JobPlacementInput::Adopt(entries) => {
-                let work = self.model().mean_work();
-                for entry in entries {
-                    let node_entry = self.nodes.entry(entry.node).or_default();
-                    let pending = (entry.uncovered as usize).min(self.settings.uncovered_limit);
-                    node_entry.load = entry.load;
-                    node_entry.pending = PendingPlacements::default();
-                    (0..pending).for_each(|_| node_entry.pending.push(now, work));
-                }
-                Vec::new()
+                let entry = self.nodes.entry(node).or_default();
+                entry.record_report(state, load, workers, jobs_accepted);
             }
             JobPlacementInput::Work(node, report) => {
-                if let Some(node_entry) = self.nodes.get_mut(&node) {
-                    node_entry.work = Some(report);
-                    if report.jobs > 0 {
-                        node_entry.last_busy_at = now;
-                    }
+                if let Some(entry) = self.nodes.get_mut(&node) {
+                    entry.record_work_report(now, report);
                 }
-                Vec::new()
             }
-            JobPlacementInput::Place => self.step(now, JobPlacementInput::PlaceWork(self.model().mean_work())),
-            JobPlacementInput::PlaceWork(work) => {
-                let node = self.place(now, JobSize { work, bytes: 0 }, &mut PlacementHints::default());
-                vec![node.map_or(JobPlacementEffect::NoActiveNode, JobPlacementEffect::Placed)]
+            JobPlacementInput::Nodes(nodes) => self.nodes.retain(|node, _| nodes.contains(node)),
+            JobPlacementInput::Lost(node) => {
+                if let Some(entry) = self.nodes.get_mut(&node) {
+                    entry.is_active = false;
+                    entry.pending = PendingPlacements::default();
+                }
             }
+            JobPlacementInput::Adopt(entries) => self.adopt(now, entries),
+            JobPlacementInput::Place => {
+                let work = self.model().mean_work();
+                return vec![self.place_without_hints(now, work)];
+            }
+            JobPlacementInput::PlaceWork(work) => return vec![self.place_without_hints(now, work)],
         }
+        Vec::new()
     }
 
-    /// Places one job of an announcement, and adds it to the open jobs in the announcement's `hints`. Returns `None` if
-    /// no node is Active.
+    /// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when
+    /// the announcement's next job is placed. Returns `None` if no node is Active.
     pub fn place(&mut self, now: MonotonicTime, job: JobSize, hints: &mut PlacementHints) -> Option<NodeId> {
         self.place_with_reason(now, job, hints).map(|choice| choice.node)
     }
@@ -226,41 +156,28 @@ impl NodeLoadTable {
         hints: &mut PlacementHints,
     ) -> Option<Choice<NodeId>> {
         let model = self.model();
-        for (node, node_entry) in &mut self.nodes {
-            node_entry.pending.remove_older_than(now - self.settings.arrival_limit);
-            node_entry.record_ended(hint_for(hints, *node).jobs_ended);
+        for (node, entry) in &mut self.nodes {
+            entry.pending.remove_older_than(now - self.settings.arrival_limit);
+            entry.record_ended(hint_for(hints, *node).jobs_ended);
         }
+
         let choice = self.choose(now, &model, job, hints)?;
-        let node = choice.node;
-        let node_entry = self.nodes.entry(node).or_default();
-        if node_entry.pending.len() == self.settings.uncovered_limit {
-            node_entry.pending.remove_oldest(1);
-        }
-        node_entry.pending.push(now, job.work);
-        node_entry.last_placed_at = now.max(MonotonicTime(node_entry.last_placed_at.0 + 1));
-        if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == node) {
+
+        let entry = self.nodes.entry(choice.node).or_default();
+        entry.record_placement(now, job.work, self.settings.uncovered_limit);
+        if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == choice.node) {
             hint.open_jobs = hint.open_jobs.saturating_add(1);
-            hint.open_work.0 = hint.open_work.0.saturating_add(job.work.0);
+            hint.open_work = JobWork(hint.open_work.0.saturating_add(job.work.0));
         }
         Some(choice)
     }
 
-    /// Exports the table for a recovering node.
-    pub fn entries(&self) -> Vec<PlacementLoadEntry> {
-        let entry = |(node, node_entry): (&NodeId, &NodeLoadEntry)| PlacementLoadEntry {
-            node: *node,
-            load: node_entry.load,
-            uncovered: node_entry.pending.len() as u32,
-        };
-        self.nodes.iter().map(entry).collect()
-    }
-
-    fn active_nodes(&self) -> impl Iterator<Item = (&NodeId, &NodeLoadEntry)> + Clone {
-        self.nodes.iter().filter(|(_, node_entry)| node_entry.is_active)
-    }
-
-    fn model(&self) -> CompletionModel {
-        CompletionModel::new(self.active_nodes().filter_map(|(_, node_entry)| node_entry.service_time()))
+    fn place_without_hints(&mut self, now: MonotonicTime, work: JobWork) -> JobPlacementEffect {
+        let job = JobSize { work, bytes: 0 };
+        match self.place(now, job, &mut PlacementHints::default()) {
+            Some(node) => JobPlacementEffect::Placed(node),
+            None => JobPlacementEffect::NoActiveNode,
+        }
     }
 
     /// Returns the best node for a job.
@@ -271,37 +188,215 @@ impl NodeLoadTable {
         job: JobSize,
         hints: &PlacementHints,
     ) -> Option<Choice<NodeId>> {
-        let is_slow = |node_entry: &NodeLoadEntry| model.is_slow(node_entry.service_time());
-        let is_congested = self.active_nodes().all(|(_, node_entry)| {
-            is_slow(node_entry) || node_entry.candidate(&NodeHint::default()).backlog.jobs >= 2 * node_entry.workers
-        });
-        let is_avoided = |node: NodeId| hint_for(hints, node).avoided_from.is_some_and(|work| job.work.0 >= work.0);
-        let is_avoidable = !self.active_nodes().all(|(node, _)| is_avoided(*node));
-        let usable = self.active_nodes().filter(|(node, _)| !(is_avoidable && is_avoided(**node)));
-        let is_trial = |node_entry: &NodeLoadEntry| {
-            !hints.runs_trials
-                && is_slow(node_entry)
-                && node_entry.is_trial_due(now, model, is_congested)
-                && !node_entry.candidate(&NodeHint::default()).is_warming_up()
-        };
+        let is_congested = self.is_congested(model);
+        let gets_trial = |entry: &NodeLoadEntry| !hints.runs_trials && entry.is_trial_due(now, model, is_congested);
+        // A node that the client avoids is skipped, unless the client avoids all of them.
+        let has_alternative = self.active_nodes().any(|(node, _)| !is_avoided(&hint_for(hints, *node), job));
+
         let mut candidates = Vec::new();
-        for (node, node_entry) in usable {
-            let mut candidate = node_entry.candidate(&hint_for(hints, *node));
-            if is_trial(node_entry) {
+        for (node, entry) in self.active_nodes() {
+            let hint = hint_for(hints, *node);
+            if has_alternative && is_avoided(&hint, job) {
+                continue;
+            }
+            let mut candidate = entry.candidate(&hint);
+            if gets_trial(entry) {
+                // The model counts a node of unknown speed as the fastest.
                 candidate.backlog.service_time = None;
             }
             candidates.push((*node, candidate));
         }
+
         let mut choice = model.choose(&candidates, job)?;
-        if is_trial(&self.nodes[&choice.node]) {
+        if gets_trial(&self.nodes[&choice.node]) {
             choice.reason = PlacementReason::Trial;
         }
         Some(choice)
+    }
+
+    /// Whether jobs are queuing on all of the fast nodes.
+    fn is_congested(&self, model: &CompletionModel) -> bool {
+        let mut fast_nodes = self.active_nodes().filter(|(_, entry)| !model.is_slow(entry.service_time()));
+        fast_nodes.all(|(_, entry)| entry.estimated_backlog().jobs >= CONGESTED_JOBS_PER_WORKER * entry.workers)
+    }
+
+    /// Exports the table for a recovering node.
+    pub fn entries(&self) -> Vec<PlacementLoadEntry> {
+        self.nodes
+            .iter()
+            .map(|(node, entry)| PlacementLoadEntry {
+                node: *node,
+                load: entry.load,
+                uncovered: entry.pending.len() as u32,
+            })
+            .collect()
+    }
+
+    /// Imports an exported table. The export lacks the sizes of the pending jobs, so each gets the mean size.
+    fn adopt(&mut self, now: MonotonicTime, exported_entries: Vec<PlacementLoadEntry>) {
+        let mean_work = self.model().mean_work();
+        for exported in exported_entries {
+            let entry = self.nodes.entry(exported.node).or_default();
+            entry.load = exported.load;
+            entry.pending = PendingPlacements::default();
+            let pending_count = (exported.uncovered as usize).min(self.settings.uncovered_limit);
+            for _ in 0..pending_count {
+                entry.pending.push(now, mean_work);
+            }
+        }
+    }
+
+    fn active_nodes(&self) -> impl Iterator<Item = (&NodeId, &NodeLoadEntry)> + Clone {
+        self.nodes.iter().filter(|(_, entry)| entry.is_active)
+    }
+
+    fn model(&self) -> CompletionModel {
+        CompletionModel::new(self.active_nodes().filter_map(|(_, entry)| entry.service_time()))
+    }
+}
+
+/// The placement state of one node.
+#[derive(Clone, Debug, Default)]
+struct NodeLoadEntry {
+    is_active: bool,
+    load: NodeLoad,
+    workers: u32,
+    /// Jobs accepted since the node started.
+    jobs_accepted: u64,
+    /// The reported backlog and speed. `None` if the node reports only its load.
+    work_report: Option<WorkReport>,
+    /// Jobs that have ended since the report, according to the clients' hints.
+    ended_since_report: u32,
+    pending: PendingPlacements,
+    last_placed_at: MonotonicTime,
+    /// When the node last reported a job.
+    last_busy_at: MonotonicTime,
+}
+
+impl NodeLoadEntry {
+    fn record_report(&mut self, state: NodeState, load: NodeLoad, workers: u32, jobs_accepted: u64) {
+        let has_restarted = jobs_accepted < self.jobs_accepted;
+        if has_restarted {
+            // The pending jobs will never arrive.
+            self.pending.remove_oldest(self.pending.len());
+        } else {
+            let arrivals = jobs_accepted - self.jobs_accepted;
+            self.pending.record_arrivals(usize::try_from(arrivals).unwrap_or(usize::MAX));
+        }
+        self.is_active = state == NodeState::Active;
+        self.load = load;
+        self.workers = workers;
+        self.jobs_accepted = jobs_accepted;
+        self.work_report = None;
+        self.ended_since_report = 0;
+    }
+
+    fn record_work_report(&mut self, now: MonotonicTime, report: WorkReport) {
+        self.work_report = Some(report);
+        if report.jobs > 0 {
+            self.last_busy_at = now;
+        }
+    }
+
+    /// Records a client's hint of how many jobs have ended since the node started. The client has that count from the
+    /// node's latest response, which is often newer than the node's latest report.
+    fn record_ended(&mut self, jobs_ended: u64) {
+        let Some(report) = self.work_report else { return };
+        let ended_since_report = jobs_ended.saturating_sub(self.ended_before_report());
+        // Only reported and pending jobs can have ended since. A higher count is from before a restart, or is false.
+        let max_ended = u64::from(report.jobs) + self.pending.len() as u64;
+        if ended_since_report <= max_ended {
+            self.ended_since_report = self.ended_since_report.max(ended_since_report as u32);
+        }
+    }
+
+    fn record_placement(&mut self, now: MonotonicTime, work: JobWork, max_pending: usize) {
+        if self.pending.len() == max_pending {
+            self.pending.remove_oldest(1);
+        }
+        self.pending.push(now, work);
+        // Equally good nodes take turns in the order of this time, so it advances even if the clock has not.
+        self.last_placed_at = now.max(self.last_placed_at + Duration::from_micros(1));
+    }
+
+    /// Describes the node for the completion model.
+    fn candidate(&self, hint: &NodeHint) -> Candidate {
+        let mut backlog = self.estimated_backlog();
+        // The node has at least the jobs that this client has sent to it and is still waiting for.
+        if hint.open_jobs >= backlog.jobs {
+            backlog.jobs = hint.open_jobs;
+            backlog.work = hint.open_work;
+        }
+        Candidate {
+            workers: self.workers,
+            backlog,
+            extra_load: self.extra_load(),
+            link: hint.link,
+            last_used_at: self.last_placed_at,
+            jobs_ended: self.ended_before_report().saturating_add(self.ended_since_report.into()),
+        }
+    }
+
+    /// Returns the reported backlog, plus the pending placements, minus the jobs that have ended since the report.
+    fn estimated_backlog(&self) -> WorkReport {
+        let report = self.work_report.unwrap_or_default();
+        let total_jobs = report.jobs.saturating_add(self.pending.len() as u32);
+        let total_work = report.work.0.saturating_add(self.pending.work());
+        // Hints do not say which jobs have ended, so each remaining job is assumed to have the mean size.
+        let mean_work = total_work / u64::from(total_jobs.max(1));
+        let jobs = total_jobs.saturating_sub(self.ended_since_report);
+        WorkReport { jobs, work: JobWork(mean_work * u64::from(jobs)), service_time: report.service_time }
+    }
+
+    /// Returns the part of the reported load that the reported jobs do not explain, e.g. CPU starvation.
+    fn extra_load(&self) -> NodeLoad {
+        let jobs_per_worker = f64::from(self.reported_jobs()) / f64::from(self.workers.max(1));
+        let job_load = NodeLoad::from(jobs_per_worker);
+        NodeLoad::from_hundredths(self.load.hundredths().saturating_sub(job_load.hundredths()))
+    }
+
+    /// Whether the node is slow, and has been idle for long enough to get a trial.
+    fn is_trial_due(&self, now: MonotonicTime, model: &CompletionModel, is_congested: bool) -> bool {
+        let Some(service_time) = self.service_time() else { return false };
+        if !model.is_slow(Some(service_time)) || self.pending.len() > 0 {
+            return false;
+        }
+
+        let mut required_idle_secs = model.expiry();
+        if is_congested {
+            let job_secs = service_time.mean_micros as f64 * SECONDS_PER_MICROSECOND;
+            required_idle_secs = required_idle_secs.min(CONGESTED_IDLE_FACTOR * job_secs);
+        }
+        let idle_since = self.last_busy_at.max(self.last_placed_at);
+        if now.since(idle_since).as_secs_f64() < required_idle_secs {
+            return false;
+        }
+
+        // A node that is running its first jobs needs no trial, because the model already counts it as fast.
+        !self.candidate(&NodeHint::default()).is_warming_up()
+    }
+
+    fn service_time(&self) -> Option<ServiceTime> {
+        self.work_report?.service_time
+    }
+
+    fn reported_jobs(&self) -> u32 {
+        self.work_report.map_or(0, |report| report.jobs)
+    }
+
+    /// Returns the number of jobs that ended between the node's start and its latest report.
+    fn ended_before_report(&self) -> u64 {
+        self.jobs_accepted.saturating_sub(self.reported_jobs().into())
     }
 }
 
 fn hint_for(hints: &PlacementHints, node: NodeId) -> NodeHint {
     hints.nodes.iter().find(|hint| hint.node == node).copied().unwrap_or_default()
+}
+
+/// Whether the client avoids sending a job of this size to the hint's node.
+fn is_avoided(hint: &NodeHint, job: JobSize) -> bool {
+    hint.avoided_from.is_some_and(|smallest_avoided| job.work.0 >= smallest_avoided.0)
 }
 
 #[cfg(test)]

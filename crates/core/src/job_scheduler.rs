@@ -19,9 +19,12 @@ const SLOW_UPLOAD: Duration = Duration::from_secs(1);
 /// A job starts only if this multiple of its predicted time remains.
 const DEADLINE_MARGIN: f64 = 1.25;
 
-/// Each worker gets up to this many jobs at a time, while they take at most this long in total. Otherwise it would
-/// sleep between short jobs, and the thread switches would cost about 5% of the throughput.
-const LOOKAHEAD: (u32, Duration) = (4, Duration::from_millis(10));
+/// Each worker gets up to this many short jobs at a time. Otherwise it would sleep between them, and the thread
+/// switches would cost about 5% of the throughput.
+const LOOKAHEAD_JOBS: u32 = 4;
+
+/// Busy workers get more jobs only while the started jobs take less than this time per worker.
+const LOOKAHEAD_TIME: Duration = Duration::from_millis(10);
 
 /// Identifies an admitted job. Later jobs have higher numbers.
 pub type Ticket = u64;
@@ -58,20 +61,6 @@ struct ScheduledJob {
     phase: Phase,
 }
 
-impl ScheduledJob {
-    fn round(&self) -> Option<u64> {
-        if let Phase::Waiting { round } = self.phase { Some(round) } else { None }
-    }
-
-    fn is_slow_upload(&self, now: MonotonicTime) -> bool {
-        matches!(self.phase, Phase::Uploading { since } if now.since(since) > SLOW_UPLOAD)
-    }
-
-    fn is_late(&self, starts_at: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> bool {
-        self.terms.deadline.is_some_and(|deadline| starts_at + job_time(self.work).mul_f64(DEADLINE_MARGIN) > deadline)
-    }
-}
-
 /// The admitted jobs of one node. Admission control bounds their number. Where a method takes `job_time`, that function
 /// predicts a job's time on a worker, or returns zero if it cannot.
 #[derive(Debug)]
@@ -79,7 +68,7 @@ pub struct JobScheduler {
     workers: u32,
     running: u32,
     jobs: BTreeMap<Ticket, ScheduledJob>,
-    /// The round and ticket of each waiting job.
+    /// The round and ticket of each waiting job. Jobs start in this order: by round, then by ticket.
     waiting: BTreeSet<(u64, Ticket)>,
     /// The round of the job that started last.
     round: u64,
@@ -88,8 +77,14 @@ pub struct JobScheduler {
 
 impl JobScheduler {
     pub fn new(workers: u32) -> Self {
-        let (jobs, waiting) = Default::default();
-        JobScheduler { workers: workers.max(1), running: 0, jobs, waiting, round: 0, last_ticket: 0 }
+        JobScheduler {
+            workers: workers.max(1),
+            running: 0,
+            jobs: BTreeMap::new(),
+            waiting: BTreeSet::new(),
+            round: 0,
+            last_ticket: 0,
+        }
     }
 
     /// Whether a new job would miss its deadline.
@@ -106,19 +101,29 @@ impl JobScheduler {
         let round = self.next_round(terms.client);
         let ahead = self.jobs.values().filter(|job| job.round().is_some_and(|other| other <= round));
         let wait = ahead.map(|job| job_time(job.work)).sum::<Duration>() / self.workers;
-        ScheduledJob { terms, work, phase: Phase::Waiting { round } }.is_late(now + wait, job_time)
+        let new_job = ScheduledJob { terms, work, phase: Phase::Waiting { round } };
+        new_job.is_late(now + wait, job_time)
     }
 
     /// Returns the jobs that may make room for a job of `client`, newest first. They belong to the client with the most
     /// jobs, which keeps at least as many as `client` will have.
     pub fn evictable_jobs(&self, client: u64) -> Vec<Ticket> {
         let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
-        self.jobs.values().for_each(|job| *counts.entry(job.terms.client).or_default() += 1);
-        let own_count = counts.get(&client).copied().unwrap_or(0);
-        let Some((heaviest, count)) = counts.into_iter().max_by_key(|(_, count)| *count) else { return Vec::new() };
-        let jobs =
-            self.jobs.iter().rev().filter(|(_, job)| job.terms.client == heaviest && job.phase != Phase::Running);
-        jobs.map(|(ticket, _)| *ticket).take(count.saturating_sub(own_count + 1)).collect()
+        for job in self.jobs.values() {
+            *counts.entry(job.terms.client).or_default() += 1;
+        }
+        let count_with_new_job = counts.get(&client).copied().unwrap_or(0) + 1;
+        let Some((heaviest_client, heaviest_count)) = counts.into_iter().max_by_key(|(_, count)| *count) else {
+            return Vec::new();
+        };
+        let surplus = heaviest_count.saturating_sub(count_with_new_job);
+
+        let newest_first = self.jobs.iter().rev();
+        newest_first
+            .filter(|(_, job)| job.terms.client == heaviest_client && job.phase != Phase::Running)
+            .map(|(ticket, _)| *ticket)
+            .take(surplus)
+            .collect()
     }
 
     /// Adds a job whose upload starts. It must end with [`JobScheduler::remove`], unless it is rejected.
@@ -130,13 +135,15 @@ impl JobScheduler {
 
     /// Queues a job whose upload is complete.
     pub fn enqueue(&mut self, now: MonotonicTime, ticket: Ticket) {
-        let Some(job @ ScheduledJob { phase: Phase::Uploading { since }, .. }) = self.jobs.get(&ticket).copied() else {
-            return;
-        };
+        let Some(mut job) = self.jobs.get(&ticket).copied() else { return };
+        let Phase::Uploading { since } = job.phase else { return };
+        // Sending the response takes about as long as the upload, so the job must finish that much earlier.
+        let upload_time = now.since(since);
+        job.terms.deadline = job.terms.deadline.map(|deadline| deadline - upload_time);
+
         let round = self.next_round(job.terms.client);
-        // The response takes about as long as the upload.
-        let terms = JobTerms { deadline: job.terms.deadline.map(|deadline| deadline - now.since(since)), ..job.terms };
-        self.jobs.insert(ticket, ScheduledJob { terms, phase: Phase::Waiting { round }, ..job });
+        job.phase = Phase::Waiting { round };
+        self.jobs.insert(ticket, job);
         self.waiting.insert((round, ticket));
     }
 
@@ -145,27 +152,32 @@ impl JobScheduler {
     }
 
     pub fn remove(&mut self, ticket: Ticket) {
-        match self.jobs.remove(&ticket).map(|job| job.phase) {
-            Some(Phase::Waiting { round }) => _ = self.waiting.remove(&(round, ticket)),
-            Some(Phase::Running) => self.running -= 1,
-            Some(Phase::Uploading { .. }) | None => {}
+        let Some(job) = self.jobs.remove(&ticket) else { return };
+        match job.phase {
+            Phase::Uploading { .. } => {}
+            Phase::Waiting { round } => {
+                self.waiting.remove(&(round, ticket));
+            }
+            Phase::Running => self.running -= 1,
         }
     }
 
     /// Assigns waiting jobs to the free workers. Call it after [`JobScheduler::enqueue`] and [`JobScheduler::remove`].
     pub fn dispatch(&mut self, now: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> Vec<SchedulerEffect> {
         let mut effects = Vec::new();
-        while !self.waiting.is_empty()
-            && self.has_free_worker(&job_time)
-            && let Some((round, ticket)) = self.waiting.pop_first()
-            && let Some(job) = self.jobs.get_mut(&ticket)
-        {
-            let is_worker_needed = self.waiting.len() >= self.workers.saturating_sub(self.running) as usize;
+        while !self.waiting.is_empty() && self.has_free_worker(&job_time) {
+            let Some((round, ticket)) = self.waiting.pop_first() else { break };
+            let Some(job) = self.jobs.get_mut(&ticket) else { break };
+            // A late job is rejected only if the other waiting jobs can occupy all idle workers.
+            let idle_workers = self.workers.saturating_sub(self.running) as usize;
+            let is_worker_needed = self.waiting.len() >= idle_workers;
             if is_worker_needed && job.is_late(now, &job_time) {
                 self.jobs.remove(&ticket);
                 effects.push(SchedulerEffect::Reject(ticket));
             } else {
-                (job.phase, self.round, self.running) = (Phase::Running, round, self.running + 1);
+                job.phase = Phase::Running;
+                self.round = round;
+                self.running += 1;
                 effects.push(SchedulerEffect::Start(ticket));
             }
         }
@@ -175,7 +187,10 @@ impl JobScheduler {
     /// Returns the number and size of the jobs that need a worker now or soon, apart from those of an `excluded` process.
     pub fn backlog(&self, now: MonotonicTime, excluded: Option<u64>) -> WorkReport {
         let mut backlog = WorkReport::default();
-        for job in self.jobs.values().filter(|job| Some(job.terms.process) != excluded && !job.is_slow_upload(now)) {
+        for job in self.jobs.values() {
+            if Some(job.terms.process) == excluded || job.is_slow_upload(now) {
+                continue;
+            }
             backlog.jobs += 1;
             backlog.work.0 += job.work.0;
         }
@@ -185,23 +200,45 @@ impl JobScheduler {
     /// Returns how many jobs of other processes start before the first waiting job of `process`, or 0 if it has none.
     pub fn jobs_ahead_of(&self, process: u64) -> u32 {
         let is_own = |ticket: &Ticket| self.jobs.get(ticket).is_some_and(|job| job.terms.process == process);
-        let Some(waiting) = self.waiting.iter().position(|(_, ticket)| is_own(ticket)) else { return 0 };
+        let Some(waiting_ahead) = self.waiting.iter().position(|(_, ticket)| is_own(ticket)) else { return 0 };
         let running = self.jobs.values().filter(|job| job.phase == Phase::Running && job.terms.process != process);
-        (waiting + running.count()) as u32
+        (waiting_ahead + running.count()) as u32
     }
 
+    /// Whether a worker is idle, or will be soon because the started jobs are short.
     fn has_free_worker(&self, job_time: impl Fn(JobWork) -> Duration) -> bool {
-        let are_short = || {
-            let started = self.jobs.values().filter(|job| job.phase == Phase::Running);
-            let total: Duration = started.map(|job| job_time(job.work)).sum();
-            !total.is_zero() && total < LOOKAHEAD.1 * self.workers
-        };
-        self.running < self.workers || (self.running < LOOKAHEAD.0 * self.workers && are_short())
+        if self.running < self.workers {
+            return true;
+        }
+        if self.running >= LOOKAHEAD_JOBS * self.workers {
+            return false;
+        }
+        let started = self.jobs.values().filter(|job| job.phase == Phase::Running);
+        let total_time: Duration = started.map(|job| job_time(job.work)).sum();
+        let is_time_known = !total_time.is_zero();
+        is_time_known && total_time < LOOKAHEAD_TIME * self.workers
     }
 
+    /// Returns the round for a client's new job: the first after both the current round and the client's waiting jobs.
     fn next_round(&self, client: u64) -> u64 {
         let rounds = self.jobs.values().filter(|job| job.terms.client == client).filter_map(ScheduledJob::round);
         rounds.fold(self.round, u64::max) + 1
+    }
+}
+
+impl ScheduledJob {
+    fn round(&self) -> Option<u64> {
+        if let Phase::Waiting { round } = self.phase { Some(round) } else { None }
+    }
+
+    fn is_slow_upload(&self, now: MonotonicTime) -> bool {
+        matches!(self.phase, Phase::Uploading { since } if now.since(since) > SLOW_UPLOAD)
+    }
+
+    fn is_late(&self, starts_at: MonotonicTime, job_time: impl Fn(JobWork) -> Duration) -> bool {
+        let Some(deadline) = self.terms.deadline else { return false };
+        let time_needed = job_time(self.work).mul_f64(DEADLINE_MARGIN);
+        starts_at + time_needed > deadline
     }
 }
 

@@ -25,7 +25,7 @@ pub struct KnownLeader {
 
 impl KnownLeader {
     /// Returns the leader to redirect to, or `None` if it is this node or is not known yet. `leader_hint` is the leader
-    /// hint from the rejection.
+    /// that the local Raft named when it rejected the request.
     pub fn redirect_target(&self, leader_hint: Option<NodeId>) -> Option<NodeId> {
         // Without a coordinator, Raft's leader may be gone: Raft keeps reporting an unreachable leader until a new one
         // is elected.

@@ -8,8 +8,8 @@ use image_cloud_base::time::MonotonicTime;
 /// read at startup.
 const MAX_LOG_ENTRIES: u64 = 1_000_000;
 
-/// Interval at which an unanswered request is repeated. Raft silently ignores a request while it builds a snapshot,
-/// which may cover fewer entries than one that the leader has installed meanwhile.
+/// Interval at which an unanswered request is repeated. Raft silently ignores a request while it builds a snapshot. If
+/// the leader has installed a newer snapshot meanwhile, the end of that build does not show in the statistics either.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Snapshot thresholds. The entry and byte limits apply only once the log has grown by the size of the state, which
@@ -71,22 +71,35 @@ impl SnapshotScheduler {
 
     /// Returns `true` if a snapshot should start now. Until it completes, the request is repeated every few seconds.
     pub fn step(&mut self, now: MonotonicTime, stats: LogCompactionStats) -> bool {
-        if stats.snapshot > self.snapshot_entries {
+        let has_new_snapshot = stats.snapshot > self.snapshot_entries;
+        if has_new_snapshot {
             self.snapshot_entries = stats.snapshot;
-            self.written_at_snapshot = self.written_at_request.take().unwrap_or(stats.written);
+            self.written_at_snapshot = self.written_at_request.unwrap_or(stats.written);
+            self.written_at_request = None;
             self.last_snapshot_at = now;
         }
-        let (entries, bytes) = (stats.applied.saturating_sub(stats.snapshot), stats.written - self.written_at_snapshot);
-        let is_over_limit = bytes >= self.limits.bytes || entries >= self.limits.entries;
-        let is_too_large = (is_over_limit && bytes >= stats.state) || entries >= MAX_LOG_ENTRIES;
-        let is_too_old = now.since(self.last_snapshot_at) >= self.limits.age;
+
         let is_waiting = self.written_at_request.is_some() && now.since(self.requested_at) < REQUEST_RETRY_INTERVAL;
-        let is_due = !is_waiting && entries > 0 && (is_too_large || is_too_old);
+        let is_due = self.needs_snapshot(now, stats) && !is_waiting;
         if is_due {
             self.written_at_request.get_or_insert(stats.written);
             self.requested_at = now;
         }
         is_due
+    }
+
+    /// Whether the log has grown too much since the last snapshot, or that snapshot is too old.
+    fn needs_snapshot(&self, now: MonotonicTime, stats: LogCompactionStats) -> bool {
+        let new_entries = stats.applied.saturating_sub(stats.snapshot);
+        let new_bytes = stats.written - self.written_at_snapshot;
+        if new_entries == 0 {
+            return false;
+        }
+        let is_over_limit = new_bytes >= self.limits.bytes || new_entries >= self.limits.entries;
+        let has_outgrown_state = new_bytes >= stats.state;
+        let is_too_large = (is_over_limit && has_outgrown_state) || new_entries >= MAX_LOG_ENTRIES;
+        let is_too_old = now.since(self.last_snapshot_at) >= self.limits.age;
+        is_too_large || is_too_old
     }
 }
 

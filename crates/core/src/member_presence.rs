@@ -23,11 +23,14 @@ pub struct MemberPresenceView {
     pub present: BTreeSet<MemberId>,
 }
 
+/// Compares successive views of the cluster, and reports each change once.
 #[derive(Debug, Default)]
 pub struct NodeAbsenceTracker {
     absences: BTreeMap<MemberId, NodeAbsence>,
-    /// The voters and learners at the previous step.
-    last_membership: (Vec<NodeId>, Vec<NodeId>),
+    /// The voters at the previous step.
+    last_voters: Vec<NodeId>,
+    /// The learners at the previous step.
+    last_learners: Vec<NodeId>,
 }
 
 #[derive(Debug)]
@@ -39,13 +42,20 @@ struct NodeAbsence {
 impl NodeAbsenceTracker {
     /// Returns events for the changes since the previous step.
     pub fn step(&mut self, now: MonotonicTime, view: &MemberPresenceView) -> Vec<NodeEventKind> {
-        let MemberPresenceView { members, voters, present } = view;
         let mut events = Vec::new();
+        self.track_absences(now, view, &mut events);
+        self.track_membership(view, &mut events);
+        events
+    }
+
+    fn track_absences(&mut self, now: MonotonicTime, view: &MemberPresenceView, events: &mut Vec<NodeEventKind>) {
+        let MemberPresenceView { members, present, .. } = view;
         self.absences.retain(|member, _| members.contains(member));
         for member in members {
             let peer = member.node;
             if present.contains(member) {
-                if self.absences.remove(member).is_some_and(|absence| absence.is_reported) {
+                let ended_absence = self.absences.remove(member);
+                if ended_absence.is_some_and(|absence| absence.is_reported) {
                     events.push(NodeEventKind::PeerBack { peer });
                 }
                 continue;
@@ -54,17 +64,24 @@ impl NodeAbsenceTracker {
             let elapsed = now.since(absence.since);
             if elapsed >= UNREACHABLE_DELAY && !absence.is_reported {
                 absence.is_reported = true;
-                events.push(NodeEventKind::PeerSilent { peer, for_ms: (elapsed + PRESENCE_WINDOW).as_millis() as u64 });
+                // The absence began one presence window after the last heartbeat.
+                let silence = elapsed + PRESENCE_WINDOW;
+                events.push(NodeEventKind::PeerSilent { peer, for_ms: silence.as_millis() as u64 });
             }
         }
-        let membership = (node_ids(voters.iter()), node_ids(members.difference(voters)));
+    }
+
+    fn track_membership(&mut self, view: &MemberPresenceView, events: &mut Vec<NodeEventKind>) {
+        let voters = node_ids(view.voters.iter());
+        let learners = node_ids(view.members.difference(&view.voters));
         // A freshly started node has no previous membership to compare with.
-        if !self.last_membership.0.is_empty() && self.last_membership != membership {
-            let (voters, learners) = membership.clone();
-            events.push(NodeEventKind::MembersChanged { voters, learners });
+        let has_previous = !self.last_voters.is_empty();
+        let has_changed = voters != self.last_voters || learners != self.last_learners;
+        if has_previous && has_changed {
+            events.push(NodeEventKind::MembersChanged { voters: voters.clone(), learners: learners.clone() });
         }
-        self.last_membership = membership;
-        events
+        self.last_voters = voters;
+        self.last_learners = learners;
     }
 }
 

@@ -1,8 +1,9 @@
 //! Pure membership change planning: turns the leader's view of the cluster and a change request into a plan or an
 //! error.
 //!
-//! Operators refer to nodes, but Raft counts members, i.e. node incarnations. A node that is being replaced has two
-//! members at the same time, so each rule states which one it applies to.
+//! Operators refer to nodes, but Raft counts *members*. A member is one *incarnation* of a node: the node with one
+//! particular data directory. A node that is being replaced has two members at the same time, so each rule states which
+//! one it applies to. In field names, a *place* is a member's addresses, and *leaves* are the members to remove.
 //!
 //! A replacement is a single joint consensus change. Adding the new member and then removing the old one would
 //! temporarily give a three-node cluster four voters, one of them dead. A new member that does not catch up in time
@@ -50,17 +51,24 @@ impl Membership {
 
     /// Returns the member's role, or `None` for a non-member.
     pub fn role(&self, member: MemberId) -> Option<MemberRole> {
-        self.places
-            .contains_key(&member)
-            .then(|| if self.voters.contains(&member) { MemberRole::Voter } else { MemberRole::Learner })
+        if !self.places.contains_key(&member) {
+            None
+        } else if self.voters.contains(&member) {
+            Some(MemberRole::Voter)
+        } else {
+            Some(MemberRole::Learner)
+        }
     }
 
     /// Resolves a node ID to a member: the node's voter (the incoming one during joint consensus), or else its learner.
     pub fn resolve_member(&self, node: NodeId) -> Option<MemberId> {
-        let is_same_node = |member: &&MemberId| member.node == node;
-        let last_in = |members: &BTreeSet<MemberId>| members.iter().rfind(is_same_node).copied();
-        let learner = || self.places.keys().rfind(is_same_node).copied();
-        last_in(&self.next_voters).or_else(|| last_in(&self.voters)).or_else(learner)
+        if let Some(next_voter) = self.next_voters.iter().rfind(|member| member.node == node) {
+            return Some(*next_voter);
+        }
+        if let Some(voter) = self.voters.iter().rfind(|member| member.node == node) {
+            return Some(*voter);
+        }
+        self.places.keys().rfind(|member| member.node == node).copied()
     }
 
     pub fn nodes(&self) -> BTreeSet<NodeId> {
@@ -75,11 +83,11 @@ impl Membership {
     /// Returns the addresses with the time at which the member started using them: the existing timestamp if they are
     /// unchanged, otherwise `now_unix_ms`.
     pub fn with_timestamp(&self, member: MemberId, addresses: MemberAddresses, now_unix_ms: u64) -> MemberAddresses {
-        let current = self.places.get(&member).filter(|current| current.has_same_addresses(&addresses));
-        MemberAddresses {
-            since_unix_ms: current.map_or(Some(now_unix_ms), |current| current.since_unix_ms),
-            ..addresses
-        }
+        let since_unix_ms = match self.places.get(&member) {
+            Some(current) if current.has_same_addresses(&addresses) => current.since_unix_ms,
+            _ => Some(now_unix_ms),
+        };
+        MemberAddresses { since_unix_ms, ..addresses }
     }
 
     fn members_of(&self, node: NodeId) -> BTreeSet<MemberId> {
@@ -117,14 +125,14 @@ impl ValidatedMembershipChange {
         if wait_ms > MAX_CATCH_UP_TIMEOUT_MS {
             return Err(InvalidMembershipChangeError::TooLong { wait_ms });
         }
-        let http = match (change, address) {
-            (MembershipChangeKind::Remove, None) if peer_address.is_none() => {
-                return Ok(ValidatedMembershipChange::Remove { node });
+        if change == MembershipChangeKind::Remove {
+            if address.is_some() || peer_address.is_some() {
+                return Err(InvalidMembershipChangeError::AddressToRemove);
             }
-            (MembershipChangeKind::Remove, _) => return Err(InvalidMembershipChangeError::AddressToRemove),
-            (_, None) => return Err(InvalidMembershipChangeError::NoAddress { change }),
-            (_, Some(http)) => http,
-        };
+            return Ok(ValidatedMembershipChange::Remove { node });
+        }
+
+        let Some(http) = address else { return Err(InvalidMembershipChangeError::NoAddress { change }) };
         let addresses = match peer_address {
             Some(peer) => MemberAddresses::new(http, peer),
             None => MemberAddresses::from_http(&http)
@@ -263,30 +271,40 @@ pub fn precheck(
         return Err(MembershipChangeRejectedError::Unfinished);
     }
     let members = membership.members_of(node);
-    let voter = members.iter().find(|member| membership.voters.contains(member));
-    match (change, voter) {
-        (MembershipChangeKind::Add, Some(member)) => {
-            return Err(MembershipChangeRejectedError::AlreadyMember {
-                node,
-                member: *member,
-                place: membership.places[member].clone(),
-            });
+    match change {
+        MembershipChangeKind::Add => {
+            if let Some(voter) = members.iter().find(|member| membership.voters.contains(member)) {
+                let place = membership.places[voter].clone();
+                return Err(MembershipChangeRejectedError::AlreadyMember { node, member: *voter, place });
+            }
         }
-        (MembershipChangeKind::Replace | MembershipChangeKind::Remove, _) if members.is_empty() => {
-            let known_nodes = format_node_ids(membership.nodes());
-            return Err(MembershipChangeRejectedError::UnknownNode { node, known: known_nodes });
+        MembershipChangeKind::Replace | MembershipChangeKind::Remove => {
+            if members.is_empty() {
+                let known_nodes = format_node_ids(membership.nodes());
+                return Err(MembershipChangeRejectedError::UnknownNode { node, known: known_nodes });
+            }
         }
-        _ => {}
     }
-    let Some(addresses) = addresses else { return Ok(()) };
+    match addresses {
+        Some(addresses) => check_addresses(membership, node, addresses),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the node's two addresses differ from each other, and from those of every other node.
+fn check_addresses(
+    membership: &Membership,
+    node: NodeId,
+    addresses: &MemberAddresses,
+) -> Result<(), MembershipChangeRejectedError> {
     if addresses.http == addresses.peer {
         return Err(MembershipChangeRejectedError::OneAddress { address: addresses.http.to_string() });
     }
-    let others = membership.places.iter().filter(|(member, _)| member.node != node);
-    if let Some((other, other_addresses)) =
-        others.into_iter().find(|(_, other_addresses)| other_addresses.overlaps(addresses))
-    {
-        let is_http_conflict = [&other_addresses.http, &other_addresses.peer].contains(&&addresses.http);
+    for (other, other_addresses) in &membership.places {
+        if other.node == node || !other_addresses.overlaps(addresses) {
+            continue;
+        }
+        let is_http_conflict = addresses.http == other_addresses.http || addresses.http == other_addresses.peer;
         let address = if is_http_conflict { &addresses.http } else { &addresses.peer };
         return Err(MembershipChangeRejectedError::Overlap {
             address: address.to_string(),
@@ -315,8 +333,8 @@ pub fn plan_removal(
     })
 }
 
-/// Plans adding the node at `addresses`, or moving its member there. `introduction` is the introduction received from
-/// that address.
+/// Plans adding the node at `addresses`, or moving its member there. `introduction` is what the node at that address
+/// reported about itself in a handshake.
 pub fn plan_admission(
     context: MembershipContext<'_>,
     change: MembershipChangeKind,
@@ -325,31 +343,36 @@ pub fn plan_admission(
     introduction: &HandshakeNodeStatus,
 ) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
     precheck(context, change, node, Some(&addresses))?;
-    let (membership, member) = (context.membership, introduction.member);
+    let membership = context.membership;
+    let member = introduction.member;
     if member.node != node {
         return Err(MembershipChangeRejectedError::WrongNode { wanted: node, found: member.node });
     }
     if membership.removed.contains(&member) {
         return Err(MembershipChangeRejectedError::WasRemoved { member });
     }
-    match (membership.role(member), membership.places.get(&member)) {
-        (Some(MemberRole::Voter), Some(current)) if current.has_same_addresses(&addresses) => {
-            return Err(MembershipChangeRejectedError::AlreadyMember { node, member, place: current.clone() });
-        }
-        (Some(MemberRole::Voter), Some(current)) => {
-            return Ok(MembershipChangePlan::Move {
-                member,
-                place: MemberAddresses { since_unix_ms: current.since_unix_ms, ..addresses },
-            });
+
+    match membership.role(member) {
+        Some(MemberRole::Voter) => {
+            let current = &membership.places[&member];
+            if current.has_same_addresses(&addresses) {
+                return Err(MembershipChangeRejectedError::AlreadyMember { node, member, place: current.clone() });
+            }
+            let place = MemberAddresses { since_unix_ms: current.since_unix_ms, ..addresses };
+            return Ok(MembershipChangePlan::Move { member, place });
         }
         // Resume an interrupted change that left this learner behind.
-        (Some(MemberRole::Learner), _) => {}
-        _ if introduction.last_log.length > 0 => {
-            return Err(MembershipChangeRejectedError::NotEmpty { member, entries: introduction.last_log.length });
+        Some(MemberRole::Learner) => {}
+        None => {
+            if introduction.last_log.length > 0 {
+                return Err(MembershipChangeRejectedError::NotEmpty { member, entries: introduction.last_log.length });
+            }
+            if membership.places.len() >= MAX_MEMBERS {
+                return Err(MembershipChangeRejectedError::TooMany);
+            }
         }
-        _ if membership.places.len() >= MAX_MEMBERS => return Err(MembershipChangeRejectedError::TooMany),
-        _ => {}
     }
+
     let outgoing: BTreeSet<MemberId> =
         membership.members_of(node).into_iter().filter(|other| *other != member).collect();
     check_quorum(context, Some(member), &outgoing)?;

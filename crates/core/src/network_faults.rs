@@ -50,7 +50,10 @@ impl LinkFaultTable {
     /// Replaces the peer set. Remaining peers keep their faults.
     pub fn set_peers(&mut self, peers: impl IntoIterator<Item = NodeId>) {
         let mut previous = std::mem::take(&mut self.links);
-        self.links = peers.into_iter().map(|peer| (peer, previous.remove(&peer).flatten())).collect();
+        for peer in peers {
+            let fault = previous.remove(&peer).flatten();
+            self.links.insert(peer, fault);
+        }
     }
 
     /// Replaces all faults atomically.
@@ -63,15 +66,23 @@ impl LinkFaultTable {
         for fault in faults {
             fault.check()?;
             let peer = fault.peer;
-            let known_peers = || self.links.keys().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
-            let link = links
-                .get_mut(&peer)
-                .ok_or_else(|| InvalidLinkFaultError::UnknownPeer { peer, known: known_peers() })?;
-            if link.replace(*fault).is_some() {
+            let Some(link) = links.get_mut(&peer) else {
+                let known_peers: Vec<String> = self.links.keys().map(NodeId::to_string).collect();
+                return Err(InvalidLinkFaultError::UnknownPeer { peer, known: known_peers.join(", ") });
+            };
+            if link.is_some() {
                 return Err(InvalidLinkFaultError::Twice { peer });
             }
+            *link = Some(*fault);
         }
-        links.values_mut().for_each(|link| *link = link.filter(|fault| !fault.is_none()));
+        // A fault that has no effect leaves its link healthy.
+        for link in links.values_mut() {
+            if let Some(fault) = link
+                && fault.is_none()
+            {
+                *link = None;
+            }
+        }
         self.links = links;
         Ok(())
     }
@@ -95,17 +106,19 @@ impl LinkFaultTable {
         if self.is_cut(peer, direction) {
             return MessageFaultVerdict::Drop;
         }
-        let Some(fault) = self.fault_for(peer).filter(|_| direction == MessageDirection::Out) else {
+        if direction == MessageDirection::In {
             return MessageFaultVerdict::Pass;
-        };
+        }
+        let Some(fault) = self.fault_for(peer) else { return MessageFaultVerdict::Pass };
         if fault.loss > 0.0 && self.rng.random_bool(fault.loss) {
             return MessageFaultVerdict::Drop;
         }
         let (min_delay, max_delay) = fault.delays();
-        match max_delay {
-            Duration::ZERO => MessageFaultVerdict::Pass,
-            _ => MessageFaultVerdict::Late { due: now + self.rng.random_range(min_delay..=max_delay) },
+        if max_delay.is_zero() {
+            return MessageFaultVerdict::Pass;
         }
+        let delay = self.rng.random_range(min_delay..=max_delay);
+        MessageFaultVerdict::Late { due: now + delay }
     }
 
     fn fault_for(&self, peer: NodeId) -> Option<NetworkLinkFault> {

@@ -1,5 +1,8 @@
 //! The node lifecycle: Active → Failed → Recovering → Active, and finally Stopping. A node starts in Recovering.
 //!
+//! [`NodeRecovery`] is one node's state machine. It does no I/O: [`NodeRecovery::step`] takes an input and returns
+//! effects. Most of it is the *sync*, in which a Recovering node catches up with the cluster.
+//!
 //! # Failure walkthrough
 //!
 //! 1. `client fail 2 --for 5s` puts node 2 into the Failed state. It sends nothing and ignores incoming messages, but
@@ -9,8 +12,12 @@
 //!    the target log index.
 //! 3. Once Raft has caught up to that index, the node is Active.
 //!
-//! If that takes more than two seconds in a cluster that has formed, the node accepts jobs anyway, because sealing does not
-//! need the ledger. The sync continues in the background.
+//! A node that is itself the coordinator sends no request. It is in sync once it has committed a new entry, which
+//! proves that a quorum still follows it.
+//!
+//! If the sync takes more than two seconds, the node accepts jobs anyway, because encrypting images does not need the
+//! ledger (the replicated state). The sync then continues in the background. Only a node that has an empty log, or is
+//! excluded from the cluster, keeps waiting.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,6 +26,32 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
+
+/// One node's lifecycle state and recovery progress.
+#[derive(Clone, Debug)]
+pub struct NodeRecovery {
+    settings: NodeRecoverySettings,
+    state: NodeState,
+    sync: StateSyncProgress,
+    /// When the last recovery started.
+    started_at: MonotonicTime,
+    /// The time from which the reported duration of the recovery is measured. It is later than `started_at` if the
+    /// node had to wait for a cluster to sync with.
+    sync_started_at: MonotonicTime,
+    /// Number of applied entries when the last recovery started.
+    applied_at_start: u64,
+    applied: u64,
+    /// Whether an entry from this node's own term as leader has been applied.
+    has_own_term_entry: bool,
+    coordinator: Option<ElectedCoordinator>,
+    /// When the node accepts jobs even if it is not in sync.
+    jobs_deadline: MonotonicTime,
+    log: Option<LogCounts>,
+    /// The log when the last recovery started.
+    log_at_start: Option<LogCounts>,
+    active_peers: BTreeSet<NodeId>,
+    is_excluded: bool,
+}
 
 /// Recovery timeouts and delays.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,39 +155,34 @@ enum StateSyncProgress {
     /// In sync.
     Done,
     /// Choosing a peer, or waiting for its response.
-    Requesting { in_flight: Option<(NodeId, MonotonicTime)>, tried: BTreeSet<NodeId>, not_before: MonotonicTime },
+    Requesting(SyncRequests),
     /// Waiting for Raft to reach the commit index in the response.
     CatchingUp { response: StateSyncResponse },
 }
 
-#[derive(Clone, Copy, Debug)]
-struct LogCounts {
-    length: u64,
-    overwritten: u64,
+/// The search for a peer that can serve the sync.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct SyncRequests {
+    in_flight: Option<InFlightRequest>,
+    /// The peers that timed out or were not Active.
+    tried: BTreeSet<NodeId>,
+    /// The earliest time for the next request.
+    not_before: MonotonicTime,
 }
 
-/// One node's lifecycle state and recovery progress.
-#[derive(Clone, Debug)]
-pub struct NodeRecovery {
-    settings: NodeRecoverySettings,
-    state: NodeState,
-    sync: StateSyncProgress,
-    /// When the last recovery started.
-    started_at: MonotonicTime,
-    /// The same, or when the node last had no cluster to sync with.
-    sync_started_at: MonotonicTime,
-    /// Number of applied entries when the last recovery started.
-    applied_at_start: u64,
-    applied: u64,
-    has_own_term_entry: bool,
-    coordinator: Option<ElectedCoordinator>,
-    /// When the node accepts jobs even if it is not in sync.
-    jobs_deadline: MonotonicTime,
-    log: Option<LogCounts>,
-    /// The log when the last recovery started.
-    log_at_start: Option<LogCounts>,
-    active_peers: BTreeSet<NodeId>,
-    is_excluded: bool,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct InFlightRequest {
+    /// The queried peer. A coordinator that waits for its own entry to commit puts itself here.
+    peer: NodeId,
+    sent_at: MonotonicTime,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LogCounts {
+    /// Number of entries in the local log.
+    length: u64,
+    /// Number of entries that leaders have overwritten since this process started.
+    overwritten: u64,
 }
 
 impl NodeRecovery {
@@ -164,7 +192,7 @@ impl NodeRecovery {
             jobs_deadline: now + settings.jobs_only_after,
             settings,
             state: NodeState::Recovering,
-            sync: StateSyncProgress::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now },
+            sync: StateSyncProgress::Requesting(SyncRequests::new(now)),
             started_at: now,
             sync_started_at: now,
             applied_at_start: 0,
@@ -183,7 +211,8 @@ impl NodeRecovery {
         self.state
     }
 
-    /// The state used in elections, where a node that accepts jobs without being in sync counts as Recovering (E5).
+    /// The state used in elections, where a node that accepts jobs without being in sync counts as Recovering (rule
+    /// E5 in `election/mod.rs`).
     pub fn state_for_elections(&self) -> NodeState {
         if self.state == NodeState::Active && self.sync != StateSyncProgress::Done {
             NodeState::Recovering
@@ -196,88 +225,114 @@ impl NodeRecovery {
     /// first call must describe the log that the node started with.
     pub fn record_log(&mut self, length: u64, overwritten: u64) {
         self.log = Some(LogCounts { length, overwritten });
-        self.log_at_start = self.log_at_start.or(self.log);
+        if self.log_at_start.is_none() {
+            self.log_at_start = self.log;
+        }
     }
 
     /// Returns the end of the delay that the state sync is waiting for, if any.
     pub fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        let deadline = match &self.sync {
+        let sync_deadline = match &self.sync {
             StateSyncProgress::Done => return None,
-            StateSyncProgress::Requesting { in_flight: Some((_, sent_at)), .. } => {
-                *sent_at + self.settings.answer_limit
-            }
-            StateSyncProgress::Requesting { not_before, .. } => *not_before,
+            StateSyncProgress::Requesting(requests) => match requests.in_flight {
+                Some(request) => request.sent_at + self.settings.answer_limit,
+                None => requests.not_before,
+            },
             StateSyncProgress::CatchingUp { .. } => self.started_at + self.settings.warm_up,
         };
-        [deadline, self.jobs_deadline].into_iter().filter(|deadline| *deadline > now).min()
+        [sync_deadline, self.jobs_deadline].into_iter().filter(|deadline| *deadline > now).min()
     }
 
     /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: MonotonicTime, input: NodeRecoveryInput) -> Vec<NodeRecoveryEffect> {
         let mut effects = Vec::new();
-        // Encryption needs the cluster's ID, which is in its first log entry.
-        let is_unformed = self.log.is_some_and(|log| log.length == 0);
-        if is_unformed {
-            self.jobs_deadline = now + self.settings.jobs_only_after;
-        }
-        let is_waiting = self.coordinator.is_none() && matches!(self.sync, StateSyncProgress::Requesting { .. });
-        if is_waiting && (is_unformed || now >= self.jobs_deadline) {
-            self.sync_started_at = now;
-        }
-        match input {
-            NodeRecoveryInput::Failed { why: reason }
-                if matches!(self.state, NodeState::Active | NodeState::Recovering) =>
-            {
-                self.transition_to(NodeState::Failed, reason, &mut effects);
-            }
-            NodeRecoveryInput::FailureOver if self.state == NodeState::Failed => {
-                self.start_recovery(now);
-                self.transition_to(NodeState::Recovering, "simulated failure ended".into(), &mut effects);
-            }
-            NodeRecoveryInput::Coordinator(coordinator) => {
-                if let StateSyncProgress::Requesting { in_flight, .. } = &mut self.sync
-                    && self.coordinator != coordinator
-                {
-                    *in_flight = None;
-                }
-                self.coordinator = coordinator;
-            }
-            NodeRecoveryInput::Stop { why: reason }
-                if matches!(self.state, NodeState::Active | NodeState::Recovering) =>
-            {
-                self.transition_to(NodeState::Stopping, reason, &mut effects);
-            }
-            NodeRecoveryInput::ActivePeers(peers) => self.active_peers = peers,
-            NodeRecoveryInput::Outsider(is_excluded) => {
-                if is_excluded && !self.is_excluded && self.state == NodeState::Active {
-                    self.start_recovery(now);
-                    self.transition_to(NodeState::Recovering, "excluded from the cluster".into(), &mut effects);
-                }
-                if std::mem::replace(&mut self.is_excluded, is_excluded) {
-                    self.jobs_deadline = now + self.settings.jobs_only_after;
-                }
-            }
-            NodeRecoveryInput::Synced(response) if self.state != NodeState::Failed => {
-                self.handle_sync_response(now, response, &mut effects);
-            }
-            NodeRecoveryInput::Applied { applied, own_term } => {
-                (self.applied, self.has_own_term_entry) = (applied, own_term);
-            }
-            NodeRecoveryInput::Tick
-            | NodeRecoveryInput::Failed { .. }
-            | NodeRecoveryInput::FailureOver
-            | NodeRecoveryInput::Stop { .. }
-            | NodeRecoveryInput::Synced(_) => {}
-        }
+        self.restart_timers_without_cluster(now);
+        self.handle(now, input, &mut effects);
         if self.state != NodeState::Failed && !self.is_excluded {
             self.advance_sync(now, &mut effects);
+            self.accept_jobs_if_overdue(now, &mut effects);
         }
         effects
     }
 
+    /// Keeps the timers from running while there is no cluster to sync with.
+    fn restart_timers_without_cluster(&mut self, now: MonotonicTime) {
+        // A node with an empty log cannot accept jobs: encryption needs the cluster's ID, which is in the first entry.
+        let is_log_empty = self.log.is_some_and(|log| log.length == 0);
+        if is_log_empty {
+            self.jobs_deadline = now + self.settings.jobs_only_after;
+        }
+
+        // The reported duration of the recovery excludes the wait for bootstrap, and a long wait for a coordinator.
+        let awaits_coordinator = self.coordinator.is_none() && matches!(self.sync, StateSyncProgress::Requesting(_));
+        let has_waited_long = now >= self.jobs_deadline;
+        if awaits_coordinator && (is_log_empty || has_waited_long) {
+            self.sync_started_at = now;
+        }
+    }
+
+    fn handle(&mut self, now: MonotonicTime, input: NodeRecoveryInput, effects: &mut Vec<NodeRecoveryEffect>) {
+        let is_running = matches!(self.state, NodeState::Active | NodeState::Recovering);
+        match input {
+            NodeRecoveryInput::Tick => {}
+            NodeRecoveryInput::Failed { why } => {
+                if is_running {
+                    self.transition_to(NodeState::Failed, why, effects);
+                }
+            }
+            NodeRecoveryInput::FailureOver => {
+                if self.state == NodeState::Failed {
+                    self.start_recovery(now);
+                    self.transition_to(NodeState::Recovering, "simulated failure ended".into(), effects);
+                }
+            }
+            NodeRecoveryInput::Stop { why } => {
+                if is_running {
+                    self.transition_to(NodeState::Stopping, why, effects);
+                }
+            }
+            NodeRecoveryInput::Coordinator(coordinator) => self.set_coordinator(coordinator),
+            NodeRecoveryInput::ActivePeers(peers) => self.active_peers = peers,
+            NodeRecoveryInput::Outsider(is_excluded) => self.set_excluded(now, is_excluded, effects),
+            NodeRecoveryInput::Synced(response) => {
+                if self.state != NodeState::Failed {
+                    self.handle_sync_response(now, response, effects);
+                }
+            }
+            NodeRecoveryInput::Applied { applied, own_term } => {
+                self.applied = applied;
+                self.has_own_term_entry = own_term;
+            }
+        }
+    }
+
+    fn set_coordinator(&mut self, coordinator: Option<ElectedCoordinator>) {
+        if coordinator == self.coordinator {
+            return;
+        }
+        self.coordinator = coordinator;
+        // Abandon the request in flight, so that the next one does not have to wait for its timeout.
+        if let StateSyncProgress::Requesting(requests) = &mut self.sync {
+            requests.in_flight = None;
+        }
+    }
+
+    fn set_excluded(&mut self, now: MonotonicTime, is_excluded: bool, effects: &mut Vec<NodeRecoveryEffect>) {
+        let was_excluded = self.is_excluded;
+        self.is_excluded = is_excluded;
+        if was_excluded {
+            // An excluded node cannot sync, so the time allowed for the sync starts only when the exclusion ends.
+            self.jobs_deadline = now + self.settings.jobs_only_after;
+        } else if is_excluded && self.state == NodeState::Active {
+            self.start_recovery(now);
+            self.transition_to(NodeState::Recovering, "excluded from the cluster".into(), effects);
+        }
+    }
+
     fn start_recovery(&mut self, now: MonotonicTime) {
-        self.sync = StateSyncProgress::Requesting { in_flight: None, tried: BTreeSet::new(), not_before: now };
-        (self.started_at, self.sync_started_at) = (now, now);
+        self.sync = StateSyncProgress::Requesting(SyncRequests::new(now));
+        self.started_at = now;
+        self.sync_started_at = now;
         self.applied_at_start = self.applied;
         self.log_at_start = self.log;
         self.jobs_deadline = now + self.settings.jobs_only_after;
@@ -289,15 +344,16 @@ impl NodeRecovery {
         response: StateSyncResponse,
         effects: &mut Vec<NodeRecoveryEffect>,
     ) {
-        let StateSyncProgress::Requesting { in_flight, tried, not_before } = &mut self.sync else { return };
-        // Accept a response only from the most recently queried peer, and only if that peer is Active.
-        if in_flight.is_none_or(|(peer, _)| peer != response.node) {
+        let StateSyncProgress::Requesting(requests) = &mut self.sync else { return };
+        let is_from_queried_peer = requests.in_flight.is_some_and(|request| request.peer == response.node);
+        if !is_from_queried_peer {
             return;
         }
+        // Only an Active peer can serve the sync.
         if !response.active {
-            tried.insert(response.node);
-            *in_flight = None;
-            *not_before = now + self.settings.pause;
+            requests.tried.insert(response.node);
+            requests.in_flight = None;
+            requests.not_before = now + self.settings.pause;
             return;
         }
         effects.push(NodeRecoveryEffect::Adopt(response.clone()));
@@ -313,7 +369,8 @@ impl NodeRecovery {
 
     fn advance_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
         if self.has_confirmed_leadership() {
-            return self.finish(now, Some(self.settings.me), "confirmed as coordinator", effects);
+            self.finish_sync(now, self.settings.me, "confirmed as coordinator", effects);
+            return;
         }
         match &self.sync {
             StateSyncProgress::Done => {}
@@ -322,11 +379,15 @@ impl NodeRecovery {
                 let is_warmed_up = now.since(self.started_at) >= self.settings.warm_up;
                 if is_caught_up && is_warmed_up {
                     let from = response.node;
-                    self.finish(now, Some(from), &format!("in sync with node {from}"), effects);
+                    self.finish_sync(now, from, &format!("in sync with node {from}"), effects);
                 }
             }
-            StateSyncProgress::Requesting { .. } => self.request_sync(now, effects),
+            StateSyncProgress::Requesting(_) => self.request_sync(now, effects),
         }
+    }
+
+    /// Makes the node Active without being in sync, if the sync is taking too long.
+    fn accept_jobs_if_overdue(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
         if self.state == NodeState::Recovering && now >= self.jobs_deadline {
             let seconds = self.settings.jobs_only_after.as_secs_f64();
             let reason = match self.coordinator {
@@ -342,52 +403,46 @@ impl NodeRecovery {
     /// Requests a sync from the coordinator first, then from the Active peers. A peer that times out is retried after
     /// the others.
     fn request_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
-        let StateSyncProgress::Requesting { in_flight, tried, not_before } = &mut self.sync else { return };
-        if now < *not_before {
+        let StateSyncProgress::Requesting(requests) = &mut self.sync else { return };
+        if now < requests.not_before {
             return;
         }
-        if let Some((peer, sent_at)) = *in_flight {
-            if now.since(sent_at) < self.settings.answer_limit {
+        if let Some(request) = requests.in_flight {
+            if now.since(request.sent_at) < self.settings.answer_limit {
                 return;
             }
-            tried.insert(peer);
+            requests.tried.insert(request.peer);
         }
+        let has_timed_out = requests.in_flight.is_some();
+
         let local_id = self.settings.me;
         let coordinator = self.coordinator.map(|coordinator| coordinator.node);
-        let candidates: Vec<NodeId> =
-            coordinator.into_iter().chain(self.active_peers.iter().copied()).filter(|node| *node != local_id).collect();
-        let next = candidates.iter().find(|node| !tried.contains(node)).or_else(|| {
-            tried.clear();
-            candidates.first()
-        });
-        // A leader does not query peers, because only a quorum can confirm it.
-        *in_flight = match next {
-            _ if coordinator == Some(local_id) => {
-                // First wait for the entry that every leader appends at the start of its term, which may be sufficient
-                // proof. So is any pending entry, and adding more would keep a slow cluster from ever catching up.
-                if in_flight.is_some() && self.log.is_none_or(|log| log.length <= self.applied) {
-                    effects.push(NodeRecoveryEffect::ProveLeadership);
-                }
-                Some((local_id, now))
+        let mut candidates: Vec<NodeId> = coordinator.iter().chain(&self.active_peers).copied().collect();
+        candidates.retain(|node| *node != local_id);
+        let next_peer = requests.pick_peer(&candidates);
+
+        if coordinator == Some(local_id) {
+            // A leader does not query peers, because only a committed entry can confirm it. Every leader appends an
+            // entry at the start of its term, so it waits for one timeout before it adds another. It adds none while
+            // entries are pending: those are proof too, and more would keep a slow cluster from ever catching up.
+            let has_pending_entries = self.log.is_some_and(|log| log.length > self.applied);
+            if has_timed_out && !has_pending_entries {
+                effects.push(NodeRecoveryEffect::ProveLeadership);
             }
-            Some(peer) => {
-                // Allow twice the timeout. A sole peer is queried again, and its late response to the first request is
-                // still accepted.
-                let timeout = 2 * self.settings.answer_limit;
-                effects.push(NodeRecoveryEffect::AskStateSync { peer: *peer, applied: self.applied, limit: timeout });
-                Some((*peer, now))
-            }
-            None => None,
-        };
+            requests.in_flight = Some(InFlightRequest { peer: local_id, sent_at: now });
+        } else if let Some(peer) = next_peer {
+            // The request stays open for two timeouts. If there is only one peer, it is queried again after the first
+            // timeout, and its late response to this request is still accepted.
+            let limit = 2 * self.settings.answer_limit;
+            effects.push(NodeRecoveryEffect::AskStateSync { peer, applied: self.applied, limit });
+            requests.in_flight = Some(InFlightRequest { peer, sent_at: now });
+        } else {
+            requests.in_flight = None;
+        }
     }
 
-    fn finish(
-        &mut self,
-        now: MonotonicTime,
-        from: Option<NodeId>,
-        reason: &str,
-        effects: &mut Vec<NodeRecoveryEffect>,
-    ) {
+    /// Completes the sync. `from` is the peer that served it, or this node if it was confirmed as coordinator.
+    fn finish_sync(&mut self, now: MonotonicTime, from: NodeId, reason: &str, effects: &mut Vec<NodeRecoveryEffect>) {
         if self.sync == StateSyncProgress::Done || self.state == NodeState::Failed {
             return;
         }
@@ -395,17 +450,43 @@ impl NodeRecovery {
         if self.state == NodeState::Recovering {
             self.transition_to(NodeState::Active, reason.into(), effects);
         }
-        let own_entries = self.log_at_start.zip(self.log).map_or(0, |(start, current)| {
-            start.length.saturating_sub(current.overwritten.saturating_sub(start.overwritten))
-        });
-        let received = self.applied.saturating_sub(own_entries.max(self.applied_at_start));
-        let entries = if from == Some(self.settings.me) { 0 } else { received };
-        effects.push(NodeRecoveryEffect::Recovered { from, entries, took: now.since(self.sync_started_at) });
+        let entries = if from == self.settings.me { 0 } else { self.received_entries() };
+        let took = now.since(self.sync_started_at);
+        effects.push(NodeRecoveryEffect::Recovered { from: Some(from), entries, took });
+    }
+
+    /// Returns how many of the applied entries arrived during this recovery.
+    fn received_entries(&self) -> u64 {
+        let already_present = self.retained_entries().max(self.applied_at_start);
+        self.applied.saturating_sub(already_present)
+    }
+
+    /// Returns how many entries were in the log when the recovery started, and have not been overwritten since.
+    fn retained_entries(&self) -> u64 {
+        let Some(log_at_start) = self.log_at_start else { return 0 };
+        let Some(log) = self.log else { return 0 };
+        let overwritten_since_start = log.overwritten.saturating_sub(log_at_start.overwritten);
+        log_at_start.length.saturating_sub(overwritten_since_start)
     }
 
     fn transition_to(&mut self, to: NodeState, reason: String, effects: &mut Vec<NodeRecoveryEffect>) {
         effects.push(NodeRecoveryEffect::StateChanged { from: self.state, to, why: reason });
         self.state = to;
+    }
+}
+
+impl SyncRequests {
+    fn new(now: MonotonicTime) -> Self {
+        SyncRequests { in_flight: None, tried: BTreeSet::new(), not_before: now }
+    }
+
+    /// Picks the first candidate that has not been tried. Starts over once all have been.
+    fn pick_peer(&mut self, candidates: &[NodeId]) -> Option<NodeId> {
+        if let Some(untried) = candidates.iter().find(|node| !self.tried.contains(node)) {
+            return Some(*untried);
+        }
+        self.tried.clear();
+        candidates.first().copied()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Decides whether a request may have waited through a long pause of a process, such as Ctrl-Z or a closed lid.
 //!
-//! A client completes its write on another node within a second, but its first copy stays at the paused node. When the
-//! node resumes, the ledger may have forgotten the request ID, so executing that copy would apply the write again.
+//! If a node is paused, a client retries its write on another node within a second, but the first copy of the request
+//! stays at the paused node. When that node resumes, the ledger (the replicated state) may have forgotten the request
+//! ID, so executing the *stale* copy would apply the write again.
 //!
 //! A request does not say how old it is. Instead, each connection gets an [`Arrival`] when it is accepted, and its
 //! requests inherit that:
@@ -11,8 +12,9 @@
 //! accepted here:     stale              stale     fresh
 //! ```
 //!
-//! The kernel accepts connections during the pause, and the process sees them only while it is *draining*. An earlier
-//! connection stays stale permanently, because TCP can retransmit a request minutes after the computer has woken.
+//! The kernel queues new connections during the pause. The process takes them from that queue in the first second after
+//! the pause, which is called *draining*. A connection from before the pause stays stale permanently, because TCP can
+//! retransmit a request minutes after the computer has woken.
 
 use std::time::Duration;
 
@@ -62,7 +64,7 @@ impl PauseDetector {
         PauseDetector { observed_at: now, pauses: 0, drain_time_left: Duration::ZERO }
     }
 
-    /// Records that the process is running. Call it periodically, and also before each question: after a pause, a
+    /// Records that the process is running. Call it periodically, and also before each query: after a pause, a
     /// socket may be read before any timer fires.
     pub fn observe(&mut self, now: ClockReading) -> Option<PauseEvent> {
         let gap = now.since(self.observed_at);
@@ -79,7 +81,7 @@ impl PauseDetector {
         if !self.is_draining() {
             return None;
         }
-        // The process did not run during the rest of a longer gap.
+        // A running process is observed at least once per interval, so any time beyond that was not spent running.
         let running_time = uptime_gap.min(OBSERVATION_INTERVAL);
         self.drain_time_left = self.drain_time_left.saturating_sub(running_time);
         self.drain_time_left.is_zero().then_some(PauseEvent::Drained)

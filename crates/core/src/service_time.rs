@@ -10,8 +10,21 @@ use std::time::Duration;
 use image_cloud_base::protocol::load::{JobWork, ServiceTime};
 use image_cloud_base::time::MonotonicTime;
 
-/// The moving averages span about one second of work, within these numbers of jobs. Short jobs have noisy times.
-const WINDOW_JOBS: (u32, u32) = (8, 64);
+/// The moving averages span about one second of work, so that they cover more jobs if the jobs are short and their
+/// times are noisy. They span at least this many jobs.
+const MIN_WINDOW_JOBS: u32 = 8;
+
+/// The moving averages span at most this many jobs.
+const MAX_WINDOW_JOBS: u32 = 64;
+
+/// A job that takes less than this fraction of its predicted time is much faster than predicted.
+const MUCH_FASTER_RATIO: f64 = 0.5;
+
+/// [`ServiceTimeEstimator::min_time`] treats a job as at most this multiple of the mean size.
+const MAX_EXTRAPOLATION: f64 = 2.0;
+
+/// Lower bound of the mean time as a divisor, in seconds.
+const MIN_MEAN_TIME: f64 = 1e-6;
 
 /// The share of a job's time that is assumed to depend on its size, until the node has run jobs of different sizes.
 const DEFAULT_VARIABLE_SHARE: f64 = 0.5;
@@ -19,60 +32,8 @@ const DEFAULT_VARIABLE_SHARE: f64 = 0.5;
 /// The relative variance of job sizes at which the measured share and the default have equal weight.
 const MIN_SIZE_VARIANCE: f64 = 0.01;
 
-/// An estimate spans about this time, so it has expired once the node has been idle for as long.
+/// The estimate expires once the node has been idle for this long, which is about the time that the averages span.
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Moving averages of the sizes and times of jobs. Times are in seconds.
-#[derive(Clone, Copy, Debug, Default)]
-struct JobTimeRegression {
-    samples: u32,
-    mean_work: f64,
-    mean_time: f64,
-    work_variance: f64,
-    covariance: f64,
-    /// How much of the mean may be chance: its standard error, from the jobs that took longer than predicted. That is
-    /// all of one outlier's effect, but little of a lasting slowdown's.
-    uncertainty: f64,
-}
-
-impl JobTimeRegression {
-    fn add(&mut self, work: JobWork, time: Duration) {
-        let window = (self.mean_time.recip() as u32).clamp(WINDOW_JOBS.0, WINDOW_JOBS.1);
-        self.samples = (self.samples + 1).min(window);
-        let weight = 1.0 / f64::from(self.samples);
-        if self.samples > 1 {
-            let delay = (time.as_secs_f64() - self.predict(work)).max(0.0);
-            self.uncertainty = f64::hypot((1.0 - weight) * self.uncertainty, weight * delay);
-        }
-        let work_error = work.0 as f64 - self.mean_work;
-        let time_error = time.as_secs_f64() - self.mean_time;
-        self.mean_work += weight * work_error;
-        self.mean_time += weight * time_error;
-        self.work_variance = (1.0 - weight) * (self.work_variance + weight * work_error * work_error);
-        self.covariance = (1.0 - weight) * (self.covariance + weight * work_error * time_error);
-    }
-
-    /// The share of the mean time that is proportional to size: the slope of the line, relative to the means.
-    fn variable_share(&self) -> f64 {
-        let mean_work = self.mean_work.max(1.0);
-        let covariance = self.covariance / (mean_work * self.mean_time.max(1e-6));
-        let variance = self.work_variance / (mean_work * mean_work);
-        ((covariance + MIN_SIZE_VARIANCE * DEFAULT_VARIABLE_SHARE) / (variance + MIN_SIZE_VARIANCE)).clamp(0.0, 1.0)
-    }
-
-    fn predict(&self, work: JobWork) -> f64 {
-        let share = self.variable_share();
-        self.mean_time * (1.0 - share + share * work.0 as f64 / self.mean_work.max(1.0))
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-struct RunningJob {
-    work: JobWork,
-    started_at: MonotonicTime,
-    /// How long the node had been idle.
-    idle_time: Duration,
-}
 
 /// Measures the jobs that one node's workers run.
 #[derive(Clone, Debug, Default)]
@@ -91,26 +52,32 @@ impl ServiceTimeEstimator {
 
     /// Ends a job, and measures it if its time `is_representative` of the node's speed.
     pub fn finish(&mut self, now: MonotonicTime, id: u64, is_representative: bool) {
-        let Some(job) = self.running.remove(&id).filter(|_| is_representative) else { return };
-        let time = now.since(job.started_at);
-        // A slow node receives few jobs, so one job has to prove that it has recovered. The line keeps its shape.
-        let factor = time.as_secs_f64() / self.completed.predict(job.work);
-        let is_expired = job.idle_time >= MAX_IDLE_INTERVAL;
-        let is_far_off = factor < 0.5 && job.idle_time.as_secs_f64() >= self.completed.mean_time / 2.0;
-        if (is_expired && factor < 1.0) || is_far_off {
-            self.completed.mean_time *= factor;
-            self.completed.covariance *= factor;
-            self.completed.uncertainty = 0.0;
-            self.completed.samples = self.completed.samples.min(WINDOW_JOBS.0);
+        let Some(job) = self.running.remove(&id) else { return };
+        if !is_representative {
+            return;
         }
+        let time = now.since(job.started_at);
+
+        // A slow node receives few jobs, so a single fast job after an idle period must be enough to show that the node
+        // has recovered. If the job is much faster than predicted, a shorter idle period is sufficient.
+        let ratio_to_prediction = time.as_secs_f64() / self.completed.predict(job.work);
+        let is_faster = ratio_to_prediction < 1.0;
+        let is_much_faster = ratio_to_prediction < MUCH_FASTER_RATIO;
+        let has_estimate_expired = job.idle_time >= MAX_IDLE_INTERVAL;
+        let was_idle_for_half_a_job = job.idle_time.as_secs_f64() >= self.completed.mean_time / 2.0;
+        if (is_faster && has_estimate_expired) || (is_much_faster && was_idle_for_half_a_job) {
+            self.completed.rescale(ratio_to_prediction);
+        }
+
         self.completed.add(job.work, time);
         self.last_completed_at = now;
     }
 
     /// Predicts a job's time without extrapolating far beyond the sizes measured. Zero until a job has completed.
     pub fn min_time(&self, work: JobWork) -> Duration {
-        let work = JobWork(work.0.min((2.0 * self.completed.mean_work) as u64));
-        Duration::from_secs_f64(self.completed.predict(work))
+        let max_work = (MAX_EXTRAPOLATION * self.completed.mean_work) as u64;
+        let capped_work = JobWork(work.0.min(max_work));
+        Duration::from_secs_f64(self.completed.predict(capped_work))
     }
 
     /// Returns the service time less its uncertainty, or `None` until a job has started. Overdue jobs count with the time
@@ -124,13 +91,87 @@ impl ServiceTimeEstimator {
                 estimate.add(job.work, time);
             }
         }
-        (estimate.samples > 0).then(|| ServiceTime {
+        if estimate.samples == 0 {
+            return None;
+        }
+        Some(ServiceTime {
             mean_micros: (estimate.mean_time * 1e6).round() as u64,
             mean_work: JobWork(estimate.mean_work.round() as u64),
             variable_percent: (self.completed.variable_share() * 100.0).round() as u8,
             is_lower_bound: self.completed.samples == 0,
         })
     }
+}
+
+/// Moving averages of the sizes and times of jobs. Times are in seconds.
+#[derive(Clone, Copy, Debug, Default)]
+struct JobTimeRegression {
+    samples: u32,
+    mean_work: f64,
+    mean_time: f64,
+    work_variance: f64,
+    covariance: f64,
+    /// The part of `mean_time` that may be due to chance: its standard error, counting only the jobs that took longer
+    /// than predicted. Subtracting it cancels the effect of a single slow job, but hides little of a lasting slowdown.
+    uncertainty: f64,
+}
+
+impl JobTimeRegression {
+    fn add(&mut self, work: JobWork, time: Duration) {
+        let jobs_per_second = self.mean_time.recip() as u32;
+        let window = jobs_per_second.clamp(MIN_WINDOW_JOBS, MAX_WINDOW_JOBS);
+        self.samples = (self.samples + 1).min(window);
+        let weight = 1.0 / f64::from(self.samples);
+
+        if self.samples > 1 {
+            let delay = (time.as_secs_f64() - self.predict(work)).max(0.0);
+            // Independent errors combine as the root of the sum of their squares.
+            self.uncertainty = f64::hypot((1.0 - weight) * self.uncertainty, weight * delay);
+        }
+
+        // These are the standard updates of an exponentially weighted mean, variance and covariance.
+        let work_error = work.0 as f64 - self.mean_work;
+        let time_error = time.as_secs_f64() - self.mean_time;
+        self.mean_work += weight * work_error;
+        self.mean_time += weight * time_error;
+        self.work_variance = (1.0 - weight) * (self.work_variance + weight * work_error * work_error);
+        self.covariance = (1.0 - weight) * (self.covariance + weight * work_error * time_error);
+    }
+
+    /// The share of the mean time that is proportional to size: the slope of the line, relative to the means.
+    fn variable_share(&self) -> f64 {
+        let mean_work = self.mean_work.max(1.0);
+        let relative_covariance = self.covariance / (mean_work * self.mean_time.max(MIN_MEAN_TIME));
+        let relative_variance = self.work_variance / (mean_work * mean_work);
+        // The slope is covariance / variance. The added terms pull it toward the default while the sizes hardly vary.
+        let blended_covariance = relative_covariance + MIN_SIZE_VARIANCE * DEFAULT_VARIABLE_SHARE;
+        let blended_variance = relative_variance + MIN_SIZE_VARIANCE;
+        (blended_covariance / blended_variance).clamp(0.0, 1.0)
+    }
+
+    /// Predicts the time of a job of size `work`, in seconds.
+    fn predict(&self, work: JobWork) -> f64 {
+        let variable_share = self.variable_share();
+        let fixed_part = 1.0 - variable_share;
+        let variable_part = variable_share * work.0 as f64 / self.mean_work.max(1.0);
+        self.mean_time * (fixed_part + variable_part)
+    }
+
+    /// Multiplies all predicted times by `factor`, and shortens the window so that the next jobs have more weight.
+    fn rescale(&mut self, factor: f64) {
+        self.mean_time *= factor;
+        self.covariance *= factor;
+        self.uncertainty = 0.0;
+        self.samples = self.samples.min(MIN_WINDOW_JOBS);
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RunningJob {
+    work: JobWork,
+    started_at: MonotonicTime,
+    /// How long the node had been idle when the job started.
+    idle_time: Duration,
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Nominee side of an election: validates the nomination against the local probe verdict and starts a Raft campaign.
+//!
+//! An accepted nomination is a *candidacy*. During a candidacy, the node starts one or more Raft *campaigns*, until a
+//! new leader is known or the candidacy expires. `mod.rs` defines the other terms, and the campaign types (E3).
 
 use std::time::Duration;
 
@@ -108,9 +111,8 @@ impl Election {
         let Some(verdict) = self.local_response(round, vacancy).and_then(|response| response.verdict) else { return };
         let is_superseded = self.latest_leadership.is_some_and(|latest| latest.is_later_than(vacancy));
         let local_standing = standings.iter().find(|standing| standing.member == self.settings.me);
-        let is_behind = local_standing
-            .is_none_or(|local_standing| !is_electable(local_standing, &standings, &self.raft.voters))
-            && self.enforces(ElectionRule::CheckLogs);
+        let has_current_log = local_standing.is_some_and(|local| is_electable(local, &standings, &self.raft.voters));
+        let is_behind = !has_current_log && self.enforces(ElectionRule::CheckLogs);
         let is_stopping = self.state == NodeState::Stopping;
         if from.node != round.caller || is_superseded || is_behind || is_stopping {
             return;
@@ -128,15 +130,20 @@ impl Election {
         verdict: ProbeVerdict,
         standings: &[CandidateStatus],
     ) -> Option<CampaignKind> {
-        let allowed = match LeaderProbeTally::from_standings(standings, &self.raft.voters).permitted_campaign(verdict) {
-            None if !self.enforces(ElectionRule::AgreeOnDeath) => Some(CampaignKind::AgreedDeath),
-            allowed => allowed,
+        let tally = LeaderProbeTally::from_standings(standings, &self.raft.voters);
+        let allowed = match tally.permitted_campaign(verdict) {
+            Some(allowed) => allowed,
+            None if self.enforces(ElectionRule::AgreeOnDeath) => return None,
+            // Only mutation tests disable the rule.
+            None => CampaignKind::AgreedDeath,
         };
-        match (requested, allowed?) {
-            (CampaignKind::AgreedDeath, CampaignKind::AgreedDeath) => Some(self.campaign_after_agreed_death(vacancy)),
-            (CampaignKind::AgreedDeath | CampaignKind::PreVote, _) => Some(CampaignKind::PreVote),
+        match requested {
+            CampaignKind::AgreedDeath if allowed == CampaignKind::AgreedDeath => {
+                Some(self.campaign_after_agreed_death(vacancy))
+            }
+            CampaignKind::AgreedDeath | CampaignKind::PreVote => Some(CampaignKind::PreVote),
             // A node bootstraps the cluster only as a result of its own round, never by nomination.
-            (CampaignKind::Initialise, _) => None,
+            CampaignKind::Initialise => None,
         }
     }
 
@@ -166,13 +173,12 @@ impl Election {
         campaign: CampaignKind,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        // A campaign that is never retried ignores further nominations, so they must not change its record either.
+        // If a campaign without retries is waiting for votes, a second nomination starts nothing new. Keep the first
+        // candidacy, so that the election result describes the round that led to the campaign.
         if self.candidate.running().is_some_and(|candidacy| candidacy.vacancy == vacancy && candidacy.awaits_votes()) {
             return;
         }
-        let queried_at = self.local_response(round, vacancy).map_or(now, |response| response.queried_at);
-        let suspicion = vacancy.and_then(|vacancy| self.suspected.get(&vacancy.node));
-        let detected_at = suspicion.map_or(queried_at, |suspicion| suspicion.since.min(queried_at));
+        let detected_at = self.vacancy_detected_at(now, round, vacancy);
         let lease = if campaign == CampaignKind::PreVote { self.settings.lease } else { Duration::ZERO };
         let deadline = now + lease + self.settings.nominee_timeout;
         // Preserve the stage, so that a second nomination does not trigger a second campaign.
@@ -180,6 +186,20 @@ impl Election {
         let candidacy = Candidacy { round, vacancy, cause, ranked, campaign, detected_at, deadline, stage };
         self.candidate = CandidateRole::Running(candidacy);
         self.advance_candidacy(now, effects);
+    }
+
+    /// Returns when this node learned of the vacancy, from the round's query or from its own earlier suspicion.
+    fn vacancy_detected_at(
+        &self,
+        now: MonotonicTime,
+        round: ElectionRoundId,
+        vacancy: Option<ElectedCoordinator>,
+    ) -> MonotonicTime {
+        let queried_at = self.local_response(round, vacancy).map_or(now, |response| response.queried_at);
+        match vacancy.and_then(|vacancy| self.suspected.get(&vacancy.node)) {
+            Some(suspicion) => suspicion.since.min(queried_at),
+            None => queried_at,
+        }
     }
 
     pub(super) fn extend_candidacy(&mut self, delay: Duration) {
@@ -194,21 +214,12 @@ impl Election {
             self.candidate = CandidateRole::Expired(candidacy.clone());
             return;
         }
-        let is_due = match candidacy.stage {
-            CandidacyStage::Ready => true,
-            CandidacyStage::Requested { retry_at, .. } => retry_at.is_some_and(|retry_at| now >= retry_at),
-            CandidacyStage::Rejected { until, .. } => now >= until,
-        };
-        let history = self.campaign_history.filter(|history| history.vacancy == candidacy.vacancy);
-        let backoff_elapsed = !self.enforces(ElectionRule::BackOff)
-            || history.is_none_or(|history| now.since(history.last_attempt_at) >= self.settings.back_off);
-        // A slow sync may be a vote, which a new term would discard. Right after an agreed death, it is only a write.
-        let follows_death = candidacy.campaign == CampaignKind::AgreedDeath && history.is_none();
-        if !is_due || !backoff_elapsed || (self.is_paused() && !follows_death) {
+        if !self.is_campaign_due(now, candidacy) {
             return;
         }
-        let has_coordinator = self.coordinator().is_some() && candidacy.cause != STUCK_TRANSFER;
-        if candidacy.stage != CandidacyStage::Ready && has_coordinator {
+        let is_retry = candidacy.stage != CandidacyStage::Ready;
+        let has_working_coordinator = self.coordinator().is_some() && candidacy.cause != STUCK_TRANSFER;
+        if is_retry && has_working_coordinator {
             // The coordinator is reachable again and Raft has not replaced it, so there is no vacancy.
             self.candidate = CandidateRole::NotNominated;
             return;
@@ -216,10 +227,38 @@ impl Election {
         self.start_campaign(now, effects);
     }
 
+    /// Whether the candidacy's first campaign, or a retry, may start now.
+    fn is_campaign_due(&self, now: MonotonicTime, candidacy: &Candidacy) -> bool {
+        let history = self.campaign_history_for(candidacy.vacancy);
+        let has_just_campaigned =
+            history.is_some_and(|history| now.since(history.last_attempt_at) < self.settings.back_off);
+        if has_just_campaigned && self.enforces(ElectionRule::BackOff) {
+            return false;
+        }
+
+        // A slow disk may be syncing a vote, which a new term would discard, so campaigns wait for it (E9). The first
+        // campaign after an agreed death does not wait, because at that point the disk is only syncing log entries.
+        let is_first_after_death = candidacy.campaign == CampaignKind::AgreedDeath && history.is_none();
+        if self.is_paused() && !is_first_after_death {
+            return false;
+        }
+
+        match candidacy.stage {
+            CandidacyStage::Ready => true,
+            CandidacyStage::Requested { retry_at, .. } => retry_at.is_some_and(|retry_at| now >= retry_at),
+            CandidacyStage::Rejected { until, .. } => now >= until,
+        }
+    }
+
+    fn campaign_history_for(&self, vacancy: Option<ElectedCoordinator>) -> Option<CampaignHistory> {
+        self.campaign_history.filter(|history| history.vacancy == vacancy)
+    }
+
     fn start_campaign(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let backoff = self.next_backoff();
         let Some(mut candidacy) = self.candidate.running().cloned() else { return };
         if candidacy.campaign == CampaignKind::AgreedDeath {
+            // A later term may have begun since the nomination.
             candidacy.campaign = self.campaign_after_agreed_death(candidacy.vacancy);
         }
         let members = match candidacy.campaign {
@@ -235,7 +274,8 @@ impl Election {
             vacancy: candidacy.vacancy,
             members,
         });
-        let history = self.campaign_history.filter(|history| history.vacancy == candidacy.vacancy);
+
+        let history = self.campaign_history_for(candidacy.vacancy);
         let first_term = history.map_or(term, |history| history.first_term);
         self.campaign_history = Some(CampaignHistory { vacancy: candidacy.vacancy, first_term, last_attempt_at: now });
         self.candidate = CandidateRole::Running(candidacy);
@@ -244,7 +284,7 @@ impl Election {
     /// Returns the candidacy that won `term`, if any. It may have expired before the last vote arrived.
     pub(super) fn winning_candidacy(&self, term: Term) -> Option<&Candidacy> {
         let candidacy = self.candidate.latest()?;
-        let history = self.campaign_history.filter(|history| history.vacancy == candidacy.vacancy)?;
+        let history = self.campaign_history_for(candidacy.vacancy)?;
         (term > history.first_term).then_some(candidacy)
     }
 
@@ -267,7 +307,9 @@ impl Election {
     ) {
         let until = now + self.next_backoff();
         let CandidateRole::Running(candidacy) = &mut self.candidate else { return };
-        if matches!(candidacy.stage, CandidacyStage::Requested { term: requested_term, .. } if requested_term == term) {
+        if let CandidacyStage::Requested { term: requested_term, .. } = candidacy.stage
+            && requested_term == term
+        {
             candidacy.stage = CandidacyStage::Rejected { term, until };
             effects.push(ElectionEffect::CampaignRefused { term, why: reason });
         }

@@ -1,8 +1,11 @@
 //! Ranks candidates from the standings collected in one round.
+//!
+//! A *standing* is one node's response: its load, last log position, state, and verdict on whether the coordinator is
+//! gone. The verdicts decide whether there is a campaign (E3), and the rest decides which node is nominated (E1).
 
 use std::cmp::Ordering;
 
-use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ProbeVerdict};
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
@@ -57,11 +60,11 @@ impl LeaderProbeTally {
 /// Whether the candidate's log is at least as up to date as the logs of a majority of all voters, including itself
 /// (E1). Otherwise Raft cannot elect it, even if it is only one entry behind.
 pub fn is_electable(candidate: &CandidateStatus, standings: &[CandidateStatus], voters: &[MemberId]) -> bool {
-    let not_ahead = standings
+    let possible_votes = standings
         .iter()
         .filter(|standing| voters.contains(&standing.member) && standing.last_log <= candidate.last_log)
         .count();
-    voters.contains(&candidate.member) && not_ahead >= majority(voters.len())
+    voters.contains(&candidate.member) && possible_votes >= majority(voters.len())
 }
 
 /// Returns the index of `node` in the preference list (lower is better). Unlisted nodes tie for last.
@@ -82,33 +85,52 @@ pub fn sort_by_rank(
         .map(|standing| standing.member)
         .collect();
     standings.sort_by(|a, b| {
-        electable.contains(&b.member).cmp(&electable.contains(&a.member)).then_with(|| compare_rank(a, b, prefer))
+        let is_a_lagging = !electable.contains(&a.member);
+        let is_b_lagging = !electable.contains(&b.member);
+        // `false` sorts before `true`, so lagging nodes come last.
+        is_a_lagging.cmp(&is_b_lagging).then_with(|| compare_rank(a, b, prefer))
     });
     standings
 }
 
 /// Compares two nodes by rank, ignoring electability.
 fn compare_rank(a: &CandidateStatus, b: &CandidateStatus, prefer: &[NodeId]) -> Ordering {
-    let key = |standing: &CandidateStatus| {
-        let node = standing.member.node;
-        (standing.state != NodeState::Active, preference_rank(prefer, node), standing.load, node)
-    };
-    key(a).cmp(&key(b))
+    Rank::of(a, prefer).cmp(&Rank::of(b, prefer)).then(a.member.node.cmp(&b.member.node))
+}
+
+/// A node's rank, apart from its electability and ID. The fields are compared from top to bottom, and lower is better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_inactive: bool,
+    position_in_prefer: usize,
+    load: NodeLoad,
+}
+
+impl Rank {
+    fn of(standing: &CandidateStatus, prefer: &[NodeId]) -> Rank {
+        Rank {
+            is_inactive: standing.state != NodeState::Active,
+            position_in_prefer: preference_rank(prefer, standing.member.node),
+            load: standing.load,
+        }
+    }
 }
 
 /// Returns the electable nodes in rank order, excluding Stopping nodes and a coordinator that is still Raft leader
 /// locally and therefore cannot campaign.
 pub fn candidates(ranked: &[CandidateStatus], voters: &[MemberId], vacancy: Option<ElectedCoordinator>) -> Vec<NodeId> {
-    let is_still_leader = |standing: &CandidateStatus| {
-        matches!(standing.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
-            && vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node)
-    };
     ranked
         .iter()
-        .filter(|standing| is_electable(standing, ranked, voters) && !is_still_leader(standing))
+        .filter(|standing| is_electable(standing, ranked, voters) && !is_still_leader(standing, vacancy))
         .filter(|standing| standing.state != NodeState::Stopping)
         .map(|standing| standing.member.node)
         .collect()
+}
+
+/// Whether the standing is from the coordinator that is being replaced, and says that it is still the Raft leader.
+fn is_still_leader(standing: &CandidateStatus, vacancy: Option<ElectedCoordinator>) -> bool {
+    let is_old_coordinator = vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node);
+    is_old_coordinator && matches!(standing.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
 }
 
 /// Finds the transfer target for the last step of `winner`'s election (E1): a lagging voter that beats the winner on
@@ -119,14 +141,12 @@ pub fn find_better_lagging_node(
     prefer: &[NodeId],
     winner: NodeId,
 ) -> Option<MemberId> {
-    let winner = ranked.iter().find(|standing| standing.member.node == winner)?;
-    let rank_key = |standing: &CandidateStatus| {
-        (standing.state != NodeState::Active, preference_rank(prefer, standing.member.node), standing.load)
-    };
+    let winner_standing = ranked.iter().find(|standing| standing.member.node == winner)?;
+    let winner_rank = Rank::of(winner_standing, prefer);
     ranked
         .iter()
         .filter(|standing| voters.contains(&standing.member) && !is_electable(standing, ranked, voters))
-        .filter(|standing| rank_key(standing) < rank_key(winner))
+        .filter(|standing| Rank::of(standing, prefer) < winner_rank)
         .min_by(|a, b| compare_rank(a, b, prefer))
         .map(|standing| standing.member)
 }

@@ -7,20 +7,21 @@
 //! Missing Raft acknowledgments take longer, but reveal other causes, such as a long round trip or a hung Raft task. They
 //! count only if another node could do better: when all links are congested, an election would not help.
 //!
-//! A muted leader retries now and then. It gets no acknowledgments otherwise, and a voter whose log lags may not even
-//! know it as a member until it has received its entries.
+//! A leader without a quorum first waits, and then alternates between being silent and retrying ([`LossStage`]). It is
+//! *muted* in both of those stages. The retries are needed because a silent leader gets no acknowledgments. Also, a
+//! voter with a lagging log may not know that the leader is a member until the leader's entries arrive.
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::time::MonotonicTime;
 
 use super::peers::{PeerElectionStatus, RAFT_HEARTBEATS_PER_LEASE};
 use super::{Election, ElectionEffect};
 
-/// Time between two retries, in leases. A follower may trust the leader for one more lease, and then needs the
-/// dead-man switch if its membership differs from that of its peers.
+/// Time between two retries, in leases. It must be long enough for the followers to elect another leader: a follower
+/// may trust the old leader for one more lease, and then has to wait for the dead-man switch (E6) if its membership
+/// differs from that of its peers.
 const MUTED_LEASES: u32 = 4;
 
 /// A leader's contact with a quorum.
@@ -47,6 +48,7 @@ pub(super) enum Missing {
 pub(super) enum LossStage {
     /// The node still acts as coordinator.
     Waiting,
+    /// The node sends no appends, and only one heartbeat per second.
     Silent,
     /// The node sends again, but does not act as coordinator.
     Retrying,
@@ -57,7 +59,9 @@ impl Election {
     pub fn record_quorum_ack_age(&mut self, age: Option<Duration>) {
         if let Some(leadership) = &mut self.leadership {
             let needs_acks = self.raft.voters.len() > 1;
-            leadership.quorum_ack_age = needs_acks.then_some(age.unwrap_or(Duration::MAX));
+            // A leader without any acknowledgment is treated like one whose acknowledgment is very old.
+            let age = age.unwrap_or(Duration::MAX);
+            leadership.quorum_ack_age = if needs_acks { Some(age) } else { None };
         }
     }
 
@@ -88,57 +92,89 @@ impl Election {
         }
     }
 
+    /// Returns the state that follows `contact`. `ack_age` is the age of a quorum's latest Raft acknowledgment.
     fn next_contact(&self, now: MonotonicTime, contact: QuorumContact, ack_age: Option<Duration>) -> QuorumContact {
-        let has_acks = ack_age.is_none_or(|age| age <= self.settings.lease);
-        let missing = if !self.is_quorum(|peer| !self.suspects(peer.member.node)) {
-            Missing::Heartbeats
-        } else if !self.is_quorum(|peer| self.is_linked(peer)) {
-            Missing::HeartbeatAcks
-        } else if !has_acks && self.is_participating() && self.has_possible_successor() {
-            Missing::RaftAcks
-        } else {
-            return QuorumContact::Reachable;
-        };
-        let enter = |stage| QuorumContact::Lost { missing, stage, since: now };
-        let QuorumContact::Lost { missing: was_missing, stage, since } = contact else {
-            return enter(LossStage::Waiting);
-        };
-        let elapsed = now.since(since);
-        // The wait covers two Raft heartbeats, because a pause of this process also expires the lease.
-        let is_ack_overdue = elapsed >= 2 * self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
-        let is_overdue =
-            if missing == Missing::RaftAcks { is_ack_overdue } else { elapsed >= self.quorum_loss_timeout() };
-        match stage {
-            // A link has returned, and its outage explains whatever is still missing.
-            _ if missing > was_missing => enter(LossStage::Waiting),
-            LossStage::Waiting if missing < was_missing => enter(LossStage::Waiting),
-            // A follower acknowledges nothing while it syncs a vote, or any entry before release 0.6.0.
-            LossStage::Waiting | LossStage::Retrying if missing == Missing::RaftAcks && self.is_paused() => {
-                enter(stage)
-            }
-            LossStage::Waiting if is_overdue => enter(LossStage::Silent),
-            LossStage::Silent if ack_age.is_some() && elapsed >= MUTED_LEASES * self.settings.lease => {
-                enter(LossStage::Retrying)
-            }
-            LossStage::Retrying if !has_acks && is_ack_overdue => enter(LossStage::Silent),
-            // Peers stop acknowledging the heartbeats of a silent node, which says nothing about the link.
-            _ if missing == Missing::HeartbeatAcks => contact,
-            _ => QuorumContact::Lost { missing, stage, since },
+        let Some(missing) = self.missing_from_quorum(ack_age) else { return QuorumContact::Reachable };
+        let newly_lost = QuorumContact::Lost { missing, stage: LossStage::Waiting, since: now };
+        let QuorumContact::Lost { missing: was_missing, stage, since } = contact else { return newly_lost };
+
+        // If something less basic is missing now, a link has returned. Its outage explains what is still missing, so
+        // the wait starts again.
+        let has_link_returned = missing > was_missing;
+        let has_changed_while_waiting = stage == LossStage::Waiting && missing != was_missing;
+        if has_link_returned || has_changed_while_waiting {
+            return newly_lost;
         }
+
+        // A follower acknowledges nothing while it syncs a vote (or, before release 0.6.0, any entry). The timer
+        // therefore restarts while a slow disk is syncing (E9).
+        let awaits_raft_acks = missing == Missing::RaftAcks && stage != LossStage::Silent;
+        if awaits_raft_acks && self.is_paused() {
+            return QuorumContact::Lost { missing, stage, since: now };
+        }
+
+        if self.is_stage_over(stage, missing, now.since(since), ack_age) {
+            let next_stage = match stage {
+                LossStage::Waiting | LossStage::Retrying => LossStage::Silent,
+                LossStage::Silent => LossStage::Retrying,
+            };
+            return QuorumContact::Lost { missing, stage: next_stage, since: now };
+        }
+
+        // Peers stop acknowledging the heartbeats of a silent node. That says nothing about the link, so the recorded
+        // cause stays as it is.
+        if missing == Missing::HeartbeatAcks {
+            return contact;
+        }
+        QuorumContact::Lost { missing, stage, since }
+    }
+
+    /// Returns the most basic thing that this leader lacks from a quorum, if any.
+    fn missing_from_quorum(&self, ack_age: Option<Duration>) -> Option<Missing> {
+        if !self.is_quorum(|peer| !self.suspects(peer.member.node)) {
+            Some(Missing::Heartbeats)
+        } else if !self.is_quorum(|peer| self.is_linked(peer)) {
+            Some(Missing::HeartbeatAcks)
+        } else if self.has_lease_expired(ack_age) && self.is_participating() && self.has_possible_successor() {
+            Some(Missing::RaftAcks)
+        } else {
+            None
+        }
+    }
+
+    /// Whether a leader that has spent `elapsed` in `stage` moves on to the next stage.
+    fn is_stage_over(&self, stage: LossStage, missing: Missing, elapsed: Duration, ack_age: Option<Duration>) -> bool {
+        // A pause of this process also expires the lease, so the leader gets two Raft heartbeats to renew it.
+        let raft_ack_timeout = 2 * self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
+        match stage {
+            LossStage::Waiting if missing == Missing::RaftAcks => elapsed >= raft_ack_timeout,
+            LossStage::Waiting => elapsed >= self.quorum_loss_timeout(),
+            LossStage::Silent => ack_age.is_some() && elapsed >= MUTED_LEASES * self.settings.lease,
+            LossStage::Retrying => self.has_lease_expired(ack_age) && elapsed >= raft_ack_timeout,
+        }
+    }
+
+    fn has_lease_expired(&self, ack_age: Option<Duration>) -> bool {
+        ack_age.is_some_and(|age| age > self.settings.lease)
     }
 
     /// Whether this node and the peers that satisfy `condition` are a majority.
     pub(super) fn is_quorum(&self, condition: impl Fn(&PeerElectionStatus) -> bool) -> bool {
         let nodes = self.nodes();
-        let counts = |node: &&NodeId| **node == self.local_id() || self.peer_reports.get(node).is_some_and(&condition);
-        nodes.iter().filter(counts).count() >= majority(nodes.len())
+        let mut count = 0;
+        for node in &nodes {
+            if *node == self.local_id() || self.peer_reports.get(node).is_some_and(&condition) {
+                count += 1;
+            }
+        }
+        count >= majority(nodes.len())
     }
 
     /// Delay between suspecting too many peers and muting.
     ///
     /// Suspecting a peer already takes one suspicion timeout, so the total is two suspicion timeouts or three round
     /// trips, whichever is longer. On a high-latency link, retransmitting a lost packet takes that long. The sample
-    /// may come from a single slow follower, so it counts only as far as elections allow for it.
+    /// may come from a single slow follower, so the round trip is capped at one Raft heartbeat interval.
     fn quorum_loss_timeout(&self) -> Duration {
         let suspicion_timeout = self.settings.suspicion;
         let round_trip = self.round_trip.min(self.settings.lease / RAFT_HEARTBEATS_PER_LEASE);

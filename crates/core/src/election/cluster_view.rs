@@ -51,16 +51,16 @@ impl Election {
         }
     }
 
-    /// Whether this node reaches a quorum, but none without a peer whose disk is stalled.
+    /// Whether this node reaches a quorum, but each such quorum includes a peer whose disk is stalled.
     fn needs_stalled_disk(&self) -> bool {
         let is_stalled = |peer: &PeerElectionStatus| peer.disk.is_stalled(&self.settings);
-        // The first condition spares the usual case from counting quorums.
+        // Usually no disk is stalled. Checking that first avoids counting quorums.
         self.trusted_peers().any(is_stalled)
             && self.is_quorum(|peer| self.is_linked(peer))
             && !self.is_quorum(|peer| self.is_linked(peer) && !is_stalled(peer))
     }
 
-    /// Whether the peer is linked to this node, and reaches a majority without it and without any slow disk.
+    /// Whether the peer is linked to this node, and reaches a majority that has neither this node nor a slow disk.
     fn reaches_fast_quorum(&self, report: &PeerElectionStatus) -> bool {
         self.is_linked(report) && self.reaches_other_majority(report, |node| !self.is_known_to_be_slow(node))
     }

@@ -1,6 +1,8 @@
 //! Coordinator confirmation: a node becomes coordinator only by becoming the Raft leader (E2).
+//!
+//! A node learns of a *leadership* (a term and its leader) from its own Raft or from a peer, and keeps the latest one.
+//! When the node itself becomes leader, it builds the election result and announces it to its peers.
 
-use std::mem;
 use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId, Term};
@@ -24,8 +26,8 @@ impl Election {
         if view.term < self.raft.term && self.enforces(ElectionRule::CompareTerms) {
             return;
         }
-        let is_new_term_or_cluster =
-            view.term > self.raft.term || (self.raft.voters.is_empty() && !view.voters.is_empty());
+        let is_new_term = view.term > self.raft.term;
+        let is_new_cluster = self.raft.voters.is_empty() && !view.voters.is_empty();
         self.raft = view;
         self.update_leadership(now, effects);
         if !self.is_uninitialized() {
@@ -39,7 +41,7 @@ impl Election {
             }
             // A vote is in progress or the cluster was just bootstrapped. A leader may emerge shortly, so back off
             // before starting a round.
-            None if is_new_term_or_cluster => self.back_off(now),
+            None if is_new_term || is_new_cluster => self.back_off(now),
             Some(_) | None => {}
         }
     }
@@ -54,7 +56,9 @@ impl Election {
             self.policy.record_successor();
         }
         // A late report of the same leadership that the round considers vacant must not cancel the round.
-        self.round.take_if(|round| leadership.is_later_than(round.vacancy));
+        if self.round.as_ref().is_some_and(|round| leadership.is_later_than(round.vacancy)) {
+            self.round = None;
+        }
         if self.candidate.latest().is_some_and(|candidacy| leadership.is_later_than(candidacy.vacancy)) {
             self.candidate = CandidateRole::NotNominated;
         }
@@ -72,11 +76,14 @@ impl Election {
     /// Announces this node as coordinator, once per term, if it is the Raft leader in the latest known term.
     pub(super) fn announce_if_leader(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let Some(term) = self.confirmed_term() else { return };
-        let is_latest = self.latest_leadership.is_none_or(|latest| term >= latest.term)
-            || !self.enforces(ElectionRule::CompareTerms);
-        if term <= self.announced_term || !is_latest {
+        if term <= self.announced_term {
             return;
         }
+        let is_superseded = self.latest_leadership.is_some_and(|latest| latest.term > term);
+        if is_superseded && self.enforces(ElectionRule::CompareTerms) {
+            return;
+        }
+
         let leadership = ElectedCoordinator { term, node: self.local_id() };
         let result = self.build_result(now, leadership);
         self.announced_term = term;
@@ -88,6 +95,8 @@ impl Election {
             let result = result.clone();
             effects.push(ElectionEffect::Send { to, message: ElectionMessage::Coordinator { leadership, result } });
         }
+
+        // If a better node lost only because its log was lagging, the election ends with a transfer to that node (E1).
         let better_node = candidate_ranking::find_better_lagging_node(
             &result.standings,
             &self.raft.voters,
@@ -150,12 +159,14 @@ impl Election {
         }
     }
 
-    /// Returns the notice of the transfer that explains a leadership which begins now.
+    /// Returns the latest coordinator's recent notice that it is transferring leadership to this node, if there is one.
     pub(super) fn current_transfer_notice(&self, now: MonotonicTime) -> Option<LeaderTransferNotice> {
-        self.transfer_notice.filter(|notice| {
-            self.latest_leadership == Some(notice.from)
-                && now.since(notice.received_at) < TRANSFER_NOTICE_TTL + self.slow_disk_delay()
-        })
+        let notice = self.transfer_notice?;
+        if self.latest_leadership != Some(notice.from) {
+            return None;
+        }
+        let is_recent = now.since(notice.received_at) < TRANSFER_NOTICE_TTL + self.slow_disk_delay();
+        is_recent.then_some(notice)
     }
 
     /// Returns the cause and duration of a leader change that this node did not campaign for: a leadership transfer or
@@ -165,16 +176,15 @@ impl Election {
             return (notice.cause, now.since(notice.received_at));
         }
         let suspicion = self.latest_leadership.and_then(|latest| self.suspected.get(&latest.node));
-        let cause = match (self.dead_man_switch.native_elections(), suspicion) {
-            (_, Some(suspicion)) => suspicion.cause,
+        let follows_other_node = self.latest_leadership.is_some_and(|latest| latest.node != self.local_id());
+        let cause = if let Some(suspicion) = suspicion {
+            suspicion.cause
+        } else if follows_other_node && self.dead_man_switch.native_elections() == RaftElectionToggle::Off {
             // Native elections are off and the old coordinator is not suspected, so this must be a transfer. A transfer
             // that completes an election (E1) sends no notice.
-            (RaftElectionToggle::Off, None)
-                if self.latest_leadership.is_some_and(|latest| latest.node != self.local_id()) =>
-            {
-                COMPLETED_ELECTION
-            }
-            (RaftElectionToggle::Off | RaftElectionToggle::On, None) => ElectionCause::NoCoordinator,
+            COMPLETED_ELECTION
+        } else {
+            ElectionCause::NoCoordinator
         };
         (cause, self.dead_man_switch.leaderless_duration(now))
     }
@@ -206,13 +216,13 @@ impl Election {
     pub(super) fn publish_coordinator(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let coordinator = self.coordinator();
         self.dead_man_switch.observe(now, coordinator);
-        let published = mem::replace(&mut self.published, coordinator);
+        if coordinator == self.published {
+            return;
+        }
+        self.published = coordinator;
         match coordinator {
-            Some(leadership) if published != coordinator => {
-                effects.push(ElectionEffect::CoordinatorConfirmed(leadership));
-            }
-            None if published.is_some() => effects.push(ElectionEffect::CoordinatorLost),
-            Some(_) | None => {}
+            Some(leadership) => effects.push(ElectionEffect::CoordinatorConfirmed(leadership)),
+            None => effects.push(ElectionEffect::CoordinatorLost),
         }
     }
 

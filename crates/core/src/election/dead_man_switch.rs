@@ -19,10 +19,11 @@ pub(super) struct DeadManSwitch {
 impl DeadManSwitch {
     /// Updates the leaderless timer from the currently known coordinator.
     pub fn observe(&mut self, now: MonotonicTime, coordinator: Option<ElectedCoordinator>) {
-        self.leaderless_since = match coordinator {
-            Some(_) => None,
-            None => self.leaderless_since.or(Some(now)),
-        };
+        if coordinator.is_some() {
+            self.leaderless_since = None;
+        } else if self.leaderless_since.is_none() {
+            self.leaderless_since = Some(now);
+        }
     }
 
     /// Resets the leaderless timer. Time spent in the Failed state does not count, because the node was not
@@ -47,7 +48,11 @@ impl DeadManSwitch {
 
     /// Whether there has been a coordinator since the switch was enabled. Until then, native elections are left to run.
     fn has_elected_leader(&self) -> bool {
-        self.enabled_at.is_some_and(|enabled_at| self.leaderless_since.is_none_or(|since| since > enabled_at))
+        let Some(enabled_at) = self.enabled_at else { return false };
+        match self.leaderless_since {
+            Some(lost_coordinator_at) => lost_coordinator_at > enabled_at,
+            None => true,
+        }
     }
 }
 
@@ -55,7 +60,8 @@ impl Election {
     /// Enables native elections when they are needed.
     pub(super) fn check_dead_man_switch(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
         let previous = self.dead_man_switch.native_elections();
-        // While there is a coordinator, a long sync is a write and not a vote.
+        // A new election would discard a vote that a slow disk is syncing (E9). While there is a coordinator, the disk
+        // is syncing log entries instead, so there is no vote to protect.
         let is_suspended = self.is_paused() && self.coordinator().is_none();
         let should_enable = match self.settings.strategy {
             ElectionStrategy::Raft => true,

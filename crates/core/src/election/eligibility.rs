@@ -1,6 +1,8 @@
 //! Election eligibility. An empty node is excluded from elections until its incarnation becomes a voter (E0). A node
 //! with stale data is excluded permanently.
 //!
+//! An *empty* node has no log. Its *incarnation* identifies its data directory, so a wiped node has a new one.
+//!
 //! Two nodes may bootstrap the cluster concurrently. Both write the same first entry, because they take each member's
 //! addresses from that member's handshake.
 
@@ -99,12 +101,13 @@ impl Election {
         missing: Vec<NodeId>,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        let should_report = |(reported_at, reported): &(MonotonicTime, Vec<NodeId>)| {
-            *reported != missing && now.since(*reported_at) >= REPORT_INTERVAL
-        };
-        if self.scheduler.last_missing_report.as_ref().is_none_or(should_report) {
-            self.scheduler.last_missing_report = Some((now, missing.clone()));
-            effects.push(ElectionEffect::Waiting { missing });
+        if let Some((reported_at, reported_nodes)) = &self.scheduler.last_missing_report {
+            let is_too_soon = now.since(*reported_at) < REPORT_INTERVAL;
+            if *reported_nodes == missing || is_too_soon {
+                return;
+            }
         }
+        self.scheduler.last_missing_report = Some((now, missing.clone()));
+        effects.push(ElectionEffect::Waiting { missing });
     }
 }

@@ -1,4 +1,7 @@
 //! Inputs and effects of the election state machine.
+//!
+//! The node passes each event to `Election::step` as an [`ElectionInput`], and executes the [`ElectionEffect`]s that it
+//! returns. In the names below, a *hand-over* is a leadership transfer, and a *finding* is the verdict of a probe.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

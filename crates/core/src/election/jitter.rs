@@ -20,10 +20,15 @@ impl JitterRng {
         if limit == 0 {
             return Duration::ZERO;
         }
+        Duration::from_micros(self.next_u64() % limit)
+    }
+
+    /// Advances the generator. The constants and shifts are those of SplitMix64.
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.0;
         word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        Duration::from_micros((word ^ (word >> 31)) % limit)
+        word ^ (word >> 31)
     }
 }

@@ -24,21 +24,28 @@ pub(super) struct Leadership {
 impl Election {
     /// Starts or ends this node's leadership to match the Raft state.
     pub(super) fn update_leadership(&mut self, now: MonotonicTime, effects: &mut Vec<ElectionEffect>) {
-        let term = (self.raft.leader == Some(self.local_id())).then_some(self.raft.term);
-        if self.leadership.as_ref().map(|leadership| leadership.term) == term {
+        let is_raft_leader = self.raft.leader == Some(self.local_id());
+        let is_unchanged = if is_raft_leader { self.is_leader_in(self.raft.term) } else { self.leadership.is_none() };
+        if is_unchanged {
             return;
         }
+
+        // Muting and a stuck transfer both end with the term in which they began.
         if self.is_silent() {
             effects.push(ElectionEffect::SpeakAgain);
         }
         if self.transfer == TransferState::Stuck {
             self.transfer = TransferState::Idle;
         }
-        self.leadership = term.map(|term| Leadership { term, ..Leadership::default() });
+        self.leadership = None;
         self.policy.reset_term();
-        let follows_stall = self.current_transfer_notice(now).is_some_and(|notice| notice.cause == STALLED_COMMIT);
-        if self.leadership.is_some() && follows_stall {
-            self.policy.record_takeover_after_stall(self.slow_disk_delay());
+
+        if is_raft_leader {
+            self.leadership = Some(Leadership { term: self.raft.term, ..Leadership::default() });
+            let follows_stall = self.current_transfer_notice(now).is_some_and(|notice| notice.cause == STALLED_COMMIT);
+            if follows_stall {
+                self.policy.record_takeover_after_stall(self.slow_disk_delay());
+            }
         }
     }
 

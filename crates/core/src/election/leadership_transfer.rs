@@ -80,7 +80,7 @@ impl Election {
         let view = self.cluster_view(now);
         policy.observe(&view);
         let decision = policy.decide(&view);
-        // The target must not wait for entries that may never reach it.
+        // A transfer normally waits for the entries in flight. If commits are stalled, those may never arrive.
         let with_entries = policy.commit_stall(&view).is_none();
         self.policy = policy;
 
@@ -99,8 +99,8 @@ impl Election {
 
     /// Returns the next transfer to a better node, assuming that the loads stay as they are.
     pub fn planned_transfer(&self, now: MonotonicTime) -> Option<PlannedTransfer> {
-        self.own_leadership()?;
-        self.policy.planned_transfer(&self.cluster_view(now))
+        let is_coordinator = self.own_leadership().is_some();
+        if is_coordinator { self.policy.planned_transfer(&self.cluster_view(now)) } else { None }
     }
 
     fn own_leadership(&self) -> Option<ElectedCoordinator> {
@@ -130,10 +130,7 @@ impl Election {
                 let Transfer { to, term, .. } = *transfer;
                 if now >= *until || !self.is_worth_waiting_for(now, transfer) {
                     self.finish_transfer(now, None, effects);
-                } else if self.log_progress(to) == LogProgress::CaughtUp
-                    && self.reaches_majority(to.node)
-                    && self.is_report_current(now, to.node)
-                {
+                } else if self.can_take_over(now, to) {
                     effects.push(ElectionEffect::HandOver { to, term, cause: COMPLETED_ELECTION, with_entries: true });
                     self.await_successor(now, transfer.clone());
                 }
@@ -148,6 +145,13 @@ impl Election {
                 }
             }
         }
+    }
+
+    /// Whether the target has caught up, and has recently reported that it reaches a majority.
+    fn can_take_over(&self, now: MonotonicTime, target: MemberId) -> bool {
+        self.log_progress(target) == LogProgress::CaughtUp
+            && self.reaches_majority(target.node)
+            && self.is_report_current(now, target.node)
     }
 
     /// Whether the winner of an election should keep waiting for the target to catch up.

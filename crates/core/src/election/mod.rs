@@ -1,6 +1,20 @@
 //! Load-based Bully election: nominates a coordinator, which Raft then confirms.
 //!
-//! A node is coordinator only if it is the Raft leader in the latest known term.
+//! When the coordinator fails, a node asks all nodes for their loads and nominates the least-loaded one. The nominee
+//! then runs an ordinary Raft campaign. A node is coordinator only if it is the Raft leader in the latest known term.
+//!
+//! [`Election`] is one node's state machine. It does no I/O: [`Election::step`] takes an input and returns effects.
+//!
+//! # Terms
+//!
+//! - A *leadership* is a Raft term together with its leader. A *vacancy* is a leadership that appears to be lost.
+//! - A *round* is one attempt to fill a vacancy. The node that starts it is the *initiator* (`caller` in messages).
+//! - A *verdict* (`finding` in messages) is the result of one node's probe of the coordinator, e.g. `Alive` or `Gone`.
+//! - A *standing* is one node's response in a round: its load, last log position, state and verdict.
+//! - The *lease* is the time (1.2 s) after their last contact with a leader during which voters reject candidates.
+//! - An *incarnation* identifies a node's data directory. A node whose disk is wiped gets a new incarnation.
+//! - *Active*, *Recovering*, *Failed* (a simulated failure) and *Stopping* are the states in `node_lifecycle.rs`.
+//! - *E0* to *E9* are the rules that follow the walkthrough.
 //!
 //! # Election walkthrough
 //!
@@ -19,17 +33,18 @@
 //!   │ ◀──────────────── 8 Coordinator{term 5} ──── │ 9 prints and records the result
 //! ```
 //!
-//! 1. A node suspects the coordinator when its connection closes and reconnecting is refused (up to four probes, 2 ms
-//!    apart, because a killed process's port closes slightly later), or when two consecutive ticks see 150 ms without a
-//!    heartbeat or 1.2 s without a Raft append.
-//! 2. That node, the *initiator*, starts a round (`round.rs`). The round identifies its *vacancy*, the lost leadership,
-//!    by term *and* node, so late messages about an older leadership are ignored.
+//! 1. A node suspects the coordinator in either of two cases:
+//!    - The connection closes, and reconnecting is refused. The node probes up to four times, 2 ms apart, because a
+//!      killed process closes its port slightly after its connections.
+//!    - Two consecutive ticks see 150 ms without a heartbeat, or 1.2 s without a Raft append.
+//! 2. That node starts a round (`round.rs`). The round identifies its vacancy by term *and* node, so late messages
+//!    about an older leadership are ignored.
 //! 3. Every node probes the coordinator independently and freezes its own load for this vacancy (`round_response.rs`).
 //! 4. The initiator ranks the responses (E1, `candidate_ranking.rs`).
 //! 5. The initiator nominates the top-ranked node.
 //! 6. The nominee validates the evidence against its own probe verdict and responds with `Ok` (`campaign.rs`).
-//! 7. The nominee campaigns (E3): immediately after an agreed death, otherwise once the old leader's lease expires.
-//!    Either way it needs a quorum of votes and a sufficiently up-to-date log.
+//! 7. The nominee campaigns (E3). If a majority found the coordinator gone (an *agreed death*), the nominee can win
+//!    immediately, and otherwise once the lease expires. It always needs a quorum of votes and an up-to-date log.
 //! 8. The nominee announces itself only after it has become the Raft leader (E2, `confirm_coordinator.rs`).
 //! 9. The new coordinator prints the result and records it in the log (E7). If a less loaded node had a lagging log,
 //!    the coordinator first tries to transfer leadership to that node (E1, `leadership_transfer.rs`).
@@ -41,36 +56,49 @@
 //!
 //! Comments and tests refer to these rules by number. The scripts in `tests/elections/` show each of them.
 //!
-//! - **E0, bootstrap.** Empty nodes query each other until every configured node has reported an empty log. The
-//!   top-ranked node then initializes the cluster with exactly those members. With `--bootstrap`, a majority is
-//!   sufficient and the node with that flag initializes. Concurrent initialization with the same members is harmless. A
-//!   node with a log never initializes. An empty node whose incarnation is not in the membership is excluded until
-//!   `members add` or `replace` makes it a voter, since a wiped voter could otherwise vote twice under its old ID. With
-//!   `--join`, an empty node sends no queries. A voter with stale data is also excluded once its leader has rejected it
-//!   (`crates/core/src/membership/connection_policy.rs`).
-//! - **E1, vacancy.** A node freezes its load on the first query for a vacancy and reports that load for one round
-//!   timeout. Otherwise two initiators could rank different loads, nominate different nodes and split the vote. The
-//!   rank order is: electable, Active before Recovering, `election.prefer` if set, load as printed, lowest ID. A node
-//!   is *electable* if its log is at least as up to date as the logs of a majority of all voters, because voters reject
-//!   a candidate with an older log. If the least-loaded node is lagging, the winner transfers leadership to it once it
-//!   has caught up, as the last step of the same election.
-//! - **E2, Raft confirmation.** A node announces `Coordinator` only if it is the Raft leader in that term and that term
-//!   is the latest. Messages older than the latest known term are ignored. A nominee that Raft rejected retries after a
-//!   jittered backoff. A node expects appends from its coordinator, even if its own Raft has not seen that term.
-//! - **E3, campaign types.** *Agreed death* means that a majority of voters, including the nominee, reported *this*
-//!   (term, coordinator) as gone in this round. Each verdict comes from the voter's own probe, or from the coordinator
-//!   itself, which reports the loss after a restart. The nominee then campaigns on the transfer path, where voters
-//!   grant votes immediately, as in a leadership transfer. Otherwise it uses pre-vote, which voters grant only after
-//!   the lease expires. Every Raft call times out after 100 ms. If the nominee is suspected or has not won within a
-//!   second, the next-ranked node is nominated. With pre-vote, that second starts after the lease. A nominee retries
-//!   its pre-vote after each backoff, except while its vote requests are outstanding (`raft/handle/campaign.rs`), so by
-//!   default a split vote is retried after 600 ms.
+//! - **E0, bootstrap.** Nodes with empty logs query each other until every configured node has reported an empty log.
+//!   The top-ranked node then initializes the cluster with exactly those members.
+//!   - A node with a log never initializes. Concurrent initialization with the same members is harmless.
+//!   - With `--bootstrap`, a majority is sufficient, and the node with that flag initializes.
+//!   - With `--join`, an empty node sends no queries.
+//!   - An empty node whose incarnation is not in the membership is excluded from elections until `members add` or
+//!     `replace` makes it a voter. A wiped voter could otherwise vote twice under its old ID.
+//!   - A voter with stale data is also excluded, once its leader has rejected it
+//!     (`crates/core/src/membership/connection_policy.rs`).
+//! - **E1, vacancy.** The initiator nominates the node that ranks first.
+//!   - The rank order is: electable, Active before Recovering, `election.prefer` if set, lowest load (to two decimal
+//!     places), lowest ID.
+//!   - A node is *electable* if its log is at least as up to date as the logs of a majority of all voters. Voters
+//!     reject a candidate with an older log.
+//!   - A node freezes its load on the first query for a vacancy, and reports that load for one round timeout.
+//!     Otherwise two initiators could rank different loads, nominate different nodes and split the vote.
+//!   - If the least-loaded node has a lagging log, the winner waits for that node to catch up and transfers leadership
+//!     to it. That transfer is the last step of the same election.
+//! - **E2, Raft confirmation.** A node announces `Coordinator` only if it is the Raft leader in the latest known term.
+//!   - Messages from earlier terms are ignored.
+//!   - A nominee that Raft rejected retries after a jittered backoff.
+//!   - A node expects appends from its coordinator, even if its own Raft has not seen the coordinator's term.
+//! - **E3, campaign types.** The verdicts in the round determine how the nominee campaigns.
+//!   - *Agreed death* means that a majority of voters, including the nominee, reported this very leadership as gone in
+//!     this round. Each verdict comes from the voter's own probe, or from the coordinator itself, which reports the
+//!     loss of its leadership after a restart.
+//!   - After an agreed death, the nominee campaigns on the *transfer path*: voters grant their votes immediately, as
+//!     they do in a leadership transfer.
+//!   - Otherwise the nominee uses Raft's pre-vote, which voters grant only after the lease expires.
+//!   - If the nominee is suspected or has not won within a second, the next-ranked node is nominated. With pre-vote,
+//!     that second starts when the lease has expired.
+//!   - Every Raft call times out after 100 ms.
+//!   - A nominee retries its pre-vote after each backoff, except while its vote requests are outstanding
+//!     (`raft/handle/campaign.rs`). By default, that delays the retry of a split vote by 600 ms.
 //! - **E4, leadership transfer.** Leadership moves immediately if the coordinator must step down, and eventually to a
 //!   node that has been consistently better. See the table below.
-//! - **E5, eligibility.** A Failed node does not participate. A Recovering node votes and appends, receives no jobs,
-//!   and is nominated only if no electable Active node responded or won. A Stopping node votes, appends and responds,
-//!   but is never nominated. A node that does not reach a majority in both directions is nominated last (`peers.rs`).
-//!   Nothing known about one incarnation of a node applies to the next.
+//! - **E5, eligibility.** A node's state and network links limit its part in elections.
+//!   - A Failed node does not participate.
+//!   - A Recovering node votes and appends, but receives no jobs. It is nominated only after the electable Active
+//!     nodes that responded have failed to win.
+//!   - A Stopping node votes, appends and responds, but is never nominated.
+//!   - A node that does not reach a majority in both directions is nominated last (`peers.rs`).
+//!   - When a node gets a new incarnation, its peers discard what they knew about the old one.
 //! - **E6, dead-man switch.** After three seconds without a confirmed leader, Raft's native elections are enabled. They
 //!   are disabled once there has been a leader again and a quorum responds to a later Bully round. Strategy `raft`
 //!   keeps the switch on permanently.
@@ -81,7 +109,7 @@
 //!   prevent a new election. It then sends one heartbeat per second, retries its appends every 5 s, and still responds
 //!   to handshakes, probes and vote requests. There are three triggers (`check_quorum.rs`):
 //!   1. No quorum has sent heartbeats for 300 ms, or for three round trips if that is longer.
-//!   2. No quorum has acknowledged the coordinator's heartbeats for as long.
+//!   2. No quorum has acknowledged the coordinator's heartbeats for the same length of time.
 //!   3. Raft's lease expired 800 ms ago, not counting pauses (E9), and a peer reaches a majority without this node.
 //! - **E9, slow disks.** If every reachable quorum includes a disk that needs 100 ms or more per sync, the election's
 //!   timeouts pause while that disk syncs, for at most 5 s per sync. `slow_disks.rs` has every threshold for disks.
@@ -137,10 +165,13 @@ use jitter::JitterRng;
 use leadership::Leadership;
 use leadership_transfer::{LeaderTransferNotice, TransferState};
 use peers::{PeerElectionStatus, PeerSuspicion};
-use round::{ElectionRound, ElectionRoundBackoff, ElectionRoundStage};
+use round::{ElectionRound, ElectionRoundStage, RoundScheduler};
 use round_response::ElectionRoundResponse;
 use slow_disks::SyncHistory;
 use transfer_policy::TransferPolicy;
+
+/// Minimum interval between alarms, and between reports of the nodes that bootstrap is waiting for.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One node's election state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -157,7 +188,8 @@ pub struct Election {
     suspected: BTreeMap<NodeId, PeerSuspicion>,
     peer_reports: BTreeMap<NodeId, PeerElectionStatus>,
     eligibility: ElectionEligibility,
-    scheduler: ElectionRoundBackoff,
+    scheduler: RoundScheduler,
+    /// The round that this node has initiated, while it is in progress.
     round: Option<ElectionRound>,
     /// This node's response to the latest round of each initiator, including itself.
     responses: BTreeMap<NodeId, ElectionRoundResponse>,
@@ -166,6 +198,7 @@ pub struct Election {
     campaign_history: Option<CampaignHistory>,
     /// The last term in which this node announced itself.
     announced_term: Term,
+    /// Present only while this node is the Raft leader.
     leadership: Option<Leadership>,
     transfer: TransferState,
     policy: TransferPolicy,
@@ -222,7 +255,7 @@ impl Election {
             suspected: BTreeMap::new(),
             peer_reports: BTreeMap::new(),
             eligibility: ElectionEligibility::initial(settings.first_start),
-            scheduler: ElectionRoundBackoff::from_seed(seed, &settings),
+            scheduler: RoundScheduler::from_seed(seed, &settings),
             round: None,
             responses: BTreeMap::new(),
             candidate: CandidateRole::NotNominated,
@@ -246,6 +279,8 @@ impl Election {
     pub fn step(&mut self, now: MonotonicTime, input: ElectionInput) -> Vec<ElectionEffect> {
         let mut effects = Vec::new();
         self.handle(now, input, &mut effects);
+
+        // Any input may have changed the state or the time, so each part of the election checks whether it can advance.
         self.pause_for_slow_disks(now);
         self.check_quorum(now, &mut effects);
         if self.is_participating() {
@@ -315,6 +350,7 @@ impl Election {
             ElectionInput::CampaignRefused { term, why: reason } => {
                 self.handle_campaign_rejected(now, term, reason, effects);
             }
+            // A Failed or excluded node ignores these inputs.
             ElectionInput::Heartbeat(_)
             | ElectionInput::Learned(_)
             | ElectionInput::Found { .. }
@@ -330,12 +366,14 @@ impl Election {
         effects: &mut Vec<ElectionEffect>,
     ) {
         self.load = load;
-        if self.state == NodeState::Failed && state != NodeState::Failed {
+        let has_failure_ended = self.state == NodeState::Failed && state != NodeState::Failed;
+        if has_failure_ended {
             self.back_off(now);
             self.dead_man_switch.reset_timer();
         }
         self.state = state;
         if state == NodeState::Failed {
+            // A Failed node abandons everything that is in progress (E5).
             self.round = None;
             self.candidate = CandidateRole::NotNominated;
             self.finish_transfer(now, None, effects);
@@ -441,37 +479,43 @@ impl Election {
 
     /// Returns the confirmed coordinator, if it belongs to the latest known term and is not suspected.
     pub fn coordinator(&self) -> Option<ElectedCoordinator> {
-        self.latest_leadership.filter(|latest| {
-            let in_latest_term = latest.term >= self.raft.term;
-            let is_serving = if latest.node == self.local_id() {
-                self.is_leader_in(latest.term) && !self.is_muted()
-            } else {
-                !self.suspected.contains_key(&latest.node)
-            };
-            in_latest_term && is_serving
-        })
+        let latest = self.latest_leadership?;
+        let is_in_latest_term = latest.term >= self.raft.term;
+        let is_serving = if latest.node == self.local_id() {
+            self.is_leader_in(latest.term) && !self.is_muted()
+        } else {
+            !self.suspects(latest.node)
+        };
+        if is_in_latest_term && is_serving { Some(latest) } else { None }
     }
 
-    /// Whether a failover or a transfer is under way, whose timeouts are a few milliseconds long. A node that has been
-    /// without a coordinator for seconds is waiting for its peers instead.
+    /// Whether a failover or a transfer is under way. Both have timeouts of a few milliseconds, so the caller must tick
+    /// frequently until they end.
     pub fn is_changing_coordinator(&self, now: MonotonicTime) -> bool {
-        self.is_participating()
-            && match self.coordinator() {
-                Some(_) => self.is_busy() || self.loss_stage().is_some(),
-                None => !self.dead_man_switch.is_leaderless_for(now, self.settings.dead_man),
-            }
+        if !self.is_participating() {
+            return false;
+        }
+        if self.coordinator().is_some() {
+            let has_lost_quorum = self.loss_stage().is_some();
+            return self.is_busy() || has_lost_quorum;
+        }
+        // After seconds without a coordinator, the node is no longer in a failover. It is waiting for peers to return.
+        let is_waiting_for_peers = self.dead_man_switch.is_leaderless_for(now, self.settings.dead_man);
+        !is_waiting_for_peers
     }
 
     /// Returns this node's current election phase.
     pub fn phase(&self) -> ElectionPhase {
-        match (self.candidate.running(), self.transfer.in_progress(), &self.round) {
-            (Some(candidacy), _, _) => candidacy.phase(),
-            (None, Some(_), _) => ElectionPhase::HandingOver,
-            (None, None, Some(ElectionRound { stage: ElectionRoundStage::Querying, .. })) => ElectionPhase::Calling,
-            (None, None, Some(ElectionRound { stage: ElectionRoundStage::Nominated(_), .. })) => {
-                ElectionPhase::Nominated
-            }
-            (None, None, None) => ElectionPhase::Idle,
+        if let Some(candidacy) = self.candidate.running() {
+            return candidacy.phase();
+        }
+        if self.transfer.in_progress().is_some() {
+            return ElectionPhase::HandingOver;
+        }
+        let Some(round) = &self.round else { return ElectionPhase::Idle };
+        match round.stage {
+            ElectionRoundStage::Querying => ElectionPhase::Calling,
+            ElectionRoundStage::Nominated(_) => ElectionPhase::Nominated,
         }
     }
 
@@ -487,6 +531,3 @@ impl Election {
         Some(CoordinatorNomination { round: round.id, nominee: stage.nominee, standings: &stage.ranked })
     }
 }
-
-/// Minimum interval between alarms, and between reports of the nodes that bootstrap is waiting for.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,9 +1,10 @@
 //! What this node knows about its peers, and which of them can lead (E5).
 //!
-//! A heartbeat proves only one direction of a link. A peer is *reachable* if its heartbeats arrive, they acknowledge this
-//! node's promptly, and its disk is not hung. Each node advertises the peers that it reaches, so its peers know
-//! whether it would have a quorum. Before cluster version 11 there are no acknowledgments, and every node is assumed
-//! to have one.
+//! A heartbeat proves only one direction of a link, so each heartbeat also acknowledges those that its sender receives.
+//! A peer is *reachable* if its heartbeats arrive, it acknowledges this node's heartbeats promptly, and its disk is not
+//! hung. Each node advertises the peers that it reaches, so the other nodes know whether it would have a quorum.
+//!
+//! Before cluster version 11 there are no acknowledgments, and every node is assumed to have a quorum.
 
 use std::time::Duration;
 
@@ -44,13 +45,15 @@ pub(super) struct PeerElectionStatus {
 /// What a voter's acknowledgments say.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct PeerLinks {
-    /// Since when they have been arriving. `None` if none has since the peer was last suspected.
+    /// When the acknowledgments started to arrive. `None` if none has arrived since the peer was last suspected.
     since: Option<MonotonicTime>,
-    /// The time of the latest one, by the peer's clock and by the local one.
+    /// When the latest acknowledgment was sent, by the peer's clock.
     sent_at: MonotonicTime,
+    /// When the latest acknowledgment arrived, by the local clock.
     received_at: MonotonicTime,
     /// `None` if the peer does not receive this node's heartbeats. Zero if it does, but could not echo their time.
     round_trip: Option<Duration>,
+    /// The members that the peer reports as reachable.
     reaches: Vec<MemberId>,
 }
 
@@ -70,42 +73,59 @@ impl Election {
 
     /// Records the acknowledgments in a heartbeat, or that it had none. Call it after the heartbeat itself.
     pub fn record_acks(&mut self, now: MonotonicTime, from: MemberId, acks: Option<&HeartbeatAcks>) {
-        let Some(report) = self.peer_reports.get_mut(&from.node).filter(|report| report.member == from) else { return };
-        let since = report.links.as_ref().and_then(|links| links.since).or(Some(now));
-        report.links = acks.map(|acks| {
-            let own_ack = acks.peers.iter().find(|ack| ack.member == self.settings.me);
-            PeerLinks {
-                since,
-                sent_at: acks.sent_at,
-                received_at: now,
-                round_trip: own_ack.map(|ack| now.since(ack.echo.unwrap_or(now))),
-                reaches: acks.peers.iter().filter(|ack| ack.is_reachable).map(|ack| ack.member).collect(),
-            }
+        let Some(report) = self.peer_reports.get_mut(&from.node) else { return };
+        if report.member != from {
+            return;
+        }
+        let Some(acks) = acks else {
+            report.links = None;
+            return;
+        };
+        let since = report.links.as_ref().and_then(|links| links.since).unwrap_or(now);
+        let own_ack = acks.peers.iter().find(|ack| ack.member == self.settings.me);
+        report.links = Some(PeerLinks {
+            since: Some(since),
+            sent_at: acks.sent_at,
+            received_at: now,
+            round_trip: own_ack.map(|ack| now.since(ack.echo.unwrap_or(now))),
+            reaches: acks.peers.iter().filter(|ack| ack.is_reachable).map(|ack| ack.member).collect(),
         });
     }
 
     /// Returns the acknowledgments for a heartbeat that is sent at `now`.
     pub fn heartbeat_acks(&self, now: MonotonicTime) -> HeartbeatAcks {
-        // A leader may be suspected only for missing appends, while its heartbeats arrive.
-        let is_heard = |node| !self.suspects(node) || self.links(node).is_some_and(|links| links.since.is_some());
-        let heard = self.peer_reports.values().filter(|report| is_heard(report.member.node));
-        HeartbeatAcks::new(now, heard.map(|report| self.ack_for(now, report)).collect())
+        let senders = self.peer_reports.values().filter(|report| self.receives_heartbeats_from(report.member.node));
+        HeartbeatAcks::new(now, senders.map(|report| self.ack_for(now, report)).collect())
+    }
+
+    fn receives_heartbeats_from(&self, node: NodeId) -> bool {
+        if !self.suspects(node) {
+            return true;
+        }
+        // A leader that is suspected because its appends are missing may still be sending heartbeats.
+        self.links(node).is_some_and(|links| links.since.is_some())
     }
 
     fn ack_for(&self, now: MonotonicTime, report: &PeerElectionStatus) -> PeerAck {
-        let links = report.links.as_ref();
-        let echo = links.map(|links| links.sent_at + now.since(links.received_at));
-        let limit = self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
-        let is_prompt = links.is_none_or(|links| links.round_trip.is_some_and(|round_trip| round_trip < limit));
-        PeerAck::new(report.member, echo, is_prompt && !report.disk.is_hung())
+        // The echo is the peer's timestamp plus the time that it has spent here. The peer subtracts the echo from its
+        // clock to get the round trip.
+        let echo = report.links.as_ref().map(|links| links.sent_at + now.since(links.received_at));
+        let max_round_trip = self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
+        let is_prompt = match &report.links {
+            Some(links) => links.round_trip.is_some_and(|round_trip| round_trip < max_round_trip),
+            None => true,
+        };
+        let is_reachable = is_prompt && !report.disk.is_hung();
+        PeerAck::new(report.member, echo, is_reachable)
     }
 
     /// Returns the time in which a majority acknowledges this node's heartbeats, if one does.
     pub fn quorum_round_trip(&self) -> Option<Duration> {
+        let own_round_trip = Duration::ZERO;
         let mut round_trips: Vec<Duration> = self
             .trusted_peers()
             .filter_map(|report| report.links.as_ref()?.round_trip)
-            .chain([Duration::ZERO])
+            .chain([own_round_trip])
             .collect();
         round_trips.sort_unstable();
         round_trips.get(majority(self.nodes().len()) - 1).copied()
@@ -113,10 +133,11 @@ impl Election {
 
     pub(super) fn record_report(&mut self, now: MonotonicTime, heartbeat: &Heartbeat) {
         let Heartbeat { member, load, state, last_log, disk_waits_ms, .. } = *heartbeat;
-        let previous = self.peer_reports.remove(&member.node).filter(|report| report.member == member);
+        let previous = self.peer_reports.remove(&member.node);
         let mut report = match previous {
-            Some(previous) => PeerElectionStatus { load, state, last_log, ..previous },
-            None => PeerElectionStatus {
+            Some(previous) if previous.member == member => PeerElectionStatus { load, state, last_log, ..previous },
+            // This is the first heartbeat of this incarnation.
+            _ => PeerElectionStatus {
                 member,
                 load,
                 state,
@@ -143,12 +164,12 @@ impl Election {
         self.peer_reports.values().filter(|report| !self.suspects(report.member.node))
     }
 
-    /// Whether the peer reaches a majority, by its own account.
+    /// Whether the peer reports that it reaches a majority.
     pub(super) fn reaches_majority(&self, node: NodeId) -> bool {
         self.reaches_majority_with(node, |_| false)
     }
 
-    /// Whether the peer's account of its links is current. It is not if this node has just been paused or Failed.
+    /// Whether the peer's report of its links is current. It is not if this node has just been paused or Failed.
     pub(super) fn is_report_current(&self, now: MonotonicTime, node: NodeId) -> bool {
         self.links(node).is_none_or(|links| now.since(links.received_at) < self.settings.suspicion)
     }
@@ -163,8 +184,8 @@ impl Election {
         self.peer_reports.get(&node)?.links.as_ref()
     }
 
-    /// Whether a node that has just responded to this node's round may reach a majority. Its account can be a few
-    /// heartbeats old, so it is assumed to reach this node, and any that have only just appeared.
+    /// Whether a node that has just responded to this node's round may reach a majority. The responder's report can be
+    /// a few heartbeats old, so it is assumed to reach this node, and any nodes that have only just appeared.
     pub(super) fn may_reach_majority(&self, now: MonotonicTime, node: NodeId) -> bool {
         let is_new = |node| self.has_just_appeared(now, node);
         is_new(node) || self.reaches_majority_with(node, |other| other == self.local_id() || is_new(other))
@@ -175,18 +196,22 @@ impl Election {
         since.is_some_and(|since| now.since(since) < self.settings.suspicion)
     }
 
+    /// Whether the peer reaches a majority, counting itself, the nodes that it reports, and any assumed ones.
     fn reaches_majority_with(&self, node: NodeId, is_assumed: impl Fn(NodeId) -> bool) -> bool {
         let Some(links) = self.links(node) else { return true };
         let nodes = self.nodes();
         // The peer may not have noticed yet that the coordinator has failed.
-        let vacancy =
+        let failed_coordinator =
             self.latest_leadership.map(|latest| latest.node).filter(|coordinator| self.suspects(*coordinator));
-        let is_reached = |other: &&NodeId| {
-            **other == node
-                || is_assumed(**other)
-                || links.reaches.iter().any(|member| member.node == **other && Some(**other) != vacancy)
-        };
-        nodes.iter().filter(is_reached).count() >= majority(nodes.len())
+        let mut reached = 0;
+        for &other in &nodes {
+            let is_reported = links.reaches.iter().any(|member| member.node == other);
+            let has_link = is_reported && Some(other) != failed_coordinator;
+            if other == node || is_assumed(other) || has_link {
+                reached += 1;
+            }
+        }
+        reached >= majority(nodes.len())
     }
 
     /// Whether a peer can sync a vote, and is known to reach a majority even without this node.
@@ -200,10 +225,9 @@ impl Election {
         report: &PeerElectionStatus,
         condition: impl Fn(NodeId) -> bool,
     ) -> bool {
-        let counts = |member: &&MemberId| **member != self.settings.me && condition(member.node);
-        report
-            .links
-            .as_ref()
-            .is_some_and(|links| links.reaches.iter().filter(counts).count() + 1 >= majority(self.nodes().len()))
+        let Some(links) = &report.links else { return false };
+        let others = links.reaches.iter().filter(|member| **member != self.settings.me && condition(member.node));
+        let count_with_peer = others.count() + 1;
+        count_with_peer >= majority(self.nodes().len())
     }
 }

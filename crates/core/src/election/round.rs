@@ -1,5 +1,8 @@
 //! Initiator side of an election round: queries all nodes, ranks their standings and nominates the best candidate,
 //! falling back to the next one if the nominee does not win.
+//!
+//! A *standing* is one node's response: its load, last log position, state, and verdict on whether the coordinator is
+//! gone. A round without a winner is retried after a backoff. `mod.rs` has a walkthrough of a whole election.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,7 +51,7 @@ pub(super) struct NominationState {
 
 /// State carried across rounds: the last round number and the backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct ElectionRoundBackoff {
+pub(super) struct RoundScheduler {
     last_number: u64,
     not_before: MonotonicTime,
     quick_retries_left: u32,
@@ -56,11 +59,12 @@ pub(super) struct ElectionRoundBackoff {
     pub last_missing_report: Option<(MonotonicTime, Vec<NodeId>)>,
 }
 
-impl ElectionRoundBackoff {
+impl RoundScheduler {
     /// Derives the initial round number from `seed`, so that late responses to a previous process match no round.
     pub fn from_seed(seed: u64, settings: &ElectionSettings) -> Self {
+        // The low 32 bits of the seed select a block of 2^20 round numbers.
         let last_number = (seed & 0xffff_ffff) << 20;
-        ElectionRoundBackoff {
+        RoundScheduler {
             last_number,
             not_before: MonotonicTime::default(),
             quick_retries_left: settings.quick_retries,
@@ -93,19 +97,15 @@ impl Election {
         if self.coordinator().is_some() {
             return None;
         }
-        let suspicion = self
-            .latest_leadership
-            .filter(|latest| latest.term >= self.raft.term)
-            .and_then(|latest| self.suspected.get(&latest.node));
-        match suspicion {
-            Some(suspicion) => Some(suspicion.cause),
-            // A node that just started or voted waits for one backoff period, since it may learn of a coordinator
-            // shortly.
-            None => self
-                .dead_man_switch
-                .is_leaderless_for(now, self.settings.back_off)
-                .then_some(ElectionCause::NoCoordinator),
+        if let Some(latest) = self.latest_leadership
+            && latest.term >= self.raft.term
+            && let Some(suspicion) = self.suspected.get(&latest.node)
+        {
+            return Some(suspicion.cause);
         }
+        // A node that just started or voted waits for one backoff period, since it may learn of a coordinator shortly.
+        let has_waited = self.dead_man_switch.is_leaderless_for(now, self.settings.back_off);
+        has_waited.then_some(ElectionCause::NoCoordinator)
     }
 
     fn start_round(
@@ -128,7 +128,7 @@ impl Election {
         for to in self.peers() {
             self.send(now, to, ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
         }
-        self.send(now, id.caller, ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
+        self.send(now, self.local_id(), ElectionMessage::LoadQuery { round: id, vacancy, cause }, effects);
         self.advance_round(now, effects);
     }
 
@@ -141,8 +141,9 @@ impl Election {
         voters: Vec<MemberId>,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        let is_pending = |round: &&mut ElectionRound| round.id == id && round.stage == ElectionRoundStage::Querying;
-        if standing.member != from || self.round.as_mut().filter(is_pending).is_none() {
+        let Some(round) = &self.round else { return };
+        let is_awaited = round.id == id && round.stage == ElectionRoundStage::Querying;
+        if standing.member != from || !is_awaited {
             return;
         }
         self.check_peer_voters(&voters, effects);
@@ -161,34 +162,39 @@ impl Election {
         // transfer, and an empty node checking whether it is a member.
         let must_complete = matches!(round.cause, STUCK_TRANSFER | ElectionCause::FirstStart);
         let is_obsolete = self.coordinator().is_some() && !must_complete;
-        if is_obsolete || (round.cause == ElectionCause::FirstStart && !self.is_uninitialized()) {
+        let is_bootstrap_over = round.cause == ElectionCause::FirstStart && !self.is_uninitialized();
+        if is_obsolete || is_bootstrap_over {
             self.round = None;
             return;
         }
         match &round.stage {
-            ElectionRoundStage::Querying
-                if self.has_all_responses(now, round) || now.since(round.started_at) >= self.settings.round_timeout =>
-            {
-                self.close_round(now, effects);
+            ElectionRoundStage::Querying => {
+                let has_timed_out = now.since(round.started_at) >= self.settings.round_timeout;
+                if self.has_all_responses(now, round) || has_timed_out {
+                    self.close_round(now, effects);
+                }
             }
-            ElectionRoundStage::Nominated(nomination)
-                if now >= nomination.deadline || self.is_suspected_during(round, nomination.nominee) =>
-            {
-                self.nominate_next(now, effects);
+            ElectionRoundStage::Nominated(nomination) => {
+                if now >= nomination.deadline || self.is_suspected_during(round, nomination.nominee) {
+                    self.nominate_next(now, effects);
+                }
             }
-            ElectionRoundStage::Querying | ElectionRoundStage::Nominated(_) => {}
         }
     }
 
-    /// Whether all expected responses have arrived. The round skips suspected nodes, and waits only one suspicion
-    /// timeout for nodes that have never sent a heartbeat. A bootstrap round waits for all nodes.
     fn has_all_responses(&self, now: MonotonicTime, round: &ElectionRound) -> bool {
-        let is_unseen =
-            |node| !self.peer_reports.contains_key(node) && now.since(round.started_at) >= self.settings.suspicion;
-        self.nodes().iter().all(|node| {
-            let is_unreachable = *node != self.local_id() && (self.suspected.contains_key(node) || is_unseen(node));
-            round.responses.contains_key(node) || (is_unreachable && round.cause != ElectionCause::FirstStart)
-        })
+        self.nodes().iter().all(|node| round.responses.contains_key(node) || self.may_skip(now, round, *node))
+    }
+
+    /// Whether the round may close without a response from `node`. It skips suspected nodes, and waits only one
+    /// suspicion timeout for nodes that have never sent a heartbeat. A bootstrap round waits for all nodes.
+    fn may_skip(&self, now: MonotonicTime, round: &ElectionRound, node: NodeId) -> bool {
+        if node == self.local_id() || round.cause == ElectionCause::FirstStart {
+            return false;
+        }
+        let is_unseen = !self.peer_reports.contains_key(&node);
+        let has_waited = now.since(round.started_at) >= self.settings.suspicion;
+        self.suspects(node) || (is_unseen && has_waited)
     }
 
     /// Whether `node` became suspected after the round started.
@@ -199,13 +205,11 @@ impl Election {
     /// Queries a node that comes up during a bootstrap round. Repeated on each of its heartbeats until it responds,
     /// because bootstrap waits for all nodes.
     pub(super) fn query_late_node(&mut self, now: MonotonicTime, node: NodeId, effects: &mut Vec<ElectionEffect>) {
-        let is_waiting = |round: &&ElectionRound| {
-            round.cause == ElectionCause::FirstStart
-                && round.stage == ElectionRoundStage::Querying
-                && !round.responses.contains_key(&node)
-        };
-        if let Some(ElectionRound { id, vacancy, cause, .. }) = self.round.as_ref().filter(is_waiting) {
-            let query = ElectionMessage::LoadQuery { round: *id, vacancy: *vacancy, cause: *cause };
+        let Some(round) = &self.round else { return };
+        let is_bootstrap_query =
+            round.cause == ElectionCause::FirstStart && round.stage == ElectionRoundStage::Querying;
+        if is_bootstrap_query && !round.responses.contains_key(&node) {
+            let query = ElectionMessage::LoadQuery { round: round.id, vacancy: round.vacancy, cause: round.cause };
             self.send(now, node, query, effects);
         }
     }
@@ -216,6 +220,7 @@ impl Election {
         let ElectionRound { vacancy, cause, .. } = *round;
         let mut standings: Vec<CandidateStatus> = round.responses.values().cloned().collect();
         if !self.enforces(ElectionRule::FreezeLoads) {
+            // Only in mutation tests: the initiator uses its current load instead of the frozen one.
             for standing in &mut standings {
                 if standing.member == self.settings.me {
                     standing.load = self.load;
@@ -223,22 +228,25 @@ impl Election {
             }
         }
         if cause == ElectionCause::FirstStart {
-            return self.close_bootstrap_round(now, standings, effects);
+            self.close_bootstrap_round(now, standings, effects);
+            return;
         }
         let voters = self.raft.voters.clone();
         if !LeaderProbeTally::from_standings(&standings, &voters).has_quorum() {
-            return self.abandon_round(now);
+            self.abandon_round(now);
+            return;
         }
         self.release_dead_man_switch(effects);
+
         let ranked = candidate_ranking::sort_by_rank(standings, &voters, &self.settings.prefer);
         let mut candidates = if self.enforces(ElectionRule::CheckLogs) {
             candidate_ranking::candidates(&ranked, &voters, vacancy)
         } else {
-            candidate_ranking::sort_by_rank(ranked.clone(), &[], &[])
-                .iter()
-                .map(|standing| standing.member.node)
-                .collect()
+            // Only in mutation tests: with an empty list of voters, the logs do not affect the ranking.
+            let ignoring_logs = candidate_ranking::sort_by_rank(ranked.clone(), &[], &[]);
+            ignoring_logs.iter().map(|standing| standing.member.node).collect()
         };
+        // Move the nodes that cannot reach a majority to the end (E5). The stable sort otherwise keeps the rank order.
         candidates.sort_by_key(|node| !self.may_reach_majority(now, *node));
         self.nominate_first(now, ranked, candidates, effects);
     }
@@ -252,36 +260,34 @@ impl Election {
         standings: Vec<CandidateStatus>,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        let is_empty = |standing: &CandidateStatus| standing.last_log.length == 0;
-        let missing: Vec<NodeId> = self
-            .settings
-            .nodes
-            .iter()
-            .copied()
-            .filter(|node| !standings.iter().any(|standing| standing.member.node == *node))
-            .collect();
+        let has_cluster_formed = standings.iter().any(|standing| standing.last_log.length > 0);
+        if has_cluster_formed {
+            self.abandon_round(now);
+            return;
+        }
+
+        let has_responded = |node: NodeId| standings.iter().any(|standing| standing.member.node == node);
+        let missing: Vec<NodeId> = self.settings.nodes.iter().copied().filter(|node| !has_responded(*node)).collect();
         let has_enough_responses = match self.settings.first_start {
             BootstrapMode::Everybody => missing.is_empty(),
             BootstrapMode::Majority => standings.len() >= majority(self.settings.nodes.len()),
             BootstrapMode::Never => false,
         };
-        if !standings.iter().all(is_empty) {
-            return self.abandon_round(now);
-        }
         if !has_enough_responses {
             self.report_missing_nodes(now, missing, effects);
-            return self.abandon_round(now);
+            self.abandon_round(now);
+            return;
         }
+
         let members: Vec<MemberId> = standings.iter().map(|standing| standing.member).collect();
         let ranked = candidate_ranking::sort_by_rank(standings, &members, &self.settings.prefer);
         let is_first = ranked.first().is_some_and(|first| first.member == self.settings.me);
-        match self.settings.first_start {
-            BootstrapMode::Everybody if !is_first => self.abandon_round(now),
-            BootstrapMode::Everybody | BootstrapMode::Majority | BootstrapMode::Never => {
-                let Some(round) = self.round.take() else { return };
-                self.become_candidate(now, round.id, None, round.cause, ranked, CampaignKind::Initialise, effects);
-            }
+        if self.settings.first_start == BootstrapMode::Everybody && !is_first {
+            self.abandon_round(now);
+            return;
         }
+        let Some(round) = self.round.take() else { return };
+        self.become_candidate(now, round.id, None, round.cause, ranked, CampaignKind::Initialise, effects);
     }
 
     /// Nominates the first candidate if the verdicts permit a campaign. The remaining candidates become fallbacks.
@@ -292,21 +298,17 @@ impl Election {
         candidates: Vec<NodeId>,
         effects: &mut Vec<ElectionEffect>,
     ) {
-        let tally = LeaderProbeTally::from_standings(&ranked, &self.raft.voters);
         let Some((&nominee, fallbacks)) = candidates.split_first() else {
             let message = format!("no node could be elected: {}", self.describe_failed_round(&ranked));
             self.raise_alarm(now, message, effects);
-            return self.abandon_round(now);
+            self.abandon_round(now);
+            return;
         };
-        let verdict = ranked.iter().find(|standing| standing.member.node == nominee).map(|standing| standing.finding);
-        let campaign = verdict.and_then(|verdict| {
-            if self.enforces(ElectionRule::AgreeOnDeath) {
-                tally.permitted_campaign(verdict)
-            } else {
-                Some(CampaignKind::AgreedDeath)
-            }
-        });
-        let Some(campaign) = campaign else { return self.schedule_quick_retry(now) };
+        let Some(campaign) = self.campaign_for(nominee, &ranked) else {
+            self.schedule_quick_retry(now);
+            return;
+        };
+
         let Some(round) = &mut self.round else { return };
         let ElectionRound { id, vacancy, cause, .. } = *round;
         let deadline = now + self.settings.nominee_timeout;
@@ -325,15 +327,24 @@ impl Election {
         self.send(now, nominee, ElectionMessage::Election { round: id, vacancy, cause, standings, campaign }, effects);
     }
 
+    /// Returns the campaign type that the round's verdicts permit for `nominee` (E3), if any.
+    fn campaign_for(&self, nominee: NodeId, ranked: &[CandidateStatus]) -> Option<CampaignKind> {
+        let standing = ranked.iter().find(|standing| standing.member.node == nominee)?;
+        if !self.enforces(ElectionRule::AgreeOnDeath) {
+            return Some(CampaignKind::AgreedDeath);
+        }
+        LeaderProbeTally::from_standings(ranked, &self.raft.voters).permitted_campaign(standing.finding)
+    }
+
     /// Handles the nominee's `Ok`. Extends the deadline by the lease, because the nominee cannot win before the lease
     /// expires.
     pub(super) fn handle_nomination_ack(&mut self, from: MemberId, id: ElectionRoundId) {
-        if let Some(ElectionRound { id: current_id, stage: ElectionRoundStage::Nominated(nomination), .. }) =
-            &mut self.round
-            && *current_id == id
-            && nomination.nominee == from.node
-        {
-            nomination.deadline = nomination.deadline + std::mem::take(&mut nomination.lease);
+        let Some(round) = &mut self.round else { return };
+        let ElectionRoundStage::Nominated(nomination) = &mut round.stage else { return };
+        if round.id == id && nomination.nominee == from.node {
+            nomination.deadline = nomination.deadline + nomination.lease;
+            // A duplicate `Ok` must not extend the deadline again.
+            nomination.lease = Duration::ZERO;
         }
     }
 
@@ -355,7 +366,8 @@ impl Election {
     /// the peers may detect the failure a few milliseconds later.
     fn schedule_quick_retry(&mut self, now: MonotonicTime) {
         if self.scheduler.quick_retries_left == 0 {
-            return self.abandon_round(now);
+            self.abandon_round(now);
+            return;
         }
         self.scheduler.quick_retries_left -= 1;
         self.round = None;

@@ -1,12 +1,14 @@
 //! Responder side of an election round: reports this node's load, frozen per vacancy, and its probe verdict on the
 //! suspected coordinator.
+//!
+//! A *vacancy* is the leadership (term and node) that the round's initiator, `round.caller`, considers lost.
 
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, ProbeVerdict};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
-use super::{Election, ElectionEffect};
+use super::{Election, ElectionEffect, ElectionRule};
 
 /// This node's response to one round, retained to validate a later nomination (E3).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -20,6 +22,12 @@ pub(super) struct ElectionRoundResponse {
     state: NodeState,
     /// `None` while the probe of the coordinator is in flight.
     pub verdict: Option<ProbeVerdict>,
+}
+
+/// What a node can say about a vacancy before it has probed the coordinator.
+enum LocalVerdict {
+    Known(ProbeVerdict),
+    NeedsProbe(NodeId),
 }
 
 impl Election {
@@ -37,11 +45,13 @@ impl Election {
             return;
         }
         // Concurrent initiators must rank the same load, or they could nominate different nodes.
-        let has_frozen_load = |response: &&ElectionRoundResponse| {
+        let recent_response = self.responses.values().find(|response| {
             response.vacancy == vacancy && now.since(response.frozen_at) < self.settings.round_timeout
+        });
+        let (load, frozen_at) = match recent_response {
+            Some(recent) => (recent.load, recent.frozen_at),
+            None => (self.load, now),
         };
-        let frozen = self.responses.values().find(has_frozen_load).map(|response| (response.load, response.frozen_at));
-        let (load, frozen_at) = frozen.unwrap_or((self.load, now));
         let response = ElectionRoundResponse {
             round,
             vacancy,
@@ -53,28 +63,28 @@ impl Election {
         };
         self.responses.insert(round.caller, response);
         match self.local_verdict(vacancy, from.node) {
-            Ok(verdict) => self.send_load_response(now, round, verdict, effects),
-            Err(node) => effects.push(ElectionEffect::AskFinding { round, node }),
+            LocalVerdict::Known(verdict) => self.send_load_response(now, round, verdict, effects),
+            LocalVerdict::NeedsProbe(node) => effects.push(ElectionEffect::AskFinding { round, node }),
         }
     }
 
-    /// Returns the verdict on the vacant leadership if no probe is needed. Otherwise, `Err` holds the node to probe.
-    fn local_verdict(&self, vacancy: Option<ElectedCoordinator>, caller: NodeId) -> Result<ProbeVerdict, NodeId> {
-        let Some(vacancy) = vacancy else { return Ok(ProbeVerdict::Unknown) };
+    /// Returns the verdict on the vacant leadership if no probe is needed.
+    fn local_verdict(&self, vacancy: Option<ElectedCoordinator>, caller: NodeId) -> LocalVerdict {
+        let Some(vacancy) = vacancy else { return LocalVerdict::Known(ProbeVerdict::Unknown) };
         let is_superseded = self.raft.term > vacancy.term
             || self.latest_leadership.is_some_and(|latest| latest.is_later_than(Some(vacancy)));
-        if is_superseded && self.enforces(super::ElectionRule::ThisLeadership) {
-            Ok(ProbeVerdict::Unknown)
+        if is_superseded && self.enforces(ElectionRule::ThisLeadership) {
+            LocalVerdict::Known(ProbeVerdict::Unknown)
         } else if vacancy.node == caller {
             // A coordinator only starts a round for its own leadership if it cannot lead: it restarted, or a leadership
             // transfer failed. All other nodes therefore report `Gone`. The coordinator reports `RaftSilent` while it
             // is still the Raft leader, because it cannot campaign in that state.
             let is_still_leader = caller == self.local_id() && self.is_leader_in(vacancy.term);
-            Ok(if is_still_leader { ProbeVerdict::RaftSilent } else { ProbeVerdict::Gone })
+            LocalVerdict::Known(if is_still_leader { ProbeVerdict::RaftSilent } else { ProbeVerdict::Gone })
         } else if vacancy.node == self.local_id() {
-            Ok(if self.is_leader_in(vacancy.term) { ProbeVerdict::Alive } else { ProbeVerdict::Gone })
+            LocalVerdict::Known(if self.is_leader_in(vacancy.term) { ProbeVerdict::Alive } else { ProbeVerdict::Gone })
         } else {
-            Err(vacancy.node)
+            LocalVerdict::NeedsProbe(vacancy.node)
         }
     }
 
@@ -118,10 +128,10 @@ impl Election {
 
     /// Discards the verdicts on `node` once it is reachable again, so that a late nomination cannot rely on them.
     pub(super) fn clear_verdicts(&mut self, node: NodeId) {
-        let concerns_node =
-            |response: &&mut ElectionRoundResponse| response.vacancy.is_some_and(|vacancy| vacancy.node == node);
-        for response in self.responses.values_mut().filter(concerns_node) {
-            response.verdict = None;
+        for response in self.responses.values_mut() {
+            if response.vacancy.is_some_and(|vacancy| vacancy.node == node) {
+                response.verdict = None;
+            }
         }
     }
 

@@ -1,4 +1,6 @@
 //! Election settings, and the rules that mutation tests can disable.
+//!
+//! `mod.rs` defines the terms and the rules E0 to E9. In the names below, a *hand-over* is a leadership transfer.
 
 use std::time::Duration;
 
@@ -50,8 +52,8 @@ pub struct ElectionSettings {
     pub hand_over_cost: NodeLoad,
     /// E4: how long the target must have been continuously better (30 s).
     pub hand_over_hold: Duration,
-    /// E4: cooldown after an election or transfer attempt, during which leadership does not move to a better node (60
-    /// s).
+    /// E4: cooldown after an election or transfer attempt, during which leadership does not move to a better node
+    /// (60 s).
     pub hand_over_cool_down: Duration,
     /// E4: a coordinator whose fsync takes this long transfers to a peer with a disk twice as fast, if any (500 ms).
     pub disk_stall: Duration,

@@ -1,13 +1,14 @@
 //! Says what a slow disk is, and pauses the election timeouts while such disks sync votes (E9).
 //!
-//! Each node samples how long its current sync has been pending, and reports that in its heartbeats. An idle disk
-//! reports zero however slow it is, so [`SyncHistory`] and [`SlowEntry`] also remember earlier samples.
+//! A *sync* is an fsync of the Raft log. Each node samples how long its current sync has been pending, and reports that
+//! in its heartbeats. An idle disk reports zero however slow it is, so [`SyncHistory`] and [`SlowEntry`] also remember
+//! earlier samples.
 //!
 //! | A disk | if its current sync has taken | What follows |
 //! |---|---|---|
 //! | has a *latency* | 100 ms, now or in the last 10 s | If every quorum has such a disk, the timeouts allow for it. |
 //! | is *slow* | half of `disk_stall_ms` (250 ms) | The transfer policy does not choose its node. |
-//! | is *stalled* | `disk_stall_ms` (500 ms) | A coordinator that has or needs it transfers, if a ready peer is faster (`transfer_policy.rs`). |
+//! | is *stalled* | `disk_stall_ms` (500 ms) | A coordinator that depends on this disk transfers leadership, if a ready peer is faster (`transfer_policy.rs`). |
 //! | is *hung* | more than 5 s | Nothing waits for it any longer, and its node counts as unreachable. |
 //!
 //! # The pause
@@ -31,7 +32,7 @@ use super::{Election, ElectionSettings};
 /// Shorter syncs do not count toward a disk's latency, because the normal timeouts cover them.
 const MIN_LATENCY: Duration = Duration::from_millis(100);
 
-/// A longer sync means that the disk is hung, which keeps every wait bounded. Writes time out after as long.
+/// A longer sync means that the disk is hung, which keeps every wait bounded. It equals the timeout of a write.
 const MAX_LATENCY: Duration = Duration::from_secs(5);
 
 /// How long a sync counts toward a disk's latency.
@@ -51,7 +52,8 @@ const CONSECUTIVE_SYNCS: u32 = 3;
 pub(super) struct SyncHistory {
     /// How long the current sync has taken, according to the latest sample.
     pending: Duration,
-    /// A sliding window maximum: each long sample that no later sample has exceeded, oldest and longest first.
+    /// The time and duration of recent samples of at least [`MIN_LATENCY`], oldest first. A new sample removes those
+    /// that are not longer than it, so the first sample is always the longest in [`LATENCY_WINDOW`].
     long_samples: VecDeque<(MonotonicTime, Duration)>,
 }
 
@@ -81,7 +83,8 @@ impl SyncHistory {
 
     /// Whether a sync between [`MIN_LATENCY`] and `limit` is in progress or has just ended.
     fn is_syncing(&self, now: MonotonicTime, limit: Duration) -> bool {
-        self.long_samples.back().is_some_and(|(at, sample)| now.since(*at) < RESUME_DELAY && *sample <= limit)
+        let Some(&(sampled_at, sample)) = self.long_samples.back() else { return false };
+        now.since(sampled_at) < RESUME_DELAY && sample <= limit
     }
 
     pub fn record(&mut self, now: MonotonicTime, pending: Duration) {
@@ -133,7 +136,7 @@ impl Election {
             self.extend_nomination(now.since(paused_at));
             self.extend_candidacy(now.since(paused_at));
         }
-        // A quorum does not depend on a disk that is much slower than its own disks.
+        // Ignore a disk that is more than twice as slow as the fastest quorum, because that quorum can vote without it.
         let limit = MAX_LATENCY.min(2 * self.quorum_sync_latency());
         let is_syncing = self.reachable_disks().any(|disk| disk.is_syncing(now, limit));
         self.paused_at = is_syncing.then_some(now);

@@ -67,7 +67,7 @@ use super::slow_disks::SyncHistory;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct TransferPolicy {
     targets: Targets,
-    /// What this term adds to the wait before `StalledQuorum`.
+    /// Extra time that an entry may wait before `StalledQuorum` applies. It lasts for the current term.
     quorum_allowance: Duration,
     /// Until this time, leadership does not move to a better node.
     cooldown_until: MonotonicTime,
@@ -92,7 +92,7 @@ struct Targets {
     last_compared: MonotonicTime,
     /// The targets that Raft has rejected. A coordinator that must step down tries them last.
     rejected: BTreeSet<NodeId>,
-    /// The earliest time at which it tries again after a rejection.
+    /// The earliest time at which the coordinator tries again after a rejection.
     retry_at: MonotonicTime,
 }
 
@@ -230,6 +230,7 @@ impl TransferPolicy {
             return Decision::Stay;
         }
         let candidates = view.peers.iter().filter(|peer| peer.is_ready(view.settings) && peer.resolves(reason, view));
+        // Targets that Raft has rejected come last. Otherwise, the rank decides.
         let best = candidates.min_by_key(|peer| {
             let was_rejected = self.targets.rejected.contains(&peer.member.node);
             (was_rejected, peer.rank(view.settings))
@@ -259,7 +260,7 @@ impl TransferPolicy {
         Some(PlannedTransfer { to: peer.member.node, remaining_ms: wait.as_millis() as u64 })
     }
 
-    /// Returns the better peer that is due first, and the time until then.
+    /// Returns the better peer that is due first, and the time until then. The rank breaks ties.
     fn next_better_node<'a>(&self, view: &'a ClusterView<'a>) -> Option<(&'a PeerView<'a>, Duration)> {
         let waits = view.peers.iter().filter_map(|peer| Some((peer, self.remaining_wait(view, peer)?)));
         waits.min_by_key(|(peer, wait)| (*wait, peer.rank(view.settings)))
@@ -387,14 +388,15 @@ impl TransferPolicy {
         self.cooldown_until = self.cooldown_until.max(now + settings.hand_over_cool_down);
     }
 
-    /// Records that a transfer has started. One for load extends the cooldown by the longer of two backoffs.
+    /// Records that a transfer has started. A `LessLoaded` transfer extends the cooldown by the longer of two
+    /// backoffs: one for repeated transfers, and one for failed transfers.
     pub fn record_start(&mut self, now: MonotonicTime, reason: TransferReason, settings: &ElectionSettings) {
         if reason != TransferReason::LessLoaded {
             return;
         }
         let cooldown = settings.hand_over_cool_down;
 
-        // Load that the role itself causes, e.g. under a tight CPU quota, would move it after every cooldown.
+        // Load that the role itself causes, e.g. under a tight CPU quota, would move the role after every cooldown.
         if now >= self.repeat_until {
             self.repeated_load_transfers.reset();
         }
@@ -403,6 +405,7 @@ impl TransferPolicy {
         self.repeat_until = now + wait_for_repeats.saturating_mul(REPEAT_WINDOW_COOLDOWNS);
 
         // A target can keep losing, e.g. if it needs the vote of a slow disk. Each loss is an outage, so there is no limit.
+        // The transfer counts as failed until `record_successor` resets the count.
         let wait_for_failures = cooldown.saturating_add(self.failed_load_transfers.delay(cooldown));
         self.failed_load_transfers.grow();
 

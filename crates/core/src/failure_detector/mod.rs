@@ -1,7 +1,11 @@
 //! The failure detector. Tracks peer liveness from local observations: heartbeats, closed connections, refused
 //! connections and Raft appends.
 //!
-//! It handles four effects, observed in measurements, that would mislead a simpler detector:
+//! The detector has two outputs. It *suspects* a peer that appears to have failed, until the peer is *trusted* again.
+//! It also gives a *verdict* when an election round asks whether a peer is gone. Both may need a *probe*, which is an
+//! attempt to connect to the peer's port.
+//!
+//! It handles four situations, observed in measurements, that would mislead a simpler detector:
 //!
 //! - A killed process closes its connections before its listening port, so one probe is not enough.
 //! - After a local process pause, all peers appear unresponsive, so a late tick raises no suspicions.
@@ -20,7 +24,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId, ProbeVerdict};
 use image_cloud_base::time::MonotonicTime;
 
-use peer::{PeerLivenessState, PortProbeSeries};
+use peer::PeerLivenessState;
 
 /// Failure detector settings. Defaults are given in parentheses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -159,6 +163,9 @@ struct LeaderAppendTracker {
 /// Number of consecutive overdue ticks before a node is suspected.
 const OVERDUE_TICK_THRESHOLD: u8 = 2;
 
+/// A tick implies a process pause if it is late by more than the heartbeat timeout divided by this value.
+const PAUSE_THRESHOLD_DIVISOR: u32 = 3;
+
 impl FailureDetector {
     /// Creates a failure detector with no heartbeats recorded. A peer is not suspected before its first heartbeat.
     pub fn new(settings: FailureDetectorSettings) -> Self {
@@ -204,7 +211,8 @@ impl FailureDetector {
         peer.stalls.record_heartbeat(now, sent_unix_ms, self.settings.suspicion);
     }
 
-    /// Records that the node's latest heartbeat was a sparse one, and that the next follows within `interval`.
+    /// Records that the node is sending heartbeats at the reduced, *sparse* rate (`heartbeat_filter.rs`), and that the
+    /// next one follows within `interval`.
     pub fn expect_sparse_heartbeat(&mut self, node: NodeId, interval: Duration) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.stalls.expect_sparse(interval);
@@ -214,7 +222,8 @@ impl FailureDetector {
     /// Expects heartbeats at the full rate from `start`, because this node has lost the coordinator.
     pub fn expect_full_rate(&mut self, start: MonotonicTime) {
         for peer in self.peers.values_mut() {
-            peer.stalls.expect_full_rate(start.since(peer.last_heartbeat.unwrap_or(start)));
+            let last_heartbeat = peer.last_heartbeat.unwrap_or(start);
+            peer.stalls.expect_full_rate(start.since(last_heartbeat));
         }
     }
 
@@ -228,10 +237,18 @@ impl FailureDetector {
 
     /// Returns the time after which a tick may have an effect, unless a message arrives first.
     pub fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        let is_trusted = |node| self.peers.get(&node).is_some_and(|peer| peer.suspicion.is_none());
-        let leader = self.leader_state.filter(|state| is_trusted(state.leader));
-        let peers = self.peers.values().filter_map(|peer| peer.deadline(now, &self.settings));
-        peers.chain(leader.map(|state| state.last_append + self.settings.lease)).min()
+        let peer_deadlines = self.peers.values().filter_map(|peer| peer.deadline(now, &self.settings));
+        peer_deadlines.chain(self.append_deadline()).min()
+    }
+
+    /// Returns when the Raft leader's next append becomes overdue, unless the leader is already suspected.
+    fn append_deadline(&self) -> Option<MonotonicTime> {
+        let leader_state = self.leader_state?;
+        let leader = self.peers.get(&leader_state.leader)?;
+        if leader.suspicion.is_some() {
+            return None;
+        }
+        Some(leader_state.last_append + self.settings.lease)
     }
 
     /// Announces that the caller sleeps until `due`, which must not be mistaken for a pause.
@@ -262,10 +279,12 @@ impl FailureDetector {
         let is_raft_stalled = self.is_raft_stalled(now, node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.record_heartbeat(now);
+        let Some(cause) = peer.suspicion else { return };
         if is_raft_stalled {
-            // A muted leader sends a heartbeat every second, which must not make it the coordinator again.
-            peer.suspicion = peer.suspicion.map(|_| ElectionCause::RaftSilence);
-        } else if peer.suspicion.is_some_and(|cause| cause != ElectionCause::RaftSilence) {
+            // A leader without a quorum stops its appends, but still sends a heartbeat every second. It must stay
+            // suspected, or it would count as the coordinator again.
+            peer.suspicion = Some(ElectionCause::RaftSilence);
+        } else if cause != ElectionCause::RaftSilence {
             peer.suspicion = None;
             effects.push(FailureDetectorEffect::Trusted { node });
         }
@@ -275,7 +294,9 @@ impl FailureDetector {
     fn handle_resume(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
         let seen_peers: Vec<NodeId> =
             self.peers.iter().filter(|(_, peer)| peer.last_heartbeat.is_some()).map(|(node, _)| *node).collect();
-        self.peers.values_mut().for_each(|peer| peer.stalls.ignore_gap());
+        for peer in self.peers.values_mut() {
+            peer.stalls.ignore_gap();
+        }
         for node in seen_peers {
             self.handle_heartbeat(now, node, effects);
         }
@@ -285,7 +306,10 @@ impl FailureDetector {
 
     fn handle_close(&mut self, node: NodeId, effects: &mut Vec<FailureDetectorEffect>) {
         let attempts = self.settings.probes;
-        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.last_heartbeat.is_some()) else { return };
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        if peer.last_heartbeat.is_none() {
+            return;
+        }
         let is_probing = peer.probe_series.is_some();
         peer.record_close(attempts);
         if !is_probing {
@@ -306,9 +330,9 @@ impl FailureDetector {
     ) {
         let is_unresponsive = self.is_unresponsive(now, node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        let Some(PortProbeSeries { attempts_left, .. }) = &mut peer.probe_series else { return };
-        *attempts_left = attempts_left.saturating_sub(1);
-        let can_retry = *attempts_left > 0;
+        let Some(series) = &mut peer.probe_series else { return };
+        series.attempts_left = series.attempts_left.saturating_sub(1);
+        let can_retry = series.attempts_left > 0;
         match outcome {
             PortProbeOutcome::Refused if !peer.has_heartbeat_since_probe() => {
                 if peer.last_heartbeat.is_some() && peer.suspicion.is_none() {
@@ -323,12 +347,11 @@ impl FailureDetector {
                 peer.start_probe();
                 effects.push(self.probe(node, self.settings.probe_gap));
             }
-            PortProbeOutcome::Connected | PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => {
-                if outcome == PortProbeOutcome::Connected {
-                    peer.record_open_port(now);
-                }
+            PortProbeOutcome::Connected => {
+                peer.record_open_port(now);
                 self.report_alive(now, node, effects);
             }
+            PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => self.report_alive(now, node, effects),
         }
     }
 
@@ -339,24 +362,29 @@ impl FailureDetector {
         node: NodeId,
         effects: &mut Vec<FailureDetectorEffect>,
     ) {
-        let is_gone = self.last_heard(node).is_some() && self.is_unresponsive(now, node) && !self.was_paused(now);
-        let attempts = self.settings.probes;
-        match self.peers.get_mut(&node) {
-            None => effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Alive }),
-            Some(_) if is_gone => {
-                effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Gone });
-            }
-            Some(peer) => {
-                if !peer.request_verdict(now, round, attempts) {
-                    return;
-                }
-                // On a busy computer, many nodes suspect the coordinator in turn, and each asks all the others.
-                if peer.has_recent_probe(now, self.settings.lease) {
-                    self.report_alive(now, node, effects);
-                } else {
-                    effects.push(self.probe(node, Duration::ZERO));
-                }
-            }
+        let have_heartbeats_stopped = self.last_heard(node).is_some() && self.is_unresponsive(now, node);
+        let is_gone = have_heartbeats_stopped && !self.was_paused(now);
+        let Some(peer) = self.peers.get_mut(&node) else {
+            effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Alive });
+            return;
+        };
+        if is_gone {
+            effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Gone });
+            return;
+        }
+
+        peer.add_pending_round(now, round);
+        if peer.probe_series.is_some() {
+            // The probes in progress will produce the verdict.
+            return;
+        }
+        peer.start_probe_series(self.settings.probes);
+        // Reuse a recent probe, because requests can come in bursts: on a busy computer, many nodes suspect the
+        // coordinator in turn, and each asks all the others.
+        if peer.has_recent_probe(now, self.settings.lease) {
+            self.report_alive(now, node, effects);
+        } else {
+            effects.push(self.probe(node, Duration::ZERO));
         }
     }
 
@@ -369,9 +397,12 @@ impl FailureDetector {
 
     fn handle_append(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
         if let Some(leader_state) = &mut self.leader_state {
-            (leader_state.last_append, leader_state.overdue_ticks) = (now, 0);
+            leader_state.last_append = now;
+            leader_state.overdue_ticks = 0;
             // A leader whose appends arrive is alive, with or without heartbeats.
-            self.peers.entry(leader_state.leader).and_modify(|peer| peer.expected_since = Some(now));
+            if let Some(peer) = self.peers.get_mut(&leader_state.leader) {
+                peer.expected_since = Some(now);
+            }
         }
         self.clear_raft_suspicion(effects);
     }
@@ -379,13 +410,11 @@ impl FailureDetector {
     /// Clears a suspicion that was based on missing appends from the Raft leader.
     fn clear_raft_suspicion(&mut self, effects: &mut Vec<FailureDetectorEffect>) {
         let Some(node) = self.leader_state.map(|leader_state| leader_state.leader) else { return };
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(cause) = peer.suspicion else { return };
         // A leader that has never sent a heartbeat can only be suspected for missing appends, regardless of the
         // reported cause.
-        let is_raft_suspect = |peer: &&mut PeerLivenessState| {
-            peer.suspicion == Some(ElectionCause::RaftSilence)
-                || (peer.suspicion.is_some() && peer.last_heartbeat.is_none())
-        };
-        if let Some(peer) = self.peers.get_mut(&node).filter(is_raft_suspect) {
+        if cause == ElectionCause::RaftSilence || peer.last_heartbeat.is_none() {
             peer.suspicion = None;
             effects.push(FailureDetectorEffect::Trusted { node });
         }
@@ -395,51 +424,66 @@ impl FailureDetector {
         let was_paused = self.is_tick_late(now);
         self.last_tick = Some(now);
         self.last_tick_was_late = was_paused;
-        let verdict_timeout = self.settings.patience;
-        let if_overdue = |(node, peer): (&NodeId, &PeerLivenessState)| {
-            peer.is_verdict_overdue(now, verdict_timeout).then_some(*node)
-        };
-        let overdue: Vec<NodeId> = self.peers.iter().filter_map(if_overdue).collect();
-        for node in overdue {
-            self.report_alive(now, node, effects);
-        }
+        self.report_overdue_verdicts(now, effects);
         if was_paused {
             // The pause may explain the missing heartbeats, so give the peers until the next ticks.
-            for peer in self.peers.values_mut() {
-                peer.overdue_ticks = 0;
-                peer.stalls.ignore_gap();
-            }
-            self.leader_state.iter_mut().for_each(|leader_state| leader_state.overdue_ticks = 0);
-            return;
+            self.reset_overdue_ticks();
+        } else {
+            self.check_heartbeats(now, effects);
+            self.check_appends(now, effects);
         }
+    }
+
+    /// Reports each node as alive that the probes have not shown to be gone within the verdict timeout.
+    fn report_overdue_verdicts(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
+        let overdue = self.peers.iter().filter(|(_, peer)| peer.is_verdict_overdue(now, self.settings.patience));
+        let overdue_nodes: Vec<NodeId> = overdue.map(|(node, _)| *node).collect();
+        for node in overdue_nodes {
+            self.report_alive(now, node, effects);
+        }
+    }
+
+    fn reset_overdue_ticks(&mut self) {
+        for peer in self.peers.values_mut() {
+            peer.overdue_ticks = 0;
+            peer.stalls.ignore_gap();
+        }
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.overdue_ticks = 0;
+        }
+    }
+
+    /// Suspects the peers whose heartbeats are overdue.
+    fn check_heartbeats(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
         for (node, peer) in &mut self.peers {
-            if peer.record_tick(now, &self.settings)
-                && peer.suspicion.is_none_or(|cause| cause == ElectionCause::RaftSilence)
-            {
+            peer.record_tick(now, &self.settings);
+            if peer.overdue_ticks >= OVERDUE_TICK_THRESHOLD && peer.is_presumed_running() {
                 peer.suspicion = Some(ElectionCause::Silence);
                 effects.push(FailureDetectorEffect::Suspected { node: *node, cause: ElectionCause::Silence });
             }
         }
-        if let Some(leader_state) = &mut self.leader_state
-            && let Some(peer) = self.peers.get_mut(&leader_state.leader)
-        {
-            let is_overdue = now.since(leader_state.last_append) > self.settings.lease;
-            leader_state.overdue_ticks = if is_overdue { leader_state.overdue_ticks.saturating_add(1) } else { 0 };
-            if leader_state.overdue_ticks >= OVERDUE_TICK_THRESHOLD && peer.suspicion.is_none() {
-                // A leader known only from the log has sent neither appends nor heartbeats, so report it as entirely
-                // unresponsive.
-                let cause =
-                    if peer.last_heartbeat.is_some() { ElectionCause::RaftSilence } else { ElectionCause::Silence };
-                peer.suspicion = Some(cause);
-                effects.push(FailureDetectorEffect::Suspected { node: leader_state.leader, cause });
-            }
+    }
+
+    /// Suspects the Raft leader if its appends are overdue.
+    fn check_appends(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
+        let Some(leader_state) = &mut self.leader_state else { return };
+        let Some(peer) = self.peers.get_mut(&leader_state.leader) else { return };
+        let is_overdue = now.since(leader_state.last_append) > self.settings.lease;
+        leader_state.overdue_ticks = if is_overdue { leader_state.overdue_ticks.saturating_add(1) } else { 0 };
+        if leader_state.overdue_ticks >= OVERDUE_TICK_THRESHOLD && peer.suspicion.is_none() {
+            // A leader known only from the log has sent neither appends nor heartbeats, so report it as entirely
+            // unresponsive.
+            let cause = if peer.last_heartbeat.is_some() { ElectionCause::RaftSilence } else { ElectionCause::Silence };
+            peer.suspicion = Some(cause);
+            effects.push(FailureDetectorEffect::Suspected { node: leader_state.leader, cause });
         }
     }
 
     /// Whether the gap since the last tick is long enough to imply a process pause.
     fn is_tick_late(&self, now: MonotonicTime) -> bool {
-        self.last_tick
-            .is_some_and(|last| now.since(self.tick_due.max(last + self.settings.tick)) > self.settings.suspicion / 3)
+        let Some(last_tick) = self.last_tick else { return false };
+        let due = self.tick_due.max(last_tick + self.settings.tick);
+        now.since(due) > self.settings.suspicion / PAUSE_THRESHOLD_DIVISOR
     }
 
     /// Whether the process was just paused, in which case incoming messages may still be unread.
@@ -452,7 +496,8 @@ impl FailureDetector {
     fn is_unresponsive(&self, now: MonotonicTime, node: NodeId) -> bool {
         let configured = self.settings.suspicion;
         let timeout = self.peers.get(&node).map_or(configured, |peer| peer.stalls.timeout(now, configured));
-        self.last_heard(node).or(self.started_at).is_some_and(|since| now.since(since) > timeout)
+        let silent_since = self.last_heard(node).or(self.started_at);
+        silent_since.is_some_and(|since| now.since(since) > timeout)
     }
 
     /// Whether the node is the Raft leader, and has sent no append for a lease.

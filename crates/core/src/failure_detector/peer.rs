@@ -1,4 +1,5 @@
-//! Per-peer state of the failure detector.
+//! Per-peer state of the failure detector: the peer's heartbeats, the probes of its port, and the election rounds that
+//! wait for a verdict on whether it is gone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use super::{FailureDetectorEffect, FailureDetectorSettings, OVERDUE_TICK_THRESHO
 pub(super) struct PeerLivenessState {
     /// When the last heartbeat arrived, or `None` before the first.
     pub last_heartbeat: Option<MonotonicTime>,
-    /// Since when a peer that has sent no heartbeat is known to be the coordinator.
+    /// When the peer became known as the coordinator, or last sent an append. Until its first heartbeat arrives, the
+    /// timeout runs from this time.
     pub expected_since: Option<MonotonicTime>,
     pub stalls: StallHistory,
     /// Number of consecutive ticks on which the heartbeat was overdue.
@@ -62,7 +64,8 @@ impl PeerLivenessState {
 
     /// Records that the connection closed and starts a new probe series, replacing any in progress.
     pub fn record_close(&mut self, attempts: u32) {
-        (self.connection, self.probed_at) = (PeerConnectionState::Closed, None);
+        self.connection = PeerConnectionState::Closed;
+        self.probed_at = None;
         self.probe_series = Some(PortProbeSeries { attempts_left: attempts, activity: PeerActivityDuringProbe::Idle });
     }
 
@@ -72,22 +75,23 @@ impl PeerLivenessState {
         self.probed_at = is_connected.then_some(now);
     }
 
-    /// Whether another probe would tell nothing new: the port cannot close without the heartbeat connection.
+    /// Whether a probe has connected within `ttl`. Its result still holds: if the port had closed since, the heartbeat
+    /// connection would have closed too, which clears `probed_at`.
     pub fn has_recent_probe(&self, now: MonotonicTime, ttl: Duration) -> bool {
         self.probed_at.is_some_and(|probed_at| now.since(probed_at) < ttl)
     }
 
-    /// Registers a round as waiting for a verdict. Returns whether a probe must be sent.
-    pub fn request_verdict(&mut self, now: MonotonicTime, round: ElectionRoundId, attempts: u32) -> bool {
+    /// Registers a round as waiting for a verdict.
+    pub fn add_pending_round(&mut self, now: MonotonicTime, round: ElectionRoundId) {
         self.pending_rounds.insert(round.caller, (round, now));
-        let is_probing = self.probe_series.is_some();
-        if !is_probing {
-            // One probe is enough while the connection is open. If the peer dies now, the connection closes, which
-            // starts a new series.
-            let attempts_left = if self.connection == PeerConnectionState::Closed { attempts } else { 1 };
-            self.probe_series = Some(PortProbeSeries { attempts_left, activity: PeerActivityDuringProbe::Idle });
-        }
-        !is_probing
+    }
+
+    /// Starts a series of up to `attempts` probes for a verdict.
+    pub fn start_probe_series(&mut self, attempts: u32) {
+        // One probe is enough while the connection is open. If the peer dies now, the connection closes, which starts
+        // a new series.
+        let attempts_left = if self.connection == PeerConnectionState::Closed { attempts } else { 1 };
+        self.probe_series = Some(PortProbeSeries { attempts_left, activity: PeerActivityDuringProbe::Idle });
     }
 
     /// Whether any round has waited at least `timeout` for a verdict.
@@ -111,31 +115,39 @@ impl PeerLivenessState {
     /// Ends the probe series and reports the verdict to all waiting rounds.
     pub fn report_verdict(&mut self, node: NodeId, verdict: ProbeVerdict, effects: &mut Vec<FailureDetectorEffect>) {
         self.probe_series = None;
-        for (round, _) in std::mem::take(&mut self.pending_rounds).into_values() {
+        for &(round, _) in self.pending_rounds.values() {
             effects.push(FailureDetectorEffect::Found { round, node, finding: verdict });
         }
+        self.pending_rounds.clear();
     }
 
-    /// Returns when a pending verdict is due, or else when the peer becomes overdue.
+    /// Whether the peer's process counts as running: the peer is trusted, or only its Raft appends are missing.
+    pub fn is_presumed_running(&self) -> bool {
+        matches!(self.suspicion, None | Some(ElectionCause::RaftSilence))
+    }
+
+    /// Returns the earliest time at which a pending verdict is due or the peer's heartbeat becomes overdue.
     pub fn deadline(&self, now: MonotonicTime, settings: &FailureDetectorSettings) -> Option<MonotonicTime> {
-        let is_watched = self.suspicion.is_none_or(|cause| cause == ElectionCause::RaftSilence);
-        let verdicts = self.pending_rounds.values().map(|(_, since)| *since + settings.patience);
-        verdicts.chain(self.heartbeat_deadline(now, settings).filter(|_| is_watched)).min()
+        let heartbeat_deadline = if self.is_presumed_running() { self.heartbeat_deadline(now, settings) } else { None };
+        let verdict_deadlines = self.pending_rounds.values().map(|(_, since)| *since + settings.patience);
+        verdict_deadlines.chain(heartbeat_deadline).min()
     }
 
     fn heartbeat_deadline(&self, now: MonotonicTime, settings: &FailureDetectorSettings) -> Option<MonotonicTime> {
         match self.last_heartbeat {
             Some(last_heartbeat) => Some(last_heartbeat + self.stalls.timeout(now, settings.suspicion)),
-            // The first heartbeat needs a new connection.
+            // The first heartbeat gets more time, because the peer has to connect first.
             None => self.expected_since.map(|since| since + settings.lease.max(settings.suspicion)),
         }
     }
 
-    /// Records a tick. Returns whether the heartbeat has been overdue for enough consecutive ticks.
-    pub fn record_tick(&mut self, now: MonotonicTime, settings: &FailureDetectorSettings) -> bool {
+    /// Updates the number of consecutive ticks on which the heartbeat was overdue.
+    pub fn record_tick(&mut self, now: MonotonicTime, settings: &FailureDetectorSettings) {
         let is_overdue = self.heartbeat_deadline(now, settings).is_some_and(|deadline| now > deadline);
-        self.overdue_ticks =
-            if is_overdue { self.overdue_ticks.saturating_add(1).min(OVERDUE_TICK_THRESHOLD) } else { 0 };
-        self.overdue_ticks >= OVERDUE_TICK_THRESHOLD
+        if is_overdue {
+            self.overdue_ticks = self.overdue_ticks.saturating_add(1).min(OVERDUE_TICK_THRESHOLD);
+        } else {
+            self.overdue_ticks = 0;
+        }
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A stall delays heartbeats that were sent on time. A gap that the sender's timestamps also show has another cause,
 //! such as a restart, a paused process or a simulated failure, and does not raise the timeout.
+//!
+//! A peer can also announce that it sends *sparse* heartbeats, at a longer interval (`heartbeat_filter.rs`). That
+//! extends the timeout for the next heartbeat, and does not count as a stall.
 
 use std::time::Duration;
 
@@ -36,27 +39,39 @@ impl StallHistory {
 
     pub fn expect_sparse(&mut self, interval: Duration) {
         self.sparse_interval = interval.min(MAX_TIMEOUT);
-        // TCP resends a lost heartbeat only after its timeout of 200 ms, or once the next one has arrived.
+        // Allow two intervals, because TCP resends a lost heartbeat only after its timeout of 200 ms, or once the next
+        // heartbeat has arrived.
         self.sparse_allowance = 2 * self.sparse_interval;
     }
 
-    /// Expects the full rate from this long after the last heartbeat.
+    /// Expects the peer to return to the full rate within `delay` of its last heartbeat.
     pub fn expect_full_rate(&mut self, delay: Duration) {
         self.sparse_allowance = self.sparse_allowance.min(delay);
     }
 
     fn full_rate_timeout(&self, now: MonotonicTime, configured: Duration) -> Duration {
         let Some((raised_at, excess)) = self.raised else { return configured };
-        configured + excess.mul_f64(DECAY_WINDOW.saturating_sub(now.since(raised_at)).div_duration_f64(DECAY_WINDOW))
+        // The excess decays linearly to zero.
+        let time_left = DECAY_WINDOW.saturating_sub(now.since(raised_at));
+        let fraction_left = time_left.div_duration_f64(DECAY_WINDOW);
+        configured + excess.mul_f64(fraction_left)
     }
 
+    /// Records a heartbeat, and raises the timeout if a stall has delayed it.
     pub fn record_heartbeat(&mut self, now: MonotonicTime, sent_unix_ms: u64, configured: Duration) {
-        let announced = std::mem::take(&mut self.sparse_interval);
+        let announced = self.sparse_interval;
+        self.sparse_interval = Duration::ZERO;
         self.sparse_allowance = Duration::ZERO;
-        let Some((last_arrival, last_sent_unix_ms)) = self.last_heartbeat.replace((now, sent_unix_ms)) else { return };
+        let previous = self.last_heartbeat.replace((now, sent_unix_ms));
+        let Some((last_arrival, last_sent_unix_ms)) = previous else { return };
+
         let gap = now.since(last_arrival).saturating_sub(announced);
         let sender_gap = Duration::from_millis(sent_unix_ms.abs_diff(last_sent_unix_ms)).saturating_sub(announced);
-        let is_stall = gap > configured && gap <= MAX_TIMEOUT && sender_gap < gap / 2;
+        let arrived_late = gap > configured;
+        let was_sent_on_time = sender_gap < gap / 2;
+        let is_outage = gap > MAX_TIMEOUT;
+        let is_stall = arrived_late && was_sent_on_time && !is_outage;
+
         let timeout = (gap * SAFETY_FACTOR).min(MAX_TIMEOUT);
         if is_stall && timeout > self.timeout(now, configured) {
             self.raised = Some((now, timeout.saturating_sub(configured)));

@@ -1,8 +1,11 @@
 //! The jobs that were assigned to a node but are not yet reflected in its reports.
 //!
-//! A report says how many jobs arrived, but not which. Jobs arrive roughly in order, so an arrival removes the oldest
-//! size. It removes the *newest* time, however. Otherwise, a steady stream of jobs would keep renewing the placements
-//! whose jobs never arrive, and the node would look loaded indefinitely.
+//! Each placement has a size, which counts toward the node's backlog, and a time, from which it expires. A report says
+//! how many jobs arrived, but not which, so the sizes and times are kept in separate queues. An arrival removes:
+//!
+//! - The *oldest* size, because jobs arrive roughly in order.
+//! - The *newest* time, so that a placement whose job never arrives keeps its old time and expires. If arrivals removed
+//!   the oldest time, nothing would expire under a steady stream of jobs, and the node would look loaded indefinitely.
 
 use std::collections::VecDeque;
 
@@ -46,11 +49,14 @@ impl PendingPlacements {
     }
 
     pub fn remove_older_than(&mut self, time: MonotonicTime) {
-        self.remove_oldest(self.times.partition_point(|placed_at| *placed_at < time));
+        let expired = self.times.partition_point(|placed_at| *placed_at < time);
+        self.remove_oldest(expired);
     }
 
+    /// Removes the oldest sizes until both queues have the same length again.
     fn remove_surplus_sizes(&mut self) {
-        for work in self.sizes.drain(..self.sizes.len() - self.times.len()) {
+        let surplus = self.sizes.len() - self.times.len();
+        for work in self.sizes.drain(..surplus) {
             self.work = self.work.saturating_sub(work.0);
         }
     }

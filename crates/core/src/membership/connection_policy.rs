@@ -1,6 +1,9 @@
 //! Admission control for the peer port: which nodes may connect, and on behalf of which member they may send Raft
 //! requests.
 //!
+//! The *caller* is the node that connects. A *member* is one incarnation of a node, i.e. the node with one particular
+//! data directory. An *old copy* is a stale data directory, e.g. one that was restored from a backup.
+//!
 //! Raft has no authentication, and an append with a high enough term can truncate entries that a majority has stored.
 //! The sender named in a request must therefore match the connection's certificate.
 //!
@@ -36,11 +39,11 @@ impl AckedLogPositions {
     /// later term.
     pub fn check_stale_data(&self, member: MemberId, term: Term, actual: LogPosition) -> Option<HandshakeRejection> {
         let acked = *self.logs.get(&member)?;
-        (term <= self.term && actual < acked).then_some(HandshakeRejection::OldCopy {
-            caller: member,
-            has: actual,
-            had: acked,
-        })
+        let may_be_truncated = term > self.term;
+        if may_be_truncated || actual >= acked {
+            return None;
+        }
+        Some(HandshakeRejection::OldCopy { caller: member, has: actual, had: acked })
     }
 }
 
@@ -62,40 +65,50 @@ pub struct AdmissionContext<'a> {
 impl AdmissionContext<'_> {
     /// Returns the reason to reject a caller whose certificate belongs to node `certified_node`, or `None` to admit it.
     pub fn check_handshake(&self, hello: &PeerHandshakeRequest, certified_node: NodeId) -> Option<HandshakeRejection> {
-        let AdmissionContext { me, nodes, membership, confirmed: acked, old_copy: stale_data } = *self;
+        let AdmissionContext { me, nodes, membership, .. } = *self;
         let caller = hello.member;
-        let is_configured = nodes.is_empty() || nodes.contains(&caller.node);
+        let is_for_members_only = !allows_non_members(hello.purpose);
+        // Until this node knows a membership, it can check the caller only against its configuration.
+        let must_be_configured_peer = is_for_members_only && membership.is_empty();
+        let must_be_member = is_for_members_only && !membership.is_empty();
+
+        // Check the caller's identity.
         if caller.node != certified_node {
             return Some(HandshakeRejection::NotCertified { claimed: caller.node, certified: certified_node });
         }
         // While this node is being replaced, its other incarnation is also a member and may connect.
-        if caller == me || (membership.is_empty() && caller.node == me.node && !allows_non_members(hello.purpose)) {
+        if caller == me || (must_be_configured_peer && caller.node == me.node) {
             return Some(HandshakeRejection::SameNode { node: me.node });
         }
         if membership.removed.contains(&caller) {
             return Some(HandshakeRejection::Removed { caller });
         }
-        if membership.is_empty() && !is_configured && !allows_non_members(hello.purpose) {
+        let is_configured = nodes.is_empty() || nodes.contains(&caller.node);
+        if must_be_configured_peer && !is_configured {
             return Some(HandshakeRejection::UnknownNode { here: me.node, caller: caller.node });
         }
+
+        // Check that the caller has reached the member that it wanted, and that this node's data is current.
         if hello.to != me.node {
             return Some(HandshakeRejection::WrongNode { asked: hello.to, here: me.node });
         }
-        if let Some(incarnation) = hello.incarnation.filter(|incarnation| *incarnation != me.incarnation) {
+        if let Some(incarnation) = hello.incarnation
+            && incarnation != me.incarnation
+        {
             return Some(HandshakeRejection::AnotherIncarnation {
                 asked: MemberId { node: me.node, incarnation },
                 here: me,
             });
         }
-        if let Some(StaleData { has: actual, had: acked }) = stale_data {
-            return Some(HandshakeRejection::OldCopy { caller: me, has: actual, had: acked });
+        if let Some(StaleData { has, had }) = self.old_copy {
+            return Some(HandshakeRejection::OldCopy { caller: me, has, had });
         }
-        let is_allowed =
-            membership.is_empty() || membership.places.contains_key(&caller) || allows_non_members(hello.purpose);
-        if !is_allowed {
+
+        // Check the caller's membership and data.
+        if must_be_member && !membership.places.contains_key(&caller) {
             return Some(HandshakeRejection::NotAMember { caller });
         }
-        acked.check_stale_data(caller, hello.term, hello.last_log)
+        self.confirmed.check_stale_data(caller, hello.term, hello.last_log)
     }
 }
 
@@ -168,21 +181,24 @@ pub fn admit(
     if from != caller {
         return Err(RaftRequestRejection::NotTheCaller { from, caller });
     }
-    match (kind, status) {
-        (RaftRequestKind::By(author) | RaftRequestKind::Transfer(author), _) if author != from => {
-            Err(RaftRequestRejection::NotItsVote { from, of: author })
-        }
-        (RaftRequestKind::By(_) | RaftRequestKind::Transfer(_) | RaftRequestKind::Write, PeerMembership::Removed) => {
-            Err(RaftRequestRejection::Removed(from.node))
-        }
-        // A transfer target has almost the entire log, so its membership already includes the leader.
-        (RaftRequestKind::Transfer(_) | RaftRequestKind::Write, PeerMembership::Unknown) => {
-            Err(RaftRequestRejection::Unknown(from.node))
-        }
-        (
-            RaftRequestKind::By(_) | RaftRequestKind::Transfer(_) | RaftRequestKind::Write | RaftRequestKind::Question,
-            _,
-        ) => Ok(()),
+    if let RaftRequestKind::By(author) | RaftRequestKind::Transfer(author) = kind
+        && author != from
+    {
+        return Err(RaftRequestRejection::NotItsVote { from, of: author });
+    }
+    match status {
+        PeerMembership::Member => Ok(()),
+        PeerMembership::Removed => match kind {
+            RaftRequestKind::Question => Ok(()),
+            RaftRequestKind::By(_) | RaftRequestKind::Transfer(_) | RaftRequestKind::Write => {
+                Err(RaftRequestRejection::Removed(from.node))
+            }
+        },
+        PeerMembership::Unknown => match kind {
+            RaftRequestKind::By(_) | RaftRequestKind::Question => Ok(()),
+            // A transfer target has almost the entire log, so its membership already includes the leader.
+            RaftRequestKind::Transfer(_) | RaftRequestKind::Write => Err(RaftRequestRejection::Unknown(from.node)),
+        },
     }
 }
 
