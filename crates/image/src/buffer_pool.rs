@@ -1,12 +1,17 @@
-//! The source of an image operation's large buffers.
+//! Reuses the large buffers of image operations.
 
 use image_cloud_base::buffers::{self, FreeList};
+
+/// A pool hands out a buffer only if it is at most this many times as large as requested.
+const MAX_OVERSIZE_FACTOR: usize = 4;
+/// Smaller requests count as this size when [`MAX_OVERSIZE_FACTOR`] is applied.
+const SMALL_REQUEST_BYTES: usize = 64 << 10;
 
 /// A bounded pool of byte buffers. Each running job needs its own pool. Filling a reused buffer is much faster than filling
 /// a new one, so return finished buffers with [`BufferPool::recycle`].
 #[derive(Debug)]
 pub struct BufferPool {
-    /// `None` stands for the process's pool.
+    /// This pool's idle buffers, or `None` if this is a handle to the [`process_pool`].
     own: Option<FreeList>,
     max_bytes: usize,
 }
@@ -35,7 +40,7 @@ impl BufferPool {
         buffer
     }
 
-    /// Returns a buffer for a decoder library, which may skip parts of its output if the file is corrupt.
+    /// Returns `length` zeros. Decoder libraries need this, because they may skip output if a file is corrupt.
     pub(crate) fn take_zeroed(&mut self, length: usize) -> Vec<u8> {
         let Some(mut buffer) = self.take_used(length) else { return vec![0; length] };
         buffer.clear();
@@ -51,15 +56,20 @@ impl BufferPool {
 
     fn take_used(&mut self, capacity: usize) -> Option<Vec<u8>> {
         let Some(own) = &mut self.own else { return buffers::take(capacity) };
-        // Skip greatly oversized buffers. The caller may hold the result for a long time, and a larger job may need them.
-        let limit = capacity.max(64 << 10).saturating_mul(4);
-        // The best fit keeps each buffer in one role. A buffer that shrinks and grows again has to be zeroed.
-        own.take(capacity, own.best_fit(capacity)?.min(limit))
+        // Skip greatly oversized buffers. The caller may hold the result for long, and a larger job may need them.
+        let max_capacity = capacity.max(SMALL_REQUEST_BYTES).saturating_mul(MAX_OVERSIZE_FACTOR);
+        // Taking the smallest buffer that fits gives each step of a repeated job the buffer that it had before.
+        // Otherwise buffers would shrink and grow again, and the part that grows has to be zeroed.
+        let best_fit = own.best_fit(capacity)?;
+        own.take(capacity, best_fit.min(max_capacity))
     }
 
     /// Returns a buffer to the pool. A full pool drops its least recently used buffers.
     pub fn recycle(&mut self, buffer: Vec<u8>) {
-        let Some(own) = &mut self.own else { return buffers::recycle(buffer) };
+        let Some(own) = &mut self.own else {
+            buffers::recycle(buffer);
+            return;
+        };
         if (1..=self.max_bytes).contains(&buffer.capacity()) {
             own.put(buffer);
             own.shrink_to(self.max_bytes);

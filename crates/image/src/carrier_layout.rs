@@ -9,7 +9,8 @@ pub(crate) const LOCATOR_MAGIC: [u8; 4] = *b"ICs1";
 
 /// Encodes the eight-byte locator: the magic, followed by the banner height in rows.
 pub(crate) fn encode_locator(banner_rows: u32) -> [u8; 8] {
-    let [a, b, c, d] = LOCATOR_MAGIC;
-    let [e, f, g, h] = banner_rows.to_be_bytes();
-    [a, b, c, d, e, f, g, h]
+    let mut locator = [0; 8];
+    locator[..4].copy_from_slice(&LOCATOR_MAGIC);
+    locator[4..].copy_from_slice(&banner_rows.to_be_bytes());
+    locator
 }

@@ -1,4 +1,5 @@
-//! Cluster keys and the key ring.
+//! Cluster keys and the key ring. Each image is encrypted with its own data key, which a cluster key in turn encrypts
+//! (*wraps*). The key ring also holds earlier cluster keys, so that images stay readable after a key rotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -57,8 +58,9 @@ impl KeyRing {
 
     /// Returns all keys that can unseal, the current key first.
     pub fn keys(&self) -> impl Iterator<Item = &ClusterKey> {
-        let keys = std::iter::once(&self.current).chain(self.old.values().filter(|key| **key != self.current));
-        keys.filter(|key| !self.retired.contains(&key.id()))
+        let old_keys = self.old.values().filter(|key| **key != self.current);
+        let all_keys = std::iter::once(&self.current).chain(old_keys);
+        all_keys.filter(|key| !self.retired.contains(&key.id()))
     }
 
     /// Looks up a key by ID.

@@ -12,27 +12,46 @@ const SRGB_TRANSFER_FUNCTIONS: [u16; 7] = [1, 2, 4, 6, 13, 14, 15];
 
 /// Whether the file's colors differ from sRGB in a way that its ICC profile, if any, does not preserve.
 pub fn has_color_code_points(file: &[u8]) -> bool {
-    // A profile can describe wider primaries, but only approximate an HDR transfer function.
-    let differs = |primaries, transfer, has_profile: bool| {
-        !SRGB_TRANSFER_FUNCTIONS.contains(&transfer) || !(has_profile || SRGB_PRIMARIES.contains(&primaries))
-    };
     match ImageFileFormat::detect(file) {
-        Some(ImageFileFormat::Png) => {
-            let chunks = || PngChunkIter::new(file).take_while(|chunk| chunk.kind != *b"IDAT");
-            let has_profile = chunks().any(|chunk| chunk.kind == *b"iCCP");
-            chunks().any(|chunk| match (&chunk.kind, chunk.data) {
-                (b"cICP", &[primaries, transfer, ..]) => differs(primaries.into(), transfer.into(), has_profile),
-                _ => false,
-            })
-        }
-        Some(ImageFileFormat::Heic | ImageFileFormat::Avif) => HeifFile::parse(file).is_some_and(|heif| {
-            let boxes = heif.primary_color_boxes();
-            let has_profile = boxes.iter().any(|body| body.starts_with(b"prof") || body.starts_with(b"rICC"));
-            boxes.iter().any(|body| match body.strip_prefix(b"nclx") {
-                Some(&[a, b, c, d, ..]) => differs(u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]), has_profile),
-                _ => false,
-            })
-        }),
+        Some(ImageFileFormat::Png) => png_needs_code_points(file),
+        Some(ImageFileFormat::Heic | ImageFileFormat::Avif) => heif_needs_code_points(file),
         _ => false,
     }
+}
+
+/// A PNG has its ICC profile in an `iCCP` chunk and its code points in a `cICP` chunk, both before the pixel data.
+fn png_needs_code_points(file: &[u8]) -> bool {
+    let header_chunks = PngChunkIter::new(file).take_while(|chunk| chunk.kind != *b"IDAT");
+    let has_profile = header_chunks.clone().any(|chunk| chunk.kind == *b"iCCP");
+    for chunk in header_chunks.filter(|chunk| chunk.kind == *b"cICP") {
+        let &[primaries, transfer_function, ..] = chunk.data else { continue };
+        if needs_code_points(primaries.into(), transfer_function.into(), has_profile) {
+            return true;
+        }
+    }
+    false
+}
+
+/// A HEIF color box starts with its type: `prof` or `rICC` for an ICC profile, and `nclx` for code points.
+fn heif_needs_code_points(file: &[u8]) -> bool {
+    let Some(heif) = HeifFile::parse(file) else { return false };
+    let color_boxes = heif.primary_color_boxes();
+    let has_profile = color_boxes.iter().any(|body| body.starts_with(b"prof") || body.starts_with(b"rICC"));
+    for body in color_boxes.iter().filter(|body| body.starts_with(b"nclx")) {
+        let Some(fields) = body.get(4..8) else { continue };
+        let primaries = u16::from_be_bytes([fields[0], fields[1]]);
+        let transfer_function = u16::from_be_bytes([fields[2], fields[3]]);
+        if needs_code_points(primaries, transfer_function, has_profile) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Whether the colors would change without these code points.
+fn needs_code_points(primaries: u16, transfer_function: u16, has_profile: bool) -> bool {
+    // A profile can describe wider primaries, but only approximate an HDR transfer function.
+    let loses_primaries = !has_profile && !SRGB_PRIMARIES.contains(&primaries);
+    let loses_transfer_function = !SRGB_TRANSFER_FUNCTIONS.contains(&transfer_function);
+    loses_primaries || loses_transfer_function
 }

@@ -20,6 +20,11 @@ use crate::limits::ImageSizeLimits;
 use crate::png::PngChunkIter;
 use crate::probe_header::ImageInfo;
 
+/// The memory that the PNG decoder may allocate for its own use.
+const MAX_PNG_DECODER_BYTES: usize = 64 << 20;
+/// The part of a memory estimate that does not depend on the image size.
+const FIXED_OVERHEAD_BYTES: u64 = 1 << 20;
+
 /// A decoded image.
 #[derive(Debug)]
 pub(crate) struct DecodedImage {
@@ -37,7 +42,7 @@ impl DecodedImage {
         self.info.color_type.samples()
     }
 
-    /// Reduces the image to 8 bits per sample.
+    /// Reduces the image to 8 bits per sample, by keeping the high byte of 16-bit samples.
     pub fn into_8_bit(mut self) -> DecodedImage {
         if self.info.bit_depth == BitDepth::Sixteen {
             let count = self.samples.len() / 2;
@@ -54,17 +59,19 @@ impl DecodedImage {
 /// Returns an upper bound on the memory needed to decode, orient and encode an image, in bytes. Uses only the header.
 pub(crate) fn estimate_memory(probe: &ImageInfo, file_bytes: usize) -> u64 {
     let pixels = u64::from(probe.width) * u64::from(probe.height);
-    // The samples and a rotated copy. Later, the samples, the compressed data and the output file.
+    // Encoding needs three buffers: the samples, the compressed data and the output file. Rotating needs only two.
     let buffer_bytes = probe.decoded_bytes() * 3;
     let decoder_bytes = match probe.format {
-        // The decoder buffers at most two rows.
+        // The decoder buffers at most two rows, at up to 8 bytes per pixel.
         ImageFileFormat::Png => u64::from(probe.width) * 16,
         // Progressive decoding buffers all coefficients, 16 bits each.
         ImageFileFormat::Jpeg if probe.interlaced => pixels * 2 * u64::from(probe.channels),
+        // Sequential decoding buffers only a strip of rows.
         ImageFileFormat::Jpeg => u64::from(probe.width) * 256,
+        // For WebP, allow for an RGBA frame and two copies of the file.
         _ => pixels * 4 + 2 * file_bytes as u64,
     };
-    buffer_bytes + decoder_bytes + (1 << 20)
+    buffer_bytes + decoder_bytes + FIXED_OVERHEAD_BYTES
 }
 
 /// Decodes a probed image and applies its EXIF orientation.
@@ -107,7 +114,7 @@ pub(crate) fn corruption_error(format: ImageFileFormat, reason: &dyn std::fmt::D
 
 /// Creates a PNG decoder that expands palettes and low bit depths, and converts transparency to an alpha channel.
 pub(crate) fn png_decoder(file: &[u8]) -> png::Decoder<Cursor<&[u8]>> {
-    let mut decoder = png::Decoder::new_with_limits(Cursor::new(file), png::Limits { bytes: 64 << 20 });
+    let mut decoder = png::Decoder::new_with_limits(Cursor::new(file), png::Limits { bytes: MAX_PNG_DECODER_BYTES });
     decoder.set_transformations(Transformations::EXPAND);
     decoder.set_ignore_text_chunk(true);
     decoder
@@ -121,21 +128,26 @@ fn decode_png(
     let to_error = |error: png::DecodingError| corruption_error(ImageFileFormat::Png, &error);
     let mut reader = png_decoder(file).read_info().map_err(to_error)?;
     let (color_type, bit_depth) = reader.output_color_type();
+
     let header = reader.info();
-    let icc_profile = compatible_profile(header.icc_profile.clone(), color_type);
     let mut info = Info::with_size(probe.width, probe.height);
-    (info.color_type, info.bit_depth, info.pixel_dims) = (color_type, bit_depth, header.pixel_dims);
-    (info.source_gamma, info.source_chromaticities) = (header.gama_chunk, header.chrm_chunk);
-    // A PNG may have an ICC profile or `sRGB`, but not both. Prefer the more specific profile.
-    info.srgb = header.srgb.filter(|_| icc_profile.is_none());
-    info.icc_profile = icc_profile;
+    info.color_type = color_type;
+    info.bit_depth = bit_depth;
+    info.pixel_dims = header.pixel_dims;
+    info.source_gamma = header.gama_chunk;
+    info.source_chromaticities = header.chrm_chunk;
     info.coding_independent_code_points = header.coding_independent_code_points;
+    info.icc_profile = compatible_profile(header.icc_profile.clone(), color_type);
+    // A PNG may have an ICC profile or `sRGB`, but not both. Prefer the more specific profile.
+    info.srgb = if info.icc_profile.is_some() { None } else { header.srgb };
+
     let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
     if reader.output_buffer_size() != Some(expected_len) {
         return Err(corruption_error(ImageFileFormat::Png, &"inconsistent header"));
     }
     let mut samples = scratch.take_zeroed(expected_len);
     reader.next_frame(&mut samples).map_err(to_error)?;
+
     let exif = PngChunkIter::new(file).find(|chunk| chunk.kind == *b"eXIf" && chunk.has_valid_crc());
     let orientation = exif.map_or(Orientation::NoTransforms, |chunk| parse_orientation(chunk.data));
     Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
@@ -147,18 +159,16 @@ fn decode_jpeg(
     limits: &ImageSizeLimits,
     scratch: &mut BufferPool,
 ) -> Result<(DecodedImage, Orientation), ImageError> {
-    let to_error = |error: DecodeErrors| {
-        let reason = error.to_string().replace("[strict-mode]: ", "");
-        corruption_error(ImageFileFormat::Jpeg, &reason.trim_matches('"'))
-    };
-    let (color_space, color_type) =
-        if probe.channels == 1 { (ColorSpace::Luma, ColorType::Grayscale) } else { (ColorSpace::RGB, ColorType::Rgb) };
+    let is_gray = probe.channels == 1;
+    let color_space = if is_gray { ColorSpace::Luma } else { ColorSpace::RGB };
+    let color_type = if is_gray { ColorType::Grayscale } else { ColorType::Rgb };
     let max_side = limits.side as usize;
     // Without strict mode, the decoder silently fills corrupt regions with gray.
     let options = DecoderOptions::default().set_strict_mode(true).set_max_width(max_side).set_max_height(max_side);
     let options = options.jpeg_set_out_colorspace(color_space);
     let mut decoder = zune_jpeg::JpegDecoder::new_with_options(ZCursor::new(file), options);
-    decoder.decode_headers().map_err(to_error)?;
+    decoder.decode_headers().map_err(jpeg_error)?;
+
     let mut info = Info::with_size(probe.width, probe.height);
     info.color_type = color_type;
     let expected_len = probe.width as usize * probe.height as usize * info.bytes_per_pixel();
@@ -168,8 +178,13 @@ fn decode_jpeg(
     info.icc_profile = compatible_profile(decoder.icc_profile().map(Cow::Owned), color_type);
     let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| parse_orientation(exif));
     let mut samples = scratch.take_zeroed(expected_len);
-    decoder.decode_into(&mut samples).map_err(to_error)?;
+    decoder.decode_into(&mut samples).map_err(jpeg_error)?;
     Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
+}
+
+fn jpeg_error(error: DecodeErrors) -> ImageError {
+    let reason = error.to_string().replace("[strict-mode]: ", "");
+    corruption_error(ImageFileFormat::Jpeg, &reason.trim_matches('"'))
 }
 
 fn decode_webp(
@@ -185,12 +200,17 @@ fn decode_webp(
     decoder_limits.max_image_height = Some(limits.side);
     decoder_limits.max_alloc = Some(estimate_memory(probe, 0));
     decoder.set_limits(decoder_limits).map_err(to_error)?;
+
     let color_type = if decoder.color_type().has_alpha() { ColorType::Rgba } else { ColorType::Rgb };
     let expected_len = u64::from(probe.width) * u64::from(probe.height) * color_type.samples() as u64;
     if decoder.dimensions() != (probe.width, probe.height) || decoder.total_bytes() != expected_len {
         return Err(corruption_error(ImageFileFormat::WebP, &"inconsistent header"));
     }
-    let orientation = parse_orientation(&decoder.exif_metadata().map_err(to_error)?.unwrap_or_default());
+
+    let orientation = match decoder.exif_metadata().map_err(to_error)? {
+        Some(exif) => parse_orientation(&exif),
+        None => Orientation::NoTransforms,
+    };
     let profile = decoder.icc_profile().ok().flatten();
     let mut samples = scratch.take_zeroed(expected_len as usize);
     decoder.read_image(&mut samples).map_err(to_error)?;
@@ -203,8 +223,13 @@ fn decode_webp(
 /// Keeps an ICC profile only if its color space matches the samples. For example, a CMYK profile is dropped for RGB
 /// samples.
 fn compatible_profile(profile: Option<Cow<'_, [u8]>>, color_type: ColorType) -> Option<Cow<'static, [u8]>> {
+    const COLOR_SPACE_FIELD: std::ops::Range<usize> = 16..20;
+    let profile = profile?;
     let color_space: &[u8] = if color_type.samples() < 3 { b"GRAY" } else { b"RGB " };
-    profile.filter(|profile| profile.get(16..20) == Some(color_space)).map(|profile| Cow::Owned(profile.into_owned()))
+    if profile.get(COLOR_SPACE_FIELD) != Some(color_space) {
+        return None;
+    }
+    Some(Cow::Owned(profile.into_owned()))
 }
 
 /// Parses the orientation from EXIF data. The `Exif\0\0` prefix belongs only in JPEG files, but some programs also
@@ -236,11 +261,17 @@ fn apply_orientation(decoded: DecodedImage, orientation: Orientation) -> Decoded
             _ => DynamicImage::ImageRgba8(to_image_buffer(&info, samples)),
         }
     };
+
     dynamic_image.apply_orientation(orientation);
-    (info.width, info.height) = (dynamic_image.width(), dynamic_image.height());
+    info.width = dynamic_image.width();
+    info.height = dynamic_image.height();
+
     let mut samples = dynamic_image.into_bytes();
     if is_16_bit {
-        samples.as_chunks_mut().0.iter_mut().for_each(|sample| *sample = u16::from_ne_bytes(*sample).to_be_bytes());
+        // The `image` crate returns samples in native byte order.
+        for sample in samples.as_chunks_mut::<2>().0 {
+            *sample = u16::from_ne_bytes(*sample).to_be_bytes();
+        }
     }
     DecodedImage { info, samples, is_reoriented: true }
 }

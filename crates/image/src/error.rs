@@ -101,7 +101,7 @@ impl ImageError {
         }
     }
 
-    /// Returns the HTTP error body, with `need` and `have` set for size errors.
+    /// Returns the HTTP error body, which for size errors has the bytes required (`need`) and available (`have`).
     pub fn problem(&self) -> ProblemDetails {
         let mut problem = ProblemDetails::new(self.code(), self.to_string());
         match *self {
@@ -109,8 +109,8 @@ impl ImageError {
                 problem.need = Some(need_bytes);
                 problem.have = Some(have_bytes);
             }
-            ImageError::TooLarge { have, limit, .. } | ImageError::LabelTooLong { have, limit } => {
-                problem.need = Some(have);
+            ImageError::TooLarge { have: size, limit, .. } | ImageError::LabelTooLong { have: size, limit } => {
+                problem.need = Some(size);
                 problem.have = Some(limit);
             }
             _ => {}

@@ -70,8 +70,7 @@ impl ImageFileFormat {
             Some(ImageFileFormat::Tiff)
         } else if has_magic(&[b"FUJIFILMCCD-RAW "]) {
             Some(ImageFileFormat::Raf)
-        } else if has_magic(&[b"BM"]) && matches!(file.get(14..18), Some([12..=124, 0, 0, 0])) {
-            // A two-byte signature is ambiguous, so also check the length of the DIB header.
+        } else if has_magic(&[b"BM"]) && has_bitmap_info_header(file) {
             Some(ImageFileFormat::Bmp)
         } else if has_magic(&[b"\xff\x0a", b"\0\0\0\x0cJXL \r\n\x87\n"]) {
             Some(ImageFileFormat::JpegXl)
@@ -157,19 +156,32 @@ impl fmt::Display for ImageFileFormat {
     }
 }
 
+/// A bitmap's two-byte signature is ambiguous, so this checks its second header too. That header starts with its own
+/// length as a little-endian `u32`, which is between 12 and 124 depending on the version.
+fn has_bitmap_info_header(file: &[u8]) -> bool {
+    matches!(file.get(14..18), Some([12..=124, 0, 0, 0]))
+}
+
 /// Detects the format of an ISO base media file from the brands in its first box. Returns `None` for videos, which use
 /// the same container.
 fn detect_from_brands(file: &[u8]) -> Option<ImageFileFormat> {
     let length = u32::from_be_bytes(*file.first_chunk()?) as usize;
-    let brands = file.get(8..length.min(file.len()))?.as_chunks::<4>().0;
-    let specific = brands.iter().find_map(|brand| match brand {
-        b"heic" | b"heix" | b"heim" | b"heis" | b"hevc" | b"hevx" | b"hevm" | b"hevs" => Some(ImageFileFormat::Heic),
-        b"avif" | b"avis" => Some(ImageFileFormat::Avif),
-        b"crx " => Some(ImageFileFormat::Cr3),
-        _ => None,
-    });
+    // Brands are four-character format codes. They follow the box's length and type.
+    let body = file.get(8..length.min(file.len()))?;
+    let (brands, _) = body.as_chunks::<4>();
+    for brand in brands {
+        match brand {
+            b"heic" | b"heix" | b"heim" | b"heis" | b"hevc" | b"hevx" | b"hevm" | b"hevs" => {
+                return Some(ImageFileFormat::Heic);
+            }
+            b"avif" | b"avis" => return Some(ImageFileFormat::Avif),
+            b"crx " => return Some(ImageFileFormat::Cr3),
+            _ => {}
+        }
+    }
     // Treat HEIF files that do not specify a codec as HEIC.
-    specific.or_else(|| brands.iter().any(|brand| matches!(brand, b"mif1" | b"msf1")).then_some(ImageFileFormat::Heic))
+    let is_generic_heif = brands.iter().any(|brand| matches!(brand, b"mif1" | b"msf1"));
+    if is_generic_heif { Some(ImageFileFormat::Heic) } else { None }
 }
 
 #[cfg(test)]

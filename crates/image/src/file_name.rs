@@ -12,9 +12,7 @@ const MAX_STEM_BYTES: usize = 200;
 pub fn safe_file_name(name: &str, content: &[u8]) -> String {
     let name = base_name(name);
     let (stem, extension) = match name.rsplit_once('.') {
-        Some((stem, extension)) if ImageFileFormat::ALL.iter().any(|format| format.has_extension(extension)) => {
-            (stem, extension)
-        }
+        Some((stem, extension)) if is_image_extension(extension) => (stem, extension),
         _ => (name.as_str(), ""),
     };
     let extension = match ImageFileFormat::detect(content) {
@@ -43,19 +41,28 @@ pub(crate) fn base_name(path: &str) -> String {
     last.chars().filter(|ch| !is_invisible(*ch)).collect()
 }
 
+fn is_image_extension(extension: &str) -> bool {
+    ImageFileFormat::ALL.iter().any(|format| format.has_extension(extension))
+}
+
 /// Matches control characters, direction marks and zero-width spaces. The joiners U+200C and U+200D are allowed,
 /// because Persian text and emoji need them.
 fn is_invisible(ch: char) -> bool {
-    ch.is_control()
-        || matches!(ch, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+    let is_direction_mark = matches!(ch, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}');
+    let is_zero_width_space = matches!(ch, '\u{200b}' | '\u{feff}');
+    let is_line_break = matches!(ch, '\u{2028}' | '\u{2029}');
+    let is_format_character = matches!(ch, '\u{2060}'..='\u{206f}');
+    ch.is_control() || is_direction_mark || is_zero_width_space || is_line_break || is_format_character
 }
 
 /// Windows reserves these names, with any extension.
 fn is_windows_device(stem: &str) -> bool {
-    let name = stem.split('.').next().unwrap_or_default().trim_end_matches(' ').to_ascii_uppercase();
-    let port = name.strip_prefix("COM").or_else(|| name.strip_prefix("LPT"));
+    let before_first_dot = stem.split('.').next().unwrap_or_default();
+    let name = before_first_dot.trim_end_matches(' ').to_ascii_uppercase();
+    if let Some(port_number) = name.strip_prefix("COM").or_else(|| name.strip_prefix("LPT")) {
+        return port_number.chars().count() == 1 && "0123456789¹²³".contains(port_number);
+    }
     matches!(name.as_str(), "CON" | "PRN" | "AUX" | "NUL" | "CONIN$" | "CONOUT$")
-        || port.is_some_and(|number| number.chars().count() == 1 && "0123456789¹²³".contains(number))
 }
 
 #[cfg(test)]

@@ -1,4 +1,21 @@
 //! Parses the HEIF container (ISO/IEC 23008-12) of HEIC and AVIF files. Decoding the pixels needs an external program.
+//!
+//! A file is a tree of *boxes*, each with a length and a four-character type. Its images, tiles and pieces of metadata
+//! are *items*, and the *primary* item is the image to display. These boxes matter here:
+//!
+//! ```text
+//! ftyp        the brands, which name the file's format
+//! meta        the index of the items
+//!   pitm      the ID of the primary item
+//!   iinf      the ID, type and flags of each item, in one `infe` box each
+//!   iloc      the extents (byte ranges) that hold each item's data
+//!   idat      item data that is stored within the index
+//!   iref      references between items
+//!   iprp
+//!     ipco    properties, such as size (`ispe`), color (`colr`) and the role of an auxiliary image (`auxC`)
+//!     ipma    which item has which properties
+//! moov        the index of an image sequence
+//! ```
 
 use std::iter;
 use std::ops::Range;
@@ -6,6 +23,9 @@ use std::ops::Range;
 /// Maximum size of a `meta` or `moov` box, which bounds the memory for parsing it. A 200-megapixel photo needs 40 KB.
 pub(crate) const MAX_INDEX_BYTES: usize = 8 << 20;
 const MAX_SIBLING_BOXES: usize = 1 << 16;
+
+/// The body of many boxes starts with a version byte and three bytes of flags.
+const VERSION_AND_FLAGS_BYTES: usize = 4;
 
 /// A type for items and references that readers do not know, and therefore ignore.
 pub(crate) const IGNORED_TYPE: &[u8; 4] = b"skip";
@@ -20,36 +40,43 @@ pub struct HeifFile<'a> {
 impl<'a> HeifFile<'a> {
     /// Returns `None` if the file is malformed or has no still image.
     pub fn parse(file: &'a [u8]) -> Option<HeifFile<'a>> {
-        let meta = MetaBox::parse(file, &find_box(file, 0..file.len(), b"meta")?)?;
-        meta.primary_item.is_some().then_some(HeifFile { file, meta })
+        let meta_box = find_box(file, 0..file.len(), b"meta")?;
+        let meta = MetaBox::parse(file, &meta_box)?;
+        if meta.primary_item.is_some() { Some(HeifFile { file, meta }) } else { None }
     }
 
     /// The width and height of the largest image in the file, before any rotation.
     pub fn max_dimensions(&self) -> (u32, u32) {
-        let sizes =
-            self.meta.properties(self.file).filter(|property| property.kind == *b"ispe").filter_map(|property| {
-                let mut reader = FieldReader::new(self.file, property.body);
-                reader.version()?;
-                Some((reader.uint(4)? as u32, reader.uint(4)? as u32))
-            });
+        let size_boxes = self.meta.properties(self.file).filter(|property| property.kind == *b"ispe");
+        let sizes = size_boxes.filter_map(|ispe| parse_dimensions(self.file, &ispe));
         sizes.max_by_key(|&(width, height)| u64::from(width) * u64::from(height)).unwrap_or_default()
     }
 
     /// Whether the file has an alpha plane.
     pub fn has_alpha(&self) -> bool {
-        self.meta.properties(self.file).filter(|property| property.kind == *b"auxC").any(|property| {
-            let urn = self.file[property.body].get(4..).unwrap_or_default().split(|&byte| byte == 0).next();
-            urn.is_some_and(|urn| urn.ends_with(b":auxid:1") || urn.ends_with(b":auxiliary:alpha"))
-        })
+        let mut properties = self.meta.properties(self.file);
+        properties.any(|property| property.kind == *b"auxC" && declares_alpha(&self.file[property.body]))
     }
 
-    /// The bodies of the primary image's `colr` boxes, or of all of them if it has none, as a grid of tiles may not. A gain
-    /// map's color space does not apply to the primary image.
+    /// Returns the bodies of the primary image's `colr` boxes. Other images, such as an HDR gain map, may have a
+    /// different color space. But a primary image that is a grid of tiles may leave the color to its tiles, so if it has
+    /// no `colr` box, all those in the file are returned.
     pub(crate) fn primary_color_boxes(&self) -> Vec<&'a [u8]> {
-        let indexes = self.meta.primary_property_indexes(self.file).unwrap_or_default();
-        let colors = (1..).zip(self.meta.properties(self.file)).filter(|(_, property)| property.kind == *b"colr");
-        let (primary, others): (Vec<_>, Vec<_>) = colors.partition(|(index, _)| indexes.contains(index));
-        if primary.is_empty() { others } else { primary }.into_iter().map(|(_, color)| &self.file[color.body]).collect()
+        let primary_indexes = self.meta.primary_property_indexes(self.file).unwrap_or_default();
+        let mut primary = Vec::new();
+        let mut others = Vec::new();
+        for (index, property) in (1..).zip(self.meta.properties(self.file)) {
+            if property.kind != *b"colr" {
+                continue;
+            }
+            let body = &self.file[property.body];
+            if primary_indexes.contains(&index) {
+                primary.push(body);
+            } else {
+                others.push(body);
+            }
+        }
+        if primary.is_empty() { others } else { primary }
     }
 
     /// Whether the file also has an image sequence, such as an animation or a burst.
@@ -68,20 +95,32 @@ impl<'a> HeifFile<'a> {
     /// would also copy the EXIF orientation to pixels that are already rotated, and reject photos from iOS 18.
     pub fn isolate_primary_image(&self) -> Vec<u8> {
         const HIDDEN_FLAG: u8 = 1;
+        const TYPE_AND_MAJOR_BRAND: Range<usize> = 4..12;
+        const MAJOR_BRAND: Range<usize> = 8..12;
+
         let mut copy = self.file.to_vec();
         // Older versions reject a file whose major brand is that of a sequence, even if it has a still image.
-        match self.file.get(4..12) {
-            Some(b"ftypavis") => copy[8..12].copy_from_slice(b"avif"),
-            Some(b"ftypmsf1" | b"ftyphevc") => copy[8..12].copy_from_slice(b"heic"),
+        match self.file.get(TYPE_AND_MAJOR_BRAND) {
+            Some(b"ftypavis") => copy[MAJOR_BRAND].copy_from_slice(b"avif"),
+            Some(b"ftypmsf1" | b"ftyphevc") => copy[MAJOR_BRAND].copy_from_slice(b"heic"),
             _ => {}
         }
+
         for item in self.meta.items.iter().filter(|item| Some(item.id) != self.meta.primary_item) {
             copy[item.flags_offset] |= HIDDEN_FLAG;
         }
+
+        let Some(iref) = self.meta.child(b"iref") else { return copy };
         let has_alpha = self.has_alpha();
-        let references = self.meta.child(b"iref").map_or(0..0, |iref| iref.body.start + 4..iref.body.end);
-        for reference in boxes(self.file, references) {
-            if !matches!((&reference.kind, has_alpha), (b"dimg", _) | (b"auxl" | b"prem", true)) {
+        for reference in boxes(self.file, iref.body_after_flags()) {
+            let is_needed = match &reference.kind {
+                // This reference links a derived image, such as a grid, to its inputs.
+                b"dimg" => true,
+                // These references attach an auxiliary image, and mark colors as premultiplied by alpha.
+                b"auxl" | b"prem" => has_alpha,
+                _ => false,
+            };
+            if !is_needed {
                 copy[reference.kind_range()].copy_from_slice(IGNORED_TYPE);
             }
         }
@@ -98,25 +137,42 @@ pub(crate) struct IsoBox {
 }
 
 impl IsoBox {
+    /// Returns the location of the box's type, which follows its four-byte length.
     pub fn kind_range(&self) -> Range<usize> {
         self.start + 4..self.start + 8
+    }
+
+    fn body_after_flags(&self) -> Range<usize> {
+        self.body.start + VERSION_AND_FLAGS_BYTES..self.body.end
     }
 }
 
 /// Iterates over the boxes in `range`. Stops at the first incomplete one.
 pub(crate) fn boxes(file: &[u8], mut range: Range<usize>) -> impl Iterator<Item = IsoBox> {
-    let next_box = move || {
-        let (start, mut reader) = (range.start, FieldReader::new(file, range.clone()));
-        let (length, kind) = (reader.uint(4)?, reader.four_cc()?);
-        let end = match length {
-            0 => range.end,
-            1 => start.checked_add(reader.uint(8)?)?,
-            _ => start.checked_add(length)?,
-        };
-        range.start = end;
-        (reader.range.start..=range.end).contains(&end).then_some(IsoBox { kind, start, body: reader.range.start..end })
+    iter::from_fn(move || next_box(file, &mut range)).take(MAX_SIBLING_BOXES)
+}
+
+/// Parses the first box in `unread`, and advances that range past it.
+fn next_box(file: &[u8], unread: &mut Range<usize>) -> Option<IsoBox> {
+    const EXTENDS_TO_END: usize = 0;
+    const HAS_64_BIT_LENGTH: usize = 1;
+
+    let start = unread.start;
+    let mut reader = FieldReader::new(file, unread.clone());
+    let length = reader.uint(4)?;
+    let kind = reader.four_cc()?;
+    let end = match length {
+        EXTENDS_TO_END => unread.end,
+        HAS_64_BIT_LENGTH => start.checked_add(reader.uint(8)?)?,
+        _ => start.checked_add(length)?,
     };
-    iter::from_fn(next_box).take(MAX_SIBLING_BOXES)
+    unread.start = end;
+
+    let body_start = reader.range.start;
+    if end < body_start || end > unread.end {
+        return None;
+    }
+    Some(IsoBox { kind, start, body: body_start..end })
 }
 
 pub(crate) fn find_box(file: &[u8], range: Range<usize>, kind: &[u8; 4]) -> Option<IsoBox> {
@@ -143,20 +199,22 @@ pub(crate) struct MetaBox {
 
 impl MetaBox {
     pub fn parse(file: &[u8], meta: &IsoBox) -> Option<MetaBox> {
-        if !(4..=MAX_INDEX_BYTES).contains(&meta.body.len()) {
+        if !(VERSION_AND_FLAGS_BYTES..=MAX_INDEX_BYTES).contains(&meta.body.len()) {
             return None;
         }
-        let children = boxes(file, meta.body.start + 4..meta.body.end).collect();
+        let children = boxes(file, meta.body_after_flags()).collect();
         let mut parsed = MetaBox { children, items: Vec::new(), primary_item: None };
         if let Some(pitm) = parsed.child(b"pitm") {
             let mut reader = FieldReader::new(file, pitm.body.clone());
             let version = reader.version()?;
-            parsed.primary_item = Some(reader.uint(if version == 0 { 2 } else { 4 })?);
+            let id_size = if version == 0 { 2 } else { 4 };
+            parsed.primary_item = Some(reader.uint(id_size)?);
         }
         if let Some(iinf) = parsed.child(b"iinf") {
             let mut reader = FieldReader::new(file, iinf.body.clone());
             let version = reader.version()?;
-            let _entry_count = reader.uint(if version == 0 { 2 } else { 4 })?;
+            let count_size = if version == 0 { 2 } else { 4 };
+            let _entry_count = reader.uint(count_size)?;
             parsed.items = boxes(file, reader.range).filter_map(|entry| parse_item(file, &entry)).collect();
         }
         Some(parsed)
@@ -169,19 +227,33 @@ impl MetaBox {
     /// Iterates over the properties of all items.
     pub fn properties(&self, file: &[u8]) -> impl Iterator<Item = IsoBox> {
         let container = self.child(b"iprp").and_then(|iprp| find_box(file, iprp.body.clone(), b"ipco"));
-        boxes(file, container.map_or(0..0, |container| container.body))
+        let body = container.map(|ipco| ipco.body).unwrap_or_default();
+        boxes(file, body)
     }
 
     /// Returns the positions in [`properties`](Self::properties), counted from 1, of the primary item's properties.
     fn primary_property_indexes(&self, file: &[u8]) -> Option<Vec<usize>> {
-        let mut reader = FieldReader::new(file, find_box(file, self.child(b"iprp")?.body.clone(), b"ipma")?.body);
-        let (version, flags) = (reader.uint(1)?, reader.uint(3)?);
-        // The highest bit of an index marks the property as essential.
-        let (index_size, index_mask) = if flags & 1 == 0 { (1, 0x7f) } else { (2, 0x7fff) };
-        for _ in 0..reader.uint(4)? {
-            let id = reader.uint(if version == 0 { 2 } else { 4 })?;
-            let indexes = (0..reader.uint(1)?).map(|_| Some(reader.uint(index_size)? & index_mask));
-            let indexes = indexes.collect::<Option<_>>()?;
+        const WIDE_INDEXES_FLAG: usize = 1;
+
+        let iprp = self.child(b"iprp")?;
+        let ipma = find_box(file, iprp.body.clone(), b"ipma")?;
+        let mut reader = FieldReader::new(file, ipma.body);
+        let version = reader.uint(1)?;
+        let flags = reader.uint(3)?;
+        let id_size = if version == 0 { 2 } else { 4 };
+        let has_wide_indexes = flags & WIDE_INDEXES_FLAG != 0;
+        let index_size = if has_wide_indexes { 2 } else { 1 };
+        // The mask removes the highest bit, which marks the property as essential.
+        let index_mask = if has_wide_indexes { 0x7fff } else { 0x7f };
+
+        let item_count = reader.uint(4)?;
+        for _ in 0..item_count {
+            let id = reader.uint(id_size)?;
+            let property_count = reader.uint(1)?;
+            let mut indexes = Vec::new();
+            for _ in 0..property_count {
+                indexes.push(reader.uint(index_size)? & index_mask);
+            }
             if Some(id) == self.primary_item {
                 return Some(indexes);
             }
@@ -192,28 +264,48 @@ impl MetaBox {
     /// Returns the location of all item data, as pairs of item ID and file range. Returns `None` if any data is
     /// truncated, or is stored in another file or item.
     pub fn extents(&self, file: &[u8]) -> Option<Vec<(usize, Range<usize>)>> {
+        // An item's construction method tells what its offsets are relative to.
+        const RELATIVE_TO_FILE: usize = 0;
+        const RELATIVE_TO_IDAT: usize = 1;
+
         let Some(iloc) = self.child(b"iloc") else { return Some(Vec::new()) };
         let mut reader = FieldReader::new(file, iloc.body.clone());
-        let (version, sizes) = (reader.version()?, reader.uint(2)?);
-        let [offset_size, length_size, base_size, index_size] = [12, 8, 4, 0].map(|shift| (sizes >> shift) & 15);
+        let version = reader.version()?;
+        // Four nibbles give the sizes of the later fields, in bytes.
+        let sizes = reader.uint(2)?;
+        let offset_size = (sizes >> 12) & 0x0f;
+        let length_size = (sizes >> 8) & 0x0f;
+        let base_size = (sizes >> 4) & 0x0f;
+        let index_size = if version == 0 { 0 } else { sizes & 0x0f };
         if !matches!(length_size, 4 | 8) {
             return None;
         }
         let id_size = if version < 2 { 2 } else { 4 };
+
         let mut extents = Vec::new();
-        for _ in 0..reader.uint(id_size)? {
+        let item_count = reader.uint(id_size)?;
+        for _ in 0..item_count {
             let id = reader.uint(id_size)?;
-            let construction_method = if version == 0 { 0 } else { reader.uint(2)? & 15 };
-            let container = match (construction_method, reader.uint(2)?) {
-                (0, 0) => 0..file.len(),
-                (1, 0) => self.child(b"idat")?.body.clone(),
+            let construction_method = if version == 0 { RELATIVE_TO_FILE } else { reader.uint(2)? & 0x0f };
+            let is_in_another_file = reader.uint(2)? != 0;
+            if is_in_another_file {
+                return None;
+            }
+            let container = match construction_method {
+                RELATIVE_TO_FILE => 0..file.len(),
+                RELATIVE_TO_IDAT => self.child(b"idat")?.body.clone(),
                 _ => return None,
             };
             let base = container.start.checked_add(reader.uint(base_size)?)?;
-            for _ in 0..reader.uint(2)? {
-                let _index = reader.uint(if version == 0 { 0 } else { index_size })?;
+
+            let extent_count = reader.uint(2)?;
+            for _ in 0..extent_count {
+                let _index = reader.uint(index_size)?;
                 let start = base.checked_add(reader.uint(offset_size)?)?;
-                let end = start.checked_add(reader.uint(length_size)?).filter(|&end| end <= container.end)?;
+                let end = start.checked_add(reader.uint(length_size)?)?;
+                if end > container.end {
+                    return None;
+                }
                 extents.push((id, start..end));
             }
         }
@@ -221,13 +313,35 @@ impl MetaBox {
     }
 }
 
+/// Parses an `infe` box. Returns `None` for versions before 2, which have no item type.
 fn parse_item(file: &[u8], entry: &IsoBox) -> Option<Item> {
     let mut reader = FieldReader::new(file, entry.body.clone());
-    let version = reader.version().filter(|&version| entry.kind == *b"infe" && version >= 2)?;
-    let id = reader.uint(if version == 2 { 2 } else { 4 })?;
+    let version = reader.version()?;
+    if entry.kind != *b"infe" || version < 2 {
+        return None;
+    }
+    let flags_offset = entry.body.start + VERSION_AND_FLAGS_BYTES - 1;
+    let id_size = if version == 2 { 2 } else { 4 };
+    let id = reader.uint(id_size)?;
     let _protection_index = reader.uint(2)?;
     let kind_offset = reader.range.start;
-    Some(Item { id, kind: reader.four_cc()?, kind_offset, flags_offset: entry.body.start + 3 })
+    let kind = reader.four_cc()?;
+    Some(Item { id, kind, kind_offset, flags_offset })
+}
+
+fn parse_dimensions(file: &[u8], ispe: &IsoBox) -> Option<(u32, u32)> {
+    let mut reader = FieldReader::new(file, ispe.body.clone());
+    let _version = reader.version()?;
+    let width = reader.uint(4)? as u32;
+    let height = reader.uint(4)? as u32;
+    Some((width, height))
+}
+
+/// Whether the body of an `auxC` box, which holds a zero-terminated URN, names the alpha plane of HEIC or AVIF.
+fn declares_alpha(body: &[u8]) -> bool {
+    let fields = body.get(VERSION_AND_FLAGS_BYTES..).unwrap_or_default();
+    let urn = fields.split(|&byte| byte == 0).next().unwrap_or_default();
+    urn.ends_with(b":auxid:1") || urn.ends_with(b":auxiliary:alpha")
 }
 
 /// Reads big-endian fields from a range of a file.
@@ -248,16 +362,22 @@ impl<'a> FieldReader<'a> {
         Some(field)
     }
 
+    /// Reads an unsigned integer of `length` bytes.
     fn uint(&mut self, length: usize) -> Option<usize> {
-        self.take(length)?.iter().try_fold(0_usize, |value, &byte| Some(value.checked_mul(256)? | usize::from(byte)))
+        let mut value: usize = 0;
+        for &byte in self.take(length)? {
+            value = value.checked_mul(256)? | usize::from(byte);
+        }
+        Some(value)
     }
 
+    /// Reads a four-character code.
     fn four_cc(&mut self) -> Option<[u8; 4]> {
         self.take(4)?.try_into().ok()
     }
 
-    /// Reads the version and flags that start a full box, and returns the version.
+    /// Reads the version and flags at the start of a box's body, and returns the version.
     fn version(&mut self) -> Option<u8> {
-        Some(self.take(4)?[0])
+        Some(self.take(VERSION_AND_FLAGS_BYTES)?[0])
     }
 }

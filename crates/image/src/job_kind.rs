@@ -7,16 +7,16 @@ use crate::seal_header::ImageAccessTerms;
 /// An image operation and its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImageTask {
-    /// Seals the image.
+    /// Encrypts the image and embeds it in a cover image.
     Seal {
         /// The output format.
         form: SealedImageEncoding,
-        /// The file name to store in the wrap.
+        /// The file name to store in the encrypted part of the header.
         name: String,
         /// The access terms.
         terms: ImageAccessTerms,
     },
-    /// Labels the image.
+    /// Embeds a label in the image's least significant bits.
     Label {
         /// The label to embed.
         label: ImageLabel,

@@ -1,5 +1,8 @@
 //! Image labeling and sealing. All functions are pure: they take bytes and return bytes or a typed error.
 //!
+//! *Sealing* encrypts a file and embeds the result in a PNG. *Labeling* leaves an image visible, and embeds user names
+//! and a quota in its least significant bits. A *sample* is the value of one channel of one pixel.
+//!
 //! # Input handling
 //!
 //! Sealing preserves every byte of the file, including EXIF data, and inspects only the magic bytes to detect the
@@ -29,7 +32,7 @@
 //!
 //! A sealed image is a PNG that shows the cover: a banner above a data area sized to fit the payload. Each sample of
 //! the data area carries four bits, first of the header and then of the payload. The header consists of the public part
-//! and the wrap.
+//! and the *wrap*, which holds the payload's key and the access terms in encrypted form.
 //!
 //! | Part | Contents | Protection |
 //! |---|---|---|
@@ -41,8 +44,8 @@
 //!
 //! The file is self-contained: the cluster key is enough to unseal it, and without that key even the recipient list is
 //! unreadable. The cluster ID is the BLAKE3-256 hash of the initial membership, including its random incarnations. It
-//! identifies the *ledger*, so resetting the ledger cannot restore spent views. A node does not seal until it has the
-//! cluster ID.
+//! identifies the *ledger*, the replicated state that counts views. A ledger that is reset gets a new ID, so a reset
+//! cannot restore spent views. A node does not seal until it has the cluster ID.
 //!
 //! A sealed file has one of two formats. "Compact" is Huffman-coded and about 1.04 times the payload size. "Stored" is
 //! twice the payload size, but several times faster to write and read.

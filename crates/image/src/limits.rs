@@ -36,10 +36,9 @@ impl Default for ImageSizeLimits {
 impl ImageSizeLimits {
     /// Creates limits from configuration values, given in MiB and megapixels.
     pub fn from_config(original_mib: u64, sealed_mib: u64, megapixels: u64, side: u32) -> Self {
-        let (original_bytes, sealed_bytes) = (original_mib << 20, sealed_mib << 20);
         ImageSizeLimits {
-            original_bytes,
-            sealed_bytes,
+            original_bytes: original_mib << 20,
+            sealed_bytes: sealed_mib << 20,
             pixels: megapixels * 1_000_000,
             side,
             ..ImageSizeLimits::default()

@@ -5,9 +5,13 @@
 
 use multiversion::multiversion;
 
+/// The high nibble of every sample in a sealed image's data area, which makes that area nearly black.
+pub const DATA_AREA_HIGH_NIBBLE: u8 = 0x20;
+
 /// Selects the least significant bit of each byte.
 const LSB_MASK: u64 = 0x0101_0101_0101_0101;
-/// Has bits 0, 9, 18 … 63 set. Multiplying by it packs the low bits of eight bytes into one byte, MSB first.
+/// Has bits 0, 9, 18 … 63 set. Multiplying by it copies the low bit of byte `n` to bit `63 - n`, so the top byte of the
+/// product collects the low bits of all eight bytes, MSB first.
 const GATHER_MULTIPLIER: u64 = 0x8040_2010_0804_0201;
 
 /// Fills `data` from the least significant bits of `samples`, one bit per sample, MSB first.
@@ -21,13 +25,13 @@ pub fn extract_bits(samples: &[u8], data: &mut [u8]) {
 
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512vl+bmi2", "x86_64+avx2+bmi2"))]
 fn extract_bits_kernel(samples: &[u8], data: &mut [u8]) {
-    for (sample_group, byte) in samples.as_chunks::<8>().0.iter().zip(data) {
-        *byte = ((u64::from_le_bytes(*sample_group) & LSB_MASK).wrapping_mul(GATHER_MULTIPLIER) >> 56) as u8;
+    let (sample_groups, _) = samples.as_chunks::<8>();
+    for (sample_group, byte) in sample_groups.iter().zip(data) {
+        let low_bits = u64::from_le_bytes(*sample_group) & LSB_MASK;
+        let gathered = low_bits.wrapping_mul(GATHER_MULTIPLIER);
+        *byte = (gathered >> 56) as u8;
     }
 }
-
-/// The high nibble of every sample in the data area, which makes it nearly black.
-pub const DATA_AREA_HIGH_NIBBLE: u8 = 0x20;
 
 /// Writes `data` as data area samples, four bits per sample, high nibble first.
 ///
@@ -43,11 +47,14 @@ pub fn write_nibbles(samples: &mut [u8], data: &[u8]) {
 
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512vl+bmi2", "x86_64+avx2+bmi2"))]
 fn write_nibbles_kernel(samples: &mut [u8], data: &[u8]) {
-    for (sample_group, byte_group) in samples.as_chunks_mut::<8>().0.iter_mut().zip(data.as_chunks::<4>().0) {
-        let mut spread = u64::from(u32::from_le_bytes(*byte_group));
-        spread = (spread | spread << 16) & 0x0000_ffff_0000_ffff;
-        spread = (spread | spread << 8) & 0x00ff_00ff_00ff_00ff;
-        spread = (spread >> 4 | spread << 8) & 0x0f0f_0f0f_0f0f_0f0f;
+    let (sample_groups, _) = samples.as_chunks_mut::<8>();
+    let (byte_groups, _) = data.as_chunks::<4>();
+    for (sample_group, byte_group) in sample_groups.iter_mut().zip(byte_groups) {
+        // The comments show the bytes in memory order after each step, with one letter per nibble.
+        let mut spread = u64::from(u32::from_le_bytes(*byte_group)); // ab cd ef gh 00 00 00 00
+        spread = (spread | (spread << 16)) & 0x0000_ffff_0000_ffff; // ab cd 00 00 ef gh 00 00
+        spread = (spread | (spread << 8)) & 0x00ff_00ff_00ff_00ff; // ab 00 cd 00 ef 00 gh 00
+        spread = ((spread >> 4) | (spread << 8)) & 0x0f0f_0f0f_0f0f_0f0f; // 0a 0b 0c 0d 0e 0f 0g 0h
         *sample_group = (spread | u64::from_ne_bytes([DATA_AREA_HIGH_NIBBLE; 8])).to_le_bytes();
     }
 }
@@ -66,11 +73,14 @@ pub fn read_nibbles(samples: &[u8], data: &mut [u8]) {
 
 #[multiversion(targets("x86_64+avx512f+avx512bw+avx512vl+bmi2", "x86_64+avx2+bmi2"))]
 fn read_nibbles_kernel(samples: &[u8], data: &mut [u8]) {
-    for (sample_group, byte_group) in samples.as_chunks::<8>().0.iter().zip(data.as_chunks_mut::<4>().0) {
-        let nibbles = u64::from_le_bytes(*sample_group) & 0x0f0f_0f0f_0f0f_0f0f;
-        let mut packed = (nibbles << 4 | nibbles >> 8) & 0x00ff_00ff_00ff_00ff;
-        packed = (packed | packed >> 8) & 0x0000_ffff_0000_ffff;
-        packed |= packed >> 16;
+    let (sample_groups, _) = samples.as_chunks::<8>();
+    let (byte_groups, _) = data.as_chunks_mut::<4>();
+    for (sample_group, byte_group) in sample_groups.iter().zip(byte_groups) {
+        // The comments show the bytes in memory order after each step, with one letter per nibble.
+        let nibbles = u64::from_le_bytes(*sample_group) & 0x0f0f_0f0f_0f0f_0f0f; // 0a 0b 0c 0d 0e 0f 0g 0h
+        let mut packed = ((nibbles << 4) | (nibbles >> 8)) & 0x00ff_00ff_00ff_00ff; // ab 00 cd 00 ef 00 gh 00
+        packed = (packed | (packed >> 8)) & 0x0000_ffff_0000_ffff; // ab cd 00 00 ef gh 00 00
+        packed |= packed >> 16; // ab cd ef gh, and four unused bytes
         *byte_group = (packed as u32).to_le_bytes();
     }
 }

@@ -16,6 +16,8 @@ use crate::probe_header::{ImageInfo, probe};
 
 /// Size of the length prefix before a label's JSON.
 const LENGTH_PREFIX_BYTES: usize = 4;
+/// The alpha value of the pixels that carry data.
+const OPAQUE: u8 = 255;
 
 /// Returns an upper bound on the memory that [`label()`] needs for this file, in bytes. Reads only the header, so a
 /// node can reserve the memory before allocating it.
@@ -60,18 +62,20 @@ pub fn label(
         return Err(ImageError::Locked);
     }
     let json = serde_json::to_vec(label).expect("strings and an integer serialize to JSON");
-    let (size, limit) = (json.len() as u64, u64::from(limits.label_bytes));
+    let size = json.len() as u64;
+    let limit = u64::from(limits.label_bytes);
     if size > limit {
         return Err(ImageError::LabelTooLong { have: size, limit });
     }
     let probe = probe_still_image(file, limits)?;
+
     // Fail before decoding if the label cannot fit even in a fully opaque image, or if the output would be too large to
     // read back.
-    let samples = u64::from(probe.width) * u64::from(probe.height) * u64::from(color_channels(probe.channels));
-    check_fits(&json, samples)?;
+    check_fits(&json, max_usable_samples(&probe))?;
     if form == SealedImageEncoding::Stored {
         limits.check_labeled(probe.decoded_bytes())?;
     }
+
     let mut decoded = decode(file, &probe, limits, scratch)?;
     embed(&mut decoded, &json)?;
     let output = encode_png(&decoded, form, scratch).map_err(|error| decode::corruption_error(probe.format, &error))?;
@@ -86,19 +90,25 @@ fn encode_png(
     form: SealedImageEncoding,
     scratch: &mut BufferPool,
 ) -> Result<Vec<u8>, EncodingError> {
-    // Stored output adds a filter byte per row, 5 bytes per 64 KiB block, and the headers, of which an sRGB profile takes 3 KB.
-    let overhead = decoded.info.height as usize + decoded.samples.len() / 1024 + 4096;
+    // Stored output adds a filter byte per row, 5 bytes per 64 KiB block, and the headers, of which an sRGB profile
+    // takes 3 KB. The last two are rounded up.
+    let filter_bytes = decoded.info.height as usize;
+    let block_header_bytes = decoded.samples.len() / 1024;
+    let file_header_bytes = 4096;
+    let overhead = filter_bytes + block_header_bytes + file_header_bytes;
     let mut file = scratch.take_empty(decoded.samples.len() + overhead);
+
     let mut encoder = Encoder::with_info(&mut file, decoded.info.clone())?;
     encoder.set_compression(match form {
         SealedImageEncoding::Compact => Compression::Fastest,
         SealedImageEncoding::Stored => Compression::NoCompression,
     });
-    // For photos, this filter gives output one sixth smaller than the default, which predicts from the row above, at
-    // the same speed.
+    // This filter predicts each pixel from its left neighbor instead of the row above, which is the default. It is
+    // equally fast, and makes photos one sixth smaller.
     encoder.set_filter(Filter::Sub);
+
     let mut writer = encoder.write_header()?;
-    // Unlike the other color chunks, the encoder does not write this one itself.
+    // The encoder writes all color chunks itself, except for `cICP`.
     if let Some(code_points) = &decoded.info.coding_independent_code_points {
         let range = u8::from(code_points.is_video_full_range_image);
         let data = [code_points.color_primaries, code_points.transfer_function, code_points.matrix_coefficients, range];
@@ -115,18 +125,20 @@ fn encode_png(
 /// Same as [`probe`], plus [`ImageError::NoLabel`] if there is no valid label.
 pub fn read_label(png: &[u8], limits: &ImageSizeLimits) -> Result<ImageLabel, ImageError> {
     limits.check_labeled(png.len() as u64)?;
-    if ImageFileFormat::detect(png).ok_or_else(|| ImageError::unrecognized_format(png))? != ImageFileFormat::Png {
+    let format = ImageFileFormat::detect(png).ok_or_else(|| ImageError::unrecognized_format(png))?;
+    if format != ImageFileFormat::Png {
         return Err(ImageError::NoLabel);
     }
     let probe = probe(png, limits)?;
     let mut samples = PngSampleReader::new(png, &probe, limits)?;
-    let mut length = [0; LENGTH_PREFIX_BYTES];
-    samples.read(&mut length)?;
-    let length = u32::from_be_bytes(length);
+
+    let mut length_prefix = [0; LENGTH_PREFIX_BYTES];
+    samples.read(&mut length_prefix)?;
+    let length = u32::from_be_bytes(length_prefix);
     // The length is untrusted, so validate it before allocating.
-    let capacity_bytes =
-        u64::from(probe.width) * u64::from(probe.height) * u64::from(color_channels(probe.channels)) / 8;
-    if length > limits.label_bytes || u64::from(length) + LENGTH_PREFIX_BYTES as u64 > capacity_bytes {
+    let capacity_bytes = max_usable_samples(&probe) / 8;
+    let needed_bytes = u64::from(length) + LENGTH_PREFIX_BYTES as u64;
+    if length > limits.label_bytes || needed_bytes > capacity_bytes {
         return Err(ImageError::NoLabel);
     }
     let mut json = vec![0; length as usize];
@@ -158,24 +170,40 @@ pub struct LabelCapacity {
 pub fn capacity(file: &[u8], limits: &ImageSizeLimits) -> Result<LabelCapacity, ImageError> {
     let probe = probe_still_image(file, limits)?;
     let decoded = decode(file, &probe, limits, &mut BufferPool::new(0))?;
-    let conversions = [
-        (probe.bit_depth < 8 && !probe.palette, "bit depth is expanded to 8"),
-        (probe.palette, "palette is expanded to RGB"),
-        (probe.format == ImageFileFormat::Png && probe.interlaced, "interlacing is removed"),
-        (probe.format != ImageFileFormat::Png, "image is converted to PNG"),
-        (decoded.is_reoriented, "EXIF orientation is applied"),
-        (decoded.channels().is_multiple_of(2), "only opaque pixels carry data"),
-    ];
     Ok(LabelCapacity {
-        label_bytes: (usable_samples(&decoded) / 8)
-            .saturating_sub(LENGTH_PREFIX_BYTES as u64)
-            .min(u64::from(limits.label_bytes)),
+        label_bytes: max_json_bytes(usable_samples(&decoded)).min(u64::from(limits.label_bytes)),
         format: probe.format,
         width: decoded.info.width,
         height: decoded.info.height,
-        colour: ["grey", "grey+alpha", "rgb", "rgb+alpha"][decoded.channels() - 1],
-        changes: conversions.into_iter().filter_map(|(applies, description)| applies.then_some(description)).collect(),
+        colour: match decoded.channels() {
+            1 => "grey",
+            2 => "grey+alpha",
+            3 => "rgb",
+            _ => "rgb+alpha",
+        },
+        changes: describe_changes(&probe, &decoded),
     })
+}
+
+fn describe_changes(probe: &ImageInfo, decoded: &DecodedImage) -> Vec<&'static str> {
+    let mut changes = Vec::new();
+    if probe.palette {
+        changes.push("palette is expanded to RGB");
+    } else if probe.bit_depth < 8 {
+        changes.push("bit depth is expanded to 8");
+    }
+    if probe.format != ImageFileFormat::Png {
+        changes.push("image is converted to PNG");
+    } else if probe.interlaced {
+        changes.push("interlacing is removed");
+    }
+    if decoded.is_reoriented {
+        changes.push("EXIF orientation is applied");
+    }
+    if has_alpha(decoded.channels()) {
+        changes.push("only opaque pixels carry data");
+    }
+    changes
 }
 
 /// Probes an image, rejecting animations.
@@ -185,29 +213,55 @@ fn probe_still_image(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo,
     if probe.animated { Err(ImageError::Animated { format: probe.format }) } else { Ok(probe) }
 }
 
+/// Gray has one channel and RGB has three. Alpha adds one more, which comes last.
+const fn has_alpha(channels: usize) -> bool {
+    channels.is_multiple_of(2)
+}
+
 /// Returns the number of channels excluding alpha.
-const fn color_channels(channels: u8) -> u8 {
-    channels - (channels + 1) % 2
+const fn color_channels(channels: usize) -> usize {
+    if has_alpha(channels) { channels - 1 } else { channels }
 }
 
-/// Returns the total and color bytes per pixel. Alpha follows the color bytes.
-fn pixel_layout(decoded: &DecodedImage) -> (usize, usize) {
-    let (pixel_size, channels) = (decoded.info.bytes_per_pixel(), decoded.channels());
-    (pixel_size, pixel_size / channels * usize::from(color_channels(channels as u8)))
+/// The sizes of a decoded pixel and its parts.
+struct PixelLayout {
+    pixel_bytes: usize,
+    sample_bytes: usize,
+    /// The size of all color samples, which is also the offset of the alpha sample, if any.
+    color_bytes: usize,
 }
 
+fn pixel_layout(decoded: &DecodedImage) -> PixelLayout {
+    let pixel_bytes = decoded.info.bytes_per_pixel();
+    let sample_bytes = pixel_bytes / decoded.channels();
+    let color_bytes = sample_bytes * color_channels(decoded.channels());
+    PixelLayout { pixel_bytes, sample_bytes, color_bytes }
+}
+
+/// Returns the number of samples that can carry data if every pixel is opaque.
+fn max_usable_samples(probe: &ImageInfo) -> u64 {
+    let pixels = u64::from(probe.width) * u64::from(probe.height);
+    pixels * color_channels(probe.channels.into()) as u64
+}
+
+/// Returns the number of samples that can carry data: the color samples of opaque pixels.
 fn usable_samples(decoded: &DecodedImage) -> u64 {
-    let (pixel_size, color_bytes) = pixel_layout(decoded);
-    let opaque_pixels = if color_bytes == pixel_size {
-        decoded.samples.len() / pixel_size
+    let PixelLayout { pixel_bytes, color_bytes, .. } = pixel_layout(decoded);
+    let opaque_pixels = if has_alpha(decoded.channels()) {
+        decoded.samples.chunks_exact(pixel_bytes).filter(|pixel| pixel[color_bytes] == OPAQUE).count()
     } else {
-        decoded.samples.chunks_exact(pixel_size).filter(|pixel| pixel[color_bytes] == 255).count()
+        decoded.samples.len() / pixel_bytes
     };
-    opaque_pixels as u64 * u64::from(color_channels(decoded.channels() as u8))
+    opaque_pixels as u64 * color_channels(decoded.channels()) as u64
+}
+
+/// Returns the length of the longest JSON that fits in this many samples, at one bit each.
+fn max_json_bytes(samples: u64) -> u64 {
+    (samples / 8).saturating_sub(LENGTH_PREFIX_BYTES as u64)
 }
 
 fn check_fits(json: &[u8], samples: u64) -> Result<(), ImageError> {
-    let have_bytes = (samples / 8).saturating_sub(LENGTH_PREFIX_BYTES as u64);
+    let have_bytes = max_json_bytes(samples);
     let need_bytes = json.len() as u64;
     if need_bytes > have_bytes { Err(ImageError::CarrierTooSmall { need_bytes, have_bytes }) } else { Ok(()) }
 }
@@ -215,21 +269,31 @@ fn check_fits(json: &[u8], samples: u64) -> Result<(), ImageError> {
 /// Embeds the length-prefixed JSON in the least significant bits.
 fn embed(decoded: &mut DecodedImage, json: &[u8]) -> Result<(), ImageError> {
     check_fits(json, usable_samples(decoded))?;
-    let message = [&(json.len() as u32).to_be_bytes(), json].concat();
-    let bits = message.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1));
-    let (pixel_size, color_bytes) = pixel_layout(decoded);
-    let sample_size = pixel_size / decoded.channels();
-    let pixels = decoded.samples.chunks_exact_mut(pixel_size);
-    let opaque = pixels.filter(|pixel| pixel.get(color_bytes).is_none_or(|&alpha| alpha == 255));
-    let samples = opaque.flat_map(|pixel| pixel[..color_bytes].iter_mut().step_by(sample_size));
-    samples.zip(bits).for_each(|(sample, bit)| *sample = *sample & 0xfe | bit);
+    let length_prefix = (json.len() as u32).to_be_bytes();
+    let message = [&length_prefix, json].concat();
+    let bits = message.into_iter().flat_map(bits_msb_first);
+
+    let PixelLayout { pixel_bytes, sample_bytes, color_bytes } = pixel_layout(decoded);
+    let pixels = decoded.samples.chunks_exact_mut(pixel_bytes);
+    let opaque_pixels = pixels.filter(|pixel| pixel.get(color_bytes).is_none_or(|&alpha| alpha == OPAQUE));
+    // The step skips the low byte of 16-bit samples.
+    let samples = opaque_pixels.flat_map(|pixel| pixel[..color_bytes].iter_mut().step_by(sample_bytes));
+    for (sample, bit) in samples.zip(bits) {
+        *sample = (*sample & 0xfe) | bit;
+    }
     Ok(())
+}
+
+fn bits_msb_first(byte: u8) -> impl Iterator<Item = u8> {
+    (0..8).rev().map(move |shift| (byte >> shift) & 1)
 }
 
 /// Reads the data-carrying samples of a PNG, decoding rows on demand.
 struct PngSampleReader<'a> {
     reader: png::Reader<std::io::Cursor<&'a [u8]>>,
+    /// The data-carrying samples decoded so far.
     buffer: Vec<u8>,
+    /// The index of the first unread sample in `buffer`.
     position: usize,
     interlaced: bool,
     channels: usize,
@@ -241,7 +305,8 @@ impl<'a> PngSampleReader<'a> {
         decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
         decoder.set_ignore_iccp_chunk(true);
         let reader = decoder.read_info().map_err(|error| decode::corruption_error(ImageFileFormat::Png, &error))?;
-        let channels = reader.output_color_type().0.samples();
+        let (color_type, _) = reader.output_color_type();
+        let channels = color_type.samples();
         let mut samples =
             PngSampleReader { reader, buffer: Vec::new(), position: 0, interlaced: probe.interlaced, channels };
         if samples.interlaced {
@@ -256,6 +321,7 @@ impl<'a> PngSampleReader<'a> {
     fn read(&mut self, data: &mut [u8]) -> Result<(), ImageError> {
         while self.buffer.len() - self.position < 8 * data.len() {
             if self.interlaced {
+                // The buffer already holds the entire image.
                 return Err(ImageError::NoLabel);
             }
             match self.reader.next_row() {
@@ -272,10 +338,10 @@ impl<'a> PngSampleReader<'a> {
 
 /// Appends a row's data-carrying samples: the color channels of opaque pixels.
 fn append_usable_samples(buffer: &mut Vec<u8>, row: &[u8], channels: usize) {
-    if channels % 2 == 1 {
-        buffer.extend_from_slice(row);
+    if has_alpha(channels) {
+        let opaque_pixels = row.chunks_exact(channels).filter(|pixel| pixel[channels - 1] == OPAQUE);
+        buffer.extend(opaque_pixels.flat_map(|pixel| &pixel[..channels - 1]));
     } else {
-        let opaque = row.chunks_exact(channels).filter(|pixel| pixel[channels - 1] == 255);
-        buffer.extend(opaque.flat_map(|pixel| &pixel[..channels - 1]));
+        buffer.extend_from_slice(row);
     }
 }

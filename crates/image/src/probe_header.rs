@@ -1,9 +1,35 @@
 //! Parses PNG, JPEG and WebP headers without decoding or allocating.
 
+use std::ops::Range;
+
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
 use crate::limits::ImageSizeLimits;
-use crate::png::PngChunkIter;
+use crate::png::{PngChunk, PngChunkIter};
+
+// PNG color types.
+const GRAY: u8 = 0;
+const RGB: u8 = 2;
+const PALETTE: u8 = 3;
+const GRAY_ALPHA: u8 = 4;
+const RGB_ALPHA: u8 = 6;
+
+// JPEG markers. A marker follows the byte 0xff, and gives the type of the segment that starts there.
+const TEMPORARY: u8 = 0x01;
+const BASELINE_FRAME: u8 = 0xc0;
+const EXTENDED_SEQUENTIAL_FRAME: u8 = 0xc1;
+const PROGRESSIVE_FRAME: u8 = 0xc2;
+const HUFFMAN_TABLES: u8 = 0xc4;
+const RESERVED: u8 = 0xc8;
+const ARITHMETIC_TABLES: u8 = 0xcc;
+const LAST_FRAME_TYPE: u8 = 0xcf;
+const FIRST_RESTART: u8 = 0xd0;
+const LAST_RESTART: u8 = 0xd7;
+const START_OF_IMAGE: u8 = 0xd8;
+const END_OF_IMAGE: u8 = 0xd9;
+const START_OF_SCAN: u8 = 0xda;
+
+const TRUNCATED_JPEG: ImageError = ImageError::Truncated { format: ImageFileFormat::Jpeg };
 
 /// Image properties read from the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,11 +79,12 @@ pub fn detect_corruption(file: &[u8]) -> Option<ImageError> {
     let format = ImageFileFormat::detect(file)?;
     let result = match format {
         ImageFileFormat::Heic | ImageFileFormat::Avif | ImageFileFormat::Cr3 => check_boxes(file, format),
-        // A JPEG XL file without boxes is a bare codestream, which cannot be checked.
+        // A JPEG XL file starts with a zero if it has boxes. Otherwise it is a bare codestream, which cannot be checked.
         ImageFileFormat::JpegXl if file[0] == 0 => check_boxes(file, format),
         ImageFileFormat::Bmp => check_bmp(file),
         _ => {
-            probe(file, &ImageSizeLimits { pixels: u64::MAX, side: u32::MAX, ..ImageSizeLimits::default() }).map(|_| ())
+            let unlimited = ImageSizeLimits { pixels: u64::MAX, side: u32::MAX, ..ImageSizeLimits::default() };
+            probe(file, &unlimited).map(|_| ())
         }
     };
     result.err().filter(|error| matches!(error, ImageError::Truncated { .. } | ImageError::Damaged { .. }))
@@ -65,15 +92,24 @@ pub fn detect_corruption(file: &[u8]) -> Option<ImageError> {
 
 /// Checks that an ISO base media file does not end in the middle of a box.
 fn check_boxes(file: &[u8], format: ImageFileFormat) -> Result<(), ImageError> {
+    // A box starts with its 32-bit length and its type. Two lengths have a special meaning.
+    const HEADER_BYTES: usize = 8;
+    const EXTENDS_TO_END: u64 = 0;
+    const HAS_64_BIT_LENGTH: u64 = 1;
+
     let mut rest = file;
-    while let Some((length, remainder)) = rest.split_first_chunk() {
-        let length = match (u32::from_be_bytes(*length), remainder.get(4..).and_then(<[u8]>::first_chunk)) {
-            // A length of 0 means that the box extends to the end of the file.
-            (0, _) => return Ok(()),
-            (1, Some(large_size)) => u64::from_be_bytes(*large_size),
-            (length, _) => u64::from(length),
-        };
-        let length = usize::try_from(length).unwrap_or(usize::MAX).max(8);
+    while let Some(length_field) = rest.first_chunk() {
+        let mut declared_length = u64::from(u32::from_be_bytes(*length_field));
+        if declared_length == EXTENDS_TO_END {
+            return Ok(());
+        }
+        let after_header = rest.get(HEADER_BYTES..).unwrap_or_default();
+        if declared_length == HAS_64_BIT_LENGTH
+            && let Some(long_length_field) = after_header.first_chunk()
+        {
+            declared_length = u64::from_be_bytes(*long_length_field);
+        }
+        let length = usize::try_from(declared_length).unwrap_or(usize::MAX).max(HEADER_BYTES);
         rest = rest.get(length..).ok_or(ImageError::Truncated { format })?;
     }
     Ok(())
@@ -81,7 +117,8 @@ fn check_boxes(file: &[u8], format: ImageFileFormat) -> Result<(), ImageError> {
 
 /// Checks that a bitmap is at least as long as its header declares.
 fn check_bmp(file: &[u8]) -> Result<(), ImageError> {
-    let declared_len = file.get(2..6).and_then(<[u8]>::first_chunk).map_or(0, |length| u32::from_le_bytes(*length));
+    const LENGTH_FIELD: Range<usize> = 2..6;
+    let declared_len = file.get(LENGTH_FIELD).map_or(0, little_endian);
     if declared_len as usize > file.len() {
         Err(ImageError::Truncated { format: ImageFileFormat::Bmp })
     } else {
@@ -105,38 +142,16 @@ fn probe_png(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageEr
     let truncated = ImageError::Truncated { format: ImageFileFormat::Png };
     let mut chunks = PngChunkIter::new(file);
     let header = chunks.next().ok_or(truncated.clone())?;
-    let (b"IHDR", &[w0, w1, w2, w3, h0, h1, h2, h3, bit_depth, color_type, _, _, interlace]) =
-        (&header.kind, header.data)
-    else {
-        return Err(corruption_error(ImageFileFormat::Png, "first chunk is not a valid header"));
-    };
-    let channels = match color_type {
-        0 => 1,
-        2 | 3 => 3,
-        4 => 2,
-        6 => 4,
-        _ => return Err(corruption_error(ImageFileFormat::Png, "unknown color type")),
-    };
-    let mut probe = check_size(
-        ImageInfo {
-            format: ImageFileFormat::Png,
-            width: u32::from_be_bytes([w0, w1, w2, w3]),
-            height: u32::from_be_bytes([h0, h1, h2, h3]),
-            channels,
-            bit_depth,
-            palette: color_type == 3,
-            interlaced: interlace != 0,
-            animated: false,
-        },
-        limits,
-    )?;
+    let mut probe = check_size(parse_png_header(&header)?, limits)?;
+
     let mut has_data = false;
     for chunk in chunks {
         match &chunk.kind {
             b"IDAT" => has_data = true,
+            // The animation control chunk is valid only before the pixel data.
             b"acTL" if !has_data => probe.animated = true,
             // Transparency without an alpha channel: decoding adds the channel.
-            b"tRNS" if channels % 2 == 1 => probe.channels = channels + 1,
+            b"tRNS" if matches!(probe.channels, 1 | 3) => probe.channels += 1,
             b"IEND" if has_data => return Ok(probe),
             _ => {}
         }
@@ -144,13 +159,50 @@ fn probe_png(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageEr
     Err(truncated)
 }
 
+fn parse_png_header(header: &PngChunk<'_>) -> Result<ImageInfo, ImageError> {
+    const HEADER_BYTES: usize = 13;
+    let fields = header.data;
+    if header.kind != *b"IHDR" || fields.len() != HEADER_BYTES {
+        return Err(corruption_error(ImageFileFormat::Png, "first chunk is not a valid header"));
+    }
+    let color_type = fields[9];
+    let channels = match color_type {
+        GRAY => 1,
+        GRAY_ALPHA => 2,
+        RGB | PALETTE => 3,
+        RGB_ALPHA => 4,
+        _ => return Err(corruption_error(ImageFileFormat::Png, "unknown color type")),
+    };
+    Ok(ImageInfo {
+        format: ImageFileFormat::Png,
+        width: u32::from_be_bytes([fields[0], fields[1], fields[2], fields[3]]),
+        height: u32::from_be_bytes([fields[4], fields[5], fields[6], fields[7]]),
+        channels,
+        bit_depth: fields[8],
+        palette: color_type == PALETTE,
+        interlaced: fields[12] != 0,
+        animated: false,
+    })
+}
+
+/// The contents of a JPEG's frame header.
+struct JpegFrame {
+    info: ImageInfo,
+    /// The number of color components in the file, e.g. 4 for CMYK.
+    components: u8,
+}
+
+/// Reads a JPEG's segments up to the first scan, where the pixel data starts.
 fn probe_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
-    let truncated = || ImageError::Truncated { format: ImageFileFormat::Jpeg };
-    let mut offset = 2;
+    const MARKER_BYTES: usize = 2;
+    const LENGTH_BYTES: usize = 2;
+
+    let mut offset = MARKER_BYTES;
     let mut frame = None;
     let mut has_stray_byte = false;
     loop {
-        let marker = match file.get(offset..offset + 2).ok_or_else(truncated)? {
+        let marker = match file.get(offset..offset + MARKER_BYTES).ok_or(TRUNCATED_JPEG)? {
+            // Any number of 0xff bytes may precede a marker as padding.
             [0xff, 0xff] => {
                 offset += 1;
                 continue;
@@ -164,94 +216,167 @@ fn probe_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageE
             }
             _ => return Err(ImageError::UnusualJpeg),
         };
-        offset += 2;
-        if matches!(marker, 0x01 | 0xd0..=0xd8) {
+        offset += MARKER_BYTES;
+        // These markers have neither a length nor a body.
+        if matches!(marker, TEMPORARY | FIRST_RESTART..=LAST_RESTART | START_OF_IMAGE) {
             continue;
         }
-        let segment = file.get(offset..).unwrap_or_default();
-        let [high, low, body @ ..] = segment else { return Err(truncated()) };
-        let length = usize::from(u16::from_be_bytes([*high, *low]));
-        match marker {
-            0xc0..=0xcf if !matches!(marker, 0xc4 | 0xc8 | 0xcc) && frame.is_none() => {
-                let &[bit_depth, h0, h1, w0, w1, components, ..] = body else { return Err(truncated()) };
-                let component_specs = body[6..].as_chunks().0.get(..components.into()).ok_or_else(truncated)?;
-                if !matches!(marker, 0xc0..=0xc2) || bit_depth != 8 || !has_supported_sampling(component_specs) {
-                    return Err(ImageError::UnusualJpeg);
-                }
-                let probe = ImageInfo {
-                    format: ImageFileFormat::Jpeg,
-                    width: u32::from(u16::from_be_bytes([w0, w1])),
-                    height: u32::from(u16::from_be_bytes([h0, h1])),
-                    channels: if components == 1 { 1 } else { 3 },
-                    bit_depth,
-                    palette: false,
-                    interlaced: marker == 0xc2,
-                    animated: false,
-                };
-                frame = Some((check_size(probe, limits)?, components));
-            }
-            0xda => {
-                let (probe, components) =
-                    frame.ok_or_else(|| corruption_error(ImageFileFormat::Jpeg, "scan precedes the frame header"))?;
-                // The decoder mixes up components in non-progressive images that have a separate scan per component.
-                if !probe.interlaced && body.first().is_some_and(|&scan_components| scan_components < components) {
-                    return Err(ImageError::UnusualJpeg);
-                }
-                // In entropy-coded data 0xff is followed by 0x00, so this pair can only be the end marker.
-                let has_end_marker = segment.windows(2).rev().any(|pair| pair == [0xff, 0xd9]);
-                return if has_end_marker { Ok(probe) } else { Err(truncated()) };
-            }
-            0xd9 => return Err(truncated()),
-            _ => {}
+
+        let rest = file.get(offset..).unwrap_or_default();
+        let (length_field, body) = rest.split_first_chunk::<LENGTH_BYTES>().ok_or(TRUNCATED_JPEG)?;
+        if is_frame_marker(marker) && frame.is_none() {
+            frame = Some(parse_jpeg_frame(marker, body, limits)?);
+        } else if marker == START_OF_SCAN {
+            let frame =
+                frame.ok_or_else(|| corruption_error(ImageFileFormat::Jpeg, "scan precedes the frame header"))?;
+            check_first_scan(rest, &frame)?;
+            return Ok(frame.info);
+        } else if marker == END_OF_IMAGE {
+            return Err(TRUNCATED_JPEG);
         }
-        if length < 2 {
+
+        // A segment's length includes the length field itself.
+        let length = usize::from(u16::from_be_bytes(*length_field));
+        if length < LENGTH_BYTES {
             return Err(corruption_error(ImageFileFormat::Jpeg, "invalid segment length"));
         }
         offset += length;
     }
 }
 
+/// The markers of frame headers form one range, in which three values have other uses.
+fn is_frame_marker(marker: u8) -> bool {
+    let has_other_use = matches!(marker, HUFFMAN_TABLES | RESERVED | ARITHMETIC_TABLES);
+    matches!(marker, BASELINE_FRAME..=LAST_FRAME_TYPE) && !has_other_use
+}
+
+fn parse_jpeg_frame(marker: u8, body: &[u8], limits: &ImageSizeLimits) -> Result<JpegFrame, ImageError> {
+    let (fields, rest) = body.split_first_chunk().ok_or(TRUNCATED_JPEG)?;
+    let [bit_depth, height_high, height_low, width_high, width_low, components] = *fields;
+    let (triples, _) = rest.as_chunks::<3>();
+    let component_specs = triples.get(..usize::from(components)).ok_or(TRUNCATED_JPEG)?;
+
+    let has_supported_coding = matches!(marker, BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME | PROGRESSIVE_FRAME);
+    if !has_supported_coding || bit_depth != 8 || !has_supported_sampling(component_specs) {
+        return Err(ImageError::UnusualJpeg);
+    }
+    let info = ImageInfo {
+        format: ImageFileFormat::Jpeg,
+        width: u32::from(u16::from_be_bytes([width_high, width_low])),
+        height: u32::from(u16::from_be_bytes([height_high, height_low])),
+        channels: if components == 1 { 1 } else { 3 },
+        bit_depth,
+        palette: false,
+        interlaced: marker == PROGRESSIVE_FRAME,
+        animated: false,
+    };
+    Ok(JpegFrame { info: check_size(info, limits)?, components })
+}
+
+/// Checks that the first scan is supported and that the image has an end. `rest` is the file after the scan's marker.
+fn check_first_scan(rest: &[u8], frame: &JpegFrame) -> Result<(), ImageError> {
+    const COMPONENTS_OFFSET: usize = 2;
+    // The decoder mixes up components in non-progressive images that have a separate scan per component.
+    let has_separate_scans = rest.get(COMPONENTS_OFFSET).is_some_and(|&components| components < frame.components);
+    if has_separate_scans && !frame.info.interlaced {
+        return Err(ImageError::UnusualJpeg);
+    }
+    // In entropy-coded data 0xff is followed by 0x00, so this pair can only be the end marker.
+    let has_end_marker = rest.windows(2).rev().any(|pair| pair == [0xff, END_OF_IMAGE]);
+    if has_end_marker { Ok(()) } else { Err(TRUNCATED_JPEG) }
+}
+
 /// Returns whether the decoder handles this chroma subsampling correctly. Each component has three bytes: its ID, its
 /// horizontal and vertical sampling factors (one nibble each), and its table. Factors must be powers of two, and must
 /// not exceed those of the first (luma) component.
 fn has_supported_sampling(component_specs: &[[u8; 3]]) -> bool {
-    let sampling = |component: &[u8; 3]| (component[1] >> 4, component[1] & 15);
-    let luma_sampling = component_specs.first().map_or((0, 0), sampling);
-    component_specs.iter().map(sampling).all(|(horizontal, vertical)| {
-        horizontal.is_power_of_two()
-            && vertical.is_power_of_two()
-            && horizontal <= luma_sampling.0
-            && vertical <= luma_sampling.1
+    let Some(luma) = component_specs.first() else { return true };
+    let (max_horizontal, max_vertical) = sampling_factors(luma);
+    component_specs.iter().map(sampling_factors).all(|(horizontal, vertical)| {
+        let are_powers_of_two = horizontal.is_power_of_two() && vertical.is_power_of_two();
+        are_powers_of_two && horizontal <= max_horizontal && vertical <= max_vertical
     })
 }
 
+/// Returns a component's horizontal and vertical sampling factors.
+fn sampling_factors(component_spec: &[u8; 3]) -> (u8, u8) {
+    let [_id, factors, _table] = *component_spec;
+    (factors >> 4, factors & 0x0f)
+}
+
 fn probe_webp(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
+    // This field counts the bytes that follow it.
+    const LENGTH_FIELD: Range<usize> = 4..8;
+    const FIRST_CHUNK_TYPE: Range<usize> = 12..16;
+    const FIRST_CHUNK_FIELDS: Range<usize> = 20..30;
+
     let truncated = ImageError::Truncated { format: ImageFileFormat::WebP };
-    let read_u32 = |offset: usize| file.get(offset..offset + 4).map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
-    let declared_len = read_u32(4).ok_or(truncated.clone())? as usize;
-    let (Some(kind), Some(body)) = (file.get(12..16), file.get(20..30)) else { return Err(truncated) };
-    if declared_len.saturating_add(8) > file.len() {
+    let Some(fields) = file.get(FIRST_CHUNK_FIELDS) else { return Err(truncated) };
+    let declared_len = little_endian(&file[LENGTH_FIELD]) as usize;
+    if declared_len.saturating_add(LENGTH_FIELD.end) > file.len() {
         return Err(truncated);
     }
-    let read_u24 =
-        |offset: usize| u32::from(body[offset]) | u32::from(body[offset + 1]) << 8 | u32::from(body[offset + 2]) << 16;
-    let (width, height, has_alpha, animated) = match kind {
-        b"VP8X" => (read_u24(4) + 1, read_u24(7) + 1, body[0] & 0x10 != 0, body[0] & 0x02 != 0),
-        b"VP8L" if body[0] == 0x2f => {
-            let bits = u32::from_le_bytes([body[1], body[2], body[3], body[4]]);
-            ((bits & 0x3fff) + 1, (bits >> 14 & 0x3fff) + 1, bits >> 28 & 1 == 1, false)
-        }
-        b"VP8 " if body[3..6] == [0x9d, 0x01, 0x2a] => {
-            let read_dimension =
-                |offset: usize| u32::from(u16::from_le_bytes([body[offset], body[offset + 1]]) & 0x3fff);
-            (read_dimension(6), read_dimension(8), false, false)
-        }
-        _ => return Err(corruption_error(ImageFileFormat::WebP, "first chunk is not an image chunk")),
+
+    let header = parse_webp_header(&file[FIRST_CHUNK_TYPE], fields)?;
+    let info = ImageInfo {
+        format: ImageFileFormat::WebP,
+        width: header.width,
+        height: header.height,
+        channels: if header.has_alpha { 4 } else { 3 },
+        bit_depth: 8,
+        palette: false,
+        interlaced: false,
+        animated: header.is_animated,
     };
-    let channels = if has_alpha { 4 } else { 3 };
-    let format = ImageFileFormat::WebP;
-    check_size(
-        ImageInfo { format, width, height, channels, bit_depth: 8, palette: false, interlaced: false, animated },
-        limits,
-    )
+    check_size(info, limits)
+}
+
+struct WebPHeader {
+    width: u32,
+    height: u32,
+    has_alpha: bool,
+    is_animated: bool,
+}
+
+/// Parses the start of the first chunk: an extended header (`VP8X`), or a lossless (`VP8L`) or lossy (`VP8 `) image.
+/// The first two store each dimension minus one.
+fn parse_webp_header(chunk_type: &[u8], fields: &[u8]) -> Result<WebPHeader, ImageError> {
+    const ALPHA_FLAG: u8 = 0x10;
+    const ANIMATION_FLAG: u8 = 0x02;
+    const LOSSLESS_SIGNATURE: u8 = 0x2f;
+    const LOSSY_SIGNATURE: [u8; 3] = [0x9d, 0x01, 0x2a];
+    const LOW_14_BITS: u32 = 0x3fff;
+
+    match chunk_type {
+        b"VP8X" => Ok(WebPHeader {
+            width: little_endian(&fields[4..7]) + 1,
+            height: little_endian(&fields[7..10]) + 1,
+            has_alpha: fields[0] & ALPHA_FLAG != 0,
+            is_animated: fields[0] & ANIMATION_FLAG != 0,
+        }),
+        b"VP8L" if fields[0] == LOSSLESS_SIGNATURE => {
+            // The width and the height take 14 bits each, and the alpha bit follows them.
+            let bits = little_endian(&fields[1..5]);
+            Ok(WebPHeader {
+                width: (bits & LOW_14_BITS) + 1,
+                height: ((bits >> 14) & LOW_14_BITS) + 1,
+                has_alpha: (bits >> 28) & 1 == 1,
+                is_animated: false,
+            })
+        }
+        b"VP8 " if fields[3..6] == LOSSY_SIGNATURE => Ok(WebPHeader {
+            width: little_endian(&fields[6..8]) & LOW_14_BITS,
+            height: little_endian(&fields[8..10]) & LOW_14_BITS,
+            has_alpha: false,
+            is_animated: false,
+        }),
+        _ => Err(corruption_error(ImageFileFormat::WebP, "first chunk is not an image chunk")),
+    }
+}
+
+/// Reads a little-endian integer of up to four bytes.
+fn little_endian(field: &[u8]) -> u32 {
+    let mut bytes = [0; 4];
+    bytes[..field.len()].copy_from_slice(field);
+    u32::from_le_bytes(bytes)
 }

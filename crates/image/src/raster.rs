@@ -19,15 +19,21 @@ pub(crate) struct Raster {
 impl Raster {
     /// Takes samples with 1 to 4 channels. Transparent pixels are composited onto white, because JPEG has no alpha.
     pub fn flatten(width: usize, height: usize, channels: usize, mut samples: Vec<u8>) -> Raster {
-        if channels % 2 == 1 {
+        const WHITE: u16 = 255;
+        const OPAQUE: u16 = 255;
+
+        let has_alpha = channels.is_multiple_of(2);
+        if !has_alpha {
             return Raster { width, height, channels, samples };
         }
+        // Alpha is the last channel. The blended pixels are smaller, so they can overwrite the buffer from its start.
         let colors = channels - 1;
         for pixel in 0..width * height {
             let alpha = u16::from(samples[pixel * channels + colors]);
             for color in 0..colors {
                 let sample = u16::from(samples[pixel * channels + color]);
-                samples[pixel * colors + color] = ((sample * alpha + 255 * (255 - alpha)) / 255) as u8;
+                let blended = (sample * alpha + WHITE * (OPAQUE - alpha)) / OPAQUE;
+                samples[pixel * colors + color] = blended as u8;
             }
         }
         samples.truncate(width * height * colors);
@@ -40,23 +46,34 @@ impl Raster {
 
     /// Scales the centered region of size `crop` down to `size` by area averaging. Buffers only one row.
     pub fn crop_and_shrink(&self, crop: (usize, usize), size: (usize, usize)) -> Raster {
-        let (channels, (width, height)) = (self.channels, size);
-        let (left, top) = ((self.width - crop.0) / 2, (self.height - crop.1) / 2);
-        let columns: Vec<_> = (0..width).map(|x| coverage(x, crop.0, width)).collect();
-        let mut row = vec![0.0_f32; crop.0 * channels];
+        let channels = self.channels;
+        let (crop_width, crop_height) = crop;
+        let (width, height) = size;
+        let left = (self.width - crop_width) / 2;
+        let top = (self.height - crop_height) / 2;
+
+        let columns: Vec<Coverage> = (0..width).map(|x| coverage(x, crop_width, width)).collect();
+        let mut row = vec![0.0_f32; crop_width * channels];
         let mut samples = Vec::with_capacity(width * height * channels);
         for y in 0..height {
+            // Average vertically: merge the source rows that this output row covers.
             row.fill(0.0);
-            let (source_rows, weights) = coverage(y, crop.1, height);
-            for (source_y, weight) in source_rows.zip(weights) {
-                let source = &self.samples[((top + source_y) * self.width + left) * channels..];
-                row.iter_mut().zip(source).for_each(|(sum, &sample)| *sum += f32::from(sample) * weight);
+            let source_rows = coverage(y, crop_height, height);
+            for (source_y, weight) in source_rows.pixels.zip(source_rows.weights) {
+                let first_pixel = (top + source_y) * self.width + left;
+                let source = &self.samples[first_pixel * channels..];
+                for (sum, &sample) in row.iter_mut().zip(source) {
+                    *sum += f32::from(sample) * weight;
+                }
             }
-            for (source_columns, weights) in &columns {
+
+            // Average horizontally within the merged row.
+            for column in &columns {
                 for channel in 0..channels {
-                    let terms =
-                        source_columns.clone().zip(weights).map(|(x, weight)| row[x * channels + channel] * weight);
-                    samples.push((terms.sum::<f32>() + 0.5) as u8);
+                    let weighted_pixels = column.pixels.clone().zip(&column.weights);
+                    let average: f32 = weighted_pixels.map(|(x, weight)| row[x * channels + channel] * weight).sum();
+                    let rounded = (average + 0.5) as u8;
+                    samples.push(rounded);
                 }
             }
         }
@@ -65,30 +82,54 @@ impl Raster {
 
     /// Applies an EXIF orientation.
     pub fn orient(self, orientation: Orientation) -> Raster {
+        use Orientation::{
+            FlipHorizontal, FlipVertical, Rotate90, Rotate90FlipH, Rotate180, Rotate270, Rotate270FlipH,
+        };
+
         if orientation == Orientation::NoTransforms {
             return self;
         }
-        let code = orientation.to_exif();
-        let (transposes, flips_x, flips_y) = (code >= 5, matches!(code, 2 | 3 | 7 | 8), matches!(code, 3 | 4 | 6 | 7));
+        // Every orientation amounts to mirroring the source along some of its axes, and possibly swapping the axes.
+        let flips_x = matches!(orientation, FlipHorizontal | Rotate180 | Rotate270 | Rotate270FlipH);
+        let flips_y = matches!(orientation, FlipVertical | Rotate180 | Rotate90 | Rotate270FlipH);
+        let transposes = matches!(orientation, Rotate90 | Rotate270 | Rotate90FlipH | Rotate270FlipH);
+
         let (width, height) = if transposes { (self.height, self.width) } else { self.size() };
         let mut samples = Vec::with_capacity(self.samples.len());
         for y in 0..height {
             for x in 0..width {
-                let (x, y) = if transposes { (y, x) } else { (x, y) };
-                let x = if flips_x { self.width - 1 - x } else { x };
-                let y = if flips_y { self.height - 1 - y } else { y };
-                samples.extend_from_slice(&self.samples[(y * self.width + x) * self.channels..][..self.channels]);
+                let (column, row) = if transposes { (y, x) } else { (x, y) };
+                let source_x = if flips_x { self.width - 1 - column } else { column };
+                let source_y = if flips_y { self.height - 1 - row } else { row };
+                let start = (source_y * self.width + source_x) * self.channels;
+                samples.extend_from_slice(&self.samples[start..start + self.channels]);
             }
         }
         Raster { width, height, channels: self.channels, samples }
     }
 }
 
-/// Returns the source pixels that target pixel `index` covers along one axis, and their weights, which sum to 1.
-fn coverage(index: usize, source_len: usize, target_len: usize) -> (Range<usize>, Vec<f32>) {
-    // In these units, a source pixel is `target_len` long and a target pixel is `source_len` long.
-    let (start, end) = (index * source_len, (index + 1) * source_len);
-    let pixels = start / target_len..end.div_ceil(target_len);
-    let overlap = |pixel: usize| end.min((pixel + 1) * target_len) - start.max(pixel * target_len);
-    (pixels.clone(), pixels.map(|pixel| overlap(pixel) as f32 / source_len as f32).collect())
+/// The source pixels that one target pixel covers along one axis.
+struct Coverage {
+    pixels: Range<usize>,
+    /// Each source pixel's share of the target pixel. The weights sum to 1.
+    weights: Vec<f32>,
+}
+
+/// Returns what target pixel `index` covers when an axis shrinks from `source_len` to `target_len` pixels.
+fn coverage(index: usize, source_len: usize, target_len: usize) -> Coverage {
+    // Divide the axis into `source_len * target_len` units, so that every pixel boundary is an integer.
+    let source_pixel_units = target_len;
+    let target_pixel_units = source_len;
+    let start = index * target_pixel_units;
+    let end = (index + 1) * target_pixel_units;
+
+    let pixels = (start / source_pixel_units)..end.div_ceil(source_pixel_units);
+    let mut weights = Vec::with_capacity(pixels.len());
+    for pixel in pixels.clone() {
+        let overlap_start = start.max(pixel * source_pixel_units);
+        let overlap_end = end.min((pixel + 1) * source_pixel_units);
+        weights.push((overlap_end - overlap_start) as f32 / target_pixel_units as f32);
+    }
+    Coverage { pixels, weights }
 }

@@ -18,7 +18,8 @@ use crate::raster::Raster;
 /// such as panoramas and long screenshots, may exceed it.
 pub const MAX_SIDE: u32 = 2560;
 
-/// An elongated image keeps this short side, so that it stays readable, as far as the next two limits allow.
+/// The short side does not shrink below this, so that an elongated image stays readable. [`MAX_PIXELS`] and
+/// [`MAX_LONG_SIDE`] take precedence.
 const MIN_SHORT_SIDE: f64 = 1440.0;
 /// Limits of what phone browsers display reliably.
 const MAX_PIXELS: f64 = 16_000_000.0;
@@ -28,8 +29,23 @@ const MAX_LONG_SIDE: f64 = 32_000.0;
 const JPEG_QUALITY: u8 = 85;
 const PREVIEW_QUALITY: u8 = 70;
 
-/// The short side and JPEG quality of a grid thumbnail. The first step that fits [`MAX_THUMBNAIL_BYTES`] is used.
-const THUMBNAIL_STEPS: [(f64, u8); 5] = [(400.0, 72), (400.0, 55), (400.0, 40), (320.0, 40), (220.0, 40)];
+/// The long side of each kind of preview, in pixels.
+const BLURRED_PREVIEW_SIDE: f64 = 16.0;
+const SHARP_PREVIEW_SIDE: f64 = 480.0;
+
+struct ThumbnailStep {
+    short_side: f64,
+    quality: u8,
+}
+
+/// The settings to try for a grid thumbnail. The first step whose JPEG fits [`MAX_THUMBNAIL_BYTES`] is used.
+const THUMBNAIL_STEPS: [ThumbnailStep; 5] = [
+    ThumbnailStep { short_side: 400.0, quality: 72 },
+    ThumbnailStep { short_side: 400.0, quality: 55 },
+    ThumbnailStep { short_side: 400.0, quality: 40 },
+    ThumbnailStep { short_side: 320.0, quality: 40 },
+    ThumbnailStep { short_side: 220.0, quality: 40 },
+];
 const MAX_THUMBNAIL_BYTES: usize = 30 << 10;
 
 /// Previews omit larger color profiles. A phone's Display P3 profile is about 600 bytes.
@@ -64,8 +80,9 @@ pub fn preview(file: &[u8], kind: PreviewKind, limits: &ImageSizeLimits) -> Resu
 
 fn decode_still(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<DownscaledImage>, ImageError> {
     match EncodedPhoto::parse(file, limits) {
-        Ok(photo) if !photo.info.animated => photo.decode().map(Some),
-        Ok(_) | Err(ImageError::NotDecoded { .. }) => Ok(None),
+        Ok(photo) if photo.info.animated => Ok(None),
+        Ok(photo) => Ok(Some(photo.decode()?)),
+        Err(ImageError::NotDecoded { .. }) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -75,6 +92,7 @@ fn decode_still(file: &[u8], limits: &ImageSizeLimits) -> Result<Option<Downscal
 #[derive(Debug)]
 pub struct EncodedPhoto<'a> {
     file: &'a [u8],
+    /// For a JPEG, a well-formed copy that is decoded instead of `file`.
     jpeg: Option<JpegStream>,
     limits: &'a ImageSizeLimits,
     info: ImageInfo,
@@ -87,8 +105,9 @@ impl<'a> EncodedPhoto<'a> {
     /// See [`probe`].
     pub fn parse(file: &'a [u8], limits: &'a ImageSizeLimits) -> Result<EncodedPhoto<'a>, ImageError> {
         let is_jpeg = ImageFileFormat::detect(file) == Some(ImageFileFormat::Jpeg);
-        let jpeg = is_jpeg.then(|| JpegStream::extract(file)).flatten();
-        let info = probe(jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes), limits)?;
+        let jpeg = if is_jpeg { JpegStream::extract(file) } else { None };
+        let bytes = jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
+        let info = probe(bytes, limits)?;
         Ok(EncodedPhoto { file, jpeg, limits, info })
     }
 
@@ -103,18 +122,21 @@ impl<'a> EncodedPhoto<'a> {
     /// Fails if the image is corrupt or truncated.
     pub fn decode(self) -> Result<DownscaledImage, ImageError> {
         let EncodedPhoto { file, jpeg, limits, info } = self;
-        let file = jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
-        let (decoded, orientation) = match decode_unoriented(file, &info, limits, &mut BufferPool::new(0)) {
-            Err(_) if jpeg.as_ref().is_some_and(|jpeg| !jpeg.had_end_marker) => {
-                return Err(ImageError::Truncated { format: info.format });
-            }
-            result => result?,
+        let bytes = jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
+        let lacks_end_marker = jpeg.as_ref().is_some_and(|jpeg| !jpeg.had_end_marker);
+        let (decoded, orientation) = match decode_unoriented(bytes, &info, limits, &mut BufferPool::new(0)) {
+            Ok(unoriented) => unoriented,
+            Err(_) if lacks_end_marker => return Err(ImageError::Truncated { format: info.format }),
+            Err(error) => return Err(error),
         };
+
         let mut decoded = decoded.into_8_bit();
         let icc_profile = decoded.info.icc_profile.take().map(|profile| profile.into_owned());
         let full = Raster::flatten(info.width as usize, info.height as usize, decoded.channels(), decoded.samples);
         let size = screen_size(full.size());
         let raster = if size == full.size() { full } else { full.crop_and_shrink(full.size(), size) };
+
+        // The EXIF orientations 5 to 8 include a quarter turn, which swaps the width and the height.
         let is_transposed = orientation.to_exif() >= 5;
         Ok(DownscaledImage {
             raster: raster.orient(orientation),
@@ -151,24 +173,31 @@ impl DownscaledImage {
     /// Encodes a JPEG preview of the whole image.
     pub fn preview(&self, kind: PreviewKind) -> Vec<u8> {
         let (max_side, max_profile_bytes) = match kind {
-            PreviewKind::Blurred => (16.0, 0),
-            PreviewKind::Sharp => (480.0, MAX_PREVIEW_PROFILE_BYTES),
+            PreviewKind::Blurred => (BLURRED_PREVIEW_SIDE, 0),
+            PreviewKind::Sharp => (SHARP_PREVIEW_SIDE, MAX_PREVIEW_PROFILE_BYTES),
         };
         let (width, height) = self.raster.size();
         let size = shrink((width, height), max_side / width.max(height) as f64);
-        self.encode(&self.raster.crop_and_shrink((width, height), size), PREVIEW_QUALITY, max_profile_bytes)
+        let raster = self.raster.crop_and_shrink((width, height), size);
+        self.encode(&raster, PREVIEW_QUALITY, max_profile_bytes)
     }
 
     /// Encodes a sharp JPEG thumbnail for a square grid cell, cropped to at most 3:2 around the center.
     pub fn grid_thumbnail(&self) -> Vec<u8> {
         let (width, height) = self.raster.size();
         let short_side = width.min(height);
-        let crop = (width.min(short_side * 3 / 2), height.min(short_side * 3 / 2));
-        let largest = self.raster.crop_and_shrink(crop, shrink(crop, THUMBNAIL_STEPS[0].0 / short_side as f64));
+        let max_long_side = short_side * 3 / 2;
+        let crop = (width.min(max_long_side), height.min(max_long_side));
+
+        // Scale the full image only once. Every step starts from this smaller copy.
+        let largest_size = shrink(crop, THUMBNAIL_STEPS[0].short_side / short_side as f64);
+        let largest = self.raster.crop_and_shrink(crop, largest_size);
+
         let mut jpeg = Vec::new();
-        for (side, quality) in THUMBNAIL_STEPS {
-            let raster = largest.crop_and_shrink(largest.size(), shrink(crop, side / short_side as f64));
-            jpeg = self.encode(&raster, quality, MAX_PREVIEW_PROFILE_BYTES);
+        for step in THUMBNAIL_STEPS {
+            let size = shrink(crop, step.short_side / short_side as f64);
+            let raster = largest.crop_and_shrink(largest.size(), size);
+            jpeg = self.encode(&raster, step.quality, MAX_PREVIEW_PROFILE_BYTES);
             if jpeg.len() <= MAX_THUMBNAIL_BYTES {
                 break;
             }
@@ -179,8 +208,10 @@ impl DownscaledImage {
     fn encode(&self, raster: &Raster, quality: u8, max_profile_bytes: usize) -> Vec<u8> {
         let mut jpeg = Vec::new();
         let mut encoder = JpegEncoder::new_with_quality(&mut jpeg, quality);
-        if let Some(profile) = self.icc_profile.as_ref().filter(|profile| profile.len() <= max_profile_bytes) {
-            // Omitting the profile only reduces color accuracy.
+        if let Some(profile) = &self.icc_profile
+            && profile.len() <= max_profile_bytes
+        {
+            // A failure is ignored, because omitting the profile only reduces color accuracy.
             let _ = encoder.set_icc_profile(profile.clone());
         }
         let color_type = if raster.channels == 1 { ExtendedColorType::L8 } else { ExtendedColorType::Rgb8 };
@@ -193,10 +224,17 @@ impl DownscaledImage {
 
 /// Returns the size of the downscaled copy of an image.
 fn screen_size((width, height): (usize, usize)) -> (usize, usize) {
-    let (short_side, long_side) = (width.min(height) as f64, width.max(height) as f64);
-    let preferred = (f64::from(MAX_SIDE) / long_side).max(MIN_SHORT_SIDE / short_side);
-    let allowed = (MAX_PIXELS / (short_side * long_side)).sqrt().min(MAX_LONG_SIDE / long_side);
-    shrink((width, height), preferred.min(allowed))
+    let short_side = width.min(height) as f64;
+    let long_side = width.max(height) as f64;
+
+    let screen_scale = f64::from(MAX_SIDE) / long_side;
+    let readable_scale = MIN_SHORT_SIDE / short_side;
+    let preferred_scale = screen_scale.max(readable_scale);
+
+    let max_scale_by_area = (MAX_PIXELS / (short_side * long_side)).sqrt();
+    let max_scale_by_side = MAX_LONG_SIDE / long_side;
+    let max_scale = max_scale_by_area.min(max_scale_by_side);
+    shrink((width, height), preferred_scale.min(max_scale))
 }
 
 /// Multiplies a size by `factor`, but never enlarges it.

@@ -1,4 +1,7 @@
 //! Sealing: encrypts the original file and embeds it in a cover image.
+//!
+//! Each original is encrypted with its own *data key*. That key and the access terms form the *wrap*, which is
+//! encrypted with the cluster key and stored in the header.
 
 use aws_lc_rs::aead::Aad;
 use image_cloud_base::protocol::job::SealedImageEncoding;
@@ -19,7 +22,7 @@ use crate::seal_header::{DataKey, ImageAccessTerms, ImageKeyWrap, MAX_NAME_BYTES
 pub struct SealKeys {
     /// The current cluster key.
     pub cluster_key: ClusterKey,
-    /// The ID of the cluster's ledger.
+    /// The ID of the cluster's ledger, the replicated state that counts views.
     pub cluster_id: ClusterId,
     /// 32 random bytes. Must never come from a client or be reused.
     pub image_nonce: ImageNonce,
@@ -100,7 +103,9 @@ pub fn seal_with_header(
         return Err(ImageError::Tampered { part: "header" });
     }
     let header_bytes = header.as_bytes();
-    let (layout, banner) = plan_layout(header_bytes.len() + original.len() + TAG_BYTES, &options.cover, limits)?;
+    let data_bytes = header_bytes.len() + original.len() + TAG_BYTES;
+    let (layout, banner) = plan_layout(data_bytes, &options.cover, limits)?;
+    // The size of a stored file does not depend on its contents, so it can be checked before encrypting.
     if options.form == SealedImageEncoding::Stored {
         limits.check_sealed(max_file_bytes(&layout, banner, options.form) as u64)?;
     }

@@ -1,7 +1,7 @@
 //! The header of a sealed image: a public part, and a wrap that only the cluster can decrypt.
 //!
 //! ```text
-//! public part (93 bytes, big-endian)
+//! public part (93 bytes, big-endian): offset, field, size
 //!   0  magic "IMGCLOUD"        8
 //!   8  version                 1
 //!   9  cluster ID             32
@@ -10,8 +10,14 @@
 //!  81  payload length          8
 //!  89  header length           4
 //! wrap: AES-256-GCM ciphertext of the following, and its tag (16 bytes)
-//!   data key 32 | flags 1 (1: owner, 2: expiry, 4: returnable leases) | owner 32 | expiry 8 | number of rights 1 |
-//!   user 32, views 8 for each | length 1, media type | length 1, name
+//!      data key               32
+//!      flags                   1
+//!      owner                  32   only with its flag
+//!      expiry                  8   only with its flag
+//!      number of rights        1
+//!      user and views     32 + 8   for each right
+//!      media type          1 + n   length and text
+//!      name                1 + n   length and text
 //! ```
 //! The wrap's key and nonce are HKDF-SHA256(cluster key, salt = image nonce), and the public part is the associated
 //! data. Every wrap has a new random image nonce, so keys and nonces are never reused.
@@ -39,6 +45,12 @@ pub const MAX_NAME_BYTES: usize = 255;
 const MAGIC: [u8; 8] = *b"IMGCLOUD";
 /// Length of the public part, in bytes.
 pub(crate) const PUBLIC_HEADER_BYTES: usize = 93;
+
+// The flags in a wrap.
+const HAS_OWNER: u8 = 1;
+const HAS_EXPIRY: u8 = 2;
+const LEASES_RETURNABLE: u8 = 4;
+const KNOWN_FLAGS: u8 = HAS_OWNER | HAS_EXPIRY | LEASES_RETURNABLE;
 
 /// The unencrypted part of a sealed image's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -76,7 +88,7 @@ pub struct ImageAccessTerms {
     pub rights: BTreeMap<UserId, u64>,
     /// Expiry time of the rights, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
-    /// Whether unused leased views can be returned.
+    /// Whether views that were leased (reserved for offline use) can be returned if unused.
     pub leases_returnable: bool,
 }
 
@@ -116,20 +128,24 @@ impl SealedImageHeader {
         payload_bytes: u64,
         limits: &ImageSizeLimits,
     ) -> Result<SealedImageHeader, ImageError> {
-        let mut plaintext = wrap.to_bytes()?;
-        let header_bytes = (PUBLIC_HEADER_BYTES + plaintext.len() + TAG_BYTES) as u32;
+        let mut wrap_bytes = wrap.to_bytes()?;
+        let header_bytes = (PUBLIC_HEADER_BYTES + wrap_bytes.len() + TAG_BYTES) as u32;
         if header_bytes > limits.header_bytes {
-            let (size, limit) = (header_bytes.into(), limits.header_bytes.into());
-            return Err(ImageError::TooLarge { what: "header", have: size, limit });
+            return Err(ImageError::TooLarge {
+                what: "header",
+                have: header_bytes.into(),
+                limit: limits.header_bytes.into(),
+            });
         }
+
         let key_id = cluster_key.id();
         let public =
             PublicSealHeader { version: FORMAT_VERSION, cluster_id, key_id, image_nonce, payload_bytes, header_bytes };
         let mut bytes = public.to_bytes().to_vec();
         let (key, nonce) = derive_wrap_key(cluster_key, &image_nonce);
-        key.seal_in_place_append_tag(nonce, Aad::from(&bytes), &mut plaintext)
+        key.seal_in_place_append_tag(nonce, Aad::from(&bytes), &mut wrap_bytes)
             .expect("wrap is below the 64 GiB AES-GCM limit");
-        bytes.append(&mut plaintext);
+        bytes.append(&mut wrap_bytes);
         Ok(SealedImageHeader { public, bytes })
     }
 
@@ -192,7 +208,7 @@ impl PublicSealHeader {
     }
 
     pub(crate) fn read(data: &[u8], limits: &ImageSizeLimits) -> Result<PublicSealHeader, ImageError> {
-        let mut reader = ByteReader(data);
+        let mut reader = ByteReader { unread: data };
         if reader.read_array::<8>() != Some(MAGIC) {
             return Err(ImageError::NotSealed);
         }
@@ -200,29 +216,37 @@ impl PublicSealHeader {
         if version != FORMAT_VERSION {
             return Err(ImageError::WrongVersion { found: version, known: FORMAT_VERSION });
         }
-        let mut read_fields = || {
-            Some(PublicSealHeader {
-                version,
-                cluster_id: ClusterId(reader.read_array()?),
-                key_id: KeyId(reader.read_array()?),
-                image_nonce: ImageNonce(reader.read_array()?),
-                payload_bytes: u64::from_be_bytes(reader.read_array()?),
-                header_bytes: u32::from_be_bytes(reader.read_array()?),
-            })
-        };
-        let public = read_fields().ok_or(ImageError::Tampered { part: "header" })?;
-        let (size, limit) = (public.header_bytes, limits.header_bytes);
-        if size > limit {
-            return Err(ImageError::TooLarge { what: "header", have: size.into(), limit: limit.into() });
+
+        let public = Self::read_after_version(&mut reader, version).ok_or(ImageError::Tampered { part: "header" })?;
+        if public.header_bytes > limits.header_bytes {
+            return Err(ImageError::TooLarge {
+                what: "header",
+                have: public.header_bytes.into(),
+                limit: limits.header_bytes.into(),
+            });
         }
-        let (size, limit) = (public.payload_bytes, limits.original_bytes);
-        if size > limit {
-            return Err(ImageError::TooLarge { what: "original", have: size, limit });
+        if public.payload_bytes > limits.original_bytes {
+            return Err(ImageError::TooLarge {
+                what: "original",
+                have: public.payload_bytes,
+                limit: limits.original_bytes,
+            });
         }
         if (public.header_bytes as usize) < PUBLIC_HEADER_BYTES + TAG_BYTES {
             return Err(ImageError::Tampered { part: "header" });
         }
         Ok(public)
+    }
+
+    fn read_after_version(reader: &mut ByteReader<'_>, version: u8) -> Option<PublicSealHeader> {
+        Some(PublicSealHeader {
+            version,
+            cluster_id: ClusterId(reader.read_array()?),
+            key_id: KeyId(reader.read_array()?),
+            image_nonce: ImageNonce(reader.read_array()?),
+            payload_bytes: u64::from_be_bytes(reader.read_array()?),
+            header_bytes: u32::from_be_bytes(reader.read_array()?),
+        })
     }
 }
 
@@ -236,19 +260,36 @@ impl ImageKeyWrap {
         if rights.len() > MAX_RIGHTS {
             return Err(ImageError::TooManyRights { have: rights.len(), limit: MAX_RIGHTS });
         }
+
+        let mut flags = 0;
+        if owner.is_some() {
+            flags |= HAS_OWNER;
+        }
+        if expires_at_ms.is_some() {
+            flags |= HAS_EXPIRY;
+        }
+        if *leases_returnable {
+            flags |= LEASES_RETURNABLE;
+        }
+
         let mut bytes = self.data_key.0.to_vec();
-        let flags = [owner.is_some(), expires_at_ms.is_some(), *leases_returnable];
-        bytes.push(flags.iter().rev().fold(0, |byte, flag| byte << 1 | u8::from(*flag)));
-        bytes.extend(owner.iter().flat_map(|user| user.0));
-        bytes.extend(expires_at_ms.iter().flat_map(|expires_at| expires_at.to_be_bytes()));
+        bytes.push(flags);
+        if let Some(owner) = owner {
+            bytes.extend_from_slice(&owner.0);
+        }
+        if let Some(expires_at_ms) = expires_at_ms {
+            bytes.extend_from_slice(&expires_at_ms.to_be_bytes());
+        }
         bytes.push(rights.len() as u8);
         for (user, views) in rights {
             bytes.extend_from_slice(&user.0);
             bytes.extend_from_slice(&views.to_be_bytes());
         }
         for text in [&self.media_type, &self.name] {
-            let length = u8::try_from(text.len());
-            bytes.push(length.map_err(|_| ImageError::NameTooLong { have: text.len(), limit: MAX_NAME_BYTES })?);
+            let Ok(length) = u8::try_from(text.len()) else {
+                return Err(ImageError::NameTooLong { have: text.len(), limit: MAX_NAME_BYTES });
+            };
+            bytes.push(length);
             bytes.extend_from_slice(text.as_bytes());
         }
         Ok(bytes)
@@ -256,41 +297,51 @@ impl ImageKeyWrap {
 
     /// Parses a wrap's plaintext. Returns `None` unless it is valid output of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Option<ImageKeyWrap> {
-        let mut reader = ByteReader(bytes);
+        let mut reader = ByteReader { unread: bytes };
         let data_key = DataKey(reader.read_array()?);
         let [flags] = reader.read_array()?;
-        if flags > 7 {
+        if flags & !KNOWN_FLAGS != 0 {
             return None;
         }
-        let owner = if flags & 1 == 1 { Some(UserId(reader.read_array()?)) } else { None };
-        let expires_at_ms = if flags & 2 == 2 { Some(u64::from_be_bytes(reader.read_array()?)) } else { None };
-        let leases_returnable = flags & 4 == 4;
+        let owner = if flags & HAS_OWNER != 0 { Some(UserId(reader.read_array()?)) } else { None };
+        let expires_at_ms = if flags & HAS_EXPIRY != 0 { Some(u64::from_be_bytes(reader.read_array()?)) } else { None };
+        let leases_returnable = flags & LEASES_RETURNABLE != 0;
+
         let [count] = reader.read_array()?;
         let mut rights = BTreeMap::new();
         for _ in 0..count {
-            rights.insert(UserId(reader.read_array()?), u64::from_be_bytes(reader.read_array()?));
+            let user = UserId(reader.read_array()?);
+            let views = u64::from_be_bytes(reader.read_array()?);
+            rights.insert(user, views);
         }
         let media_type = reader.read_string()?;
         let name = reader.read_string()?;
-        let is_valid = reader.0.is_empty() && rights.len() == usize::from(count) && rights.len() <= MAX_RIGHTS;
+
+        let has_trailing_bytes = !reader.unread.is_empty();
+        let has_duplicate_users = rights.len() != usize::from(count);
+        if has_trailing_bytes || has_duplicate_users || rights.len() > MAX_RIGHTS {
+            return None;
+        }
         let terms = ImageAccessTerms { owner, rights, expires_at_ms, leases_returnable };
-        is_valid.then_some(ImageKeyWrap { data_key, terms, media_type, name })
+        Some(ImageKeyWrap { data_key, terms, media_type, name })
     }
 }
 
-struct ByteReader<'a>(&'a [u8]);
+struct ByteReader<'a> {
+    unread: &'a [u8],
+}
 
 impl ByteReader<'_> {
     fn read_array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (bytes, rest) = self.0.split_first_chunk::<N>()?;
-        self.0 = rest;
+        let (bytes, rest) = self.unread.split_first_chunk::<N>()?;
+        self.unread = rest;
         Some(*bytes)
     }
 
     fn read_string(&mut self) -> Option<String> {
         let [length] = self.read_array()?;
-        let (bytes, rest) = self.0.split_at_checked(usize::from(length))?;
-        self.0 = rest;
+        let (bytes, rest) = self.unread.split_at_checked(usize::from(length))?;
+        self.unread = rest;
         String::from_utf8(bytes.to_vec()).ok()
     }
 }
@@ -301,19 +352,24 @@ fn derive_wrap_key(cluster_key: &ClusterKey, image_nonce: &ImageNonce) -> (LessS
 
 /// Derives a key for AES-256-GCM and its 96-bit nonce with HKDF-SHA256 (RFC 5869).
 fn derive_key_and_nonce(secret: &[u8; 32], salt: &[u8; 32], info: &[u8]) -> (LessSafeKey, Nonce) {
+    const KEY_BYTES: usize = 32;
+    const NONCE_BYTES: usize = 12;
+
+    // The library takes the output length as a type.
     struct KeyAndNonce;
     impl hkdf::KeyType for KeyAndNonce {
         fn len(&self) -> usize {
-            44
+            KEY_BYTES + NONCE_BYTES
         }
     }
-    let mut bytes = [0; 44];
+
+    let mut bytes = [0; KEY_BYTES + NONCE_BYTES];
     Salt::new(HKDF_SHA256, salt)
         .extract(secret)
         .expand(&[info], KeyAndNonce)
         .and_then(|output| output.fill(&mut bytes))
         .expect("44 bytes are within HKDF-SHA256's 8,160-byte output limit");
-    let (key, nonce) = bytes.split_at(32);
+    let (key, nonce) = bytes.split_at(KEY_BYTES);
     let key = UnboundKey::new(&AES_256_GCM, key).expect("AES-256 key is 32 bytes");
     (LessSafeKey::new(key), Nonce::try_assume_unique_for_key(nonce).expect("nonce is 12 bytes"))
 }

@@ -1,4 +1,7 @@
-//! Unseals images, and reads the parts of a sealed file that need no key.
+//! Unseals (decrypts) images, and reads the parts of a sealed file that need no key.
+//!
+//! The cluster key decrypts the *wrap* in the header. The wrap holds the *data key*, which decrypts the original. A
+//! *native* file, which is exactly as this crate wrote it, takes a fast path. Any other file is fully decoded.
 
 use aws_lc_rs::aead::Aad;
 use image_cloud_base::protocol::job::SealedImageEncoding;
@@ -77,7 +80,11 @@ pub fn unseal_with(
     open_wrap: impl Fn(&SealedImageHeader) -> Result<ImageKeyWrap, ImageError>,
 ) -> Result<UnsealedImage, ImageError> {
     let sealed = ParsedSealedImage::parse(png, limits)?;
-    let wrap = sealed.classify_auth_failure(open_wrap(&sealed.header))?;
+    let wrap = match open_wrap(&sealed.header) {
+        Ok(wrap) => wrap,
+        Err(ImageError::Tampered { .. }) if sealed.is_corrupt() => return Err(checksum_error()),
+        Err(error) => return Err(error),
+    };
     let original = sealed.decrypt_payload(&wrap.data_key, limits, scratch)?;
     Ok(UnsealedImage { original, name: sanitize_name(&wrap.name), media_type: wrap.media_type, terms: wrap.terms })
 }
@@ -101,7 +108,11 @@ pub fn read_header(png: &[u8], limits: &ImageSizeLimits) -> Result<SealedImageHe
 /// Returns whether a file prefix belongs to a sealed image from this crate's writer. 64 bytes are enough. Looks for the
 /// private layout chunk, which other software drops when re-encoding.
 pub fn has_sealed_prefix(prefix: &[u8]) -> bool {
-    prefix.starts_with(&SIGNATURE) && PngChunkIter::new(prefix).nth(1).is_some_and(|chunk| chunk.kind == LAYOUT_CHUNK)
+    if !prefix.starts_with(&SIGNATURE) {
+        return false;
+    }
+    let second_chunk = PngChunkIter::new(prefix).nth(1);
+    second_chunk.is_some_and(|chunk| chunk.kind == LAYOUT_CHUNK)
 }
 
 /// Returns whether a file with this prefix could be a sealed image that other software has saved again. Only
@@ -112,7 +123,8 @@ pub fn may_be_reencoded(prefix: &[u8]) -> bool {
     const LOSSY_CHUNK: &[u8] = b"VP8 ";
     match ImageFileFormat::detect(prefix) {
         Some(ImageFileFormat::Png) => {
-            WIDTHS.iter().any(|width| prefix.get(PNG_WIDTH) == Some(&width.to_be_bytes()[..]))
+            let Some(width_field) = prefix.get(PNG_WIDTH) else { return false };
+            WIDTHS.iter().any(|width| width_field == width.to_be_bytes())
         }
         Some(ImageFileFormat::WebP) => prefix.get(WEBP_FIRST_CHUNK) != Some(LOSSY_CHUNK),
         _ => false,
@@ -125,11 +137,11 @@ pub fn may_be_reencoded(prefix: &[u8]) -> bool {
 /// # Errors
 /// Same as [`read_header`], plus [`ImageError::Damaged`], or [`ImageError::Tampered`] if rows are missing.
 pub fn check_integrity(png: &[u8], limits: &ImageSizeLimits) -> Result<(), ImageError> {
-    let ParsedSealedImage { container, header, .. } = ParsedSealedImage::parse(png, limits)?;
-    // A re-encoded file has recomputed checksums, so they prove nothing.
-    if container.form.is_some() && !has_valid_checksums(png) {
-        return Err(authentication_error("payload", false));
+    let sealed = ParsedSealedImage::parse(png, limits)?;
+    if sealed.is_corrupt() {
+        return Err(checksum_error());
     }
+    let ParsedSealedImage { container, header, .. } = sealed;
     let data_bytes = header.as_bytes().len() + header.public.payload_bytes as usize + TAG_BYTES;
     if data_bytes > container.layout.data_bytes() { Err(ImageError::Tampered { part: "length" }) } else { Ok(()) }
 }
@@ -163,7 +175,7 @@ impl<'a> ParsedSealedImage<'a> {
     fn parse(png: &'a [u8], limits: &ImageSizeLimits) -> Result<Self, ImageError> {
         limits.check_sealed(png.len() as u64)?;
         if let Some(container) = SealedImageReader::parse_native(png, limits)
-            && let Some(Ok(sealed)) = ParsedSealedImage::read(png, container, limits)
+            && let Ok(sealed) = ParsedSealedImage::read(png, container, limits)
         {
             return Ok(sealed);
         }
@@ -171,46 +183,33 @@ impl<'a> ParsedSealedImage<'a> {
     }
 
     fn parse_reencoded(png: &'a [u8], limits: &ImageSizeLimits) -> Result<Self, ImageError> {
-        let result = SealedImageReader::decode_reencoded(png, limits).and_then(|container| {
-            ParsedSealedImage::read(png, container, limits).unwrap_or(Err(ImageError::NotSealed))
-        });
+        let result = SealedImageReader::decode_reencoded(png, limits)
+            .and_then(|container| ParsedSealedImage::read(png, container, limits));
         match result {
             Err(ImageError::NotSealed) if contains_banner(png, limits) => Err(ImageError::ChangedCopy),
             result => result,
         }
     }
 
-    /// Reads the header from a container. Returns `None` if the header's segments are not in the native format.
-    fn read(
-        png: &'a [u8],
-        mut container: SealedImageReader<'a>,
-        limits: &ImageSizeLimits,
-    ) -> Option<Result<Self, ImageError>> {
+    /// Reads the header from a container: first the public part, which has the header's length, and then the rest.
+    fn read(png: &'a [u8], mut container: SealedImageReader<'a>, limits: &ImageSizeLimits) -> Result<Self, ImageError> {
         let mut prefix = Vec::new();
-        container.read_prefix(&mut prefix, PUBLIC_HEADER_BYTES)?;
-        let public = match PublicSealHeader::read(&prefix, limits) {
-            Ok(public) => public,
-            Err(error) => return Some(Err(error)),
-        };
-        if container.read_prefix(&mut prefix, public.header_bytes as usize).is_none() {
-            return Some(Err(ImageError::Tampered { part: "header" }));
-        }
-        Some(SealedImageHeader::read(&prefix, limits).map(|header| ParsedSealedImage {
-            png,
-            container,
-            header,
-            prefix,
-        }))
+        container.read_prefix(&mut prefix, PUBLIC_HEADER_BYTES).ok_or(ImageError::NotSealed)?;
+        let header_bytes = PublicSealHeader::read(&prefix, limits)?.header_bytes as usize;
+
+        container.read_prefix(&mut prefix, header_bytes).ok_or(ImageError::Tampered { part: "header" })?;
+        let header = SealedImageHeader::read(&prefix, limits)?;
+        Ok(ParsedSealedImage { png, container, header, prefix })
     }
 
-    /// Classifies an authentication failure: corruption if a checksum is wrong, and tampering otherwise.
-    fn classify_auth_failure<T>(&self, result: Result<T, ImageError>) -> Result<T, ImageError> {
-        match result {
-            Err(ImageError::Tampered { part }) => {
-                Err(authentication_error(part, self.container.form.is_none() || has_valid_checksums(self.png)))
-            }
-            other => other,
-        }
+    fn is_native(&self) -> bool {
+        self.container.form.is_some()
+    }
+
+    /// Whether a PNG checksum is wrong, which points to accidental corruption rather than tampering. A re-encoded file
+    /// has recomputed checksums, so they prove nothing.
+    fn is_corrupt(&self) -> bool {
+        self.is_native() && !has_valid_checksums(self.png)
     }
 
     fn decrypt_payload(
@@ -219,36 +218,32 @@ impl<'a> ParsedSealedImage<'a> {
         limits: &ImageSizeLimits,
         scratch: &mut BufferPool,
     ) -> Result<Vec<u8>, ImageError> {
+        let is_native = self.is_native();
         let ParsedSealedImage { png, container, header, prefix } = self;
-        let was_decoded = container.form.is_none();
         let length = header.public.payload_bytes as usize + TAG_BYTES;
         let offset = header.as_bytes().len();
         let Some(mut payload) = container.read_payload(&prefix, offset, length, scratch) else {
-            // A segment is not in the native format. Fall back to the general decoder, which either reads it or reports
-            // the error.
-            return if was_decoded {
-                Err(ImageError::Tampered { part: "length" })
-            } else {
-                ParsedSealedImage::parse_reencoded(png, limits)?.decrypt_payload(data_key, limits, scratch)
-            };
+            if is_native {
+                // The fast path failed. Fall back to the general decoder, which reads the data or reports the error.
+                return ParsedSealedImage::parse_reencoded(png, limits)?.decrypt_payload(data_key, limits, scratch);
+            }
+            return Err(ImageError::Tampered { part: "length" });
         };
+
         let (key, nonce) = header.derive_payload_key(data_key);
-        let decrypted = key.open_in_place(nonce, Aad::from(header.as_bytes()), &mut payload);
-        match decrypted.map(|original| original.len()) {
-            Ok(length) => {
-                payload.truncate(length);
+        match key.open_in_place(nonce, Aad::from(header.as_bytes()), &mut payload) {
+            Ok(original) => {
+                // Remove the authentication tag, which follows the original.
+                let original_bytes = original.len();
+                payload.truncate(original_bytes);
                 Ok(payload)
             }
-            Err(_) => Err(authentication_error("payload", was_decoded || has_valid_checksums(png))),
+            Err(_) if is_native && !has_valid_checksums(png) => Err(checksum_error()),
+            Err(_) => Err(ImageError::Tampered { part: "payload" }),
         }
     }
 }
 
-/// Returns the error for an authentication failure: tampering if the checksums are valid, and corruption otherwise.
-fn authentication_error(part: &'static str, is_crc_valid: bool) -> ImageError {
-    if is_crc_valid {
-        ImageError::Tampered { part }
-    } else {
-        ImageError::Damaged { format: ImageFileFormat::Png, reason: "checksum mismatch".to_owned() }
-    }
+fn checksum_error() -> ImageError {
+    ImageError::Damaged { format: ImageFileFormat::Png, reason: "checksum mismatch".to_owned() }
 }

@@ -21,7 +21,8 @@ use crate::cover::{CompressedBanner, CoverImage};
 use crate::error::ImageError;
 use crate::limits::ImageSizeLimits;
 
-/// The PNG chunk that stores the banner height for the fast-path reader. It is ancillary, private and unsafe to copy.
+/// The PNG chunk that stores the banner height for the fast-path reader. The case of its letters tells other software
+/// to ignore the chunk, and to drop it when re-encoding the image.
 pub(crate) const LAYOUT_CHUNK: [u8; 4] = *b"icLS";
 
 /// The trailing bytes of an empty stored block, which leaves the stream byte-aligned.
@@ -38,7 +39,7 @@ pub(crate) struct SealedImageLayout {
 }
 
 impl SealedImageLayout {
-    /// Returns the number of data bytes per row.
+    /// Returns the number of data bytes per row. A pixel has three samples, and two samples carry one byte.
     pub const fn row_bytes(&self) -> usize {
         self.width as usize * 3 / 2
     }
@@ -75,11 +76,16 @@ pub(crate) fn plan_layout<'a>(
     cover: &'a CoverImage,
     limits: &ImageSizeLimits,
 ) -> Result<(SealedImageLayout, &'a CompressedBanner), ImageError> {
-    let pixels = (data_bytes as u64 * 2).div_ceil(3);
-    let width_index = WIDTHS.iter().position(|&width| u64::from(width).pow(2) >= pixels).unwrap_or(WIDTHS.len() - 1);
+    let data_samples = data_bytes as u64 * 2;
+    let data_pixels = data_samples.div_ceil(3);
+    // The built-in banner is half as high as it is wide, so it gets its third if the data fits in a square.
+    let fits_in_square = |&width: &u32| u64::from(width).pow(2) >= data_pixels;
+    let width_index = WIDTHS.iter().position(fits_in_square).unwrap_or(WIDTHS.len() - 1);
     let width = WIDTHS[width_index];
+    let needed_rows = data_pixels.div_ceil(u64::from(width));
+    let data_rows = u32::try_from(needed_rows).unwrap_or(u32::MAX).max(1);
+
     // Check the limits before rendering the banner, whose height is at most half the image width.
-    let data_rows = u32::try_from(pixels.div_ceil(u64::from(width))).unwrap_or(u32::MAX).max(1);
     limits.check_pixels(width, data_rows.saturating_add(width / 2))?;
     let banner = cover.banner(width_index);
     Ok((SealedImageLayout { width, banner_rows: banner.rows, data_rows }, banner))

@@ -1,5 +1,7 @@
-//! Reads sealed images. Files from this crate's writer take a fast path that reads the segments directly. Files
-//! re-encoded by other software are fully decoded.
+//! Reads the data of sealed images.
+//!
+//! A *native* file is exactly as this crate wrote it. It takes a fast path that reads its *segments*, the `IDAT` chunks
+//! of the data area, directly. A file that other software has re-encoded is fully decoded.
 
 use std::ops::Range;
 use std::slice::ChunksExactMut;
@@ -20,6 +22,13 @@ use crate::limits::ImageSizeLimits;
 use crate::lsb::read_nibbles;
 use crate::png::{PngChunkIter, SIGNATURE};
 use crate::probe_header::probe;
+
+/// The end of a native file's `IHDR` chunk: 8 bits per sample, RGB, standard compression and filters, no interlacing.
+const NATIVE_PIXEL_FORMAT: [u8; 5] = [8, 2, 0, 0, 0];
+/// The first byte of a stored DEFLATE block that is not the last one.
+const STORED_BLOCK_START: u8 = 0;
+/// The first byte of an unfiltered PNG scanline.
+const FILTER_NONE: u8 = 0;
 
 /// A sealed image opened for reading.
 #[derive(Debug)]
@@ -42,9 +51,15 @@ enum SealedPayloadSource {
 #[derive(Debug)]
 struct Segment {
     reader: BitReader,
-    /// The offset of its end in the file.
+    /// The offset of the segment's end in the file.
     end: usize,
-    rows: usize,
+    unread_rows: usize,
+}
+
+/// A segment, and the output rows to fill from it.
+struct SegmentRead<'a> {
+    segment: &'a mut Segment,
+    rows: ChunksExactMut<'a, u8>,
 }
 
 impl<'a> SealedImageReader<'a> {
@@ -55,43 +70,23 @@ impl<'a> SealedImageReader<'a> {
             return None;
         }
         let mut chunks = PngChunkIter::new(file);
-        let header = chunks.next().filter(|chunk| chunk.kind == *b"IHDR")?;
-        let (size, rest) = header.data.split_first_chunk::<8>()?;
-        let width = u32::from_be_bytes([size[0], size[1], size[2], size[3]]);
-        let height = u32::from_be_bytes([size[4], size[5], size[6], size[7]]);
-        if rest != [8, 2, 0, 0, 0] || !WIDTHS.contains(&width) || limits.check_pixels(width, height).is_err() {
-            return None;
-        }
-        let layout_chunk = chunks.next().filter(|chunk| chunk.kind == LAYOUT_CHUNK)?;
-        let banner_rows = u32::from_be_bytes(layout_chunk.data.try_into().ok()?);
-        let data_rows = height.checked_sub(banner_rows).filter(|&rows| rows > 0)?;
-        let layout = SealedImageLayout { width, banner_rows, data_rows };
-
-        let mut idat_ranges: Vec<(usize, usize)> = Vec::new();
-        let mut has_ended = false;
-        for chunk in chunks {
-            match &chunk.kind {
-                b"IDAT" if !has_ended => idat_ranges.push((chunk.start, chunk.start + chunk.data.len())),
-                b"IEND" if !has_ended => has_ended = true,
-                _ => return None,
-            }
-        }
-        let segment_count = (data_rows as usize).div_ceil(layout.rows_per_segment());
-        // The last chunk holds the checksum.
-        idat_ranges.pop()?;
-        let segments = idat_ranges.split_off(idat_ranges.len().checked_sub(segment_count).filter(|_| has_ended)?);
-        let (first_offset, _) = *segments.first()?;
+        let layout = read_native_layout(&mut chunks, limits)?;
+        let ranges = find_segments(chunks, &layout)?;
+        let first_byte = *file.get(ranges.first()?.start)?;
         let form =
-            if *file.get(first_offset)? == 0 { SealedImageEncoding::Stored } else { SealedImageEncoding::Compact };
-        let open = |(index, (start, end))| {
-            let rows = layout.rows_per_segment().min(data_rows as usize - index * layout.rows_per_segment());
-            Segment::open(file, start..end, rows, &layout, form)
-        };
-        let segments = segments.into_iter().enumerate().map(open).collect::<Option<_>>()?;
+            if first_byte == STORED_BLOCK_START { SealedImageEncoding::Stored } else { SealedImageEncoding::Compact };
+
+        let mut segments = Vec::with_capacity(ranges.len());
+        let mut remaining_rows = layout.data_rows as usize;
+        for range in ranges {
+            let rows = remaining_rows.min(layout.rows_per_segment());
+            segments.push(Segment::open(file, range, rows, &layout, form)?);
+            remaining_rows -= rows;
+        }
         Some(SealedImageReader { file, layout, form: Some(form), source: SealedPayloadSource::Segments(segments) })
     }
 
-    /// Decodes a losslessly re-encoded file, and finds the locator in its samples.
+    /// Decodes a losslessly re-encoded file, and extracts its data area.
     pub fn decode_reencoded(file: &'a [u8], limits: &ImageSizeLimits) -> Result<Self, ImageError> {
         match ImageFileFormat::detect(file) {
             Some(ImageFileFormat::Png | ImageFileFormat::WebP) => {}
@@ -100,33 +95,35 @@ impl<'a> SealedImageReader<'a> {
             None => return Err(ImageError::NotALockedPicture),
         }
         let probe = probe(file, limits)?;
-        if probe.animated || probe.width < WIDTHS[0] || !probe.width.is_multiple_of(16) {
+        let has_plausible_width = probe.width >= WIDTHS[0] && probe.width.is_multiple_of(16);
+        if probe.animated || !has_plausible_width {
             return Err(ImageError::NotSealed);
         }
+
         let decoded = decode(file, &probe, limits, &mut BufferPool::new(0))?.into_8_bit();
         let samples = match decoded.channels() {
             3 => decoded.samples,
             4 => decoded.samples.chunks_exact(4).flat_map(|pixel| [pixel[0], pixel[1], pixel[2]]).collect(),
             _ => return Err(ImageError::NotSealed),
         };
-        let mut locator = [0; 8];
-        read_nibbles(&samples[..16], &mut locator);
-        let [a, b, c, d, e, f, g, h] = locator;
-        let banner_rows = u32::from_be_bytes([e, f, g, h]);
+
+        let banner_rows = read_locator(&samples).ok_or(ImageError::NotSealed)?;
         let (width, height) = (decoded.info.width, decoded.info.height);
-        if [a, b, c, d] != LOCATOR_MAGIC || banner_rows >= height {
+        if banner_rows >= height {
             return Err(ImageError::NotSealed);
         }
         let layout = SealedImageLayout { width, banner_rows, data_rows: height - banner_rows };
         let mut data = vec![0; layout.data_bytes()];
-        read_nibbles(&samples[samples.len() - 2 * data.len()..], &mut data);
+        let data_area_start = samples.len() - 2 * data.len();
+        read_nibbles(&samples[data_area_start..], &mut data);
         Ok(SealedImageReader { file, layout, form: None, source: SealedPayloadSource::Decoded(data) })
     }
 
     /// Extends `prefix`, the data read so far, to at least `length` bytes. Returns `None` if a segment is not in the native
     /// format or the data is too short.
     pub fn read_prefix(&mut self, prefix: &mut Vec<u8>, length: usize) -> Option<()> {
-        let (start, end) = (prefix.len(), length.next_multiple_of(self.layout.row_bytes()).max(prefix.len()));
+        let start = prefix.len();
+        let end = length.next_multiple_of(self.layout.row_bytes()).max(start);
         if end > self.layout.data_bytes() {
             return None;
         }
@@ -156,29 +153,40 @@ impl<'a> SealedImageReader<'a> {
 
     /// Fills `data` with the next rows. `offset` is the number of bytes read so far.
     fn read_rows(&mut self, offset: usize, mut data: &mut [u8]) -> Option<()> {
-        let (file, row_bytes) = (self.file, self.layout.row_bytes());
+        let row_bytes = self.layout.row_bytes();
         let segments = match &mut self.source {
-            SealedPayloadSource::Decoded(all) => {
-                return all.get(offset..offset + data.len()).map(|rows| data.copy_from_slice(rows));
+            SealedPayloadSource::Decoded(decoded) => {
+                let rows = decoded.get(offset..offset + data.len())?;
+                data.copy_from_slice(rows);
+                return Some(());
             }
             SealedPayloadSource::Segments(segments) => segments,
         };
-        let mut parts = Vec::new();
-        for segment in segments.iter_mut().filter(|segment| segment.rows > 0) {
-            let part = data.split_off_mut(..data.len().min(segment.rows * row_bytes))?;
-            if part.is_empty() {
+
+        // Divide the output among the segments that supply it.
+        let mut reads = Vec::new();
+        for segment in segments.iter_mut().filter(|segment| segment.unread_rows > 0) {
+            let length = data.len().min(segment.unread_rows * row_bytes);
+            if length == 0 {
                 break;
             }
-            segment.rows -= part.len() / row_bytes;
-            parts.push((segment, part.chunks_exact_mut(row_bytes)));
+            let output = data.split_off_mut(..length)?;
+            segment.unread_rows -= length / row_bytes;
+            reads.push(SegmentRead { segment, rows: output.chunks_exact_mut(row_bytes) });
         }
+
         if self.form == Some(SealedImageEncoding::Stored) {
-            parts
-                .into_iter()
-                .try_for_each(|(segment, mut rows)| rows.try_for_each(|row| segment.read_stored_row(file, row)))
+            for SegmentRead { segment, rows } in reads {
+                for row in rows {
+                    segment.read_stored_row(self.file, row)?;
+                }
+            }
         } else {
-            parts.chunks_mut(LANES).try_for_each(|group| read_compact_rows(file, group))
+            for group in reads.chunks_mut(LANES) {
+                read_compact_rows(self.file, group)?;
+            }
         }
+        Some(())
     }
 }
 
@@ -191,53 +199,114 @@ impl Segment {
         layout: &SealedImageLayout,
         form: SealedImageEncoding,
     ) -> Option<Segment> {
-        let (end, bytes) = (range.end, file.get(range)?);
+        let end = range.end;
+        let bytes = file.get(range)?;
         let body = match form {
             SealedImageEncoding::Stored => {
                 let length = rows * layout.raw_row_bytes();
                 let [low, high] = (length as u16).to_le_bytes();
-                bytes.strip_prefix(&[0, low, high, !low, !high]).filter(|body| body.len() == length)?
+                // A stored block declares its length twice, the second time inverted.
+                let block_header = [STORED_BLOCK_START, low, high, !low, !high];
+                bytes.strip_prefix(&block_header).filter(|body| body.len() == length)?
             }
             SealedImageEncoding::Compact => {
+                // The Huffman code always makes the data longer.
                 bytes.strip_prefix(&BLOCK_HEADER).filter(|body| body.len() > rows * layout.row_bytes())?
             }
         };
-        let mut reader = BitReader { position: 8 * (end - body.len()) };
+        let body_start = end - body.len();
+        let mut reader = BitReader { position: 8 * body_start };
         if form == SealedImageEncoding::Compact {
             reader.consume(file, BLOCK_HEADER_BITS)?;
         }
-        Some(Segment { reader, end, rows })
+        Some(Segment { reader, end, unread_rows: rows })
     }
 
     fn read_stored_row(&mut self, file: &[u8], row: &mut [u8]) -> Option<()> {
-        let samples = file.get(self.reader.position / 8..)?.strip_prefix(&[0])?.get(..2 * row.len())?;
+        let scanline = file.get(self.reader.position / 8..)?;
+        let samples = scanline.strip_prefix(&[FILTER_NONE])?.get(..2 * row.len())?;
         read_nibbles(samples, row);
-        self.reader.position += 8 * (1 + samples.len());
+        let scanline_bytes = 1 + samples.len();
+        self.reader.position += 8 * scanline_bytes;
         Some(())
     }
 
+    /// Checks that the Huffman block ends after the last row, and that only an empty stored block follows.
     fn read_compact_trailer(&mut self, file: &[u8]) -> Option<()> {
         self.reader.consume(file, END_OF_BLOCK_CODE)?;
         self.reader.consume(file, STORED_BLOCK_BITS)?;
-        (file.get(self.reader.position.div_ceil(8)..self.end)? == EMPTY_STORED_BLOCK).then_some(())
+        let next_byte = self.reader.position.div_ceil(8);
+        let rest = file.get(next_byte..self.end)?;
+        if rest == EMPTY_STORED_BLOCK { Some(()) } else { None }
     }
 }
 
-/// Decodes one row of each segment at a time.
-fn read_compact_rows(file: &[u8], group: &mut [(&mut Segment, ChunksExactMut<'_, u8>)]) -> Option<()> {
-    while group.iter().any(|(_, rows)| rows.len() > 0) {
-        let mut next = Vec::with_capacity(LANES);
-        for (segment, rows) in &mut *group {
+/// Reads the first two chunks of a native file: the PNG header and the layout chunk.
+fn read_native_layout(chunks: &mut PngChunkIter<'_>, limits: &ImageSizeLimits) -> Option<SealedImageLayout> {
+    let header = chunks.next().filter(|chunk| chunk.kind == *b"IHDR")?;
+    let (size, pixel_format) = header.data.split_first_chunk::<8>()?;
+    let width = u32::from_be_bytes([size[0], size[1], size[2], size[3]]);
+    let height = u32::from_be_bytes([size[4], size[5], size[6], size[7]]);
+    if pixel_format != NATIVE_PIXEL_FORMAT || !WIDTHS.contains(&width) || limits.check_pixels(width, height).is_err() {
+        return None;
+    }
+
+    let layout_chunk = chunks.next().filter(|chunk| chunk.kind == LAYOUT_CHUNK)?;
+    let banner_rows = u32::from_be_bytes(layout_chunk.data.try_into().ok()?);
+    if banner_rows >= height {
+        return None;
+    }
+    Some(SealedImageLayout { width, banner_rows, data_rows: height - banner_rows })
+}
+
+/// Returns the file range of each segment. `chunks` must consist of `IDAT` chunks and a final `IEND`.
+fn find_segments(chunks: PngChunkIter<'_>, layout: &SealedImageLayout) -> Option<Vec<Range<usize>>> {
+    let mut idat_ranges = Vec::new();
+    let mut has_ended = false;
+    for chunk in chunks {
+        match &chunk.kind {
+            b"IDAT" if !has_ended => idat_ranges.push(chunk.start..chunk.start + chunk.data.len()),
+            b"IEND" if !has_ended => has_ended = true,
+            _ => return None,
+        }
+    }
+    if !has_ended {
+        return None;
+    }
+
+    // The segments lie between the banner and the last `IDAT` chunk, which holds the checksum.
+    idat_ranges.pop()?;
+    let segment_count = (layout.data_rows as usize).div_ceil(layout.rows_per_segment());
+    let banner_chunks = idat_ranges.len().checked_sub(segment_count)?;
+    Some(idat_ranges.split_off(banner_chunks))
+}
+
+/// Returns the banner height in rows from the locator, a marker in the first 16 samples of every sealed image.
+fn read_locator(samples: &[u8]) -> Option<u32> {
+    let mut locator = [0; 8];
+    read_nibbles(&samples[..16], &mut locator);
+    let banner_rows = locator.strip_prefix(&LOCATOR_MAGIC)?;
+    Some(u32::from_be_bytes(banner_rows.try_into().ok()?))
+}
+
+/// Decodes a group of segments together, one row of each at a time.
+fn read_compact_rows(file: &[u8], group: &mut [SegmentRead<'_>]) -> Option<()> {
+    while group.iter().any(|read| read.rows.len() > 0) {
+        let mut next_rows = Vec::with_capacity(LANES);
+        for SegmentRead { segment, rows } in group.iter_mut() {
             let Some(data) = rows.next() else { continue };
             segment.reader.consume(file, FILTER_BYTE_CODE)?;
-            next.push(EncodedRow { reader: &mut segment.reader, data });
+            next_rows.push(EncodedRow { reader: &mut segment.reader, data });
         }
-        decode_rows(file, &mut next)?;
+        decode_rows(file, &mut next_rows)?;
     }
-    group
-        .iter_mut()
-        .filter(|(segment, _)| segment.rows == 0)
-        .try_for_each(|(segment, _)| segment.read_compact_trailer(file))
+
+    for read in group {
+        if read.segment.unread_rows == 0 {
+            read.segment.read_compact_trailer(file)?;
+        }
+    }
+    Some(())
 }
 
 /// Returns whether every chunk of a PNG file has a valid CRC.

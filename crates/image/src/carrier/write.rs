@@ -1,4 +1,5 @@
-//! Writes sealed images.
+//! Writes the PNG file of a sealed image. Its `IDAT` chunks form one zlib stream: the banner, then the data in
+//! *segments* of complete rows, and finally the checksum of all scanlines.
 
 use image_cloud_base::protocol::job::SealedImageEncoding;
 use simd_adler32::Adler32;
@@ -12,6 +13,16 @@ use crate::cover::CompressedBanner;
 use crate::lsb::write_nibbles;
 use crate::png::writer::PngWriter;
 
+/// The first byte of a stored (uncompressed) DEFLATE block, which tells whether the block ends the stream.
+const STORED_BLOCK_START: u8 = 0;
+const FINAL_STORED_BLOCK_START: u8 = 1;
+/// The first byte of an unfiltered PNG scanline.
+const FILTER_NONE: u8 = 0;
+
+/// Upper bounds on the headers and trailers of a segment, and of the file as a whole.
+const SEGMENT_OVERHEAD_BYTES: usize = 128;
+const FILE_OVERHEAD_BYTES: usize = 256;
+
 /// Returns an upper bound on the size of a file that holds random data, such as ciphertext.
 pub(crate) fn max_file_bytes(
     layout: &SealedImageLayout,
@@ -21,10 +32,15 @@ pub(crate) fn max_file_bytes(
     let segment_count = (layout.data_rows as usize).div_ceil(layout.rows_per_segment());
     let data_bytes = match form {
         SealedImageEncoding::Stored => layout.data_rows as usize * layout.raw_row_bytes(),
-        // The code adds 1/64 on average, and filter bytes at most 1/1024. The writer needs room for one worst-case segment.
-        SealedImageEncoding::Compact => layout.data_bytes() + layout.data_bytes() / 50 + layout.segment_bytes() / 4,
+        SealedImageEncoding::Compact => {
+            // The Huffman code adds 1/64 on average, and filter bytes at most 1/1024. Together they stay below 1/50.
+            let expansion = layout.data_bytes() / 50;
+            // Before each segment, the writer reserves room for the worst case of 5 bits per nibble.
+            let worst_case_reserve = layout.segment_bytes() / 4;
+            layout.data_bytes() + expansion + worst_case_reserve
+        }
     };
-    data_bytes + 128 * segment_count + banner.chunk.len() + 256
+    data_bytes + SEGMENT_OVERHEAD_BYTES * segment_count + banner.chunk.len() + FILE_OVERHEAD_BYTES
 }
 
 /// Writes the carrier image for `data`, which must fill the data area exactly.
@@ -40,22 +56,20 @@ pub(crate) fn write_carrier(
     writer.write_header(layout.width, layout.height());
     writer.write_chunk(&LAYOUT_CHUNK, &banner.rows.to_be_bytes());
     writer.put(&banner.chunk);
+
     let mut checksum = Adler32::from_checksum(banner.checksum);
-    let mut raw = vec![0; layout.raw_row_bytes()];
+    let mut scanline = vec![0; layout.raw_row_bytes()];
     for segment in data.chunks(layout.segment_bytes()) {
-        let raw_bytes = segment.len() / layout.row_bytes() * layout.raw_row_bytes();
         match form {
-            SealedImageEncoding::Stored => {
-                write_stored_block(raw_bytes, &mut writer, &mut checksum, |raw| write_scanlines(segment, layout, raw));
+            SealedImageEncoding::Stored => write_stored_segment(segment, layout, &mut writer, &mut checksum),
+            SealedImageEncoding::Compact => {
+                write_compact_segment(segment, layout, &mut writer, &mut checksum, &mut scanline);
             }
-            SealedImageEncoding::Compact => write_compact_segment(segment, layout, &mut writer, |row| {
-                write_scanlines(row, layout, &mut raw);
-                checksum.write(&raw);
-            }),
         }
     }
+
     let chunk = writer.begin_chunk(b"IDAT");
-    writer.put(&[1]);
+    writer.put(&[FINAL_STORED_BLOCK_START]);
     writer.put(&EMPTY_STORED_BLOCK);
     writer.put(&checksum.finish().to_be_bytes());
     writer.end_chunk(chunk);
@@ -63,44 +77,46 @@ pub(crate) fn write_carrier(
     writer.finish()
 }
 
-/// Writes a chunk containing one stored block of `length` ≤ 65,535 bytes, produced by `fill`.
-fn write_stored_block(length: usize, writer: &mut PngWriter, checksum: &mut Adler32, fill: impl FnOnce(&mut [u8])) {
+/// Writes a segment as a chunk with one stored block.
+fn write_stored_segment(segment: &[u8], layout: &SealedImageLayout, writer: &mut PngWriter, checksum: &mut Adler32) {
+    let rows = segment.len() / layout.row_bytes();
+    let length = rows * layout.raw_row_bytes();
+
     let chunk = writer.begin_chunk(b"IDAT");
-    let block_len = length as u16;
-    writer.put(&[0]);
-    writer.put(&block_len.to_le_bytes());
-    writer.put(&(!block_len).to_le_bytes());
-    let raw = writer.next_slice(length);
-    fill(raw);
-    checksum.write(raw);
+    // A stored block declares its length twice, the second time inverted.
+    let declared_length = length as u16;
+    writer.put(&[STORED_BLOCK_START]);
+    writer.put(&declared_length.to_le_bytes());
+    writer.put(&(!declared_length).to_le_bytes());
+
+    let scanlines = writer.next_slice(length);
+    write_scanlines(segment, layout, scanlines);
+    checksum.write(scanlines);
     writer.end_chunk(chunk);
 }
 
-/// Expands a segment into PNG scanlines, each a filter byte followed by samples.
-fn write_scanlines(segment: &[u8], layout: &SealedImageLayout, raw: &mut [u8]) {
-    for (row, raw) in segment.chunks_exact(layout.row_bytes()).zip(raw.chunks_exact_mut(layout.raw_row_bytes())) {
-        raw[0] = 0;
-        write_nibbles(&mut raw[1..], row);
-    }
-}
-
-/// Calls `on_row` while each row is in the cache.
+/// Writes a segment as a chunk with one Huffman block and an empty stored block. `scanline` is scratch space.
 fn write_compact_segment(
     segment: &[u8],
     layout: &SealedImageLayout,
     writer: &mut PngWriter,
-    mut on_row: impl FnMut(&[u8]),
+    checksum: &mut Adler32,
+    scanline: &mut [u8],
 ) {
     let chunk = writer.begin_chunk(b"IDAT");
     writer.put(&BLOCK_HEADER);
-    // A nibble takes at most 5 bits, and each other code less than a byte.
-    writer.put_with(segment.len() * 5 / 4 + layout.rows_per_segment() + 16, |output| {
+    // A nibble takes at most 5 bits, and each row's filter code less than a byte. The last 16 bytes cover the codes
+    // around the rows and the spare bytes that the bit writer needs.
+    let max_length = segment.len() * 5 / 4 + layout.rows_per_segment() + 16;
+    writer.put_with(max_length, |output| {
         let mut bits = BitWriter::default();
         bits.put_code(output, BLOCK_HEADER_BITS);
         for row in segment.chunks_exact(layout.row_bytes()) {
             bits.put_code(output, FILTER_BYTE_CODE);
             encode_row(row, &mut bits, output);
-            on_row(row);
+            // The checksum covers the uncompressed scanline. Compute it now, while the row is in the CPU cache.
+            write_scanlines(row, layout, scanline);
+            checksum.write(scanline);
         }
         bits.put_code(output, END_OF_BLOCK_CODE);
         bits.put_code(output, STORED_BLOCK_BITS);
@@ -108,4 +124,14 @@ fn write_compact_segment(
     });
     writer.put(&EMPTY_STORED_BLOCK);
     writer.end_chunk(chunk);
+}
+
+/// Expands rows of data into PNG scanlines, each a filter byte followed by samples.
+fn write_scanlines(data: &[u8], layout: &SealedImageLayout, output: &mut [u8]) {
+    let rows = data.chunks_exact(layout.row_bytes());
+    let scanlines = output.chunks_exact_mut(layout.raw_row_bytes());
+    for (row, scanline) in rows.zip(scanlines) {
+        scanline[0] = FILTER_NONE;
+        write_nibbles(&mut scanline[1..], row);
+    }
 }

@@ -5,11 +5,9 @@
 //! have a similar brightness. Correlation alone ignores absolute brightness, and brightness alone would match night
 //! photos, because the banner is mostly dark background.
 
-use std::ops::Range;
-
 use crate::buffer_pool::BufferPool;
 use crate::cover::draw_banner::BannerRenderer;
-use crate::decode::decode;
+use crate::decode::{DecodedImage, decode};
 use crate::limits::ImageSizeLimits;
 use crate::probe_header::probe;
 
@@ -17,6 +15,8 @@ const COLUMNS: usize = 64;
 const ROWS: usize = 32;
 /// Narrower images have too few pixels per cell.
 const MIN_WIDTH: u32 = 96;
+/// An image may be this many rows shorter than a banner of its width.
+const MAX_MISSING_ROWS: u64 = 2;
 /// Maximum width at which the reference banner is rendered. At this width, a pixel is already a small fraction of a
 /// cell.
 const MAX_REFERENCE_WIDTH: u32 = 1024;
@@ -42,43 +42,63 @@ struct BannerSimilarity {
 
 fn measure_similarity(file: &[u8], limits: &ImageSizeLimits) -> Option<BannerSimilarity> {
     let probe = probe(file, limits).ok()?;
-    let has_plausible_size = probe.width >= MIN_WIDTH && u64::from(probe.height) * 2 + 4 >= u64::from(probe.width);
+    let max_width = 2 * (u64::from(probe.height) + MAX_MISSING_ROWS);
+    let has_plausible_size = probe.width >= MIN_WIDTH && u64::from(probe.width) <= max_width;
     if probe.animated || !has_plausible_size {
         return None;
     }
     let decoded = decode(file, &probe, limits, &mut BufferPool::new(0)).ok()?.into_8_bit();
-    let (width, channels) = (decoded.info.width as usize, decoded.channels());
     // Check the width again, because decoding may have rotated the image.
     if decoded.info.width < MIN_WIDTH {
         return None;
     }
-    let stride = width * channels;
-    let rows = (width / 2).min(decoded.info.height as usize);
-    let mut actual = LumaGrid::new(width, rows);
-    for (y, row) in decoded.samples.chunks_exact(stride).take(rows).enumerate() {
-        actual.add_row(y, row, channels);
-    }
-    let reference_width = decoded.info.width.min(MAX_REFERENCE_WIDTH);
-    let renderer = BannerRenderer::new(reference_width);
-    let mut expected = LumaGrid::new(reference_width as usize, reference_width as usize / 2);
-    let mut row = vec![0; reference_width as usize * 3];
-    for y in 0..reference_width / 2 {
-        renderer.row(y, &mut row);
-        expected.add_row(y as usize, &row, 3);
-    }
+
+    let actual = image_grid(&decoded);
+    let expected = reference_grid(decoded.info.width.min(MAX_REFERENCE_WIDTH));
     Some(compare(&actual.means(), &expected.means()))
 }
 
-fn compare(actual: &[f64], expected: &[f64]) -> BannerSimilarity {
-    let count = actual.len() as f64;
-    let mean = |cells: &[f64]| cells.iter().sum::<f64>() / count;
-    let (actual_mean, expected_mean) = (mean(actual), mean(expected));
-    let (mut covariance, mut actual_variance, mut expected_variance, mut total_difference) = (0.0, 0.0, 0.0, 0.0);
-    for (actual, expected) in actual.iter().zip(expected) {
-        let (a, b) = (actual - actual_mean, expected - expected_mean);
-        covariance += a * b;
-        actual_variance += a * a;
-        expected_variance += b * b;
+/// Measures the top of an image, where the banner would be.
+fn image_grid(image: &DecodedImage) -> LumaGrid {
+    let width = image.info.width as usize;
+    let height = (width / 2).min(image.info.height as usize);
+    let channels = image.channels();
+    let mut grid = LumaGrid::new(width, height);
+    for (y, row) in image.samples.chunks_exact(width * channels).take(height).enumerate() {
+        grid.add_row(y, row, channels);
+    }
+    grid
+}
+
+/// Renders a banner of this width and measures it.
+fn reference_grid(width: u32) -> LumaGrid {
+    const CHANNELS: usize = 3;
+    let height = width / 2;
+    let renderer = BannerRenderer::new(width);
+    let mut grid = LumaGrid::new(width as usize, height as usize);
+    let mut row = vec![0; width as usize * CHANNELS];
+    for y in 0..height {
+        renderer.row(y, &mut row);
+        grid.add_row(y as usize, &row, CHANNELS);
+    }
+    grid
+}
+
+fn compare(actual_cells: &[f64], expected_cells: &[f64]) -> BannerSimilarity {
+    let count = actual_cells.len() as f64;
+    let actual_mean = actual_cells.iter().sum::<f64>() / count;
+    let expected_mean = expected_cells.iter().sum::<f64>() / count;
+
+    let mut covariance = 0.0;
+    let mut actual_variance = 0.0;
+    let mut expected_variance = 0.0;
+    let mut total_difference = 0.0;
+    for (actual, expected) in actual_cells.iter().zip(expected_cells) {
+        let actual_deviation = actual - actual_mean;
+        let expected_deviation = expected - expected_mean;
+        covariance += actual_deviation * expected_deviation;
+        actual_variance += actual_deviation * actual_deviation;
+        expected_variance += expected_deviation * expected_deviation;
         total_difference += (actual - expected).abs();
     }
     // A solid-color image has zero variance, so clamp the divisor.
@@ -100,21 +120,24 @@ impl LumaGrid {
     }
 
     fn add_row(&mut self, y: usize, row: &[u8], channels: usize) {
-        let row_offset = y * ROWS / self.height * COLUMNS;
+        let grid_row = y * ROWS / self.height;
         for column in 0..COLUMNS {
-            let Range { start, end } = column * self.width / COLUMNS..(column + 1) * self.width / COLUMNS;
+            let cell = grid_row * COLUMNS + column;
+            let start = column * self.width / COLUMNS;
+            let end = (column + 1) * self.width / COLUMNS;
             let pixels = row[start * channels..end * channels].chunks_exact(channels);
-            self.pixel_counts[row_offset + column] += (end - start) as u64;
-            self.sums[row_offset + column] += pixels.map(|pixel| u64::from(luma(pixel))).sum::<u64>();
+            self.pixel_counts[cell] += (end - start) as u64;
+            self.sums[cell] += pixels.map(|pixel| u64::from(luma(pixel))).sum::<u64>();
         }
     }
 
     fn means(&self) -> Vec<f64> {
-        self.sums.iter().zip(&self.pixel_counts).map(|(sum, count)| *sum as f64 / (*count).max(1) as f64).collect()
+        let cells = self.sums.iter().zip(&self.pixel_counts);
+        cells.map(|(&sum, &count)| sum as f64 / count.max(1) as f64).collect()
     }
 }
 
-/// Returns a pixel's perceptually weighted brightness, from 0 to 255.
+/// Returns a pixel's perceptually weighted brightness, from 0 to 255. The weights are those of BT.601, in 256ths.
 fn luma(pixel: &[u8]) -> u32 {
     match *pixel {
         [red, green, blue, ..] => (77 * u32::from(red) + 150 * u32::from(green) + 29 * u32::from(blue)) / 256,

@@ -1,6 +1,7 @@
 //! Renders the Access Denied banner: a padlock and text built from lines and arcs, antialiased at any size.
 //!
-//! Strokes are rasterized with signed distance fields, so no font is needed.
+//! Each pixel is colored according to its distance from each stroke (a signed distance field), so no font is needed.
+//! The banner is laid out in an area that is 2 wide and 1 high, with y pointing down, and then scaled to pixels.
 
 /// The banner's background: the mean color of the data area below it.
 pub(crate) const BACKGROUND: [u8; 3] = [0x28; 3];
@@ -8,225 +9,301 @@ const RED: [u8; 3] = [0xe5, 0x48, 0x4d];
 const WHITE: [u8; 3] = [0xf2, 0xf2, 0xf3];
 const BORDER: [u8; 3] = [0x46, 0x46, 0x4a];
 
-type DrawingPoint = (f32, f32);
-
-#[derive(Clone, Copy, Debug)]
-enum StrokeShape {
-    /// A line segment between two points.
-    Line(DrawingPoint, DrawingPoint),
-    /// Center, radius, and start and end angles in degrees, clockwise from the positive x-axis.
-    Arc(DrawingPoint, f32, (f32, f32)),
-    /// Center, half extents and corner radius. Filled regardless of the stroke width.
-    RoundedRect(DrawingPoint, DrawingPoint, f32),
-}
-
-fn length((x, y): DrawingPoint) -> f32 {
-    x.hypot(y)
-}
-
-fn rounded_rect_distance((x, y): DrawingPoint, center: DrawingPoint, half_size: DrawingPoint, radius: f32) -> f32 {
-    let overshoot = ((x - center.0).abs() - half_size.0 + radius, (y - center.1).abs() - half_size.1 + radius);
-    length((overshoot.0.max(0.0), overshoot.1.max(0.0))) + overshoot.0.max(overshoot.1).min(0.0) - radius
-}
-
-impl StrokeShape {
-    fn distance(&self, point: DrawingPoint) -> f32 {
-        match *self {
-            StrokeShape::Line(a, b) => {
-                let (direction, offset) = ((b.0 - a.0, b.1 - a.1), (point.0 - a.0, point.1 - a.1));
-                let length_squared = direction.0 * direction.0 + direction.1 * direction.1;
-                let t = ((offset.0 * direction.0 + offset.1 * direction.1) / length_squared.max(f32::MIN_POSITIVE))
-                    .clamp(0.0, 1.0);
-                length((offset.0 - t * direction.0, offset.1 - t * direction.1))
-            }
-            StrokeShape::Arc(center, radius, (start_angle, end_angle)) => {
-                let (x, y) = (point.0 - center.0, point.1 - center.1);
-                let relative_angle = (y.atan2(x).to_degrees() - start_angle).rem_euclid(360.0);
-                if relative_angle <= end_angle - start_angle {
-                    return (length((x, y)) - radius).abs();
-                }
-                let distance_to_endpoint = |angle: f32| {
-                    let (sine, cosine) = angle.to_radians().sin_cos();
-                    length((x - radius * cosine, y - radius * sine))
-                };
-                distance_to_endpoint(start_angle).min(distance_to_endpoint(end_angle))
-            }
-            StrokeShape::RoundedRect(center, half_size, radius) => {
-                rounded_rect_distance(point, center, half_size, radius)
-            }
-        }
-    }
-
-    /// Returns the bounding box as (left, top, right, bottom), excluding the stroke width.
-    fn bounds(&self) -> (f32, f32, f32, f32) {
-        match *self {
-            StrokeShape::Line(a, b) => (a.0.min(b.0), a.1.min(b.1), a.0.max(b.0), a.1.max(b.1)),
-            StrokeShape::Arc(c, r, _) => (c.0 - r, c.1 - r, c.0 + r, c.1 + r),
-            StrokeShape::RoundedRect(c, half_size, _) => {
-                (c.0 - half_size.0, c.1 - half_size.1, c.0 + half_size.0, c.1 + half_size.1)
-            }
-        }
-    }
-
-    fn scaled(self, scale: f32, (x, y): DrawingPoint) -> StrokeShape {
-        let transform = |(px, py): DrawingPoint| (px * scale + x, py * scale + y);
-        match self {
-            StrokeShape::Line(a, b) => StrokeShape::Line(transform(a), transform(b)),
-            StrokeShape::Arc(c, r, angles) => StrokeShape::Arc(transform(c), r * scale, angles),
-            StrokeShape::RoundedRect(c, half_size, r) => {
-                StrokeShape::RoundedRect(transform(c), (half_size.0 * scale, half_size.1 * scale), r * scale)
-            }
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-struct BannerStroke {
-    shape: StrokeShape,
-    half_width: f32,
-    color: [u8; 3],
-}
-
-/// Returns a glyph's width and shapes. Glyphs have a height of 1.
-fn glyph(character: char) -> (f32, Vec<StrokeShape>) {
-    use StrokeShape::{Arc, Line};
-    match character {
-        'A' => (
-            0.72,
-            vec![Line((0.0, 1.0), (0.36, 0.0)), Line((0.36, 0.0), (0.72, 1.0)), Line((0.12, 0.68), (0.60, 0.68))],
-        ),
-        'C' => (
-            0.66,
-            vec![
-                Arc((0.33, 0.33), 0.33, (180.0, 335.0)),
-                Line((0.0, 0.33), (0.0, 0.67)),
-                Arc((0.33, 0.67), 0.33, (25.0, 180.0)),
-            ],
-        ),
-        'D' => (
-            0.66,
-            vec![
-                Line((0.0, 0.0), (0.0, 1.0)),
-                Line((0.0, 0.0), (0.30, 0.0)),
-                Arc((0.30, 0.36), 0.36, (270.0, 360.0)),
-                Line((0.66, 0.36), (0.66, 0.64)),
-                Arc((0.30, 0.64), 0.36, (0.0, 90.0)),
-                Line((0.30, 1.0), (0.0, 1.0)),
-            ],
-        ),
-        'E' => (
-            0.54,
-            vec![
-                Line((0.0, 0.0), (0.0, 1.0)),
-                Line((0.0, 0.0), (0.54, 0.0)),
-                Line((0.0, 0.5), (0.46, 0.5)),
-                Line((0.0, 1.0), (0.54, 1.0)),
-            ],
-        ),
-        'I' => (0.12, vec![Line((0.06, 0.0), (0.06, 1.0))]),
-        'N' => {
-            (0.66, vec![Line((0.0, 1.0), (0.0, 0.0)), Line((0.0, 0.0), (0.66, 1.0)), Line((0.66, 1.0), (0.66, 0.0))])
-        }
-        'S' => (
-            0.62,
-            vec![
-                Arc((0.37, 0.25), 0.25, (270.0, 350.0)),
-                Line((0.37, 0.0), (0.25, 0.0)),
-                Arc((0.25, 0.25), 0.25, (90.0, 270.0)),
-                Line((0.25, 0.5), (0.37, 0.5)),
-                Arc((0.37, 0.75), 0.25, (-90.0, 90.0)),
-                Line((0.37, 1.0), (0.25, 1.0)),
-                Arc((0.25, 0.75), 0.25, (90.0, 170.0)),
-            ],
-        ),
-        _ => (0.30, Vec::new()),
-    }
-}
+/// Edges are antialiased in this many steps. The resulting seven levels look as smooth as 256, and compress to half the
+/// size.
+const COVERAGE_STEPS: f32 = 6.0;
 
 /// The banner at a specific size, with a 2:1 aspect ratio.
 #[derive(Debug)]
 pub(crate) struct BannerRenderer {
-    strokes: Vec<BannerStroke>,
+    /// Later strokes are painted over earlier ones.
+    strokes: Vec<Stroke>,
 }
 
 impl BannerRenderer {
     /// Lays out a banner that is `width` pixels wide and half as high.
     pub fn new(width: u32) -> Self {
-        let unit = width as f32 / 2.0;
-        // Split the border into segments, so that only pixels near each segment are evaluated.
-        let (left, top, right, bottom, radius) = (0.06, 0.06, 1.94, 0.94, 0.06);
-        let border = [
-            StrokeShape::Line((left + radius, top), (right - radius, top)),
-            StrokeShape::Line((left + radius, bottom), (right - radius, bottom)),
-            StrokeShape::Line((left, top + radius), (left, bottom - radius)),
-            StrokeShape::Line((right, top + radius), (right, bottom - radius)),
-            StrokeShape::Arc((left + radius, top + radius), radius, (180.0, 270.0)),
-            StrokeShape::Arc((right - radius, top + radius), radius, (270.0, 360.0)),
-            StrokeShape::Arc((right - radius, bottom - radius), radius, (0.0, 90.0)),
-            StrokeShape::Arc((left + radius, bottom - radius), radius, (90.0, 180.0)),
-        ];
-        let mut strokes = border.map(|shape| BannerStroke { shape, half_width: 0.0045, color: BORDER }).to_vec();
-        strokes.extend([
-            // The padlock: shackle, body, keyhole.
-            BannerStroke {
-                shape: StrokeShape::Arc((1.0, 0.275), 0.105, (180.0, 360.0)),
-                half_width: 0.024,
-                color: RED,
-            },
-            BannerStroke { shape: StrokeShape::Line((0.895, 0.275), (0.895, 0.37)), half_width: 0.024, color: RED },
-            BannerStroke { shape: StrokeShape::Line((1.105, 0.275), (1.105, 0.37)), half_width: 0.024, color: RED },
-            BannerStroke {
-                shape: StrokeShape::RoundedRect((1.0, 0.455), (0.175, 0.125), 0.03),
-                half_width: 0.0,
-                color: RED,
-            },
-            BannerStroke {
-                shape: StrokeShape::Line((1.0, 0.435), (1.0, 0.4352)),
-                half_width: 0.032,
-                color: BACKGROUND,
-            },
-            BannerStroke { shape: StrokeShape::Line((1.0, 0.435), (1.0, 0.505)), half_width: 0.014, color: BACKGROUND },
-        ]);
-        let (text_height, gap) = (0.135, 0.34);
-        let glyphs: Vec<_> = "ACCESS DENIED".chars().map(glyph).collect();
-        let text_width: f32 = glyphs.iter().map(|(width, _)| width + gap).sum::<f32>() - gap;
-        let mut x = 1.0 - text_width * text_height / 2.0;
-        for (width, shapes) in glyphs {
-            let positioned = shapes.into_iter().map(|shape| shape.scaled(text_height, (x, 0.695)));
-            strokes.extend(positioned.map(|shape| BannerStroke { shape, half_width: 0.0115, color: WHITE }));
-            x += (width + gap) * text_height;
-        }
+        let mut strokes = border_strokes();
+        strokes.extend(padlock_strokes());
+        strokes.extend(text_strokes());
+
+        let pixels_per_unit = width as f32 / 2.0;
         for stroke in &mut strokes {
-            stroke.shape = stroke.shape.scaled(unit, (0.0, 0.0));
-            stroke.half_width *= unit;
+            stroke.shape = stroke.shape.scaled_and_moved(pixels_per_unit, (0.0, 0.0));
+            stroke.half_width *= pixels_per_unit;
         }
         BannerRenderer { strokes }
     }
 
     /// Renders row `y` as RGB samples.
     pub fn row(&self, y: u32, row: &mut [u8]) {
-        let width = row.len() / 3;
-        row.as_chunks_mut::<3>().0.fill(BACKGROUND);
-        let y = y as f32 + 0.5;
+        let (pixels, _) = row.as_chunks_mut::<3>();
+        pixels.fill(BACKGROUND);
+        let center_y = y as f32 + 0.5;
         for stroke in &self.strokes {
-            let (left, top, right, bottom) = stroke.shape.bounds();
+            let bounds = stroke.shape.bounds();
             let margin = stroke.half_width + 1.0;
-            if y < top - margin || y > bottom + margin {
+            if center_y < bounds.top - margin || center_y > bounds.bottom + margin {
                 continue;
             }
-            let x_start = (left - margin).max(0.0) as usize;
-            let x_end = ((right + margin) as usize + 1).min(width);
-            for (x, pixel) in row.as_chunks_mut::<3>().0.iter_mut().enumerate().take(x_end).skip(x_start) {
-                let coverage = (stroke.half_width + 0.5 - stroke.shape.distance((x as f32 + 0.5, y))).clamp(0.0, 1.0);
-                // Seven coverage levels look as smooth as 256, and compress to half the size.
-                let coverage = (coverage * 6.0).round() / 6.0;
-                if coverage > 0.0 {
-                    for (sample, color) in pixel.iter_mut().zip(stroke.color) {
-                        let blended = f32::from(*sample) * (1.0 - coverage) + f32::from(color) * coverage;
-                        *sample = blended.round() as u8;
-                    }
-                }
+            let x_start = (bounds.left - margin).max(0.0) as usize;
+            let x_end = ((bounds.right + margin) as usize + 1).min(pixels.len());
+            for (x, pixel) in pixels.iter_mut().enumerate().take(x_end).skip(x_start) {
+                let center_x = x as f32 + 0.5;
+                stroke.paint(pixel, (center_x, center_y));
             }
         }
     }
+}
+
+/// Returns the border as separate sides and corners, so that only the pixels near each one are evaluated.
+fn border_strokes() -> Vec<Stroke> {
+    let (left, top) = (0.06, 0.06);
+    let (right, bottom) = (1.94, 0.94);
+    let radius = 0.06;
+    let shapes = [
+        Shape::Line((left + radius, top), (right - radius, top)),
+        Shape::Line((left + radius, bottom), (right - radius, bottom)),
+        Shape::Line((left, top + radius), (left, bottom - radius)),
+        Shape::Line((right, top + radius), (right, bottom - radius)),
+        Shape::Arc { center: (left + radius, top + radius), radius, angles: (180.0, 270.0) },
+        Shape::Arc { center: (right - radius, top + radius), radius, angles: (270.0, 360.0) },
+        Shape::Arc { center: (right - radius, bottom - radius), radius, angles: (0.0, 90.0) },
+        Shape::Arc { center: (left + radius, bottom - radius), radius, angles: (90.0, 180.0) },
+    ];
+    shapes.map(|shape| Stroke { shape, half_width: 0.0045, color: BORDER }).to_vec()
+}
+
+fn padlock_strokes() -> Vec<Stroke> {
+    let shackle_top = Shape::Arc { center: (1.0, 0.275), radius: 0.105, angles: (180.0, 360.0) };
+    let shackle_left = Shape::Line((0.895, 0.275), (0.895, 0.37));
+    let shackle_right = Shape::Line((1.105, 0.275), (1.105, 0.37));
+    let body = Shape::RoundedRect { center: (1.0, 0.455), half_size: (0.175, 0.125), radius: 0.03 };
+    let keyhole_dot = Shape::Line((1.0, 0.435), (1.0, 0.4352));
+    let keyhole_slot = Shape::Line((1.0, 0.435), (1.0, 0.505));
+    vec![
+        Stroke { shape: shackle_top, half_width: 0.024, color: RED },
+        Stroke { shape: shackle_left, half_width: 0.024, color: RED },
+        Stroke { shape: shackle_right, half_width: 0.024, color: RED },
+        Stroke { shape: body, half_width: 0.0, color: RED },
+        Stroke { shape: keyhole_dot, half_width: 0.032, color: BACKGROUND },
+        Stroke { shape: keyhole_slot, half_width: 0.014, color: BACKGROUND },
+    ]
+}
+
+fn text_strokes() -> Vec<Stroke> {
+    const CENTER_X: f32 = 1.0;
+    const TOP: f32 = 0.695;
+    const HEIGHT: f32 = 0.135;
+    // Like the widths of the glyphs, the gap between them is relative to the text height.
+    const GAP: f32 = 0.34;
+
+    let glyphs: Vec<Glyph> = "ACCESS DENIED".chars().map(glyph).collect();
+    let relative_width = glyphs.iter().map(|glyph| glyph.width + GAP).sum::<f32>() - GAP;
+    let mut x = CENTER_X - relative_width * HEIGHT / 2.0;
+    let mut strokes = Vec::new();
+    for glyph in glyphs {
+        for shape in glyph.shapes {
+            strokes.push(Stroke { shape: shape.scaled_and_moved(HEIGHT, (x, TOP)), half_width: 0.0115, color: WHITE });
+        }
+        x += (glyph.width + GAP) * HEIGHT;
+    }
+    strokes
+}
+
+/// A letter with a height of 1.
+struct Glyph {
+    width: f32,
+    shapes: Vec<Shape>,
+}
+
+/// Returns the glyph of a letter in the banner's text. Any other character is a space.
+fn glyph(character: char) -> Glyph {
+    use Shape::{Arc, Line};
+    match character {
+        'A' => Glyph {
+            width: 0.72,
+            shapes: vec![
+                Line((0.0, 1.0), (0.36, 0.0)),
+                Line((0.36, 0.0), (0.72, 1.0)),
+                Line((0.12, 0.68), (0.60, 0.68)),
+            ],
+        },
+        'C' => Glyph {
+            width: 0.66,
+            shapes: vec![
+                Arc { center: (0.33, 0.33), radius: 0.33, angles: (180.0, 335.0) },
+                Line((0.0, 0.33), (0.0, 0.67)),
+                Arc { center: (0.33, 0.67), radius: 0.33, angles: (25.0, 180.0) },
+            ],
+        },
+        'D' => Glyph {
+            width: 0.66,
+            shapes: vec![
+                Line((0.0, 0.0), (0.0, 1.0)),
+                Line((0.0, 0.0), (0.30, 0.0)),
+                Arc { center: (0.30, 0.36), radius: 0.36, angles: (270.0, 360.0) },
+                Line((0.66, 0.36), (0.66, 0.64)),
+                Arc { center: (0.30, 0.64), radius: 0.36, angles: (0.0, 90.0) },
+                Line((0.30, 1.0), (0.0, 1.0)),
+            ],
+        },
+        'E' => Glyph {
+            width: 0.54,
+            shapes: vec![
+                Line((0.0, 0.0), (0.0, 1.0)),
+                Line((0.0, 0.0), (0.54, 0.0)),
+                Line((0.0, 0.5), (0.46, 0.5)),
+                Line((0.0, 1.0), (0.54, 1.0)),
+            ],
+        },
+        'I' => Glyph { width: 0.12, shapes: vec![Line((0.06, 0.0), (0.06, 1.0))] },
+        'N' => Glyph {
+            width: 0.66,
+            shapes: vec![Line((0.0, 1.0), (0.0, 0.0)), Line((0.0, 0.0), (0.66, 1.0)), Line((0.66, 1.0), (0.66, 0.0))],
+        },
+        'S' => Glyph {
+            width: 0.62,
+            shapes: vec![
+                Arc { center: (0.37, 0.25), radius: 0.25, angles: (270.0, 350.0) },
+                Line((0.37, 0.0), (0.25, 0.0)),
+                Arc { center: (0.25, 0.25), radius: 0.25, angles: (90.0, 270.0) },
+                Line((0.25, 0.5), (0.37, 0.5)),
+                Arc { center: (0.37, 0.75), radius: 0.25, angles: (-90.0, 90.0) },
+                Line((0.37, 1.0), (0.25, 1.0)),
+                Arc { center: (0.25, 0.75), radius: 0.25, angles: (90.0, 170.0) },
+            ],
+        },
+        _ => Glyph { width: 0.30, shapes: Vec::new() },
+    }
+}
+
+/// A shape drawn with a round pen.
+#[derive(Clone, Copy, Debug)]
+struct Stroke {
+    shape: Shape,
+    half_width: f32,
+    color: [u8; 3],
+}
+
+impl Stroke {
+    /// Blends the stroke's color into a pixel, in proportion to how much of the pixel the stroke covers.
+    fn paint(&self, pixel: &mut [u8; 3], pixel_center: Point) {
+        // A pixel whose center is exactly on the stroke's edge is half covered.
+        let exact_coverage = (self.half_width + 0.5 - self.shape.distance(pixel_center)).clamp(0.0, 1.0);
+        let coverage = (exact_coverage * COVERAGE_STEPS).round() / COVERAGE_STEPS;
+        if coverage > 0.0 {
+            for (sample, color) in pixel.iter_mut().zip(self.color) {
+                let blended = f32::from(*sample) * (1.0 - coverage) + f32::from(color) * coverage;
+                *sample = blended.round() as u8;
+            }
+        }
+    }
+}
+
+/// The coordinates (x, y).
+type Point = (f32, f32);
+
+#[derive(Clone, Copy, Debug)]
+enum Shape {
+    /// A line segment between two points.
+    Line(Point, Point),
+    /// Part of a circle. `angles` has its start and end in degrees, clockwise from the positive x-axis.
+    Arc { center: Point, radius: f32, angles: (f32, f32) },
+    /// A filled rectangle whose corners have this radius.
+    RoundedRect { center: Point, half_size: (f32, f32), radius: f32 },
+}
+
+struct Bounds {
+    left: f32,
+    top: f32,
+    right: f32,
+    bottom: f32,
+}
+
+impl Shape {
+    /// Returns the distance from `point` to the shape, which is negative inside a filled shape.
+    fn distance(&self, point: Point) -> f32 {
+        match *self {
+            Shape::Line(start, end) => line_distance(relative_to(point, start), relative_to(end, start)),
+            Shape::Arc { center, radius, angles } => arc_distance(relative_to(point, center), radius, angles),
+            Shape::RoundedRect { center, half_size, radius } => {
+                rounded_rect_distance(relative_to(point, center), half_size, radius)
+            }
+        }
+    }
+
+    /// Returns the bounding box, excluding the stroke width.
+    fn bounds(&self) -> Bounds {
+        match *self {
+            Shape::Line((x1, y1), (x2, y2)) => {
+                Bounds { left: x1.min(x2), top: y1.min(y2), right: x1.max(x2), bottom: y1.max(y2) }
+            }
+            Shape::Arc { center: (x, y), radius, .. } => {
+                Bounds { left: x - radius, top: y - radius, right: x + radius, bottom: y + radius }
+            }
+            Shape::RoundedRect { center: (x, y), half_size: (half_width, half_height), .. } => {
+                Bounds { left: x - half_width, top: y - half_height, right: x + half_width, bottom: y + half_height }
+            }
+        }
+    }
+
+    fn scaled_and_moved(self, scale: f32, (offset_x, offset_y): Point) -> Shape {
+        let transform = |(x, y): Point| (x * scale + offset_x, y * scale + offset_y);
+        match self {
+            Shape::Line(start, end) => Shape::Line(transform(start), transform(end)),
+            Shape::Arc { center, radius, angles } => {
+                Shape::Arc { center: transform(center), radius: radius * scale, angles }
+            }
+            Shape::RoundedRect { center, half_size: (half_width, half_height), radius } => Shape::RoundedRect {
+                center: transform(center),
+                half_size: (half_width * scale, half_height * scale),
+                radius: radius * scale,
+            },
+        }
+    }
+}
+
+fn relative_to((x, y): Point, (origin_x, origin_y): Point) -> Point {
+    (x - origin_x, y - origin_y)
+}
+
+/// Returns the distance from a point to a line segment that starts at the origin.
+fn line_distance((x, y): Point, (end_x, end_y): Point) -> f32 {
+    let length_squared = end_x * end_x + end_y * end_y;
+    let dot_product = x * end_x + y * end_y;
+    // The nearest point of the segment is at this fraction of its length.
+    let fraction = (dot_product / length_squared.max(f32::MIN_POSITIVE)).clamp(0.0, 1.0);
+    f32::hypot(x - fraction * end_x, y - fraction * end_y)
+}
+
+/// Returns the distance from a point to an arc around the origin.
+fn arc_distance((x, y): Point, radius: f32, (start_angle, end_angle): (f32, f32)) -> f32 {
+    let angle = y.atan2(x).to_degrees();
+    let angle_from_start = (angle - start_angle).rem_euclid(360.0);
+    if angle_from_start <= end_angle - start_angle {
+        return (f32::hypot(x, y) - radius).abs();
+    }
+
+    // Outside the arc's sector, the nearest point is one of its ends.
+    let (start_x, start_y) = point_on_circle(radius, start_angle);
+    let (end_x, end_y) = point_on_circle(radius, end_angle);
+    let distance_to_start = f32::hypot(x - start_x, y - start_y);
+    let distance_to_end = f32::hypot(x - end_x, y - end_y);
+    distance_to_start.min(distance_to_end)
+}
+
+fn point_on_circle(radius: f32, degrees: f32) -> Point {
+    let (sine, cosine) = degrees.to_radians().sin_cos();
+    (radius * cosine, radius * sine)
+}
+
+/// Returns the signed distance from a point to a rounded rectangle around the origin.
+fn rounded_rect_distance((x, y): Point, (half_width, half_height): (f32, f32), radius: f32) -> f32 {
+    // The shape is everything within `radius` of a smaller, sharp rectangle, so measure the distance to that one.
+    let overshoot_x = x.abs() - half_width + radius;
+    let overshoot_y = y.abs() - half_height + radius;
+    let distance_if_outside = f32::hypot(overshoot_x.max(0.0), overshoot_y.max(0.0));
+    let distance_if_inside = overshoot_x.max(overshoot_y).min(0.0);
+    distance_if_outside + distance_if_inside - radius
 }

@@ -46,6 +46,9 @@ pub(crate) struct CompressedBanner {
 
 /// Maximum stored width of a custom image. Wider banners repeat its pixels, which adds almost nothing to the file size.
 const MAX_COVER_WIDTH: u32 = 2048;
+const MIN_BANNER_ROWS: u64 = 8;
+
+const INFALLIBLE_WRITE: &str = "writing to a Vec cannot fail";
 
 impl CoverImage {
     /// Returns the built-in cover: a padlock and the words ACCESS DENIED.
@@ -62,14 +65,7 @@ impl CoverImage {
         limits.check_original(file.len())?;
         let header_info = probe(file, limits)?;
         let decoded = decode(file, &header_info, limits, &mut BufferPool::new(0))?.into_8_bit();
-        let channels = decoded.channels();
-        let rgb = decoded.samples.chunks_exact(channels).flat_map(|pixel| {
-            let alpha = if channels.is_multiple_of(2) { u32::from(pixel[channels - 1]) } else { 255 };
-            let color = if channels < 3 { [pixel[0]; 3] } else { [pixel[0], pixel[1], pixel[2]] };
-            let blend =
-                |index: usize| (u32::from(color[index]) * alpha + u32::from(BACKGROUND[index]) * (255 - alpha)) / 255;
-            [blend(0) as u8, blend(1) as u8, blend(2) as u8]
-        });
+        let rgb = decoded.samples.chunks_exact(decoded.channels()).flat_map(blend_with_background);
         let custom_image: RgbImage = ImageBuffer::from_raw(decoded.info.width, decoded.info.height, rgb.collect())
             .expect("buffer has three samples per pixel");
         let longest_side = custom_image.width().max(custom_image.height());
@@ -86,68 +82,108 @@ impl CoverImage {
 
     /// Returns the banner for the width at this index in [`WIDTHS`].
     pub(crate) fn banner(&self, width_index: usize) -> &CompressedBanner {
-        self.0.banners[width_index].get_or_init(|| match &self.0.custom_image {
-            None => {
-                let renderer = BannerRenderer::new(WIDTHS[width_index]);
-                compress_banner(WIDTHS[width_index], WIDTHS[width_index] / 2, |y, row| renderer.row(y, row))
-            }
-            Some(custom_image) => {
-                let mut scale = 1;
-                while WIDTHS[width_index] / scale > MAX_COVER_WIDTH {
-                    scale *= 2;
-                }
-                let fitted = fit_to_banner(custom_image, WIDTHS[width_index] / scale);
-                compress_banner(WIDTHS[width_index], fitted.height() * scale, |y, row| {
-                    let stride = fitted.width() as usize * 3;
-                    let source_row = &fitted.as_raw()[(y / scale) as usize * stride..][..stride];
-                    let blocks = row.chunks_exact_mut(3 * scale as usize);
-                    for (block, pixel) in blocks.zip(source_row.as_chunks::<3>().0) {
-                        block.as_chunks_mut::<3>().0.fill(*pixel);
-                    }
-                })
-            }
+        let CoverImage(cache) = self;
+        let width = WIDTHS[width_index];
+        cache.banners[width_index].get_or_init(|| match &cache.custom_image {
+            None => built_in_banner(width),
+            Some(custom_image) => custom_banner(custom_image, width),
         })
     }
+}
+
+/// Converts a gray or RGB pixel, with or without alpha, to opaque RGB.
+fn blend_with_background(pixel: &[u8]) -> [u8; 3] {
+    let channels = pixel.len();
+    let has_alpha = channels.is_multiple_of(2);
+    let is_gray = channels < 3;
+    let alpha = if has_alpha { u32::from(pixel[channels - 1]) } else { 255 };
+    let mut color = if is_gray { [pixel[0]; 3] } else { [pixel[0], pixel[1], pixel[2]] };
+    for (sample, background) in color.iter_mut().zip(BACKGROUND) {
+        let weighted_sum = u32::from(*sample) * alpha + u32::from(background) * (255 - alpha);
+        *sample = (weighted_sum / 255) as u8;
+    }
+    color
+}
+
+fn built_in_banner(width: u32) -> CompressedBanner {
+    let renderer = BannerRenderer::new(width);
+    compress_banner(width, width / 2, |y, row| renderer.row(y, row))
+}
+
+fn custom_banner(custom_image: &RgbImage, width: u32) -> CompressedBanner {
+    // Each pixel of the fitted image becomes a square of `scale` × `scale` pixels in the banner.
+    let mut scale = 1;
+    while width / scale > MAX_COVER_WIDTH {
+        scale *= 2;
+    }
+    let fitted = fit_to_banner(custom_image, width / scale);
+    let stride = fitted.width() as usize * 3;
+
+    compress_banner(width, fitted.height() * scale, |y, row| {
+        let source_start = (y / scale) as usize * stride;
+        let source_row = &fitted.as_raw()[source_start..source_start + stride];
+        let (source_pixels, _) = source_row.as_chunks::<3>();
+        let (pixels, _) = row.as_chunks_mut::<3>();
+        for (copies, source_pixel) in pixels.chunks_exact_mut(scale as usize).zip(source_pixels) {
+            copies.fill(*source_pixel);
+        }
+    })
 }
 
 /// Scales an image to fit `width` columns and at most half as many rows. A narrower image is centered on the
 /// background.
 fn fit_to_banner(source: &RgbImage, width: u32) -> RgbImage {
     let (source_width, source_height) = (u64::from(source.width()), u64::from(source.height()));
-    let height = (source_height * u64::from(width) / source_width).clamp(8, u64::from(width) / 2);
+    let height = (source_height * u64::from(width) / source_width).clamp(MIN_BANNER_ROWS, u64::from(width) / 2);
     let scaled_width = (source_width * height / source_height).clamp(1, u64::from(width));
     let scaled = resize(source, scaled_width as u32, height as u32, FilterType::Triangle);
     let mut fitted = RgbImage::from_pixel(width, height as u32, image::Rgb(BACKGROUND));
-    image::imageops::replace(&mut fitted, &scaled, (i64::from(width) - scaled_width as i64) / 2, 0);
+    let left_margin = (i64::from(width) - scaled_width as i64) / 2;
+    image::imageops::replace(&mut fitted, &scaled, left_margin, 0);
     fitted
 }
 
-/// Compresses a banner whose rows are produced by `draw`. The first 16 samples embed the locator of the data area.
+/// Compresses a banner whose rows are produced by `draw`.
 fn compress_banner(width: u32, rows: u32, draw: impl Fn(u32, &mut [u8])) -> CompressedBanner {
+    // The PNG filter that stores each sample as its difference from the sample above.
     const FILTER_UP: u8 = 2;
+    // A chunk's length, type and CRC.
+    const CHUNK_OVERHEAD_BYTES: usize = 12;
+
     let stride = width as usize * 3;
     let mut checksum = Adler32::new();
     let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
-    let (mut previous_row, mut row, mut filtered) = (vec![0; stride], vec![0; stride], vec![FILTER_UP; stride + 1]);
+    let mut previous_row = vec![0; stride];
+    let mut row = vec![0; stride];
+    // The first byte names the filter. The others are overwritten for each row.
+    let mut scanline = vec![FILTER_UP; stride + 1];
     for y in 0..rows {
         draw(y, &mut row);
         if y == 0 {
-            let mut locator_samples = [0; 16];
-            write_nibbles(&mut locator_samples, &encode_locator(rows));
-            row.iter_mut().zip(locator_samples).for_each(|(sample, nibble)| *sample = *sample & 0xf0 | nibble & 0x0f);
+            embed_locator(&mut row, rows);
         }
         let deltas = row.iter().zip(&previous_row).map(|(current, previous)| current.wrapping_sub(*previous));
-        filtered[1..].iter_mut().zip(deltas).for_each(|(filtered, delta)| *filtered = delta);
-        checksum.write(&filtered);
-        encoder.write_all(&filtered).expect(INFALLIBLE_WRITE);
+        for (filtered, delta) in scanline[1..].iter_mut().zip(deltas) {
+            *filtered = delta;
+        }
+        checksum.write(&scanline);
+        encoder.write_all(&scanline).expect(INFALLIBLE_WRITE);
         std::mem::swap(&mut previous_row, &mut row);
     }
+
     // Flushing aligns the stream to a byte boundary, so that data segments can follow.
     encoder.flush().expect(INFALLIBLE_WRITE);
     let data = encoder.get_ref();
-    let mut writer = PngWriter::new(vec![0; data.len() + 12]);
+    let mut writer = PngWriter::new(vec![0; data.len() + CHUNK_OVERHEAD_BYTES]);
     writer.write_chunk(b"IDAT", data);
     CompressedBanner { rows, chunk: writer.finish(), checksum: checksum.finish() }
 }
 
-const INFALLIBLE_WRITE: &str = "writing to a Vec cannot fail";
+/// Writes the locator, which tells a reader where the data area starts, into the low nibbles of the first 16 samples.
+fn embed_locator(first_row: &mut [u8], banner_rows: u32) {
+    let mut locator_samples = [0; 16];
+    write_nibbles(&mut locator_samples, &encode_locator(banner_rows));
+    for (sample, locator_sample) in first_row.iter_mut().zip(locator_samples) {
+        *sample = (*sample & 0xf0) | (locator_sample & 0x0f);
+    }
+}

@@ -1,5 +1,13 @@
-//! Removes metadata from a GIF.
+//! Removes metadata from a GIF. After its header, a GIF is a series of blocks, each an image or an extension. All
+//! images are copied, but only the extensions that affect the display.
 
+/// The sizes of the file header and of an image's descriptor. Each has a flags byte that may announce a palette.
+const HEADER_BYTES: usize = 13;
+const HEADER_FLAGS_OFFSET: usize = 10;
+const DESCRIPTOR_BYTES: usize = 10;
+const DESCRIPTOR_FLAGS_OFFSET: usize = 9;
+
+/// The first byte of each kind of block.
 const EXTENSION: u8 = 0x21;
 const IMAGE: u8 = 0x2c;
 const TRAILER: u8 = 0x3b;
@@ -9,22 +17,12 @@ const RETAINED_EXTENSIONS: [&[u8]; 4] =
     [b"\x21\xf9", b"\x21\xff\x0bNETSCAPE2.0", b"\x21\xff\x0bANIMEXTS1.0", b"\x21\xff\x0bICCRGBG1012"];
 
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
-    let (header, mut rest) = file.split_at_checked(13 + palette_bytes(*file.get(10)?))?;
+    let flags = *file.get(HEADER_FLAGS_OFFSET)?;
+    let (header, mut rest) = file.split_at_checked(HEADER_BYTES + palette_bytes(flags))?;
     let mut output = header.to_vec();
-    loop {
-        let mut length = match rest.first().copied() {
-            // Browsers do not require the trailer.
-            Some(TRAILER) | None => break,
-            Some(EXTENSION) => 2,
-            // The descriptor, the palette and the LZW code size.
-            Some(IMAGE) => 10 + palette_bytes(*rest.get(9)?) + 1,
-            Some(_) => return None,
-        };
-        // The data is a series of length-prefixed sub-blocks that ends with an empty one.
-        while let sub_block @ 1.. = *rest.get(length)? {
-            length += 1 + usize::from(sub_block);
-        }
-        let (block, after) = rest.split_at(length + 1);
+    // Browsers do not require the trailer, so the file may also just end.
+    while !rest.is_empty() && rest[0] != TRAILER {
+        let (block, after) = rest.split_at(first_block_bytes(rest)?);
         if block[0] == IMAGE || RETAINED_EXTENSIONS.iter().any(|start| block.starts_with(start)) {
             output.extend_from_slice(block);
         }
@@ -34,7 +32,32 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     Some(output)
 }
 
-/// Returns the size of the palette that follows a descriptor with these flags.
+/// Returns the size of the first block, or `None` if it is truncated or of an unknown kind.
+fn first_block_bytes(blocks: &[u8]) -> Option<usize> {
+    let mut length = match *blocks.first()? {
+        // The second byte is the type of the extension.
+        EXTENSION => 2,
+        IMAGE => {
+            let flags = *blocks.get(DESCRIPTOR_FLAGS_OFFSET)?;
+            // The byte after the palette is the LZW code size.
+            DESCRIPTOR_BYTES + palette_bytes(flags) + 1
+        }
+        _ => return None,
+    };
+    // The data is a series of length-prefixed sub-blocks that ends with an empty one.
+    loop {
+        let sub_block_bytes = usize::from(*blocks.get(length)?);
+        length += 1 + sub_block_bytes;
+        if sub_block_bytes == 0 {
+            return Some(length);
+        }
+    }
+}
+
+/// Returns the size of the RGB palette that follows a header or descriptor with these flags.
 fn palette_bytes(flags: u8) -> usize {
-    if flags & 0x80 == 0 { 0 } else { 6 << (flags & 7) }
+    let has_palette = flags & 0x80 != 0;
+    let bits_per_index = (flags & 0x07) + 1;
+    let colors = 1 << bits_per_index;
+    if has_palette { 3 * colors } else { 0 }
 }

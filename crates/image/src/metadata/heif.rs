@@ -1,5 +1,9 @@
 //! Removes metadata from a HEIC or AVIF file. No data moves: dropped boxes become `free` boxes, dropped items get an
 //! unknown type, and their contents are zeroed. Rotation and color are item properties, which are retained.
+//!
+//! A file is a tree of *boxes*. The `meta` box lists the *items* (images, tiles and pieces of metadata) and their
+//! *extents* (byte ranges). The `moov` box describes an image sequence, and `mdat` boxes hold the data of both. See
+//! [`crate::heif`] for the other box types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -13,15 +17,16 @@ const IMAGE_TYPES: [&[u8; 4]; 13] = [
 ];
 
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
-    // A second `ftyp` box starts an appended video.
-    let mut top_level: Vec<IsoBox> =
-        boxes(file, 0..file.len()).take_while(|child| child.start == 0 || child.kind != *b"ftyp").collect();
-    top_level.truncate(top_level.iter().rposition(|child| matches!(&child.kind, b"meta" | b"moov" | b"mdat"))? + 1);
+    let top_level = top_level_boxes(file)?;
     let count = |kind: &[u8; 4]| top_level.iter().filter(|child| child.kind == *kind).count();
-    if count(b"meta") > 1 || count(b"moov") > 1 || count(b"meta") + count(b"moov") == 0 || count(b"moof") > 0 {
+    let has_sequence = count(b"moov") > 0;
+    let has_index = count(b"meta") > 0 || has_sequence;
+    let has_duplicate_index = count(b"meta") > 1 || count(b"moov") > 1;
+    let is_fragmented = count(b"moof") > 0;
+    if !has_index || has_duplicate_index || is_fragmented {
         return None;
     }
-    let has_sequence = count(b"moov") == 1;
+
     let file = &file[..top_level.last()?.body.end];
     let mut editor = Editor { file, retained: Vec::new(), erased: Vec::new(), patches: Vec::new(), has_jpeg: false };
     for child in &top_level {
@@ -29,13 +34,30 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
             b"ftyp" => editor.retain(child),
             b"meta" => editor.strip_meta(child)?,
             b"moov" => editor.strip_movie(child)?,
-            // The frames of a sequence are not items, so only the metadata items can be erased.
+            // The frames of a sequence are not items, so their extents are unknown here. Retain all data, and rely on
+            // erasing the metadata items.
             b"mdat" if has_sequence => editor.retain(child),
             b"mdat" => editor.retain_header(child),
             _ => editor.discard(child),
         }
     }
     editor.finish()
+}
+
+/// Returns the top-level boxes, up to the last one that the image needs.
+fn top_level_boxes(file: &[u8]) -> Option<Vec<IsoBox>> {
+    let mut top_level = Vec::new();
+    for child in boxes(file, 0..file.len()) {
+        // An `ftyp` box marks the start of a file.
+        let starts_appended_video = child.kind == *b"ftyp" && child.start > 0;
+        if starts_appended_video {
+            break;
+        }
+        top_level.push(child);
+    }
+    let last_needed = top_level.iter().rposition(|child| matches!(&child.kind, b"meta" | b"moov" | b"mdat"))?;
+    top_level.truncate(last_needed + 1);
+    Some(top_level)
 }
 
 /// Collects the edits to a file.
@@ -45,9 +67,15 @@ struct Editor<'a> {
     retained: Vec<Range<usize>>,
     /// Ranges that are zeroed even inside a retained range.
     erased: Vec<Range<usize>>,
-    /// Offsets and the bytes to write there after zeroing.
-    patches: Vec<(usize, Vec<u8>)>,
+    patches: Vec<Patch>,
+    /// Whether an item is a JPEG, which may contain metadata of its own.
     has_jpeg: bool,
+}
+
+/// Bytes to write to the file after zeroing.
+struct Patch {
+    offset: usize,
+    bytes: Vec<u8>,
 }
 
 impl Editor<'_> {
@@ -61,11 +89,12 @@ impl Editor<'_> {
 
     fn discard(&mut self, child: &IsoBox) {
         self.retain_header(child);
-        self.patches.push((child.kind_range().start, b"free".to_vec()));
+        self.patches.push(Patch { offset: child.kind_range().start, bytes: b"free".to_vec() });
     }
 
     fn strip_meta(&mut self, meta_box: &IsoBox) -> Option<()> {
         let meta = MetaBox::parse(self.file, meta_box)?;
+        // Retain the header, and the four bytes of version and flags that follow it.
         self.retained.push(meta_box.start..meta_box.body.start + 4);
         for child in &meta.children {
             match &child.kind {
@@ -74,13 +103,20 @@ impl Editor<'_> {
                 _ => self.discard(child),
             }
         }
+        // A `udes` property holds the user's title, description and tags.
         let descriptions = meta.properties(self.file).filter(|property| property.kind == *b"udes");
         self.erased.extend(descriptions.map(|description| description.body));
+        self.strip_items(&meta)
+    }
+
+    /// Retains the data of the image items, and erases that of all other items.
+    fn strip_items(&mut self, meta: &MetaBox) -> Option<()> {
         let images: BTreeSet<usize> =
             meta.items.iter().filter(|item| IMAGE_TYPES.contains(&&item.kind)).map(|item| item.id).collect();
         if meta.primary_item.is_some_and(|primary| !images.contains(&primary)) {
             return None;
         }
+
         let mut first_extents = BTreeMap::new();
         for (id, extent) in meta.extents(self.file)? {
             if !images.contains(&id) {
@@ -94,14 +130,23 @@ impl Editor<'_> {
             }
         }
         self.has_jpeg = meta.items.iter().any(|item| item.kind == *b"jpeg");
+
+        // An `Exif` item gets its orientation back if possible. Every other erased item gets a type that readers ignore.
         for item in meta.items.iter().filter(|item| !images.contains(&item.id)) {
-            let extent = first_extents.remove(&item.id).filter(|_| item.kind == *b"Exif");
-            let exif = extent.and_then(|extent| Some((extent.start, reduce_exif_item(&self.file[extent])?)));
-            self.patches.push(exif.unwrap_or_else(|| (item.kind_offset, IGNORED_TYPE.to_vec())));
+            let first_extent = first_extents.remove(&item.id);
+            if item.kind == *b"Exif"
+                && let Some(extent) = first_extent
+                && let Some(reduced) = reduce_exif_item(&self.file[extent.clone()])
+            {
+                self.patches.push(Patch { offset: extent.start, bytes: reduced });
+            } else {
+                self.patches.push(Patch { offset: item.kind_offset, bytes: IGNORED_TYPE.to_vec() });
+            }
         }
         Some(())
     }
 
+    /// Reduces a `moov` box to the movie header and the tracks.
     fn strip_movie(&mut self, movie: &IsoBox) -> Option<()> {
         if movie.body.len() > MAX_INDEX_BYTES {
             return None;
@@ -120,13 +165,15 @@ impl Editor<'_> {
     fn strip_track(&mut self, track: &IsoBox) -> Option<()> {
         let media = find_box(self.file, track.body.clone(), b"mdia")?;
         let handler = find_box(self.file, media.body, b"hdlr")?;
-        // Other tracks may hold timed metadata, such as a GPS trace.
-        if !matches!(self.file[handler.body].get(8..12)?, b"pict" | b"vide" | b"auxv" | b"soun") {
+        let track_type = self.file[handler.body].get(8..12)?;
+        // Accept only image, video, auxiliary video and sound tracks. Others may hold metadata, such as a GPS trace.
+        if !matches!(track_type, b"pict" | b"vide" | b"auxv" | b"soun") {
             return None;
         }
         self.retain_header(track);
         for child in boxes(self.file, track.body.clone()) {
             match &child.kind {
+                // The track's header, references, groups, edit list and media.
                 b"tkhd" | b"tref" | b"trgr" | b"edts" | b"mdia" => self.retain(&child),
                 _ => self.discard_with_items(&child)?,
             }
@@ -144,30 +191,41 @@ impl Editor<'_> {
         Some(())
     }
 
+    /// Applies the edits to a copy of the file. Returns `None` if an embedded JPEG still has metadata.
     fn finish(mut self) -> Option<Vec<u8>> {
         let mut output = self.file.to_vec();
         zero_outside(&mut output, self.retained);
+
         // Sorted, so that overlapping ranges are zeroed only once.
         self.erased.sort_unstable_by_key(|range| range.start);
-        let mut position = 0;
+        let mut zeroed_until = 0;
         for range in self.erased {
-            let start = position.max(range.start);
-            position = position.max(range.end);
-            output[start..position].fill(0);
+            let start = zeroed_until.max(range.start);
+            zeroed_until = zeroed_until.max(range.end);
+            output[start..zeroed_until].fill(0);
         }
-        for (offset, bytes) in self.patches {
+
+        for Patch { offset, bytes } in self.patches {
             output[offset..offset + bytes.len()].copy_from_slice(&bytes);
         }
-        (!self.has_jpeg || !embeds_jpeg_metadata(&output)).then_some(output)
+        if self.has_jpeg && embeds_jpeg_metadata(&output) {
+            return None;
+        }
+        Some(output)
     }
 }
 
 /// Returns a replacement for an `Exif` item that has only the orientation, if there is one and it fits.
 fn reduce_exif_item(item: &[u8]) -> Option<Vec<u8>> {
-    // Bounds the search. The orientation is in the first directory.
+    // The orientation is in the first EXIF directory, so only the start of the data is searched.
     const MAX_EXIF_BYTES: usize = 4 << 10;
-    let (header_offset, rest) = item.split_first_chunk()?;
-    let exif = rest.get(u32::from_be_bytes(*header_offset) as usize..)?;
-    let reduced = [&b"\0\0\0\x06Exif\0\0"[..], &orientation_only(&exif[..exif.len().min(MAX_EXIF_BYTES)])?].concat();
-    (reduced.len() <= item.len()).then_some(reduced)
+    // An item starts with the 32-bit length of a prefix, then has that prefix, and then the EXIF data.
+    const ITEM_HEADER: &[u8] = b"\0\0\0\x06Exif\0\0";
+
+    let (prefix_length, rest) = item.split_first_chunk()?;
+    let exif = rest.get(u32::from_be_bytes(*prefix_length) as usize..)?;
+    let searched_bytes = exif.len().min(MAX_EXIF_BYTES);
+    let orientation = orientation_only(&exif[..searched_bytes])?;
+    let reduced = [ITEM_HEADER, &orientation].concat();
+    if reduced.len() <= item.len() { Some(reduced) } else { None }
 }

@@ -1,9 +1,31 @@
 //! Extracts the segments of a JPEG (ITU-T T.81) that are needed to display it.
+//!
+//! A *segment* consists of the byte 0xff, a *marker* that gives its type, a 16-bit length and a body. The pixels are in
+//! one or more *scans*, each a start-of-scan segment followed by entropy-coded data that runs up to the next marker.
 
 use super::orientation_only;
 
-const START_OF_SCAN: u8 = 0xda;
+const BASELINE_FRAME: u8 = 0xc0;
+const EXTENDED_SEQUENTIAL_FRAME: u8 = 0xc1;
+const HUFFMAN_TABLES: u8 = 0xc4;
+const ARITHMETIC_TABLES: u8 = 0xcc;
 const END_OF_IMAGE: u8 = 0xd9;
+const START_OF_SCAN: u8 = 0xda;
+const QUANTIZATION_TABLES: u8 = 0xdb;
+const NUMBER_OF_LINES: u8 = 0xdc;
+const RESTART_INTERVAL: u8 = 0xdd;
+const APP0: u8 = 0xe0;
+const APP1: u8 = 0xe1;
+const APP2: u8 = 0xe2;
+const APP14: u8 = 0xee;
+const COMMENT: u8 = 0xfe;
+
+const SIGNATURE: &[u8] = b"\xff\xd8";
+const EXIF_PREFIX: &[u8] = b"Exif\0\0";
+const MARKER_BYTES: usize = 2;
+const LENGTH_BYTES: usize = 2;
+/// The offset of the number of color components in the body of a frame segment.
+const FRAME_COMPONENTS_OFFSET: usize = 5;
 
 /// A well-formed JPEG without metadata, stray bytes or trailing data.
 #[derive(Debug)]
@@ -17,50 +39,59 @@ impl JpegStream {
     /// Returns `None` if the file has no scan.
     pub fn extract(file: &[u8]) -> Option<JpegStream> {
         let mut bytes = Vec::with_capacity(file.len());
-        bytes.extend_from_slice(b"\xff\xd8");
-        let mut rest = file.get(2..)?;
-        let (mut has_scan, mut has_exif, mut sequential_components) = (false, false, None);
+        bytes.extend_from_slice(SIGNATURE);
+        let mut rest = file.get(SIGNATURE.len()..)?;
+        let mut has_scan = false;
+        let mut has_exif = false;
+        // The number of color components, if the image is sequential rather than progressive.
+        let mut sequential_components = None;
         loop {
             rest = &rest[next_marker(rest)..];
-            let &[_, marker, high, low, ..] = rest else { break };
-            let is_metadata = matches!(marker, 0xe0..=0xfe);
-            if has_scan && !is_metadata && !matches!(marker, 0xc4 | 0xcc | 0xda..=0xdd) {
+            let &[_, marker, length_high, length_low, ..] = rest else { break };
+            if has_scan && !may_follow_scan(marker) {
                 break;
             }
-            let length = 2 + usize::from(u16::from_be_bytes([high, low]));
-            let Some(body) = rest.get(4..length) else { break };
+            let length = MARKER_BYTES + usize::from(u16::from_be_bytes([length_high, length_low]));
+            let Some(body) = rest.get(MARKER_BYTES + LENGTH_BYTES..length) else { break };
             let (segment, after) = rest.split_at(length);
             rest = after;
-            if !is_metadata || affects_display(marker, body) {
+
+            if !is_metadata(marker) || affects_display(marker, body) {
                 bytes.extend_from_slice(segment);
             }
             match marker {
-                0xe1 if !has_exif && body.starts_with(b"Exif\0\0") => {
+                APP1 if !has_exif && body.starts_with(EXIF_PREFIX) => {
                     has_exif = true;
-                    if let Some(exif) = orientation_only(body) {
-                        bytes.extend([&[0xff, 0xe1, 0, 8 + exif.len() as u8], &body[..6], &exif].concat());
-                    }
+                    push_orientation_segment(&mut bytes, body);
                 }
-                0xc0 | 0xc1 => sequential_components = body.get(5),
+                BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME => sequential_components = body.get(FRAME_COMPONENTS_OFFSET),
                 START_OF_SCAN => {
                     has_scan = true;
                     let (entropy_coded, after) = rest.split_at(next_marker(rest));
                     bytes.extend_from_slice(entropy_coded);
                     rest = after;
-                    if sequential_components == body.first() {
+                    // A sequential image is complete after a scan that has all of its components.
+                    let scan_components = body.first();
+                    if scan_components == sequential_components {
                         break;
                     }
                 }
                 _ => {}
             }
         }
+        if has_scan { Some(JpegStream::finish(bytes, rest)) } else { None }
+    }
+
+    /// Appends the end marker to the extracted `bytes`. `rest` is the unread part of the file.
+    fn finish(mut bytes: Vec<u8>, rest: &[u8]) -> JpegStream {
         let had_end_marker = rest.starts_with(&[0xff, END_OF_IMAGE]);
         if !had_end_marker {
-            // All ones is never a valid Huffman code, so a decoder fails if it still needs data here.
+            // Pad the scan with one bits (0xff, escaped by a zero). They are never a valid Huffman code, so a decoder
+            // fails if it still needs data here.
             bytes.extend([0xff, 0].repeat(32));
         }
         bytes.extend([0xff, END_OF_IMAGE]);
-        has_scan.then_some(JpegStream { bytes, had_end_marker })
+        JpegStream { bytes, had_end_marker }
     }
 }
 
@@ -68,7 +99,28 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     JpegStream::extract(file).filter(|stream| stream.had_end_marker).map(|stream| stream.bytes)
 }
 
-/// Returns the offset of the next marker other than a restart marker, or the length of `data` if there is none.
+/// Appends an EXIF segment with only the orientation of `exif`, unless the image is upright.
+fn push_orientation_segment(output: &mut Vec<u8>, exif: &[u8]) {
+    let Some(orientation) = orientation_only(exif) else { return };
+    let length = (LENGTH_BYTES + EXIF_PREFIX.len() + orientation.len()) as u16;
+    output.extend_from_slice(&[0xff, APP1]);
+    output.extend_from_slice(&length.to_be_bytes());
+    output.extend_from_slice(EXIF_PREFIX);
+    output.extend_from_slice(&orientation);
+}
+
+fn is_metadata(marker: u8) -> bool {
+    matches!(marker, APP0..=COMMENT)
+}
+
+/// Whether a segment after a scan can still belong to the same image.
+fn may_follow_scan(marker: u8) -> bool {
+    let is_table = matches!(marker, HUFFMAN_TABLES | ARITHMETIC_TABLES | QUANTIZATION_TABLES);
+    is_table || is_metadata(marker) || matches!(marker, START_OF_SCAN | NUMBER_OF_LINES | RESTART_INTERVAL)
+}
+
+/// Returns the offset of the next marker, or the length of `data` if there is none. Skips the restart markers (0xd0 to
+/// 0xd7), which are part of a scan.
 fn next_marker(data: &[u8]) -> usize {
     data.windows(2).position(|pair| matches!(pair, [0xff, 0xc0..=0xcf | 0xd8..=0xfe])).unwrap_or(data.len())
 }
@@ -76,9 +128,9 @@ fn next_marker(data: &[u8]) -> usize {
 /// Whether an application segment determines the color space or the default Huffman tables.
 fn affects_display(marker: u8, body: &[u8]) -> bool {
     match marker {
-        0xe0 => body.starts_with(b"JFIF\0") || body.starts_with(b"AVI1"),
-        0xe2 => body.starts_with(b"ICC_PROFILE\0"),
-        0xee => body.starts_with(b"Adobe"),
+        APP0 => body.starts_with(b"JFIF\0") || body.starts_with(b"AVI1"),
+        APP2 => body.starts_with(b"ICC_PROFILE\0"),
+        APP14 => body.starts_with(b"Adobe"),
         _ => false,
     }
 }

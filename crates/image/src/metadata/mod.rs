@@ -1,4 +1,4 @@
-//! Removes metadata, and with it the location, from an image file without decoding or changing its pixels.
+//! Removes metadata, including the GPS location, from an image file without decoding or changing its pixels.
 //!
 //! Each format keeps only what a viewer needs: pixels, animation, color profile and orientation. Everything else is
 //! dropped, including EXIF, XMP, IPTC, comments, EXIF thumbnails, trailing data and the video of a motion photo.
@@ -27,18 +27,34 @@ pub fn strip_metadata(file: &[u8]) -> Option<Vec<u8>> {
         ImageFileFormat::Heic | ImageFileFormat::Avif => heif::strip(file),
         ImageFileFormat::Gif => gif::strip(file),
         ImageFileFormat::Tiff => tiff::strip(file),
-        // A bitmap has no metadata, but may wrap a JPEG or PNG (compression 4 or 5).
-        ImageFileFormat::Bmp => (!matches!(file.get(30..34), Some([4 | 5, 0, 0, 0]))).then(|| file.to_vec()),
+        ImageFileFormat::Bmp => strip_bitmap(file),
         ImageFileFormat::Cr3 | ImageFileFormat::Raf | ImageFileFormat::JpegXl => None,
+    }
+}
+
+/// A bitmap has no metadata of its own, but may wrap a JPEG or PNG that does.
+fn strip_bitmap(file: &[u8]) -> Option<Vec<u8>> {
+    const COMPRESSION_FIELD: Range<usize> = 30..34;
+    const JPEG_COMPRESSION: &[u8] = &4_u32.to_le_bytes();
+    const PNG_COMPRESSION: &[u8] = &5_u32.to_le_bytes();
+    match file.get(COMPRESSION_FIELD) {
+        Some(JPEG_COMPRESSION | PNG_COMPRESSION) => None,
+        _ => Some(file.to_vec()),
     }
 }
 
 /// Returns EXIF data with only the orientation of `exif`, or `None` if the image is upright.
 fn orientation_only(exif: &[u8]) -> Option<Vec<u8>> {
-    // The TIFF header, and a directory with one entry: tag 0x112, one 16-bit value.
+    // The TIFF header, and a directory with one entry (tag 0x112, orientation), up to the low byte of its value.
     const PREFIX: &[u8] = b"MM\0*\0\0\0\x08\0\x01\x01\x12\0\x03\0\0\0\x01\0";
+    // Two bytes that pad the value, and a zero offset, which means that no other directory follows.
+    const SUFFIX: &[u8] = &[0; 6];
+
     let orientation = parse_orientation(exif);
-    (orientation != Orientation::NoTransforms).then(|| [PREFIX, &[orientation.to_exif()], &[0; 6]].concat())
+    if orientation == Orientation::NoTransforms {
+        return None;
+    }
+    Some([PREFIX, &[orientation.to_exif()], SUFFIX].concat())
 }
 
 /// Zeroes every byte outside `ranges`. Formats with absolute offsets use this, so that no data has to move.
@@ -56,7 +72,11 @@ fn zero_outside(file: &mut [u8], mut ranges: Vec<Range<usize>>) {
 
 /// Whether the file embeds a JPEG that has its own EXIF, XMP or IPTC segment.
 fn embeds_jpeg_metadata(file: &[u8]) -> bool {
-    file.windows(8).any(
-        |window| matches!(window, [0xff, 0xe1 | 0xed, _, _, name @ ..] if matches!(name, b"Exif" | b"http" | b"Phot")),
-    )
+    const APP1: u8 = 0xe1;
+    const APP13: u8 = 0xed;
+    // A segment starts with its marker, two length bytes and a name. XMP's name is a URL, and IPTC's is "Photoshop".
+    file.windows(8).any(|window| match window {
+        [0xff, APP1 | APP13, _, _, name @ ..] => matches!(name, b"Exif" | b"http" | b"Phot"),
+        _ => false,
+    })
 }

@@ -9,16 +9,25 @@ const RETAINED_CHUNKS: [&[u8; 4]; 17] = [
     b"cICP", b"mDCV", b"cLLI", b"sBIT", b"pHYs",
 ];
 
+/// A chunk's data is preceded by its length and type, and followed by its CRC.
+const CHUNK_HEADER_BYTES: usize = 8;
+const CRC_BYTES: usize = 4;
+
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let mut output = SIGNATURE.to_vec();
     for chunk in PngChunkIter::new(file) {
         if RETAINED_CHUNKS.contains(&&chunk.kind) {
-            output.extend_from_slice(&file[chunk.start - 8..chunk.start + chunk.data.len() + 4]);
+            let start = chunk.start - CHUNK_HEADER_BYTES;
+            let end = chunk.start + chunk.data.len() + CRC_BYTES;
+            output.extend_from_slice(&file[start..end]);
         } else if chunk.kind == *b"eXIf"
             && let Some(exif) = orientation_only(chunk.data)
         {
             let length = (exif.len() as u32).to_be_bytes();
-            output.extend([&length[..], &chunk.kind, &exif, &compute_crc(&chunk.kind, &exif)].concat());
+            output.extend_from_slice(&length);
+            output.extend_from_slice(&chunk.kind);
+            output.extend_from_slice(&exif);
+            output.extend_from_slice(&compute_crc(&chunk.kind, &exif));
         }
         if chunk.kind == *b"IEND" {
             return Some(output);

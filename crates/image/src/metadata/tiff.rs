@@ -1,4 +1,13 @@
 //! Removes metadata from a TIFF or BigTIFF file. Rewrites each page's directory in place and zeroes all other data.
+//!
+//! Each page has a *directory*, whose entries describe the page and point to its pixels. An entry's *tag* tells what
+//! its values mean. A *word* is 4 bytes, or 8 in BigTIFF.
+//!
+//! ```text
+//! header     signature (word), offset of the first directory (word)
+//! directory  number of entries, the entries, offset of the next directory or 0 (word)
+//! entry      tag (2 bytes), type (2 bytes), number of values (word), the values or their offset (word)
+//! ```
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,136 +19,233 @@ const MAX_PAGES: usize = 1024;
 const MAX_ENTRIES_PER_PAGE: usize = 1024;
 const MAX_RANGES: usize = 1 << 20;
 
+const TAG_BYTES: usize = 2;
+const TYPE_BYTES: usize = 2;
+
+// Tags.
 const COMPRESSION: usize = 259;
 const PHOTOMETRIC_INTERPRETATION: usize = 262;
 const SUB_DIRECTORIES: usize = 330;
 const DNG_VERSION: usize = 50_706;
-/// The offset and byte count tags of strips, and of tiles.
-const PIXEL_DATA_TAGS: [(usize, usize); 2] = [(273, 279), (324, 325)];
+const STRIP_OFFSETS: usize = 273;
+const STRIP_LENGTHS: usize = 279;
+const TILE_OFFSETS: usize = 324;
+const TILE_LENGTHS: usize = 325;
+
+pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
+    let tiff = Tiff::new(file)?;
+    let mut output = file.to_vec();
+    let header = tiff.range(0, 2 * tiff.word_bytes)?;
+    let mut retained = vec![header];
+    let mut offset = tiff.first_directory_offset()?;
+    for _ in 0..MAX_PAGES {
+        let mut directory = tiff.read_directory(offset)?;
+        if tiff.is_raw(&directory) {
+            return None;
+        }
+        directory.entries.retain(|&tag, _| is_retained(tag));
+
+        let rewritten = tiff.encode_directory(&directory);
+        let directory_range = offset..offset + rewritten.len();
+        output[directory_range.clone()].copy_from_slice(&rewritten);
+
+        for &entry in directory.entries.values() {
+            let values = tiff.values(entry)?;
+            let is_outside_entry = values.range.len() > tiff.word_bytes;
+            if is_outside_entry {
+                retained.push(values.range);
+            }
+        }
+        retained.push(directory_range);
+        retained.extend(tiff.pixel_data(&directory)?);
+        if retained.len() > MAX_RANGES {
+            return None;
+        }
+
+        if directory.next_offset == 0 {
+            output.truncate(retained.iter().map(|range| range.end).max()?);
+            zero_outside(&mut output, retained);
+            return if embeds_jpeg_metadata(&output) { None } else { Some(output) };
+        }
+        offset = directory.next_offset;
+    }
+    None
+}
 
 /// Whether a tag describes the pixels: their layout, compression, resolution, orientation or color.
 fn is_retained(tag: usize) -> bool {
     matches!(
         tag,
-        254..=259 | 262..=266 | 273 | 274 | 277..=284 | 290..=293 | 296 | 297 | 301 | 317..=325 | 332 | 334 | 336
-            | 338..=342 | 347 | 529..=532 | 34_675
+        254..=259 // Kind of page, dimensions, bit depth and compression
+            | 262..=266 // Color model, dithering and bit order
+            | 273 | 274 | 277..=284 // Strips, orientation, samples and resolution
+            | 290..=293 // Gray response curve and fax options
+            | 296 | 297 | 301 // Resolution unit, page number and transfer function
+            | 317..=325 // Predictor, chromaticities, palette, halftones and tiles
+            | 332 | 334 | 336 // Inks
+            | 338..=342 // Alpha, and the format and range of samples
+            | 347 // JPEG tables
+            | 529..=532 // YCbCr parameters
+            | 34_675 // ICC profile
     )
-}
-
-pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
-    let tiff = Tiff::new(file)?;
-    let count_bytes = if tiff.word == 4 { 2 } else { 8 };
-    let entry_bytes = 4 + 2 * tiff.word;
-    let mut output = file.to_vec();
-    let header = tiff.range(0, 2 * tiff.word)?;
-    let mut retained = vec![header];
-    let mut directory = tiff.uint(tiff.word, tiff.word)?;
-    for _ in 0..MAX_PAGES {
-        let count = tiff.uint(directory, count_bytes).filter(|&count| count <= MAX_ENTRIES_PER_PAGE)?;
-        let entry_offset = |index: usize| directory + count_bytes + index * entry_bytes;
-        let entries = (0..count).map(|index| Some((tiff.uint(entry_offset(index), 2)?, entry_offset(index))));
-        let mut entries: BTreeMap<usize, usize> = entries.collect::<Option<_>>()?;
-        let next_directory = tiff.uint(entry_offset(count), tiff.word)?;
-        if tiff.is_raw(&entries) {
-            return None;
-        }
-        entries.retain(|&tag, _| is_retained(tag));
-        let mut rewritten = tiff.encode(entries.len(), count_bytes);
-        for &entry in entries.values() {
-            rewritten.extend_from_slice(&file[entry..entry + entry_bytes]);
-            // Small values are stored in the entry itself.
-            retained.extend(Some(tiff.values(entry)?.0).filter(|values| values.len() > tiff.word));
-        }
-        rewritten.extend(tiff.encode(next_directory, tiff.word));
-        let range = directory..directory + rewritten.len();
-        output[range.clone()].copy_from_slice(&rewritten);
-        retained.push(range);
-        retained.extend(tiff.pixel_data(&entries)?);
-        if retained.len() > MAX_RANGES {
-            return None;
-        }
-        if next_directory == 0 {
-            output.truncate(retained.iter().map(|range| range.end).max()?);
-            zero_outside(&mut output, retained);
-            return (!embeds_jpeg_metadata(&output)).then_some(output);
-        }
-        directory = next_directory;
-    }
-    None
 }
 
 struct Tiff<'a> {
     file: &'a [u8],
     is_big_endian: bool,
-    /// The size of an offset: 4 bytes, or 8 in BigTIFF.
-    word: usize,
+    word_bytes: usize,
+}
+
+struct Directory {
+    /// The file offset of each entry, by tag.
+    entries: BTreeMap<usize, usize>,
+    /// The offset of the next page's directory, or 0 on the last page.
+    next_offset: usize,
+}
+
+/// The location of an entry's values in the file.
+struct Values {
+    range: Range<usize>,
+    bytes_per_value: usize,
 }
 
 impl<'a> Tiff<'a> {
     /// Returns `None` for raw formats that have their own signature.
     fn new(file: &'a [u8]) -> Option<Tiff<'a>> {
-        let word = match file.get(..4)? {
-            _ if file.get(8..11) == Some(b"CR\x02") => return None,
+        let is_canon_raw = file.get(8..11) == Some(b"CR\x02");
+        if is_canon_raw {
+            return None;
+        }
+        let word_bytes = match file.get(..4)? {
             b"II*\0" | b"MM\0*" => 4,
             b"II+\0" | b"MM\0+" => 8,
             _ => return None,
         };
-        Some(Tiff { file, is_big_endian: file[0] == b'M', word })
+        Some(Tiff { file, is_big_endian: file[0] == b'M', word_bytes })
     }
 
+    /// Reads the second word of the header.
+    fn first_directory_offset(&self) -> Option<usize> {
+        self.word(self.word_bytes)
+    }
+
+    fn read_directory(&self, offset: usize) -> Option<Directory> {
+        let count = self.uint(offset, self.entry_count_bytes())?;
+        if count > MAX_ENTRIES_PER_PAGE {
+            return None;
+        }
+        let mut entries = BTreeMap::new();
+        let mut position = offset + self.entry_count_bytes();
+        for _ in 0..count {
+            let tag = self.uint(position, TAG_BYTES)?;
+            entries.insert(tag, position);
+            position += self.entry_bytes();
+        }
+        Some(Directory { entries, next_offset: self.word(position)? })
+    }
+
+    fn encode_directory(&self, directory: &Directory) -> Vec<u8> {
+        let mut bytes = self.encode_uint(directory.entries.len(), self.entry_count_bytes());
+        for &entry in directory.entries.values() {
+            bytes.extend_from_slice(&self.file[entry..entry + self.entry_bytes()]);
+        }
+        bytes.extend(self.encode_uint(directory.next_offset, self.word_bytes));
+        bytes
+    }
+
+    /// Whether a page belongs to a raw file, which is unusable without the camera's metadata.
+    fn is_raw(&self, directory: &Directory) -> bool {
+        const OBSOLETE_JPEG: usize = 6;
+        const COLOR_FILTER_ARRAY: usize = 32_803;
+        const LINEAR_RAW: usize = 34_892;
+
+        if directory.entries.contains_key(&DNG_VERSION) || directory.entries.contains_key(&SUB_DIRECTORIES) {
+            return true;
+        }
+        let is_raw_preview = self.first_integer(directory, COMPRESSION) == Some(OBSOLETE_JPEG);
+        let color_model = self.first_integer(directory, PHOTOMETRIC_INTERPRETATION);
+        let is_sensor_data = matches!(color_model, Some(COLOR_FILTER_ARRAY | LINEAR_RAW));
+        is_raw_preview || is_sensor_data
+    }
+
+    /// Returns the locations of a page's strips or tiles.
+    fn pixel_data(&self, directory: &Directory) -> Option<Vec<Range<usize>>> {
+        for (offsets_tag, lengths_tag) in [(STRIP_OFFSETS, STRIP_LENGTHS), (TILE_OFFSETS, TILE_LENGTHS)] {
+            let Some(&offsets_entry) = directory.entries.get(&offsets_tag) else { continue };
+            let Some(&lengths_entry) = directory.entries.get(&lengths_tag) else { continue };
+            let offsets = self.integers(offsets_entry)?;
+            let lengths = self.integers(lengths_entry)?;
+            let pieces = offsets.zip(lengths).take(MAX_RANGES);
+            return pieces.map(|(offset, length)| self.range(offset, length)).collect();
+        }
+        None
+    }
+
+    /// Locates the values of the entry at this offset.
+    fn values(&self, entry: usize) -> Option<Values> {
+        let type_field = entry + TAG_BYTES;
+        let count_field = type_field + TYPE_BYTES;
+        let value_field = count_field + self.word_bytes;
+        let bytes_per_value = match self.uint(type_field, TYPE_BYTES)? {
+            1 | 2 | 6 | 7 => 1,         // BYTE, ASCII, SBYTE, UNDEFINED
+            3 | 8 => 2,                 // SHORT, SSHORT
+            4 | 9 | 11 => 4,            // LONG, SLONG, FLOAT
+            5 | 10 | 12 | 16 | 17 => 8, // RATIONAL, SRATIONAL, DOUBLE, LONG8, SLONG8
+            _ => return None,
+        };
+        let length = self.word(count_field)?.checked_mul(bytes_per_value)?;
+        // Values that fit in a word are stored in the entry itself.
+        let offset = if length <= self.word_bytes { value_field } else { self.word(value_field)? };
+        Some(Values { range: self.range(offset, length)?, bytes_per_value })
+    }
+
+    /// Reads the values of the entry at this offset as integers.
+    fn integers(&self, entry: usize) -> Option<impl Iterator<Item = usize>> {
+        let Values { range, bytes_per_value } = self.values(entry)?;
+        let offsets = range.step_by(bytes_per_value);
+        Some(offsets.map_while(move |offset| self.uint(offset, bytes_per_value)))
+    }
+
+    fn first_integer(&self, directory: &Directory, tag: usize) -> Option<usize> {
+        let entry = *directory.entries.get(&tag)?;
+        self.integers(entry)?.next()
+    }
+
+    fn entry_count_bytes(&self) -> usize {
+        let is_big_tiff = self.word_bytes == 8;
+        if is_big_tiff { 8 } else { 2 }
+    }
+
+    fn entry_bytes(&self) -> usize {
+        TAG_BYTES + TYPE_BYTES + 2 * self.word_bytes
+    }
+
+    /// Returns the range of `length` bytes at `offset`, if it lies within the file.
     fn range(&self, offset: usize, length: usize) -> Option<Range<usize>> {
-        Some(offset..offset.checked_add(length).filter(|&end| end <= self.file.len())?)
+        let end = offset.checked_add(length)?;
+        if end <= self.file.len() { Some(offset..end) } else { None }
     }
 
+    fn word(&self, offset: usize) -> Option<usize> {
+        self.uint(offset, self.word_bytes)
+    }
+
+    /// Reads an unsigned integer of `length` bytes in the file's byte order.
     fn uint(&self, offset: usize, length: usize) -> Option<usize> {
-        let mut bytes = self.file[self.range(offset, length)?].iter();
-        let append = |value: usize, &byte: &u8| Some(value.checked_mul(256)? | usize::from(byte));
-        if self.is_big_endian { bytes.try_fold(0, append) } else { bytes.try_rfold(0, append) }
+        let bytes = &self.file[self.range(offset, length)?];
+        let mut value: usize = 0;
+        for index in 0..length {
+            let byte = if self.is_big_endian { bytes[index] } else { bytes[length - 1 - index] };
+            value = value.checked_mul(256)? | usize::from(byte);
+        }
+        Some(value)
     }
 
-    fn encode(&self, value: usize, length: usize) -> Vec<u8> {
+    fn encode_uint(&self, value: usize, length: usize) -> Vec<u8> {
         let mut bytes = (value as u64).to_le_bytes()[..length].to_vec();
         if self.is_big_endian {
             bytes.reverse();
         }
         bytes
-    }
-
-    /// Returns the location of an entry's values, and the size of one value.
-    fn values(&self, entry: usize) -> Option<(Range<usize>, usize)> {
-        let value_bytes = match self.uint(entry + 2, 2)? {
-            1 | 2 | 6 | 7 => 1,
-            3 | 8 => 2,
-            4 | 9 | 11 => 4,
-            5 | 10 | 12 | 16 | 17 => 8,
-            _ => return None,
-        };
-        let length = self.uint(entry + 4, self.word)?.checked_mul(value_bytes)?;
-        let field = entry + 4 + self.word;
-        let offset = if length <= self.word { field } else { self.uint(field, self.word)? };
-        Some((self.range(offset, length)?, value_bytes))
-    }
-
-    fn integers(&self, entry: usize) -> Option<impl Iterator<Item = usize>> {
-        let (range, value_bytes) = self.values(entry)?;
-        Some(range.step_by(value_bytes).map_while(move |offset| self.uint(offset, value_bytes)))
-    }
-
-    /// Whether a page belongs to a raw file, which is unusable without the camera's metadata.
-    fn is_raw(&self, entries: &BTreeMap<usize, usize>) -> bool {
-        let value = |tag: usize| self.integers(*entries.get(&tag)?)?.next();
-        // Compression 6 is the obsolete JPEG scheme of raw previews. The interpretations are sensor data.
-        entries.contains_key(&DNG_VERSION)
-            || entries.contains_key(&SUB_DIRECTORIES)
-            || value(COMPRESSION) == Some(6)
-            || matches!(value(PHOTOMETRIC_INTERPRETATION), Some(32_803 | 34_892))
-    }
-
-    /// Returns the locations of a page's strips or tiles.
-    fn pixel_data(&self, entries: &BTreeMap<usize, usize>) -> Option<Vec<Range<usize>>> {
-        let (offsets, lengths) =
-            PIXEL_DATA_TAGS.iter().find_map(|(offsets, lengths)| entries.get(offsets).zip(entries.get(lengths)))?;
-        let pieces = self.integers(*offsets)?.zip(self.integers(*lengths)?).take(MAX_RANGES);
-        pieces.map(|(offset, length)| self.range(offset, length)).collect()
     }
 }

@@ -1,4 +1,6 @@
 //! Reads and writes PNG chunks (ISO/IEC 15948). Pixel encoding and decoding is left to the `png` crate.
+//!
+//! A chunk consists of the length of its data, its type, the data and a CRC. All but the data take four bytes each.
 
 pub(crate) mod writer;
 
@@ -45,8 +47,8 @@ impl<'a> Iterator for PngChunkIter<'a> {
         let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
         let (data, rest) = rest.split_at_checked(length)?;
         let crc = *rest.first_chunk::<4>()?;
-        let start = self.offset + 8;
-        self.offset = start + length + 4;
+        let start = self.offset + header.len();
+        self.offset = start + length + crc.len();
         Some(PngChunk { kind: [header[4], header[5], header[6], header[7]], data, start, crc })
     }
 }

@@ -2,6 +2,13 @@
 
 use crate::png::SIGNATURE;
 
+/// The sizes of the two fields that precede a chunk's data.
+const LENGTH_BYTES: usize = 4;
+const TYPE_BYTES: usize = 4;
+
+/// The end of the `IHDR` chunk: 8 bits per sample, RGB, standard compression and filters, no interlacing.
+const PIXEL_FORMAT: [u8; 5] = [8, 2, 0, 0, 0];
+
 /// A writer over a buffer that may hold stale bytes.
 #[derive(Debug)]
 pub(crate) struct PngWriter {
@@ -43,7 +50,8 @@ impl PngWriter {
     /// Lets `fill` write up to `max_length` bytes, and advances by the length that it returns.
     pub fn put_with(&mut self, max_length: usize, fill: impl FnOnce(&mut [u8]) -> usize) {
         let start = self.position;
-        self.position = start + fill(self.next_slice(max_length));
+        let written = fill(self.next_slice(max_length));
+        self.position = start + written;
     }
 
     /// Writes the signature and header chunk of a non-interlaced 8-bit RGB image.
@@ -52,24 +60,26 @@ impl PngWriter {
         let chunk = self.begin_chunk(b"IHDR");
         self.put(&width.to_be_bytes());
         self.put(&height.to_be_bytes());
-        self.put(&[8, 2, 0, 0, 0]);
+        self.put(&PIXEL_FORMAT);
         self.end_chunk(chunk);
     }
 
-    /// Starts a chunk.
+    /// Starts a chunk, leaving room for the length that [`Self::end_chunk`] fills in.
     pub fn begin_chunk(&mut self, kind: &[u8; 4]) -> UnfinishedPngChunk {
         let start = self.position;
-        self.next_slice(4);
-        self.next_slice(4).copy_from_slice(kind);
+        self.next_slice(LENGTH_BYTES);
+        self.put(kind);
         UnfinishedPngChunk(start)
     }
 
     /// Finishes a chunk by writing its length and its CRC, while the data is still in cache.
     pub fn end_chunk(&mut self, UnfinishedPngChunk(start): UnfinishedPngChunk) {
-        let length = (self.position - start - 8) as u32;
-        self.bytes[start..start + 4].copy_from_slice(&length.to_be_bytes());
-        let crc = crc32fast::hash(&self.bytes[start + 4..self.position]);
-        self.next_slice(4).copy_from_slice(&crc.to_be_bytes());
+        let type_start = start + LENGTH_BYTES;
+        let data_start = type_start + TYPE_BYTES;
+        let length = (self.position - data_start) as u32;
+        self.bytes[start..type_start].copy_from_slice(&length.to_be_bytes());
+        let crc = crc32fast::hash(&self.bytes[type_start..self.position]);
+        self.put(&crc.to_be_bytes());
     }
 
     /// Writes a complete chunk.

@@ -22,7 +22,8 @@ mod tests;
 use multiversion::multiversion;
 use multiversion::target::match_target;
 
-/// Number of segments that are decoded together. One alone is slow, because each code's position depends on the previous code.
+/// Number of segments that are decoded together. Within a segment, each code's position depends on the previous code,
+/// so the processor can work in parallel only across segments.
 pub(crate) const LANES: usize = 8;
 
 /// A code in output order.
@@ -53,7 +54,7 @@ pub(crate) struct BitReader {
 }
 
 impl BitReader {
-    /// Returns at least the next 57 bits.
+    /// Returns at least the next 57 bits: eight bytes, without the up to 7 bits that were already consumed.
     #[inline(always)]
     fn peek(self, file: &[u8]) -> Option<u64> {
         let next = file.get(self.position / 8..)?.first_chunk::<8>()?;
@@ -62,12 +63,17 @@ impl BitReader {
 
     /// Consumes `code`, or returns `None` if other bits follow.
     pub fn consume(&mut self, file: &[u8], code: HuffmanCode) -> Option<()> {
-        let matches = self.peek(file)? & ((1 << code.length) - 1) == u64::from(code.bits);
-        matches.then(|| self.position += usize::from(code.length))
+        let mask = (1 << code.length) - 1;
+        let next_bits = self.peek(file)? & mask;
+        if next_bits != u64::from(code.bits) {
+            return None;
+        }
+        self.position += usize::from(code.length);
+        Some(())
     }
 }
 
-/// An LSB-first bit writer. Its output needs eight spare bytes.
+/// An LSB-first bit writer. It always stores a whole 64-bit word, so its output needs eight spare bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BitWriter {
     /// Bit offset in the output.
@@ -84,11 +90,16 @@ impl BitWriter {
     /// Writes `length` ≤ 56 bits.
     #[inline(always)]
     fn put(&mut self, output: &mut [u8], bits: u64, length: usize) {
-        let (offset, shift) = (self.position / 8, self.position % 8);
-        let word = self.pending | bits << shift;
+        let offset = self.position / 8;
+        let pending_length = self.position % 8;
+        let word = self.pending | (bits << pending_length);
         output[offset..offset + 8].copy_from_slice(&word.to_le_bytes());
-        // Overflow checks would slow down debug builds.
-        self.pending = word >> (shift.wrapping_add(length) & 56);
+
+        // These sums never wrap, but overflow checks would slow down debug builds.
+        let word_length = pending_length.wrapping_add(length);
+        // The length is below 64, so the mask rounds it down to a multiple of 8.
+        let bits_in_complete_bytes = word_length & 0b11_1000;
+        self.pending = word >> bits_in_complete_bytes;
         self.position = self.position.wrapping_add(length);
     }
 }

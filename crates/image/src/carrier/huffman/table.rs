@@ -1,4 +1,4 @@
-//! Encodes and decodes one byte per table lookup.
+//! Encodes and decodes the Huffman code with one table lookup per data byte. Works on every processor.
 
 use std::array;
 use std::sync::LazyLock;
@@ -7,13 +7,15 @@ use super::{BitReader, BitWriter, EncodedRow, HuffmanCode};
 
 /// Maximum combined code length of two samples, in bits.
 const MAX_PAIR_BITS: u16 = 10;
+/// Selects the code length in an entry of [`BYTES`]. Six bits are also enough for the sum of four lengths.
+const LENGTH_MASK: u16 = 0b11_1111;
 
 /// Maps a data byte to the combined code of its two samples.
 static CODES: LazyLock<[HuffmanCode; 256]> = LazyLock::new(|| {
     array::from_fn(|byte| {
-        let [first, second] = [byte as u16 >> 4, byte as u16 & 15]
-            .map(|nibble| HuffmanCode { bits: nibble.reverse_bits() >> 12, length: 4 + u16::from(nibble == 15) });
-        HuffmanCode { bits: first.bits | second.bits << first.length, length: first.length + second.length }
+        let first = nibble_code(byte as u16 >> 4);
+        let second = nibble_code(byte as u16 & 0x0f);
+        HuffmanCode { bits: first.bits | (second.bits << first.length), length: first.length + second.length }
     })
 });
 
@@ -22,8 +24,11 @@ static CODES: LazyLock<[HuffmanCode; 256]> = LazyLock::new(|| {
 static BYTES: LazyLock<[u16; 1 << MAX_PAIR_BITS]> = LazyLock::new(|| {
     let mut table = [MAX_PAIR_BITS; 1 << MAX_PAIR_BITS];
     for (byte, code) in (0..).zip(*CODES) {
-        let entries = table.iter_mut().skip(code.bits.into()).step_by(1 << code.length);
-        entries.for_each(|entry| *entry = byte << 8 | code.length);
+        // Fill every entry whose index has this code in its low bits, whatever input follows in its high bits.
+        for following_bits in 0..1 << (MAX_PAIR_BITS - code.length) {
+            let index: u16 = (following_bits << code.length) | code.bits;
+            table[usize::from(index)] = (byte << 8) | code.length;
+        }
     }
     table
 });
@@ -32,7 +37,8 @@ static BYTES: LazyLock<[u16; 1 << MAX_PAIR_BITS]> = LazyLock::new(|| {
 pub(super) fn encode_row(row: &[u8], mut writer: BitWriter, output: &mut [u8]) -> BitWriter {
     let codes = &*CODES;
     for group in row.as_chunks::<4>().0 {
-        let (mut bits, mut length) = (0, 0);
+        let mut bits = 0;
+        let mut length = 0;
         for byte in group {
             let code = codes[usize::from(*byte)];
             bits |= u64::from(code.bits) << length;
@@ -45,10 +51,11 @@ pub(super) fn encode_row(row: &[u8], mut writer: BitWriter, output: &mut [u8]) -
 
 #[inline(always)]
 pub(super) fn decode_rows(file: &[u8], rows: &mut [EncodedRow<'_>]) -> Option<()> {
-    let rows = decode_groups::<8>(file, rows)?;
-    let rows = decode_groups::<4>(file, rows)?;
-    let rows = decode_groups::<2>(file, rows)?;
-    decode_groups::<1>(file, rows).map(drop)
+    let remaining = decode_groups::<8>(file, rows)?;
+    let remaining = decode_groups::<4>(file, remaining)?;
+    let remaining = decode_groups::<2>(file, remaining)?;
+    decode_groups::<1>(file, remaining)?;
+    Some(())
 }
 
 /// Decodes `N` rows at a time, interleaved, and returns the remaining ones.
@@ -57,15 +64,21 @@ fn decode_groups<'r, 'd, const N: usize>(
     file: &[u8],
     rows: &'r mut [EncodedRow<'d>],
 ) -> Option<&'r mut [EncodedRow<'d>]> {
-    let (table, (groups, rest)) = (&*BYTES, rows.as_chunks_mut::<N>());
+    let table = &*BYTES;
+    let (groups, rest) = rows.as_chunks_mut::<N>();
     for group in groups {
+        // Local copies of the readers can stay in registers.
         let mut readers = group.each_ref().map(|row| *row.reader);
         for index in 0..group[0].data.len() / 4 {
             for (reader, row) in readers.iter_mut().zip(&mut *group) {
-                *row.data.as_chunks_mut().0.get_mut(index)? = read_four_bytes(reader, file, table)?;
+                let bytes = read_four_bytes(reader, file, table)?;
+                let (output_chunks, _) = row.data.as_chunks_mut::<4>();
+                *output_chunks.get_mut(index)? = bytes;
             }
         }
-        group.iter_mut().zip(readers).for_each(|(row, reader)| *row.reader = reader);
+        for (row, reader) in group.iter_mut().zip(readers) {
+            *row.reader = reader;
+        }
     }
     Some(rest)
 }
@@ -73,14 +86,23 @@ fn decode_groups<'r, 'd, const N: usize>(
 #[inline(always)]
 fn read_four_bytes(reader: &mut BitReader, file: &[u8], table: &[u16; 1 << MAX_PAIR_BITS]) -> Option<[u8; 4]> {
     let mut bits = reader.peek(file)?;
-    let (mut bytes, mut consumed_bits) = ([0; 4], 0u32);
+    let mut bytes = [0; 4];
+    // Summing whole entries also sums their code lengths, which then have to be masked only once.
+    let mut entry_sum = 0u32;
     for byte in &mut bytes {
         let entry = table[bits as usize % table.len()];
         *byte = (entry >> 8) as u8;
-        bits >>= entry & 63;
-        // The low six bits accumulate the code lengths. The upper bits accumulate garbage, which is masked off below.
-        consumed_bits += u32::from(entry);
+        bits >>= entry & LENGTH_MASK;
+        entry_sum += u32::from(entry);
     }
-    reader.position += (consumed_bits & 63) as usize;
+    let consumed_bits = entry_sum & u32::from(LENGTH_MASK);
+    reader.position += consumed_bits as usize;
     Some(bytes)
+}
+
+/// Returns a nibble's code: its four bits reversed into output order, followed by a zero bit if the nibble is 15.
+fn nibble_code(nibble: u16) -> HuffmanCode {
+    let bits = nibble.reverse_bits() >> (u16::BITS - 4);
+    let length = if nibble == 15 { 5 } else { 4 };
+    HuffmanCode { bits, length }
 }
