@@ -65,23 +65,25 @@ impl FromStr for LessonSelection {
         if word == INSIDE_KEYWORD {
             return Ok(LessonSelection(Vec::new()));
         }
-        let by_number = word.parse().ok().and_then(|number: usize| DemoLesson::ALL.get(number.checked_sub(1)?));
-        let matched = by_number.or_else(|| DemoLesson::ALL.iter().find(|lesson| lesson.name() == word));
-        matched.map(|lesson| LessonSelection(vec![*lesson])).ok_or_else(|| {
-            let names = DemoLesson::ALL.map(DemoLesson::name).join(", ");
-            format!("unknown lesson; expected {names}, all or {INSIDE_KEYWORD}")
-        })
+        let number: Option<usize> = word.parse().ok();
+        for (index, lesson) in DemoLesson::ALL.into_iter().enumerate() {
+            if number == Some(index + 1) || word == lesson.name() {
+                return Ok(LessonSelection(vec![lesson]));
+            }
+        }
+        let names = DemoLesson::ALL.map(DemoLesson::name).join(", ");
+        Err(format!("unknown lesson; expected {names}, all or {INSIDE_KEYWORD}"))
     }
 }
 
-/// Returns whether the election walkthrough was selected.
+/// Returns whether the election walkthrough was selected. It is the only selection without lessons.
 pub fn wants_inside(selection: &[LessonSelection]) -> bool {
-    selection.iter().any(|selection| selection.0.is_empty())
+    selection.iter().any(|LessonSelection(lessons)| lessons.is_empty())
 }
 
 /// Returns the selected lessons in argument order.
 pub fn selected_lessons(selection: &[LessonSelection]) -> Vec<DemoLesson> {
-    selection.iter().flat_map(|selection| selection.0.clone()).collect()
+    selection.iter().flat_map(|LessonSelection(lessons)| lessons.clone()).collect()
 }
 
 #[cfg(test)]

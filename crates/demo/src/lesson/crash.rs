@@ -36,20 +36,20 @@ async fn kill_follower(
     victim: NodeId,
     acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
-    notes
-        .start_step(LessonStep {
-            title: "Kill a follower",
-            done: format!(
-                "The client writes {} values. After half of them are acknowledged, node {victim} is killed without \
+    let step = LessonStep {
+        title: "Kill a follower",
+        done: format!(
+            "The client writes {} values. After half of them are acknowledged, node {victim} is killed without \
              warning. A write is acknowledged once a majority has stored it on disk. Four of \
              five nodes are still a majority, so writes do not wait for node {victim}.",
-                2 * WRITES_PER_PHASE
-            ),
-            watch_for: "all writes are still acknowledged",
-            by_hand: manual_commands(victim, 1),
-            ..LessonStep::default()
-        })
-        .await;
+            2 * WRITES_PER_PHASE
+        ),
+        watch_for: "all writes are still acknowledged",
+        by_hand: manual_commands(victim, 1),
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     write_and_kill(lab, notes, victim, acknowledged).await?;
     notes.pass(format!("All {} writes were acknowledged.", acknowledged.len()));
     Ok(())
@@ -58,11 +58,11 @@ async fn kill_follower(
 async fn kill_coordinator(
     lab: &mut LessonCluster,
     notes: &mut LessonTranscript,
-    victim: NodeId,
+    killed_follower: NodeId,
     acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
     let first = lab.initial_leader;
-    notes.start_step(LessonStep {
+    let step = LessonStep {
         title: "Kill the coordinator too",
         done: format!(
             "The experiment is repeated with node {}, the coordinator, which orders all writes. In-flight writes get \
@@ -73,10 +73,11 @@ async fn kill_coordinator(
         watch_for: "another node becomes coordinator, and all writes are acknowledged",
         by_hand: manual_commands(first.node, 2 * WRITES_PER_PHASE + 1),
         ..LessonStep::default()
-    })
-    .await;
+    };
+    notes.start_step(step).await;
+
     write_and_kill(lab, notes, first.node, acknowledged).await?;
-    let next = lab.wait_for_coordinator(&nodes_except(&[first.node, victim]), Some(first)).await?;
+    let next = lab.wait_for_coordinator(&nodes_except(&[first.node, killed_follower]), Some(first)).await?;
     notes.pass(format!(
         "Node {} is the coordinator in term {}, and {} writes were acknowledged in total.",
         next.node,
@@ -93,21 +94,20 @@ async fn verify_survivors(
     acknowledged: &RevisionsByKey,
 ) -> Result<()> {
     let survivors = nodes_except(killed);
-    notes
-        .start_step(LessonStep {
-            title: "Check for data loss",
-            done:
-                "Every acknowledged write was stored on at least three of the five nodes, so every majority includes a \
-                 node that has it. A node votes only for a candidate whose log is at least as up to date as its own: \
-                 the log whose last entry has the later term is more up to date, and length only breaks a tie. The new \
-                 coordinator therefore has every committed entry (Raft's Leader Completeness property) and replicates \
-                 it to its followers. Each surviving node is now queried in turn."
-                    .to_owned(),
-            watch_for: "every surviving node has every acknowledged write",
-            by_hand: survivors.iter().map(|node| format!("client list {PREFIX} --node {node}")).collect(),
-            ..LessonStep::default()
-        })
-        .await;
+    let step = LessonStep {
+        title: "Check for data loss",
+        done: "Every acknowledged write was stored on at least three of the five nodes, so every majority includes a \
+             node that has it. A node votes only for a candidate whose log is at least as up to date as its own: \
+             the log whose last entry has the later term is more up to date, and length only breaks a tie. The new \
+             coordinator therefore has every committed entry (Raft's Leader Completeness property) and replicates \
+             it to its followers. Each surviving node is now queried in turn."
+            .to_owned(),
+        watch_for: "every surviving node has every acknowledged write",
+        by_hand: survivors.iter().map(|node| format!("client list {PREFIX} --node {node}")).collect(),
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     verify_no_data_loss(lab, notes, &survivors, acknowledged).await?;
     notes.pass(format!("No values are missing on nodes {}.", format_list(&survivors)));
     Ok(())
@@ -119,26 +119,25 @@ async fn restart_killed_nodes(
     killed: &[NodeId],
     acknowledged: &RevisionsByKey,
 ) -> Result<()> {
-    notes
-        .start_step(LessonStep {
-            title: "Restart the killed nodes",
-            done: format!(
-                "Nodes {} are restarted, as `cloud-node up` would do automatically. They recover their state from disk \
+    let step = LessonStep {
+        title: "Restart the killed nodes",
+        done: format!(
+            "Nodes {} are restarted, as `cloud-node up` would do automatically. They recover their state from disk \
              and receive the entries they missed from the coordinator.",
-                format_list(killed)
-            ),
-            watch_for: "the restarted nodes have every value, and all nodes have the same state hash",
-            by_hand: vec![
-                format!("cloud-node up --nodes {} --detach", format_node_list(killed)),
-                "client hash".to_owned(),
-            ],
-            ..LessonStep::default()
-        })
-        .await;
+            format_list(killed)
+        ),
+        watch_for: "the restarted nodes have every value, and all nodes have the same state hash",
+        by_hand: vec![format!("cloud-node up --nodes {} --detach", format_node_list(killed)), "client hash".to_owned()],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     for node in killed {
         lab.local.restart(*node)?;
     }
-    lab.wait_for_catch_up(killed).await?.into_iter().for_each(|line| notes.observe(line));
+    for line in lab.wait_for_catch_up(killed).await? {
+        notes.observe(line);
+    }
     verify_no_data_loss(lab, notes, killed, acknowledged).await?;
     notes.pass(lab.verify_replicas().await?);
     Ok(())
@@ -168,19 +167,24 @@ async fn write_and_kill(
     victim: NodeId,
     acknowledged: &mut RevisionsByKey,
 ) -> Result<()> {
-    let (cluster, initial_count) = (lab.cluster.clone(), acknowledged.len());
-    let mut writes = stream::iter(initial_count + 1..=initial_count + 2 * WRITES_PER_PHASE)
+    let cluster = lab.cluster.clone();
+    let initial_count = acknowledged.len();
+    let key_numbers = initial_count + 1..=initial_count + 2 * WRITES_PER_PHASE;
+    let mut writes = stream::iter(key_numbers)
         .map(async |number| {
             let key = format!("{PREFIX}{number}");
-            (write(&cluster, vec![put(&key, "x")]).await, key)
+            let result = write(&cluster, vec![put(&key, "x")]).await;
+            (result, key)
         })
         .buffer_unordered(MAX_IN_FLIGHT_WRITES);
-    let (mut last_ack, mut longest_gap) = (now(), Duration::ZERO);
+
+    let mut last_ack = now();
+    let mut longest_gap = Duration::ZERO;
     while let Some((result, key)) = writes.next().await {
         let ack_count = acknowledged.len() - initial_count;
-        let result =
+        let written =
             result.with_context(|| format!("only {ack_count} of {} writes were acknowledged", 2 * WRITES_PER_PHASE))?;
-        acknowledged.insert(key, result.revision);
+        acknowledged.insert(key, written.revision);
         longest_gap = longest_gap.max(now().since(last_ack));
         last_ack = now();
         if ack_count + 1 == WRITES_PER_PHASE {

@@ -16,8 +16,8 @@ use image_cloud_client::SimulatedFailureTarget;
 use super::lesson_cluster::{LessonCluster, all_nodes, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};
 
-/// Simulated loads, with which neither the lowest nor the highest ID wins. The two lowest are too close for a
-/// leadership transfer.
+/// The simulated loads of nodes 1 to 5, chosen so that the winner has neither the lowest nor the highest ID. The two
+/// lowest loads are close, so the second coordinator does not transfer leadership back when the first one recovers.
 pub const LOADS: [f64; 5] = [3.0, 0.8, 2.0, 0.2, 4.0];
 /// Use the maximum duration because learners may read slowly. The next step ends the failure early.
 const FAILURE_DURATION: Duration = SimulateFailureRequest::MAX_DURATION;
@@ -34,22 +34,22 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Resul
 }
 
 async fn show_initial_coordinator(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<ElectedCoordinator> {
-    notes
-        .start_step(LessonStep {
-            title: "The first election",
-            done: "The nodes have just started and elected a coordinator. Each has a different simulated load \
-                   (jobs.simulated_load). They first exchanged their loads (LoadQuery \
-                   and LoadResponse) and nominated the least-loaded node; the lowest node ID breaks ties. This is a \
-                   variant of the Bully algorithm. (In plain Raft, the first follower whose randomized election \
-                   timeout expires starts the election.) The nominee becomes a candidate: it starts a new numbered \
-                   period, called a term, votes for itself and sends RequestVote to the other nodes. With a majority \
-                   of the votes, it becomes the coordinator."
-                .to_owned(),
-            watch_for: "the lowest load wins, and all nodes report the same coordinator and term",
-            by_hand: vec!["client status".to_owned(), "client explain-election".to_owned()],
-            ..LessonStep::default()
-        })
-        .await;
+    let step = LessonStep {
+        title: "The first election",
+        done: "The nodes have just started and elected a coordinator. Each has a different simulated load \
+             (jobs.simulated_load). They first exchanged their loads (LoadQuery \
+             and LoadResponse) and nominated the least-loaded node; the lowest node ID breaks ties. This is a \
+             variant of the Bully algorithm. (In plain Raft, the first follower whose randomized election \
+             timeout expires starts the election.) The nominee becomes a candidate: it starts a new numbered \
+             period, called a term, votes for itself and sends RequestVote to the other nodes. With a majority \
+             of the votes, it becomes the coordinator."
+            .to_owned(),
+        watch_for: "the lowest load wins, and all nodes report the same coordinator and term",
+        by_hand: vec!["client status".to_owned(), "client explain-election".to_owned()],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     let first = lab.wait_for_coordinator(&all_nodes(), None).await?;
     explain_election(lab, notes, first).await?;
     notes.pass(format!(
@@ -70,7 +70,9 @@ async fn explain_election(
     for _ in 0..MAX_ATTEMPTS {
         let elections = lab.cluster.elections().await?;
         if let Some(election) = elections.into_iter().find(|result| result.coordinator == leadership) {
-            election.to_string().lines().for_each(|line| notes.observe(line));
+            for line in election.to_string().lines() {
+                notes.observe(line);
+            }
             return Ok(());
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -83,25 +85,25 @@ async fn fail_coordinator(
     notes: &mut LessonTranscript,
     first: ElectedCoordinator,
 ) -> Result<ElectedCoordinator> {
-    notes
-        .start_step(LessonStep {
-            title: "Fail the coordinator",
-            done: format!(
-                "Node {} simulates a hang by ignoring all messages. The followers stop receiving its heartbeats \
-                 (periodic messages that show it is alive) and hold an election without it. A single follower that \
-                 suspects a failure cannot start a new term: a majority must first confirm the failure, or agree in a \
-                 pre-vote that they would vote for the nominee.",
-                first.node
-            ),
-            watch_for: "the other nodes report a new coordinator in a later term",
-            by_hand: vec![
-                "client load 2 --add 3 --for 1m".to_owned(),
-                "client fail coordinator --for 5s".to_owned(),
-                "sleep 1; client explain-election".to_owned(),
-            ],
-            ..LessonStep::default()
-        })
-        .await;
+    let step = LessonStep {
+        title: "Fail the coordinator",
+        done: format!(
+            "Node {} simulates a hang by ignoring all messages. The followers stop receiving its heartbeats \
+             (periodic messages that show it is alive) and hold an election without it. A single follower that \
+             suspects a failure cannot start a new term: a majority must first confirm the failure, or agree in a \
+             pre-vote that they would vote for the nominee.",
+            first.node
+        ),
+        watch_for: "the other nodes report a new coordinator in a later term",
+        by_hand: vec![
+            "client load 2 --add 3 --for 1m".to_owned(),
+            "client fail coordinator --for 5s".to_owned(),
+            "sleep 1; client explain-election".to_owned(),
+        ],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     let failed_at = unix_millis();
     lab.cluster.fail(SimulatedFailureTarget::Node(first.node), FAILURE_DURATION).await?;
     let survivors = nodes_except(&[first.node]);
@@ -109,15 +111,12 @@ async fn fail_coordinator(
     explain_election(lab, notes, second).await?;
     // Use the winner's own event timestamp, since an external observer sees the election later.
     let events = lab.events().await;
-    let elected = events
+    let election_event = events
         .iter()
-        .find(|event| matches!(&event.what, NodeEventKind::Elected(elected) if elected.coordinator == second));
-    if let Some(elected) = elected {
-        notes.observe(format!(
-            "elected {} ms after node {} failed",
-            elected.at_unix_ms.saturating_sub(failed_at),
-            first.node
-        ));
+        .find(|event| matches!(&event.what, NodeEventKind::Elected(result) if result.coordinator == second));
+    if let Some(event) = election_event {
+        let failover_ms = event.at_unix_ms.saturating_sub(failed_at);
+        notes.observe(format!("elected {failover_ms} ms after node {} failed", first.node));
     }
     notes.pass(format!(
         "Node {} was coordinator in term {}. Nodes {} now report node {} in term {}.",
@@ -136,40 +135,41 @@ async fn recover_failed_node(
     failed: NodeId,
     second: ElectedCoordinator,
 ) -> Result<()> {
-    notes
-        .start_step(LessonStep {
-            title: "Recover the failed node",
-            done: format!(
-                "Node {failed} starts responding again. It was the coordinator when it failed, but the other nodes are \
-                 now in a later term. A node that sees a later term adopts it and becomes a follower, so node {failed} \
-                 steps down and catches up on the entries it missed."
-            ),
-            watch_for: "the recovered node reports the same coordinator as the others",
-            by_hand: vec!["client status".to_owned()],
-            ..LessonStep::default()
-        })
-        .await;
+    let step = LessonStep {
+        title: "Recover the failed node",
+        done: format!(
+            "Node {failed} starts responding again. It was the coordinator when it failed, but the other nodes are \
+             now in a later term. A node that sees a later term adopts it and becomes a follower, so node {failed} \
+             steps down and catches up on the entries it missed."
+        ),
+        watch_for: "the recovered node reports the same coordinator as the others",
+        by_hand: vec!["client status".to_owned()],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     lab.local.inputs().end_failure(failed)?;
     let current = lab.wait_for_coordinator(&all_nodes(), None).await?;
+    // Coordinators are ordered by their terms.
     ensure!(current >= second, "node {} is coordinator in stale term {}", current.node, current.term);
     notes.pass(format!("Node {failed} also reports node {} as coordinator in term {}.", current.node, current.term));
     Ok(())
 }
 
 async fn verify_one_coordinator_per_term(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
-    notes
-        .start_step(LessonStep {
-            title: "At most one coordinator per term",
-            done: "Each node votes for at most one candidate per term. Any two majorities of the same five nodes \
-                   overlap in at least one node, which cannot have voted for both candidates. A term therefore has at \
-                   most one coordinator (Raft's Election Safety property). To check this, the lesson collects every \
-                   coordinator that each node has seen since it started."
-                .to_owned(),
-            watch_for: "no term has two coordinators",
-            by_hand: vec!["client events".to_owned()],
-            ..LessonStep::default()
-        })
-        .await;
+    let step = LessonStep {
+        title: "At most one coordinator per term",
+        done: "Each node votes for at most one candidate per term. Any two majorities of the same five nodes \
+             overlap in at least one node, which cannot have voted for both candidates. A term therefore has at \
+             most one coordinator (Raft's Election Safety property). To check this, the lesson collects every \
+             coordinator that each node has seen since it started."
+            .to_owned(),
+        watch_for: "no term has two coordinators",
+        by_hand: vec!["client events".to_owned()],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     let mut terms: BTreeMap<Term, BTreeSet<NodeId>> = BTreeMap::new();
     for event in lab.events().await {
         if let NodeEventKind::Elected(ElectionResult { coordinator, .. })

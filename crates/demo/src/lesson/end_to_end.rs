@@ -1,4 +1,5 @@
-//! The `integration` lesson: keys and a sealed image stay available while two successive coordinators shut down.
+//! The `integration` lesson: keys and an encrypted ("sealed") image stay available while two successive coordinators
+//! shut down.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -42,26 +43,27 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Resul
 }
 
 async fn store_initial_data(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<IntegrationLessonState> {
-    notes
-        .start_step(LessonStep {
-            title: "Store a key and encrypt an image",
-            done: format!(
-                "A message is stored in the key-value store. Alice encrypts an image for Bob, who may view it {VIEWS} \
+    let step = LessonStep {
+        title: "Store a key and encrypt an image",
+        done: format!(
+            "A message is stored in the key-value store. Alice encrypts an image for Bob, who may view it {VIEWS} \
              times. His view count is recorded in the log, like all other state."
-            ),
-            watch_for: "the key reads back as written, and the image is encrypted",
-            by_hand: vec![
-                "client set message/1 hello; client get message/1".to_owned(),
-                "client register alice; client register bob".to_owned(),
-                "# use any photo as photo.jpg:".to_owned(),
-                format!("client encrypt photo.jpg --owner alice --to bob={VIEWS} -o encrypted.png"),
-            ],
-            ..LessonStep::default()
-        })
-        .await;
+        ),
+        watch_for: "the key reads back as written, and the image is encrypted",
+        by_hand: vec![
+            "client set message/1 hello; client get message/1".to_owned(),
+            "client register alice; client register bob".to_owned(),
+            "# use any photo as photo.jpg:".to_owned(),
+            format!("client encrypt photo.jpg --owner alice --to bob={VIEWS} -o encrypted.png"),
+        ],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     let mut revisions = RevisionsByKey::new();
     write_and_read_key(lab, notes, &mut revisions).await?;
-    let (alice, bob) = (register(lab, "alice").await?, register(lab, "bob").await?);
+    let alice = register(lab, "alice").await?;
+    let bob = register(lab, "bob").await?;
     let original = generate_photo()?;
     let options = ShareOptions { to: vec![("bob".to_owned(), VIEWS)], ..ShareOptions::default() };
     let photo = ("photo.png", original.clone());
@@ -102,19 +104,27 @@ async fn write_and_read_key(
     Ok(())
 }
 
-/// Requests a view as bob. Returns his remaining views, or the reason for the denial.
-async fn view_as_bob(lab: &LessonCluster, data: &IntegrationLessonState) -> Result<Result<u64, String>> {
+enum ViewResult {
+    Granted { views_left: u64 },
+    Denied { reason: String },
+}
+
+/// Requests a view as Bob. If it is granted, checks that he sees Alice's original.
+async fn view_as_bob(lab: &LessonCluster, data: &IntegrationLessonState) -> Result<ViewResult> {
     let IntegrationLessonState { sealed, bob, .. } = data;
     let secrets = std::iter::once(bob.secret());
-    match sharing::request_view(&lab.cluster, bob, secrets, sealed, new_request_id()).await.1? {
-        ImageViewOutcome::Denied(denial) => Ok(Err(error_reason(denial.reason()))),
+    let (_tried_nodes, outcome) = sharing::request_view(&lab.cluster, bob, secrets, sealed, new_request_id()).await;
+    match outcome? {
+        ImageViewOutcome::Denied(denial) => Ok(ViewResult::Denied { reason: error_reason(denial.reason()) }),
         ImageViewOutcome::Released(response, view_key) => {
             ensure!(sealed.open(&view_key)? == data.original, "the image Bob decrypted differs from Alice's original");
-            Ok(Ok(response.right.context("the response does not include the remaining views")?.left))
+            let balance = response.right.context("the response does not include the remaining views")?;
+            Ok(ViewResult::Granted { views_left: balance.left })
         }
     }
 }
 
+/// Shuts down `leader` and returns its successor. `stopped` lists the nodes that earlier steps shut down.
 async fn shut_down_coordinator(
     lab: &mut LessonCluster,
     notes: &mut LessonTranscript,
@@ -122,31 +132,35 @@ async fn shut_down_coordinator(
     leader: ElectedCoordinator,
     data: &mut IntegrationLessonState,
 ) -> Result<ElectedCoordinator> {
-    let number = data.revisions.len() + 1;
-    let remaining = nodes_except(&[stopped, &[leader.node]].concat());
-    notes
-        .start_step(LessonStep {
-            title: if stopped.is_empty() { "Shut down the coordinator" } else { "Shut down the next coordinator" },
-            done: format!(
-                "Node {} is put on standby: its process keeps running but no longer participates in the cluster. It \
+    let key_number = data.revisions.len() + 1;
+    let view_number = stopped.len() + 1;
+    let mut remaining = nodes_except(stopped);
+    remaining.retain(|node| *node != leader.node);
+    let step = LessonStep {
+        title: if stopped.is_empty() { "Shut down the coordinator" } else { "Shut down the next coordinator" },
+        done: format!(
+            "Node {} is put on standby: its process keeps running but no longer participates in the cluster. It \
              transfers leadership first, so the other nodes do not have to wait to detect a failure. Nodes {} remain.",
-                leader.node,
-                format_list(&remaining)
-            ),
-            watch_for: "another node becomes coordinator, a key is written and read, and Bob views the image",
-            by_hand: vec![
-                "client shutdown coordinator".to_owned(),
-                format!("client set message/{number} hello; client get message/{number}"),
-                format!("client view encrypted.png --user bob -o bob-{}.jpg", number - 1),
-            ],
-            ..LessonStep::default()
-        })
-        .await;
+            leader.node,
+            format_list(&remaining)
+        ),
+        watch_for: "another node becomes coordinator, a key is written and read, and Bob views the image",
+        by_hand: vec![
+            "client shutdown coordinator".to_owned(),
+            format!("client set message/{key_number} hello; client get message/{key_number}"),
+            format!("client view encrypted.png --user bob -o bob-{view_number}.jpg"),
+        ],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     lab.cluster.shut_down(leader.node).await?;
     write_and_read_key(lab, notes, &mut data.revisions).await?;
     match view_as_bob(lab, data).await? {
-        Ok(views) => notes.observe(format!("Bob viewed the image and has {views} of {VIEWS} views left")),
-        Err(denial) => bail!("Bob was denied access: {denial}"),
+        ViewResult::Granted { views_left } => {
+            notes.observe(format!("Bob viewed the image and has {views_left} of {VIEWS} views left"));
+        }
+        ViewResult::Denied { reason } => bail!("Bob was denied access: {reason}"),
     }
     let next = lab.wait_for_coordinator(&remaining, Some(leader)).await?;
     notes.pass(format!("Node {} took over from node {} in term {}.", next.node, leader.node, next.term));
@@ -158,7 +172,7 @@ async fn verify_quota_exhausted(
     notes: &mut LessonTranscript,
     data: &IntegrationLessonState,
 ) -> Result<()> {
-    notes.start_step(LessonStep {
+    let step = LessonStep {
         title: "The view quota is enforced",
         done: format!(
             "Bob has viewed the image {VIEWS} times, under two different coordinators. Both views are in the log, so \
@@ -167,11 +181,12 @@ async fn verify_quota_exhausted(
         watch_for: "Bob is denied access",
         by_hand: vec!["client view encrypted.png --user bob -o bob-3.jpg".to_owned()],
         ..LessonStep::default()
-    })
-    .await;
+    };
+    notes.start_step(step).await;
+
     match view_as_bob(lab, data).await? {
-        Ok(_) => bail!("Bob was able to exceed his quota"),
-        Err(denial) => notes.pass(format!("Bob was denied access: {denial}.")),
+        ViewResult::Granted { .. } => bail!("Bob was able to exceed his quota"),
+        ViewResult::Denied { reason } => notes.pass(format!("Bob was denied access: {reason}.")),
     }
     Ok(())
 }
@@ -182,22 +197,24 @@ async fn restart_old_coordinators(
     stopped: &[NodeId],
     data: &IntegrationLessonState,
 ) -> Result<()> {
-    notes
-        .start_step(LessonStep {
-            title: "Restart the old coordinators",
-            done: format!("Nodes {} rejoin the cluster and catch up on the entries they missed.", format_list(stopped)),
-            watch_for: "the restarted nodes have every key, and all nodes have the same state hash",
-            by_hand: vec![
-                stopped.iter().map(|node| format!("client restart {node}")).collect::<Vec<_>>().join("; "),
-                format!("client list {PREFIX}; client hash"),
-            ],
-            ..LessonStep::default()
-        })
-        .await;
+    let step = LessonStep {
+        title: "Restart the old coordinators",
+        done: format!("Nodes {} rejoin the cluster and catch up on the entries they missed.", format_list(stopped)),
+        watch_for: "the restarted nodes have every key, and all nodes have the same state hash",
+        by_hand: vec![
+            stopped.iter().map(|node| format!("client restart {node}")).collect::<Vec<_>>().join("; "),
+            format!("client list {PREFIX}; client hash"),
+        ],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     for node in stopped {
         lab.cluster.restart(*node).await?;
     }
-    lab.wait_for_catch_up(stopped).await?.into_iter().for_each(|line| notes.observe(line));
+    for line in lab.wait_for_catch_up(stopped).await? {
+        notes.observe(line);
+    }
     for node in stopped {
         let lost = find_missing(&lab.cluster.for_node(*node).await?, PREFIX, &data.revisions).await?;
         notes.observe(format!(

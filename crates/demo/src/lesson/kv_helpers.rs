@@ -50,6 +50,11 @@ pub async fn list(cluster: &Cluster, prefix: &str) -> Result<RevisionsByKey> {
 /// Returns the acknowledged keys that are missing or have a different revision. All keys must start with `prefix`.
 pub async fn find_missing(cluster: &Cluster, prefix: &str, acknowledged: &RevisionsByKey) -> Result<Vec<String>> {
     let present = list(cluster, prefix).await?;
-    let is_missing = |(key, revision): &(&String, &u64)| present.get(*key) != Some(*revision);
-    Ok(acknowledged.iter().filter(is_missing).map(|(key, _)| key.clone()).collect())
+    let mut missing = Vec::new();
+    for (key, revision) in acknowledged {
+        if present.get(key) != Some(revision) {
+            missing.push(key.clone());
+        }
+    }
+    Ok(missing)
 }

@@ -18,6 +18,7 @@ const NODE_COUNT: u16 = 5;
 const SEED: u64 = 1;
 /// Number of log entries that a lesson inspects.
 const MAX_LOG_ENTRIES: usize = 20;
+const SHOWN_HASH_DIGITS: usize = 16;
 
 /// A running cluster for one lesson. Dropping it stops the nodes.
 pub struct LessonCluster {
@@ -44,7 +45,8 @@ impl LessonCluster {
     /// Starts the nodes and waits until they are ready.
     pub async fn start(run_id: &str, logs: &Path, loads: &[f64]) -> Result<LessonCluster> {
         let mut nodes = ScriptedCluster::start(NODE_COUNT, loads, SEED, run_id, logs)?;
-        Ok(LessonCluster { initial_leader: nodes.wait_until_ready().await?, nodes })
+        let initial_leader = nodes.wait_until_ready().await?;
+        Ok(LessonCluster { nodes, initial_leader })
     }
 
     /// Waits until all nodes have applied the same entries, compares their state hashes and returns a summary sentence.
@@ -53,7 +55,8 @@ impl LessonCluster {
     /// Fails if the hashes differ or the nodes do not converge in time.
     pub async fn verify_replicas(&self) -> Result<String> {
         let StateHashResponse { commit, hash } = wait_for_convergence(&self.cluster).await?;
-        Ok(format!("All {NODE_COUNT} nodes have {commit} entries and the same state hash: {}…", &hash[..16]))
+        let short_hash = &hash[..SHOWN_HASH_DIGITS];
+        Ok(format!("All {NODE_COUNT} nodes have {commit} entries and the same state hash: {short_hash}…"))
     }
 
     /// Returns all events retained by the nodes, in time order.
@@ -63,13 +66,9 @@ impl LessonCluster {
 
     /// Returns the last log entries and the nodes that have each one.
     pub async fn log_rows(&self) -> Vec<RaftLogComparisonRow> {
-        let tails: Vec<_> = self
-            .status_client
-            .log_tails(MAX_LOG_ENTRIES, false)
-            .await
-            .into_iter()
-            .filter_map(|(_, tail)| tail.ok())
-            .collect();
+        let include_all = false;
+        let responses = self.status_client.log_tails(MAX_LOG_ENTRIES, include_all).await;
+        let tails: Vec<_> = responses.into_iter().filter_map(|(_address, tail)| tail.ok()).collect();
         RaftLogComparison::from_tails(&tails, MAX_LOG_ENTRIES).entries
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use futures::future::try_join_all;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::console::HAS_POSIX_SHELL;
@@ -33,23 +33,23 @@ pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Resul
 
 async fn write_through_follower(lab: &LessonCluster, notes: &mut LessonTranscript, follower: NodeId) -> Result<()> {
     let other_nodes = nodes_except(&[follower]);
-    notes
-        .start_step(LessonStep {
-            title: "Write to one node, read from the others",
-            done: format!(
-                "The client asks node {follower}, a follower, to set a key. It forwards the write to node {}, the \
+    let step = LessonStep {
+        title: "Write to one node, read from the others",
+        done: format!(
+            "The client asks node {follower}, a follower, to set a key. It forwards the write to node {}, the \
              coordinator, which appends an entry to its log and sends it to the followers in AppendEntries requests. \
              Once a majority has stored the entry on disk, it is committed and node {follower} responds.",
-                lab.initial_leader.node
-            ),
-            watch_for: "every other node returns the new value",
-            by_hand: vec![
-                format!("client set {COLOR_KEY} blue --node {follower}"),
-                format!("client get {COLOR_KEY} --node {}", other_nodes[0]),
-            ],
-            ..LessonStep::default()
-        })
-        .await;
+            lab.initial_leader.node
+        ),
+        watch_for: "every other node returns the new value",
+        by_hand: vec![
+            format!("client set {COLOR_KEY} blue --node {follower}"),
+            format!("client get {COLOR_KEY} --node {}", other_nodes[0]),
+        ],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     let written = write(&lab.cluster.for_node(follower).await?, vec![put(COLOR_KEY, "blue")]).await?;
     notes.observe(format!("node {follower}: committed as log entry {}", written.commit));
     verify_color(lab, notes, &other_nodes, "blue").await?;
@@ -73,20 +73,22 @@ async fn verify_color(
 }
 
 async fn compare_logs(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
-    notes
-        .start_step(LessonStep {
-            title: "Compare the logs",
-            done: "A node's state comes only from applying the committed entries of its log in order, so \
+    let step = LessonStep {
+        title: "Compare the logs",
+        done: "A node's state comes only from applying the committed entries of its log in order, so \
              nodes with the same log have the \
              same state. To compare them, each node computes a hash of its state: a short fingerprint that changes if \
              even one character differs."
-                .to_owned(),
-            watch_for: "all nodes have the same number of entries and the same state hash",
-            by_hand: vec!["client log".to_owned(), "client hash".to_owned()],
-            ..LessonStep::default()
-        })
-        .await;
-    for row in lab.log_rows().await.iter().rev().take(SHOWN_ENTRIES).rev() {
+            .to_owned(),
+        watch_for: "all nodes have the same number of entries and the same state hash",
+        by_hand: vec!["client log".to_owned(), "client hash".to_owned()],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
+    let rows = lab.log_rows().await;
+    let first_shown = rows.len().saturating_sub(SHOWN_ENTRIES);
+    for row in &rows[first_shown..] {
         notes.observe(format!("entry {}, term {}: {}", row.entry, row.term, row.does));
     }
     notes.pass(lab.verify_replicas().await?);
@@ -94,40 +96,41 @@ async fn compare_logs(lab: &LessonCluster, notes: &mut LessonTranscript) -> Resu
 }
 
 async fn increment_concurrently(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
-    notes
-        .start_step(LessonStep {
-            title: "Write to all nodes concurrently",
-            done: format!(
-                "Each node receives {INCREMENTS_PER_NODE} concurrent requests to increment the same counter. \
+    let step = LessonStep {
+        title: "Write to all nodes concurrently",
+        done: format!(
+            "Each node receives {INCREMENTS_PER_NODE} concurrent requests to increment the same counter. \
              Without a common order, two nodes could read the same value and both add 1, losing an update. The log \
              serializes the increments."
-            ),
-            watch_for: "no counter value is repeated or skipped",
-            by_hand: vec![
-                match HAS_POSIX_SHELL {
-                    true => "for n in 1 2 3 4 5; do client incr visits --node $n & done; wait".to_owned(),
-                    false => format!("1..5 | % {{ {} }}", client_in_background("incr visits --node $_")),
-                },
-                "client get visits".to_owned(),
-            ],
-            ..LessonStep::default()
-        })
-        .await;
+        ),
+        watch_for: "no counter value is repeated or skipped",
+        by_hand: vec![
+            if HAS_POSIX_SHELL {
+                "for n in 1 2 3 4 5; do client incr visits --node $n & done; wait".to_owned()
+            } else {
+                format!("1..5 | % {{ {} }}", client_in_background("incr visits --node $_"))
+            },
+            "client get visits".to_owned(),
+        ],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     let start = now();
     let tasks = all_nodes().into_iter().map(async |node| increment_counter(&lab.cluster.for_node(node).await?).await);
     let sums: Vec<i64> = try_join_all(tasks).await?.concat();
     let elapsed_ms = now().since(start).as_millis();
-    let distinct = BTreeSet::from_iter(&sums);
-    let (first, last) = distinct.first().zip(distinct.last()).context("no increments completed")?;
+
+    let distinct: BTreeSet<i64> = sums.iter().copied().collect();
+    let (Some(&first), Some(&last)) = (distinct.first(), distinct.last()) else {
+        bail!("no increments completed");
+    };
     notes.observe(format!("{} responses in {elapsed_ms} ms, with values from {first} to {last}", sums.len()));
-    let is_complete = distinct.len() == sums.len() && (**first, **last) == (1, sums.len() as i64);
+    // N increments must return each of the values 1 to N exactly once.
+    let is_complete = distinct.len() == sums.len() && first == 1 && last == sums.len() as i64;
     ensure!(is_complete, "{} increments returned {} distinct values, up to {last}", sums.len(), distinct.len());
-    notes.pass(format!(
-        "{} increments, {} distinct values. {}",
-        sums.len(),
-        distinct.len(),
-        lab.verify_replicas().await?
-    ));
+    let replica_summary = lab.verify_replicas().await?;
+    notes.pass(format!("{} increments, {} distinct values. {replica_summary}", sums.len(), distinct.len()));
     Ok(())
 }
 
@@ -146,29 +149,27 @@ async fn increment_counter(cluster: &Cluster) -> Result<Vec<i64>> {
 }
 
 async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript, first_node: NodeId) -> Result<()> {
-    let writers = [(first_node, "red"), (nodes_except(&[first_node])[0], "green")];
-    notes.start_step(LessonStep {
+    let second_node = nodes_except(&[first_node])[0];
+    let step = LessonStep {
         title: "Race two compare-and-swap writes",
         done: "Two nodes are asked at the same time to change the color, but only if it is still blue. The write that \
              comes first in the log wins. By the time the second is applied, the color is no longer blue on any node."
             .to_owned(),
         watch_for: "one write succeeds, the other is rejected, and all nodes have the winning color",
         by_hand: vec![
-            client_in_background(&format!("cas {COLOR_KEY} blue {} --node {}", writers[0].1, writers[0].0)),
-            format!("client cas {COLOR_KEY} blue {} --node {}", writers[1].1, writers[1].0),
+            client_in_background(&format!("cas {COLOR_KEY} blue red --node {first_node}")),
+            format!("client cas {COLOR_KEY} blue green --node {second_node}"),
             format!("client get {COLOR_KEY}"),
         ],
         ..LessonStep::default()
-    })
-    .await;
+    };
+    notes.start_step(step).await;
+
+    let writers = [(first_node, "red"), (second_node, "green")];
     let swaps = writers.map(async |(node, color)| {
-        let is_blue = KvBatchOperation::Require {
-            key: COLOR_KEY.to_owned(),
-            present: None,
-            mod_revision: None,
-            value: Some("blue".to_owned()),
-        };
-        anyhow::Ok((node, color, write(&lab.cluster.for_node(node).await?, vec![is_blue, put(COLOR_KEY, color)]).await))
+        let client = lab.cluster.for_node(node).await?;
+        let outcome = write(&client, swap_blue_for(color)).await;
+        anyhow::Ok((node, color, outcome))
     });
     let mut winners = Vec::new();
     for (node, color, outcome) in try_join_all(swaps).await? {
@@ -185,14 +186,27 @@ async fn race_compare_and_swap(lab: &LessonCluster, notes: &mut LessonTranscript
     }
     let [winner] = winners[..] else { bail!("{} of the two writes succeeded, expected exactly one", winners.len()) };
     verify_color(lab, notes, &all_nodes(), winner).await?;
-    notes.pass(format!("The color is {winner} on every node. {}", lab.verify_replicas().await?));
+    let replica_summary = lab.verify_replicas().await?;
+    notes.pass(format!("The color is {winner} on every node. {replica_summary}"));
     Ok(())
+}
+
+/// Builds a compare-and-swap: a batch that sets the color only if it is still blue.
+fn swap_blue_for(color: &str) -> Vec<KvBatchOperation> {
+    let require_blue = KvBatchOperation::Require {
+        key: COLOR_KEY.to_owned(),
+        present: None,
+        mod_revision: None,
+        value: Some("blue".to_owned()),
+    };
+    vec![require_blue, put(COLOR_KEY, color)]
 }
 
 /// Returns a shell command that runs `client` without waiting for it.
 fn client_in_background(arguments: &str) -> String {
-    match HAS_POSIX_SHELL {
-        true => format!("client {arguments} &"),
-        false => format!("Start-Process -NoNewWindow client \"{arguments}\""),
+    if HAS_POSIX_SHELL {
+        format!("client {arguments} &")
+    } else {
+        format!("Start-Process -NoNewWindow client \"{arguments}\"")
     }
 }

@@ -26,10 +26,16 @@ pub(super) async fn run(arguments: &LessonArguments) -> Result<bool> {
         if matches!(line.trim().to_lowercase().as_str(), "q" | "quit" | "exit") {
             return Ok(all_passed);
         }
-        match line.split_whitespace().map(str::parse).collect::<Result<Vec<LessonSelection>, String>>() {
+        let parsed: Result<Vec<LessonSelection>, String> = line.split_whitespace().map(str::parse).collect();
+        match parsed {
             Ok(selection) if selection.is_empty() => {}
             Ok(selection) if catalog::wants_inside(&selection) => save_walkthrough(arguments)?,
-            Ok(selection) => all_passed &= run_sequence(&catalog::selected_lessons(&selection), arguments).await?,
+            Ok(selection) => {
+                let passed = run_sequence(&catalog::selected_lessons(&selection), arguments).await?;
+                if !passed {
+                    all_passed = false;
+                }
+            }
             Err(error) => {
                 print_result(&format!("{}\n", format_error(error)));
             }

@@ -21,9 +21,13 @@ use crate::console::terminal::error_reason;
 const PREFIX: &str = "side/";
 const MINORITY_KEY: &str = "side/smaller";
 const MAJORITY_KEY: &str = "side/larger";
+/// How long to wait for the write that the partitioned coordinator cannot commit.
+const STALE_WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub async fn run(lab: &mut LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
-    let mut minority = [lab.initial_leader.node, nodes_except(&[lab.initial_leader.node])[0]];
+    let coordinator = lab.initial_leader.node;
+    let follower = nodes_except(&[coordinator])[0];
+    let mut minority = [coordinator, follower];
     minority.sort_unstable();
     let majority = nodes_except(&minority);
     partition_coordinator(lab, notes, &minority, &majority).await?;
@@ -39,7 +43,7 @@ async fn partition_coordinator(
     majority: &[NodeId],
 ) -> Result<()> {
     let first = lab.initial_leader;
-    notes.start_step(LessonStep {
+    let step = LessonStep {
         title: "Partition the coordinator",
         done: format!(
             "The network is split into a minority (nodes {}) and a majority (nodes {}), as if the cable between two \
@@ -56,20 +60,20 @@ async fn partition_coordinator(
             "client status".to_owned(),
         ],
         ..LessonStep::default()
-    })
-    .await;
-    // Cut each link at both ends.
-    let cut_links = async |node: NodeId, peers: &[NodeId]| {
-        let fault = |peer: &NodeId| NetworkLinkFault { cut_in: true, cut_out: true, ..NetworkLinkFault::none(*peer) };
-        lab.cluster.set_faults(node, &peers.iter().map(fault).collect::<Vec<_>>()).await
     };
-    try_join_all(
-        all_nodes().into_iter().map(|node| cut_links(node, if minority.contains(&node) { majority } else { minority })),
-    )
-    .await?;
+    notes.start_step(step).await;
+
+    // Cut each link at both ends.
+    let cuts = all_nodes().into_iter().map(async |node| {
+        let other_side = if minority.contains(&node) { majority } else { minority };
+        let faults: Vec<_> = other_side.iter().copied().map(cut_link_to).collect();
+        lab.cluster.set_faults(node, &faults).await
+    });
+    try_join_all(cuts).await?;
+
     // The old coordinator has not detected the partition yet. It appends this write to its log but can never commit it.
     let old_leader = lab.cluster.for_node(first.node).await?;
-    let _ = timeout(Duration::from_millis(200), write(&old_leader, vec![put(MINORITY_KEY, "early")])).await;
+    let _ = timeout(STALE_WRITE_TIMEOUT, write(&old_leader, vec![put(MINORITY_KEY, "early")])).await;
     let second = lab.wait_for_coordinator(majority, Some(first)).await?;
     notes.pass(format!(
         "Node {} was coordinator in term {}. Nodes {} now report node {} in term {}.",
@@ -82,13 +86,18 @@ async fn partition_coordinator(
     Ok(())
 }
 
+/// Returns the fault that drops all messages from and to `peer`.
+fn cut_link_to(peer: NodeId) -> NetworkLinkFault {
+    NetworkLinkFault { cut_in: true, cut_out: true, ..NetworkLinkFault::none(peer) }
+}
+
 async fn verify_minority_rejects_writes(
     lab: &LessonCluster,
     notes: &mut LessonTranscript,
     minority: &[NodeId],
 ) -> Result<()> {
     let target = lab.initial_leader.node;
-    notes.start_step(LessonStep {
+    let step = LessonStep {
         title: "The minority cannot commit",
         done: format!(
             "The client asks node {target}, the old coordinator, to set a key. If that succeeded, the two sides would \
@@ -99,11 +108,12 @@ async fn verify_minority_rejects_writes(
         watch_for: "the write is not acknowledged, and the minority commits nothing",
         by_hand: vec![format!("client set {MINORITY_KEY} here --node {target}")],
         ..LessonStep::default()
-    })
-    .await;
+    };
+    notes.start_step(step).await;
+
     // Wait until the old coordinator has detected the loss of quorum.
     let has_no_quorum = |status: &NodeStatus| status.node == target && status.without_quorum_ms.is_some();
-    let before =
+    let statuses_before =
         lab.wait_until(minority, |statuses| statuses.iter().any(has_no_quorum).then(|| statuses.to_vec())).await?;
     match write(&lab.cluster.for_node(target).await?, vec![put(MINORITY_KEY, "here")]).await {
         Ok(written) => bail!("node {target} committed the write as log entry {}", written.commit),
@@ -112,8 +122,10 @@ async fn verify_minority_rejects_writes(
         }
         Err(error) => return Err(error.into()),
     }
-    let after = lab.wait_until(minority, |statuses| Some(statuses.to_vec())).await?;
-    for (before, after) in before.iter().zip(&after) {
+
+    // This condition accepts any statuses, so it only fetches the current ones.
+    let statuses_after = lab.wait_until(minority, |statuses| Some(statuses.to_vec())).await?;
+    for (before, after) in statuses_before.iter().zip(&statuses_after) {
         let node = after.node;
         notes.observe(format!(
             "node {node} had {} committed entries before the write and has {} now",
@@ -134,54 +146,76 @@ async fn verify_majority_accepts_writes(
     majority: &[NodeId],
 ) -> Result<()> {
     let target = majority[0];
-    notes
-        .start_step(LessonStep {
-            title: "The majority keeps working",
-            done: format!(
-                "The client sends a similar write to node {target}. Three of five nodes are a majority, so they can \
-                 commit without the other two."
-            ),
-            watch_for: "the write is committed, and every node in the majority has the value",
-            by_hand: vec![
-                format!("client set {MAJORITY_KEY} here --node {target}"),
-                format!("client get {MAJORITY_KEY} --node {}", majority[1]),
-            ],
-            ..LessonStep::default()
-        })
-        .await;
+    let step = LessonStep {
+        title: "The majority keeps working",
+        done: format!(
+            "The client sends a similar write to node {target}. Three of five nodes are a majority, so they can \
+             commit without the other two."
+        ),
+        watch_for: "the write is committed, and every node in the majority has the value",
+        by_hand: vec![
+            format!("client set {MAJORITY_KEY} here --node {target}"),
+            format!("client get {MAJORITY_KEY} --node {}", majority[1]),
+        ],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
     let written = write(&lab.cluster.for_node(target).await?, vec![put(MAJORITY_KEY, "here")]).await?;
     notes.observe(format!("node {target}: committed as log entry {}", written.commit));
     for node in majority {
-        notes.observe(format!(
-            "node {node}: {MAJORITY_KEY} is {}",
-            get(&lab.cluster.for_node(*node).await?, MAJORITY_KEY).await?
-        ));
+        let value = get(&lab.cluster.for_node(*node).await?, MAJORITY_KEY).await?;
+        notes.observe(format!("node {node}: {MAJORITY_KEY} is {value}"));
     }
     notes.pass(format!("The value was written via node {target} and read from nodes {}.", format_list(majority)));
     Ok(())
 }
 
 async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Result<()> {
-    notes
-        .start_step(LessonStep {
-            title: "Heal the partition",
-            done:
-                "The two sides can communicate again. The old coordinator sees the later term and becomes a follower. \
-                 When an entry in AppendEntries conflicts with a follower's log (same index, different term), the \
-                 follower deletes its own entry and all later ones, and appends the coordinator's entries."
-                    .to_owned(),
-            watch_for: "there is one coordinator, and every node has only the key written by the majority",
-            by_hand: vec![
-                "client log".to_owned(),
-                "client heal".to_owned(),
-                "client log".to_owned(),
-                format!("client list {PREFIX}"),
-            ],
-            ..LessonStep::default()
-        })
-        .await;
-    let is_stale_write = |row: &RaftLogComparisonRow| row.does.contains("early");
-    let log = lab.log_rows().await;
+    let step = LessonStep {
+        title: "Heal the partition",
+        done: "The two sides can communicate again. The old coordinator sees the later term and becomes a follower. \
+             When an entry in AppendEntries conflicts with a follower's log (same index, different term), the \
+             follower deletes its own entry and all later ones, and appends the coordinator's entries."
+            .to_owned(),
+        watch_for: "there is one coordinator, and every node has only the key written by the majority",
+        by_hand: vec![
+            "client log".to_owned(),
+            "client heal".to_owned(),
+            "client log".to_owned(),
+            format!("client list {PREFIX}"),
+        ],
+        ..LessonStep::default()
+    };
+    notes.start_step(step).await;
+
+    let stale_entry = show_stale_entry(notes, lab.log_rows().await)?;
+
+    // An empty list of faults restores all links of a node.
+    try_join_all(all_nodes().into_iter().map(|node| lab.cluster.set_faults(node, &[]))).await?;
+    let leader = lab.wait_for_coordinator(&all_nodes(), Some(lab.initial_leader)).await?;
+    let replica_summary = lab.verify_replicas().await?;
+    verify_entry_replaced(notes, &lab.log_rows().await, &stale_entry)?;
+
+    for node in all_nodes() {
+        let keys: Vec<String> = list(&lab.cluster.for_node(node).await?, PREFIX).await?.into_keys().collect();
+        notes.observe(format!("node {node} has {}", keys.join(", ")));
+        ensure!(keys == [MAJORITY_KEY], "node {node} should have only {MAJORITY_KEY}");
+    }
+    notes.pass(format!(
+        "All nodes report node {} as coordinator in term {}. {replica_summary}",
+        leader.node, leader.term
+    ));
+    Ok(())
+}
+
+/// Returns whether a log entry holds the write that the old coordinator appended but could not commit.
+fn is_stale_write(row: &RaftLogComparisonRow) -> bool {
+    row.does.contains("early")
+}
+
+/// Shows which nodes have the stale write in their logs, and returns its entry.
+fn show_stale_entry(notes: &mut LessonTranscript, log: Vec<RaftLogComparisonRow>) -> Result<RaftLogComparisonRow> {
     let stale_entry = log
         .into_iter()
         .find(is_stale_write)
@@ -198,10 +232,15 @@ async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Re
         stale_entry.does,
         format_nodes(&holders.collect::<Vec<_>>())
     ));
-    try_join_all(all_nodes().into_iter().map(|node| lab.cluster.set_faults(node, &[]))).await?;
-    let leader = lab.wait_for_coordinator(&all_nodes(), Some(lab.initial_leader)).await?;
-    let replica_summary = lab.verify_replicas().await?;
-    let log = lab.log_rows().await;
+    Ok(stale_entry)
+}
+
+/// Checks that the stale write is gone from the log, and shows the entry that took its place.
+fn verify_entry_replaced(
+    notes: &mut LessonTranscript,
+    log: &[RaftLogComparisonRow],
+    stale_entry: &RaftLogComparisonRow,
+) -> Result<()> {
     ensure!(!log.iter().any(is_stale_write), "an uncommitted entry from the minority is still in the log");
     if let Some(replacement) = log.iter().find(|row| row.entry == stale_entry.entry) {
         notes.observe(format!(
@@ -209,14 +248,5 @@ async fn heal_partition(lab: &LessonCluster, notes: &mut LessonTranscript) -> Re
             replacement.entry, replacement.term, replacement.does
         ));
     }
-    for node in all_nodes() {
-        let keys: Vec<String> = list(&lab.cluster.for_node(node).await?, PREFIX).await?.into_keys().collect();
-        notes.observe(format!("node {node} has {}", keys.join(", ")));
-        ensure!(keys == [MAJORITY_KEY], "node {node} should have only {MAJORITY_KEY}");
-    }
-    notes.pass(format!(
-        "All nodes report node {} as coordinator in term {}. {replica_summary}",
-        leader.node, leader.term
-    ));
     Ok(())
 }

@@ -12,11 +12,6 @@ use crate::format::wrap_text;
 /// Maximum line width, for readability on wide terminals.
 const MAX_COLUMNS: usize = 80;
 
-/// Prints a wrapped paragraph with a hanging indent after `prefix`.
-fn print_paragraph(prefix: &str, text: &str) {
-    print_result(&(wrap_text(prefix, text, columns().min(MAX_COLUMNS)) + "\n"));
-}
-
 /// Prints the lessons with their commands.
 pub fn print_lesson_list() {
     print_result("Five guided lessons on a five-node cluster:\n\n");
@@ -70,7 +65,9 @@ pub fn print_update(notes: &LessonTranscript, update: LessonStepUpdate) {
         }
         LessonStepUpdate::Observed => {
             let label = if step.seen.len() == 1 { "observed" } else { "" };
-            step.seen.last().into_iter().for_each(|text| print_labeled(label, text));
+            if let Some(text) = step.seen.last() {
+                print_labeled(label, text);
+            }
         }
         LessonStepUpdate::Finished => print_verdict(step),
     }
@@ -81,9 +78,15 @@ fn print_step_intro(number: usize, step: &LessonStep) {
     print_paragraph("   ", &step.done);
     print_labeled("expected", step.watch_for);
     for (index, command) in step.by_hand.iter().enumerate() {
+        let label = if index == 0 { "try it" } else { "" };
         // Leave commands unwrapped so that they can be copied.
-        print_result(&format!("   {:<11}{command}\n", if index == 0 { "try it" } else { "" }));
+        print_result(&format!("   {label:<11}{command}\n"));
     }
+}
+
+/// Prints a wrapped paragraph with a hanging indent after `prefix`.
+fn print_paragraph(prefix: &str, text: &str) {
+    print_result(&(wrap_text(prefix, text, columns().min(MAX_COLUMNS)) + "\n"));
 }
 
 fn print_labeled(label: &str, text: &str) {
@@ -98,7 +101,8 @@ fn print_verdict(step: &LessonStep) {
     };
     // Wrap before adding color, because escape sequences have no display width.
     let lines = wrap_text(&format!("   {label:<11}"), text, columns().min(MAX_COLUMNS));
-    print_result(&(lines.replacen(label, &paint(label, style, detect_color_mode()), 1) + "\n"));
+    let colored_label = paint(label, style, detect_color_mode());
+    print_result(&(lines.replacen(label, &colored_label, 1) + "\n"));
 }
 
 /// Prints each lesson's verdict and the totals.

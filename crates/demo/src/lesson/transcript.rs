@@ -59,21 +59,21 @@ pub struct LessonTranscript {
 }
 
 impl LessonTranscript {
-    /// Creates empty notes that call `on_update` on each update. With a `board`, the page also shows the lesson and the
-    /// user starts each step there.
+    /// Creates an empty transcript that calls `on_update` on each update. With a `panel`, the browser page also shows
+    /// the lesson and the user starts each step there.
     pub fn new(
         lesson: DemoLesson,
         on_update: fn(&LessonTranscript, LessonStepUpdate),
-        board: Option<LessonPanel>,
+        panel: Option<LessonPanel>,
     ) -> LessonTranscript {
-        LessonTranscript { lesson, claim: lesson.guarantee(), steps: Vec::new(), on_update, panel: board }
+        LessonTranscript { lesson, claim: lesson.guarantee(), steps: Vec::new(), on_update, panel }
     }
 
     /// Publishes an update to the terminal and the page.
     fn publish(&self, update: LessonStepUpdate) {
         (self.on_update)(self, update);
-        if let Some(board) = &self.panel {
-            board.show(self);
+        if let Some(panel) = &self.panel {
+            panel.show(self);
         }
     }
 
@@ -86,8 +86,8 @@ impl LessonTranscript {
 
     /// Waits for the user to press the button with this label. Returns immediately if there is no page.
     pub async fn wait_for_button(&self, button: &'static str) {
-        if let Some(board) = &self.panel {
-            board.wait(button).await;
+        if let Some(panel) = &self.panel {
+            panel.wait(button).await;
         }
     }
 

@@ -1,7 +1,9 @@
 //! Combines the records of concurrent runs into the record of one run.
 //!
-//! The merged run uses the clock of its first run that measured any. Runs against the same cluster have measured their offsets from the
-//! same nodes, which gives their offsets from each other. Other runs are aligned by their wall clocks.
+//! Each run, called a part here, recorded its times on the clock of its own machine. A run normally also measures how
+//! far each node's clock is from its own. The first part with such measurements is the reference, and the merged run
+//! uses its clock. Two parts that measured the same node can be aligned through that node's clock. The times of any
+//! other part are taken as they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,18 +17,23 @@ use crate::analyze::run_analysis::report_of;
 use crate::cluster::history::ClusterObservations;
 use crate::cluster::node_load::MAX_POINTS;
 use crate::load::generator_limits::GeneratorLimitHit;
+use crate::load::processor_meter::ProcessorUsage;
 use crate::load::request_record::LoadRequestRecord;
 use crate::load::request_recorder::RecordSink;
 use crate::load::verification_workers::VerificationStats;
 use crate::record::manifest::{MergedRunSummary, RunManifest};
 use crate::record::run_directory;
 use crate::record::run_record::RunRecord;
-use crate::record::settings::{InputImageStats, LoadTestSettings, ToolVersion};
+use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, ToolVersion};
 
 /// A warning is given if all runs were active together for less than this fraction of the combined time span.
 const MIN_OVERLAP: f64 = 0.75;
 const DIFFERENT_CLUSTERS: &str = "the runs used different clusters, so the report has no failures or elections; hint: \
     send the load to one cluster with --attach URL";
+const LOST_CONTACT: &str =
+    "the load generator lost contact with nodes, which affects the merged results; see its own report";
+/// An index that matches no input image.
+const UNKNOWN_IMAGE: usize = usize::MAX;
 
 #[derive(Debug, Error, PartialEq)]
 pub enum MergeError {
@@ -40,77 +47,10 @@ pub enum MergeError {
     NoOverlap { early: String, ended: String, late: String, gap_s: f64 },
 }
 
-/// One of the runs to merge.
-struct Part<'a> {
-    record: &'a RunRecord,
-    /// Converts its times to the merged run's clock.
-    shift_ms: i64,
-    /// The run itself, or the runs from which it was merged.
-    singles: Vec<MergedRunSummary>,
-    /// The other runs' responses hide this from the merged analysis.
-    has_lost_contact: bool,
-}
-
-impl<'a> Part<'a> {
-    fn new(record: &'a RunRecord, reference: &RunManifest) -> Part<'a> {
-        let manifest = &record.manifest;
-        let shared_clocks =
-            manifest.cluster.clocks.iter().filter(|_| share_cluster(manifest, reference)).filter_map(|own| {
-                let other = reference.cluster.clocks.iter().find(|other| other.node == own.node)?;
-                Some((own.error_ms.saturating_add(other.error_ms), own.offset_ms.saturating_sub(other.offset_ms)))
-            });
-        let mut part = Part {
-            record,
-            shift_ms: shared_clocks.min().map_or(0, |(_, shift)| shift),
-            has_lost_contact: false,
-            singles: manifest.merged_from.clone(),
-        };
-        if part.singles.is_empty() {
-            let report = report_of(record).base;
-            part.has_lost_contact = !report.connection_losses.is_empty();
-            part.singles.push(MergedRunSummary {
-                id: report.run.id,
-                path: record.directory.display().to_string(),
-                started_unix_ms: report.run.started_unix_ms,
-                duration_s: report.totals.duration_s,
-                clients: report.run.clients,
-                requests: report.totals.requests,
-                metrics: report.metrics,
-            });
-        }
-        let shift_ms = part.shift_ms;
-        part.singles
-            .iter_mut()
-            .for_each(|single| single.started_unix_ms = single.started_unix_ms.saturating_add_signed(shift_ms));
-        part
-    }
-
-    fn shift(&self, at_ms: u64) -> u64 {
-        at_ms.saturating_add_signed(self.shift_ms)
-    }
-
-    /// Names the run in one of its remarks.
-    fn attribute(&self, remark: &str) -> String {
-        format!("{}: {remark}", self.record.directory.display())
-    }
-
-    fn start_ms(&self) -> u64 {
-        self.shift(self.record.manifest.run.started_unix_ms)
-    }
-}
-
-/// Earlier releases did not record the cluster's ID.
-fn share_cluster(left: &RunManifest, right: &RunManifest) -> bool {
-    match (&left.cluster.cluster_id, &right.cluster.cluster_id) {
-        (Some(left), Some(right)) => left == right,
-        _ => !left.run.attached.is_empty() && !right.run.attached.is_empty(),
-    }
-}
-
 /// The merge of several runs.
 pub struct MergedRun<'a> {
     parts: Vec<Part<'a>>,
-    /// The manifest's notes start with these.
+    /// Problems that affect the merged results. They are also the first notes in the manifest.
     pub warnings: Vec<String>,
     pub manifest: RunManifest,
     pub events: Vec<NodeEvent>,
@@ -130,115 +70,38 @@ impl<'a> MergedRun<'a> {
         let records = || [first].into_iter().chain(others);
         let reference = records().find(|record| !record.manifest.cluster.clocks.is_empty()).unwrap_or(first);
         let parts: Vec<Part<'a>> = records().map(|record| Part::new(record, &reference.manifest)).collect();
-        let manifests = || parts.iter().map(|part| &part.record.manifest);
-        let merged_from: Vec<MergedRunSummary> = parts.iter().flat_map(|part| part.singles.clone()).collect();
+        let merged_from: Vec<MergedRunSummary> = parts.iter().flat_map(|part| part.original_runs.clone()).collect();
         let start_ms = parts.iter().map(Part::start_ms).min().unwrap_or(0);
-        let mut notes: Vec<String> = parts.iter().flat_map(|part| part.record.warnings.clone()).collect();
-        notes.extend(check_overlap(&merged_from, start_ms).ok().flatten());
-        let lost_contact =
-            "the load generator lost contact with nodes, which affects the merged results; see its own report";
-        notes.extend(parts.iter().filter(|part| part.has_lost_contact).map(|part| part.attribute(lost_contact)));
 
-        let mut differs = |name: &str, value: fn(&RunManifest) -> String| {
-            let values = Vec::from_iter(manifests().map(value).collect::<BTreeSet<_>>());
-            notes.extend(
-                (values.len() > 1).then(|| format!("the runs differ in their {name} setting: {}", values.join(", "))),
-            );
-            values.len() > 1
-        };
-        differs("model", |manifest| manifest.run.model.to_owned());
-        differs("placement", |manifest| manifest.conditions.placement.clone());
-        differs("nodes", |manifest| manifest.run.nodes.to_string());
-        differs("verify", |manifest| manifest.run.verify.clone());
-        let is_mix = differs("operation", |manifest| manifest.run.operation.clone());
-        let injector = manifests().find(|manifest| manifest.run.failures != "none").unwrap_or(&first.manifest);
-        let rate = manifests().map(|manifest| manifest.run.rate).sum::<Option<f64>>();
-        let run = LoadTestSettings {
-            id: id.to_owned(),
-            started_unix_ms: start_ms,
-            model: if rate.is_some() { "open" } else { "closed" },
-            rate,
-            clients: manifests().map(|manifest| manifest.run.clients).fold(0, u32::saturating_add),
-            operation: if is_mix { "mix".to_owned() } else { first.manifest.run.operation.clone() },
-            failures: injector.run.failures.clone(),
-            partial: manifests().any(|manifest| manifest.run.partial),
-            ..first.manifest.run.clone()
-        };
-        notes.extend(run.partial.then(|| "at least one run was interrupted".to_owned()));
-        let has_faults = manifests().any(|manifest| manifest.rights.as_ref().is_some_and(|rights| !rights.is_valid()));
-        notes.extend(has_faults.then(|| "at least one run found incorrect view counts; see its own report".to_owned()));
-        let is_one_cluster = manifests()
-            .enumerate()
-            .all(|(index, left)| manifests().skip(index + 1).all(|right| share_cluster(left, right)));
-        let (cluster, events) = if is_one_cluster {
-            (merge_observations(&parts, start_ms), merge_events(&parts))
+        let mut warnings = collect_warnings(&parts, &merged_from, start_ms);
+        let mut manifest = merge_manifests(&parts, merged_from, id, start_ms);
+        let mut events = Vec::new();
+        if all_share_cluster(&parts) {
+            manifest.cluster = merge_observations(&parts, start_ms);
+            events = merge_events(&parts);
         } else {
-            notes.push(DIFFERENT_CLUSTERS.to_owned());
-            (ClusterObservations { has_gaps: true, ..ClusterObservations::default() }, Vec::new())
-        };
-        let mut images: Vec<InputImageStats> = manifests().flat_map(|manifest| manifest.images.clone()).collect();
-        let mut names = BTreeSet::new();
-        images.retain(|image| names.insert(image.name.clone()));
-        let utilization = |part: &&Part<'_>| {
-            let manifest = &part.record.manifest;
-            let cores = manifest.host.cores.max(1) as f64;
-            let (idle, covered) = manifest.processors.idle.during(0.0, f64::MAX);
-            let busy = if covered > 0.0 { 1.0 - idle / covered / cores } else { 0.0 };
-            busy.max(manifest.demo_process.cpu_cores / manifest.processors.quota_cores.unwrap_or(cores))
-        };
-        let busiest =
-            parts.iter().max_by(|left, right| utilization(left).total_cmp(&utilization(right))).unwrap_or(&parts[0]);
-        let mut processors = busiest.record.manifest.processors.clone();
-        [&mut processors.generator, &mut processors.idle, &mut processors.throttled]
-            .into_iter()
-            .for_each(|time| time.shift(busiest.shift_ms));
-        let busiest = &busiest.record.manifest;
-        let pauses = parts.iter().flat_map(|part| {
-            part.record.manifest.pauses_ms.iter().map(|(from, until)| (part.shift(*from), part.shift(*until)))
-        });
-        let warnings = notes.clone();
-        notes.extend(parts.iter().flat_map(|part| part.record.manifest.notes.iter().map(|note| part.attribute(note))));
-        let limits = parts.iter().flat_map(|part| {
-            // The records of a lost machine may be among the other parts.
-            let limits = part.record.manifest.generator_limits.iter().filter(|limit| limit.limits_load());
-            limits.map(|limit| GeneratorLimitHit { message: part.attribute(&limit.message), ..limit.clone() })
-        });
-        let mut manifest = RunManifest {
-            tool: ToolVersion { profile: first.manifest.tool.profile, ..ToolVersion::current() },
-            host: busiest.host.clone(),
-            demo_process: busiest.demo_process.clone(),
-            conditions: first.manifest.conditions.clone(),
-            planned: manifests().try_fold(0_u64, |sum, manifest| sum.checked_add(manifest.planned?)),
-            target_in_flight: manifests().try_fold(0_u32, |sum, manifest| sum.checked_add(manifest.target_in_flight?)),
-            verification: manifests()
-                .map(|manifest| &manifest.verification)
-                .fold(VerificationStats::default(), add_verification),
-            generator_limits: limits.collect(),
-            pauses_ms: pauses.collect::<BTreeSet<_>>().into_iter().collect(),
-            node_settings: first.manifest.node_settings.clone(),
-            processors,
-            run,
-            images,
-            cluster,
-            notes,
-            merged_from,
-            ..RunManifest::default()
-        };
-        let amount = |manifest: &RunManifest| (manifest.run.requests_each, manifest.conditions.duration_s);
-        if manifests().any(|other| amount(other) != amount(&first.manifest)) {
-            (manifest.run.requests_each, manifest.conditions.duration_s) = (0, None);
+            warnings.push(DIFFERENT_CLUSTERS.to_owned());
+            manifest.cluster.has_gaps = true;
+            manifest.conditions.nodes.clear();
         }
-        manifest.conditions.warm_up_s = manifests().filter_map(|part| part.conditions.warm_up_s).reduce(f64::max);
-        manifest.conditions.fail_for_s = injector.conditions.fail_for_s;
-        manifest.conditions.nodes.retain(|_| is_one_cluster);
+
+        manifest.notes = warnings.clone();
+        for part in &parts {
+            for note in &part.record.manifest.notes {
+                manifest.notes.push(part.attribute(note));
+            }
+        }
         MergedRun { parts, warnings, manifest, events }
     }
 
-    /// Writes the merged record to `directory`, like [`RunRecord::write`].
+    /// Writes the merged record to `directory`, like [`RunRecord::write`]. The inner result says whether the record
+    /// was written completely.
     pub fn write(self, directory: &Path) -> anyhow::Result<(RunRecord, anyhow::Result<()>)> {
         let mut csv = run_directory::start_recording(directory, &self.manifest.images)?;
         for is_warm_up in [true, false] {
-            self.requests(is_warm_up).for_each(|record| csv.accept(record));
+            for record in self.requests(is_warm_up) {
+                csv.accept(record);
+            }
         }
         if let Some(problem) = self.parts.iter().find_map(|part| part.record.requests.problem()) {
             anyhow::bail!("{problem}; hint: merge the runs again with `demo merge`");
@@ -246,49 +109,189 @@ impl<'a> MergedRun<'a> {
         Ok(RunRecord::write(directory, self.manifest, self.events, csv))
     }
 
-    /// Returns the requests of the warm-up or the others, in order of completion. Each run's requests and clients are
-    /// numbered after those of the runs before it.
+    /// Returns the requests of either the warm-up or the measured load, in order of completion. Each run's requests and
+    /// clients are numbered after those of the runs before it.
     pub fn requests(&self, is_warm_up: bool) -> impl Iterator<Item = LoadRequestRecord> {
-        let (mut first_index, mut first_client) = (0_u64, 0_u32);
+        let mut first_index = 0_u64;
+        let mut first_client = 0_u32;
         let mut streams = Vec::new();
         for part in &self.parts {
             let RunRecord { manifest, requests, .. } = part.record;
-            let shorter_by = self.manifest.conditions.warm_up().saturating_sub(manifest.conditions.warm_up());
-            let delay = Duration::from_millis(part.start_ms() - self.manifest.run.started_unix_ms)
-                + shorter_by * is_warm_up.into();
+            let delay = self.start_delay(part, is_warm_up);
+            let image_indices: Vec<usize> = manifest.images.iter().map(|image| self.image_index(image)).collect();
             let rows = || requests.rows().filter(move |record| record.is_warm_up == is_warm_up);
-            let position =
-                |image: &InputImageStats| self.manifest.images.iter().position(|other| other.name == image.name);
-            let pictures: Vec<Option<usize>> = manifest.images.iter().map(position).collect();
             let index_count = rows().map(|record| record.index + 1).max().unwrap_or(0);
-            let convert = move |record: LoadRequestRecord| LoadRequestRecord {
+            // The numbers stay below the maximum, so that adding 1 to count them cannot overflow.
+            let renumbered = rows().map(move |record| LoadRequestRecord {
                 index: record.index.saturating_add(first_index).min(u64::MAX - 1),
                 client: record.client.saturating_add(first_client).min(u32::MAX - 1),
-                picture: pictures.get(record.picture).copied().flatten().unwrap_or(usize::MAX),
+                picture: image_indices.get(record.picture).copied().unwrap_or(UNKNOWN_IMAGE),
                 intended: record.intended + delay,
                 sent: record.sent + delay,
                 finished: record.finished + delay,
                 ..record
-            };
-            streams.push(rows().map(convert).peekable());
-            (first_index, first_client) =
-                (first_index.saturating_add(index_count), first_client.saturating_add(manifest.run.clients));
+            });
+            streams.push(renumbered.peekable());
+            first_index = first_index.saturating_add(index_count);
+            first_client = first_client.saturating_add(manifest.run.clients);
         }
+
+        // Each stream is in order of completion, so the next request is the earliest of their first requests.
         std::iter::from_fn(move || {
-            let heads = streams.iter_mut().filter_map(|stream| Some((stream.peek()?.finished, stream)));
-            heads.min_by_key(|(finished, _)| *finished)?.1.next()
+            let heads = streams.iter_mut().filter_map(|stream| {
+                let finished = stream.peek()?.finished;
+                Some((finished, stream))
+            });
+            let (_, earliest_stream) = heads.min_by_key(|(finished, _)| *finished)?;
+            earliest_stream.next()
         })
+    }
+
+    /// Returns how much later a part's warm-up or measured load started than that of the merged run.
+    fn start_delay(&self, part: &Part<'_>, is_warm_up: bool) -> Duration {
+        let mut delay = Duration::from_millis(part.start_ms() - self.manifest.run.started_unix_ms);
+        if is_warm_up {
+            // A warm-up ends when the measured load starts, so a shorter warm-up starts later.
+            let longest_warm_up = self.manifest.conditions.warm_up();
+            delay += longest_warm_up.saturating_sub(part.record.manifest.conditions.warm_up());
+        }
+        delay
+    }
+
+    /// Returns the index of a part's image among the merged run's images.
+    fn image_index(&self, image: &InputImageStats) -> usize {
+        self.manifest.images.iter().position(|other| other.name == image.name).unwrap_or(UNKNOWN_IMAGE)
     }
 }
 
+/// One of the runs to merge.
+struct Part<'a> {
+    record: &'a RunRecord,
+    /// Adding this to one of the run's times converts it to the merged run's clock.
+    shift_ms: i64,
+    /// A summary of the run or, if it is itself a merge, of each run in it.
+    original_runs: Vec<MergedRunSummary>,
+    /// Whether its load generator lost contact with a node. The merged report cannot show that, because the node still
+    /// responded to the other runs.
+    has_lost_contact: bool,
+}
+
+impl<'a> Part<'a> {
+    fn new(record: &'a RunRecord, reference: &RunManifest) -> Part<'a> {
+        let shift_ms = clock_shift_ms(&record.manifest, reference);
+        let mut original_runs = record.manifest.merged_from.clone();
+        let mut has_lost_contact = false;
+        if original_runs.is_empty() {
+            let report = report_of(record).base;
+            has_lost_contact = !report.connection_losses.is_empty();
+            original_runs.push(MergedRunSummary {
+                id: report.run.id,
+                path: record.directory.display().to_string(),
+                started_unix_ms: report.run.started_unix_ms,
+                duration_s: report.totals.duration_s,
+                clients: report.run.clients,
+                requests: report.totals.requests,
+                metrics: report.metrics,
+            });
+        }
+        for run in &mut original_runs {
+            run.started_unix_ms = run.started_unix_ms.saturating_add_signed(shift_ms);
+        }
+        Part { record, shift_ms, original_runs, has_lost_contact }
+    }
+
+    /// Converts one of the run's times to the merged run's clock.
+    fn shift(&self, at_ms: u64) -> u64 {
+        at_ms.saturating_add_signed(self.shift_ms)
+    }
+
+    /// Prefixes a remark with the directory of the run that it is about.
+    fn attribute(&self, remark: &str) -> String {
+        format!("{}: {remark}", self.record.directory.display())
+    }
+
+    fn start_ms(&self) -> u64 {
+        self.shift(self.record.manifest.run.started_unix_ms)
+    }
+
+    /// Returns how many jobs the nodes did while this run observed them.
+    fn jobs_done(&self) -> u128 {
+        self.record.manifest.cluster.nodes.iter().map(|row| u128::from(row.jobs_done)).sum()
+    }
+
+    /// Returns the busy fraction of the machine's cores or of the load generator's CPU quota, whichever is higher.
+    fn utilization(&self) -> f64 {
+        let manifest = &self.record.manifest;
+        let cores = manifest.host.cores.max(1) as f64;
+        let (idle_time, measured_time) = manifest.processors.idle.during(0.0, f64::MAX);
+        let machine_busy = if measured_time > 0.0 { 1.0 - idle_time / measured_time / cores } else { 0.0 };
+        let quota_used = manifest.demo_process.cpu_cores / manifest.processors.quota_cores.unwrap_or(cores);
+        machine_busy.max(quota_used)
+    }
+
+    /// Returns the machine's processor usage on the merged run's clock.
+    fn shifted_processor_usage(&self) -> ProcessorUsage {
+        let mut usage = self.record.manifest.processors.clone();
+        usage.generator.shift(self.shift_ms);
+        usage.idle.shift(self.shift_ms);
+        usage.throttled.shift(self.shift_ms);
+        usage
+    }
+}
+
+fn manifests<'a>(parts: &[Part<'a>]) -> impl Iterator<Item = &'a RunManifest> {
+    parts.iter().map(|part| &part.record.manifest)
+}
+
+/// Returns how far the clock of `reference` is ahead of the clock of `manifest`, or 0 if that is unknown.
+fn clock_shift_ms(manifest: &RunManifest, reference: &RunManifest) -> i64 {
+    if !share_cluster(manifest, reference) {
+        return 0;
+    }
+    // Each node that both runs measured gives one estimate.
+    let mut estimates = Vec::new();
+    for own in &manifest.cluster.clocks {
+        if let Some(other) = reference.cluster.clocks.iter().find(|other| other.node == own.node) {
+            let error_ms = own.error_ms.saturating_add(other.error_ms);
+            let shift_ms = own.offset_ms.saturating_sub(other.offset_ms);
+            estimates.push((error_ms, shift_ms));
+        }
+    }
+    // Take the estimate with the smallest error and, among those, the lowest shift.
+    estimates.into_iter().min().map_or(0, |(_, shift_ms)| shift_ms)
+}
+
+fn all_share_cluster(parts: &[Part<'_>]) -> bool {
+    for (index, left) in manifests(parts).enumerate() {
+        for right in manifests(&parts[index + 1..]) {
+            if !share_cluster(left, right) {
+                return false;
+            }
+        }
+    }
+    true
+}
+
+/// Returns whether two runs used the same cluster. Earlier releases did not record the cluster's ID, so their runs are
+/// assumed to share a cluster if both used `--attach`.
+fn share_cluster(left: &RunManifest, right: &RunManifest) -> bool {
+    match (&left.cluster.cluster_id, &right.cluster.cluster_id) {
+        (Some(left), Some(right)) => left == right,
+        _ => !left.run.attached.is_empty() && !right.run.attached.is_empty(),
+    }
+}
+
+/// Checks that no run is included twice, whether directly or through an earlier merge.
 fn check_distinct(parts: &[Part<'_>]) -> Result<(), MergeError> {
     let mut seen = BTreeMap::new();
-    for Part { record, singles, .. } in parts {
+    for Part { record, original_runs, .. } in parts {
         let path = record.directory.display();
         let name = if record.manifest.merged_from.is_empty() { path.to_string() } else { format!("a part of {path}") };
-        for single in singles {
-            if let Some(first) = seen.insert((&single.id, single.requests, single.clients), name.clone()) {
-                return Err(MergeError::SameRun { first, second: name, id: single.id.clone() });
+        for run in original_runs {
+            let identity = (&run.id, run.requests, run.clients);
+            let earlier_name = seen.insert(identity, name.clone());
+            if let Some(first) = earlier_name {
+                return Err(MergeError::SameRun { first, second: name, id: run.id.clone() });
             }
         }
     }
@@ -299,9 +302,11 @@ fn check_distinct(parts: &[Part<'_>]) -> Result<(), MergeError> {
 fn check_overlap(runs: &[MergedRunSummary], start_ms: u64) -> Result<Option<String>, MergeError> {
     let start = |run: &MergedRunSummary| run.started_unix_ms.saturating_sub(start_ms) as f64 / 1000.0;
     let end = |run: &MergedRunSummary| start(run) + run.duration_s;
-    let early = runs.iter().min_by(|left, right| end(left).total_cmp(&end(right)));
-    let Some((early, late)) = early.zip(runs.iter().max_by_key(|run| run.started_unix_ms)) else { return Ok(None) };
-    let (overlap_s, duration_s) = (end(early) - start(late), runs.iter().map(end).fold(0.0, f64::max));
+    // All runs are active from the start of the last one to start (`late`) until the first one ends (`early`).
+    let Some(early) = runs.iter().min_by(|left, right| end(left).total_cmp(&end(right))) else { return Ok(None) };
+    let Some(late) = runs.iter().max_by_key(|run| run.started_unix_ms) else { return Ok(None) };
+    let overlap_s = end(early) - start(late);
+    let duration_s = runs.iter().map(end).fold(0.0, f64::max);
     if overlap_s <= 0.0 {
         let ended = format_utc(early.started_unix_ms.saturating_add((early.duration_s * 1000.0) as u64));
         return Err(MergeError::NoOverlap {
@@ -311,12 +316,161 @@ fn check_overlap(runs: &[MergedRunSummary], start_ms: u64) -> Result<Option<Stri
             gap_s: overlap_s.abs(),
         });
     }
-    Ok((overlap_s < MIN_OVERLAP * duration_s).then(|| {
-        format!(
+    if overlap_s < MIN_OVERLAP * duration_s {
+        return Ok(Some(format!(
             "the runs overlap for only {overlap_s:.1} s of {duration_s:.1} s, so the results understate their combined \
              load; hint: start them together with the same --duration"
-        )
-    }))
+        )));
+    }
+    Ok(None)
+}
+
+fn collect_warnings(parts: &[Part<'_>], merged_from: &[MergedRunSummary], start_ms: u64) -> Vec<String> {
+    let mut warnings: Vec<String> = parts.iter().flat_map(|part| part.record.warnings.clone()).collect();
+    if let Ok(Some(short_overlap)) = check_overlap(merged_from, start_ms) {
+        warnings.push(short_overlap);
+    }
+    for part in parts {
+        if part.has_lost_contact {
+            warnings.push(part.attribute(LOST_CONTACT));
+        }
+    }
+
+    let settings = [
+        ("model", distinct_values(parts, |manifest| manifest.run.model.to_owned())),
+        ("placement", distinct_values(parts, |manifest| manifest.conditions.placement.clone())),
+        ("nodes", distinct_values(parts, |manifest| manifest.run.nodes.to_string())),
+        ("verify", distinct_values(parts, |manifest| manifest.run.verify.clone())),
+        ("operation", distinct_values(parts, |manifest| manifest.run.operation.clone())),
+    ];
+    for (name, values) in settings {
+        if values.len() > 1 {
+            warnings.push(format!("the runs differ in their {name} setting: {}", values.join(", ")));
+        }
+    }
+
+    if manifests(parts).any(|manifest| manifest.run.partial) {
+        warnings.push("at least one run was interrupted".to_owned());
+    }
+    let mut view_counts = manifests(parts).filter_map(|manifest| manifest.rights.as_ref());
+    if view_counts.any(|counts| !counts.is_valid()) {
+        warnings.push("at least one run found incorrect view counts; see its own report".to_owned());
+    }
+    warnings
+}
+
+/// Returns the sorted values that a setting has in the parts.
+fn distinct_values(parts: &[Part<'_>], setting: fn(&RunManifest) -> String) -> Vec<String> {
+    let values: BTreeSet<String> = manifests(parts).map(setting).collect();
+    values.into_iter().collect()
+}
+
+/// Merges everything except the notes and the observations of the cluster. Settings that cannot be combined come from
+/// the first part. A manifest describes only one machine, so the busiest one is chosen.
+fn merge_manifests(parts: &[Part<'_>], merged_from: Vec<MergedRunSummary>, id: &str, start_ms: u64) -> RunManifest {
+    let first = &parts[0].record.manifest;
+    let busiest =
+        parts.iter().max_by(|left, right| left.utilization().total_cmp(&right.utilization())).unwrap_or(&parts[0]);
+    RunManifest {
+        tool: ToolVersion { profile: first.tool.profile, ..ToolVersion::current() },
+        host: busiest.record.manifest.host.clone(),
+        demo_process: busiest.record.manifest.demo_process.clone(),
+        processors: busiest.shifted_processor_usage(),
+        run: merge_settings(parts, id, start_ms),
+        conditions: merge_conditions(parts),
+        // These two sums are `None` unless every part has a value.
+        planned: manifests(parts).try_fold(0_u64, |sum, manifest| sum.checked_add(manifest.planned?)),
+        target_in_flight: manifests(parts).try_fold(0_u32, |sum, manifest| sum.checked_add(manifest.target_in_flight?)),
+        verification: manifests(parts)
+            .map(|manifest| &manifest.verification)
+            .fold(VerificationStats::default(), add_verification),
+        generator_limits: merge_generator_limits(parts),
+        pauses_ms: merge_pauses(parts),
+        node_settings: first.node_settings.clone(),
+        images: merge_images(parts),
+        merged_from,
+        ..RunManifest::default()
+    }
+}
+
+fn merge_settings(parts: &[Part<'_>], id: &str, start_ms: u64) -> LoadTestSettings {
+    let first = &parts[0].record.manifest.run;
+    // The merged run has a target rate only if every part has one.
+    let rate: Option<f64> = manifests(parts).map(|manifest| manifest.run.rate).sum();
+    let is_mix = manifests(parts).any(|manifest| manifest.run.operation != first.operation);
+    LoadTestSettings {
+        id: id.to_owned(),
+        started_unix_ms: start_ms,
+        model: if rate.is_some() { "open" } else { "closed" },
+        rate,
+        clients: manifests(parts).map(|manifest| manifest.run.clients).fold(0, u32::saturating_add),
+        requests_each: if have_same_length(parts) { first.requests_each } else { 0 },
+        operation: if is_mix { "mix".to_owned() } else { first.operation.clone() },
+        failures: failure_injector(parts).run.failures.clone(),
+        partial: manifests(parts).any(|manifest| manifest.run.partial),
+        ..first.clone()
+    }
+}
+
+fn merge_conditions(parts: &[Part<'_>]) -> RunConditions {
+    let first = &parts[0].record.manifest.conditions;
+    RunConditions {
+        duration_s: if have_same_length(parts) { first.duration_s } else { None },
+        warm_up_s: manifests(parts).filter_map(|manifest| manifest.conditions.warm_up_s).reduce(f64::max),
+        fail_for_s: failure_injector(parts).conditions.fail_for_s,
+        ..first.clone()
+    }
+}
+
+/// Returns whether all parts were configured with the same number of requests per client and the same duration.
+fn have_same_length(parts: &[Part<'_>]) -> bool {
+    let first = &parts[0].record.manifest;
+    manifests(parts).all(|other| {
+        other.run.requests_each == first.run.requests_each && other.conditions.duration_s == first.conditions.duration_s
+    })
+}
+
+/// Returns the first run that injected failures, or the first of all runs if none did.
+fn failure_injector<'a>(parts: &[Part<'a>]) -> &'a RunManifest {
+    manifests(parts).find(|manifest| manifest.run.failures != "none").unwrap_or(&parts[0].record.manifest)
+}
+
+/// Returns the input images of all parts, keeping the first one of each name.
+fn merge_images(parts: &[Part<'_>]) -> Vec<InputImageStats> {
+    let mut images = Vec::new();
+    let mut names = BTreeSet::new();
+    for image in manifests(parts).flat_map(|manifest| &manifest.images) {
+        let is_new = names.insert(&image.name);
+        if is_new {
+            images.push(image.clone());
+        }
+    }
+    images
+}
+
+/// Returns the start and end of each period in which a load generator did not run, in time order.
+fn merge_pauses(parts: &[Part<'_>]) -> Vec<(u64, u64)> {
+    let mut pauses = BTreeSet::new();
+    for part in parts {
+        for &(from, until) in &part.record.manifest.pauses_ms {
+            pauses.insert((part.shift(from), part.shift(until)));
+        }
+    }
+    pauses.into_iter().collect()
+}
+
+/// Returns the limits that held a load generator back. A part's list may also say that the records of one of its
+/// machines were lost. That entry is dropped, because this merge may be adding those records.
+fn merge_generator_limits(parts: &[Part<'_>]) -> Vec<GeneratorLimitHit> {
+    let mut limits = Vec::new();
+    for part in parts {
+        for limit in &part.record.manifest.generator_limits {
+            if limit.limits_load() {
+                limits.push(GeneratorLimitHit { message: part.attribute(&limit.message), ..limit.clone() });
+            }
+        }
+    }
+    limits
 }
 
 fn add_verification(sum: VerificationStats, part: &VerificationStats) -> VerificationStats {
@@ -329,24 +483,32 @@ fn add_verification(sum: VerificationStats, part: &VerificationStats) -> Verific
     }
 }
 
-/// Keeps every run's silences. The nodes' counters and load come from the run that saw them do the most jobs.
+/// Merges what the parts observed of their cluster. The nodes' counters and load come from the part that saw the most
+/// jobs. The silences, which are periods in which a node did not respond, come from all parts.
 fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations {
-    let jobs =
-        |part: &&Part<'_>| part.record.manifest.cluster.nodes.iter().map(|row| u128::from(row.jobs_done)).sum::<u128>();
-    let Some(longest) = parts.iter().max_by_key(jobs) else { return ClusterObservations::default() };
-    let mut merged =
-        ClusterObservations { silences: Vec::new(), until_ms: 0, ..longest.record.manifest.cluster.clone() };
-    let delay = (longest.start_ms() - start_ms + 500) / 1000 / merged.node_load.interval_s.max(1);
+    let Some(base) = parts.iter().max_by_key(|part| part.jobs_done()) else { return ClusterObservations::default() };
+    let mut merged = ClusterObservations { silences: Vec::new(), until_ms: 0, ..base.record.manifest.cluster.clone() };
+
+    // The load history must start with the merged run, so it is padded for the time before this part started.
+    let delay_ms = base.start_ms() - start_ms;
+    let rounded_delay_s = (delay_ms + 500) / 1000;
+    let missing_points = rounded_delay_s / merged.node_load.interval_s.max(1);
     for loads in merged.node_load.by_node.values_mut() {
-        *loads = std::iter::repeat_n(None, delay as usize).chain(loads.clone()).take(MAX_POINTS).collect();
+        let padding = std::iter::repeat_n(None, missing_points as usize);
+        *loads = padding.chain(loads.clone()).take(MAX_POINTS).collect();
     }
-    merged.usage.shift(longest.shift_ms);
-    merged.clocks.iter_mut().for_each(|clock| clock.offset_ms = clock.offset_ms.saturating_sub(longest.shift_ms));
+    merged.usage.shift(base.shift_ms);
+    for clock in &mut merged.clocks {
+        clock.offset_ms = clock.offset_ms.saturating_sub(base.shift_ms);
+    }
+
     for part in parts {
         let cluster = &part.record.manifest.cluster;
         merged.silences.extend(cluster.silences.iter().map(|silence| silence.map_times(|at_ms| part.shift(at_ms))));
         merged.until_ms = merged.until_ms.max(part.shift(cluster.until_ms));
-        merged.has_gaps |= cluster.has_gaps;
+        if cluster.has_gaps {
+            merged.has_gaps = true;
+        }
     }
     merged
 }
@@ -354,15 +516,20 @@ fn merge_observations(parts: &[Part<'_>], start_ms: u64) -> ClusterObservations 
 /// Returns the events in time order. Every run recorded the same cluster, so most events occur in several. Their times
 /// differ slightly, so events are matched by their contents.
 fn merge_events(parts: &[Part<'_>]) -> Vec<NodeEvent> {
-    let (mut events, mut merged) = (Vec::new(), BTreeMap::<String, u32>::new());
+    let mut events = Vec::new();
+    // How many of `events` have the same contents, apart from their times.
+    let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     for part in parts {
-        let mut unmatched = merged.clone();
+        // Each event from the earlier parts matches at most one event of this part.
+        let mut unmatched = counts.clone();
         for event in &part.record.events {
             let key = format!("{:?}", NodeEvent { at_unix_ms: 0, ..event.clone() });
-            if let Some(count @ 1..) = unmatched.get_mut(&key) {
+            if let Some(count) = unmatched.get_mut(&key)
+                && *count > 0
+            {
                 *count -= 1;
             } else {
-                *merged.entry(key).or_default() += 1;
+                *counts.entry(key).or_default() += 1;
                 events.push(NodeEvent { at_unix_ms: part.shift(event.at_unix_ms), ..event.clone() });
             }
         }

@@ -22,6 +22,9 @@ use crate::render::files::write_report_files;
 use crate::render::summary::render_summary;
 use crate::run::setup::SetupError;
 
+const EXIT_FAILED: u8 = 1;
+const EXIT_USAGE: u8 = 2;
+
 /// Combine concurrent runs from several client machines
 #[derive(Clone, Debug, clap::Parser)]
 #[command(
@@ -45,9 +48,19 @@ pub struct MergeArguments {
 pub fn run(arguments: &MergeArguments) -> ExitCode {
     let Err(error) = merge(arguments) else { return ExitCode::SUCCESS };
     print_error(printable(&error.to_string()));
-    let code =
-        error.downcast_ref().map(RecordedRunError::exit_code).or(error.downcast_ref().map(SetupError::exit_code));
-    ExitCode::from(code.unwrap_or(if error.is::<MergeError>() { 2 } else { 1 }))
+    ExitCode::from(exit_code(&error))
+}
+
+fn exit_code(error: &anyhow::Error) -> u8 {
+    if let Some(error) = error.downcast_ref::<RecordedRunError>() {
+        error.exit_code()
+    } else if let Some(error) = error.downcast_ref::<SetupError>() {
+        error.exit_code()
+    } else if error.is::<MergeError>() {
+        EXIT_USAGE
+    } else {
+        EXIT_FAILED
+    }
 }
 
 fn merge(arguments: &MergeArguments) -> Result<()> {
@@ -62,20 +75,23 @@ fn merge(arguments: &MergeArguments) -> Result<()> {
     for warning in &merged.warnings {
         print_warning(printable(warning));
     }
+
     let directory = run_directory::create(arguments.out.as_deref(), &id)?;
-    let (record, written) = merged.write(&directory)?;
-    written?;
+    let (record, write_result) = merged.write(&directory)?;
+    write_result?;
     let report = report_of(&record);
     write_report_files(&directory, &report, record.requests.records())?;
     if arguments.out.is_none() {
         run_directory::update_latest_link(&id);
     }
+
+    // The nodes of an interrupted run are not expected to have recovered.
     let has_recovered = report.run.partial || report.failures.iter().all(|failure| failure.active_again_s.is_some());
     print_result(&render_summary(&report, has_recovered, terminal::detect_color_mode()));
     Ok(())
 }
 
-/// Locks before it checks, so that no other command can fill the directory in between.
+/// Locks `out` and then checks that it is empty. In this order, no other command can fill it after the check.
 fn lock_empty_directory(out: &Path) -> Result<OutputLock> {
     let lock = OutputLock::acquire(out).map_err(SetupError::Usage)?;
     if lock.has_contents() {

@@ -1,5 +1,8 @@
 //! Estimates the requests of a run without `requests.csv` from its interval log, which has each second's latencies by
 //! node and by operation.
+//!
+//! The interval log is a file of HDR histograms. Each line covers one second, and its tag names a node or an operation.
+//! The log does not say when in that second a request finished, so the requests are spread evenly over it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,29 +20,51 @@ use crate::load::request_record::{LoadRequestKind, LoadRequestOutcome, LoadReque
 use crate::record::request_csv::RequestSource;
 use crate::record::run_record::RecordedRunError;
 
-/// Bounds the memory and time that a damaged report can claim.
+// These limits bound the memory and time spent on a damaged report.
 const MAX_REQUESTS_PER_SECOND: u64 = 1_000_000;
 const MAX_REQUESTS: u64 = 100_000_000;
 
-/// Latencies in microseconds with their counts, each under a label.
-type Latencies<T> = Vec<(u64, u64, T)>;
+/// The latest time within a second, at the resolution of the records.
+const END_OF_SECOND: Duration = Duration::from_micros(999_999);
+/// An index that matches no input image.
+const UNKNOWN_IMAGE: usize = usize::MAX;
 
+/// A source of estimated request records.
+pub(super) struct HistogramRequests {
+    /// The key is the number of seconds since the start of the run.
+    seconds: BTreeMap<u64, Second>,
+    /// The number of failed requests for each reason.
+    errors: BTreeMap<String, u64>,
+    duration: Duration,
+    mean_bytes_in: u64,
+    mean_bytes_out: u64,
+}
+
+/// The requests that finished in one second. Each successful request is counted in both lists.
 #[derive(Default)]
 struct Second {
-    by_node: Latencies<NodeId>,
-    by_kind: Latencies<LoadRequestKind>,
+    by_node: Vec<Bucket<NodeId>>,
+    by_kind: Vec<Bucket<LoadRequestKind>>,
     failed: u64,
 }
 
-pub(super) struct HistogramRequests {
-    seconds: BTreeMap<u64, Second>,
-    errors: BTreeMap<String, u64>,
-    duration: Duration,
-    /// The mean size of a request and of a response.
-    mean_bytes: (u64, u64),
+/// The number of requests with the same latency and label. The label is a node or an operation.
+struct Bucket<T> {
+    micros: u64,
+    count: u64,
+    label: T,
+}
+
+#[derive(Clone, Copy)]
+struct EstimatedRequest {
+    latency: Duration,
+    /// The node that responded. `None` if the request failed.
+    node: Option<NodeId>,
+    kind: LoadRequestKind,
 }
 
 impl HistogramRequests {
+    /// Reads the interval log at `path`, and checks that it agrees with the report.
     pub fn read(path: &Path, report: &LoadTestReport) -> Result<HistogramRequests, RecordedRunError> {
         let log = fs::read(path).map_err(|error| RecordedRunError::from_io(path, error))?;
         let mut seconds: BTreeMap<u64, Second> = report
@@ -47,118 +72,163 @@ impl HistogramRequests {
             .iter()
             .map(|second| (second.t, Second { failed: second.failed, ..Second::default() }))
             .collect();
+        let invalid_line = || RecordedRunError::damaged(path, "a line is not a histogram of this run");
         for entry in IntervalLogIterator::new(&log) {
-            let is_valid = entry.ok().and_then(|entry| add_entry(&mut seconds, entry)).is_some();
-            if !is_valid {
-                return Err(RecordedRunError::damaged(path, "a line is not a histogram of this run"));
-            }
+            let entry = entry.map_err(|_| invalid_line())?;
+            add_entry(&mut seconds, entry).ok_or_else(invalid_line)?;
         }
-        let (successful, failed) = (
-            sum(seconds.values().map(|second| count(&second.by_node))),
-            sum(seconds.values().map(|second| second.failed)),
-        );
-        let is_consistent = |second: &Second| {
-            count(&second.by_node) == count(&second.by_kind)
-                && sum([count(&second.by_node), second.failed]) <= MAX_REQUESTS_PER_SECOND
-        };
+
+        let successful = saturating_sum(seconds.values().map(|second| count(&second.by_node)));
+        let failed = saturating_sum(seconds.values().map(|second| second.failed));
+        let requests = successful.saturating_add(failed);
         let totals = &report.totals;
-        if (successful, sum([successful, failed])) != (totals.successful, totals.requests.min(MAX_REQUESTS))
-            || !seconds.values().all(is_consistent)
-        {
+        let matches_report = successful == totals.successful && requests == totals.requests.min(MAX_REQUESTS);
+        if !matches_report || !seconds.values().all(Second::is_plausible) {
             let why = format!(
                 "it has {successful} latencies, but report.json counts {} successful requests",
                 totals.successful
             );
             return Err(RecordedRunError::damaged(path, why));
         }
+
+        let mean_bytes = |total: u64| (total / successful.max(1)).min(u32::MAX.into());
         Ok(HistogramRequests {
             seconds,
             errors: report.errors.clone(),
-            mean_bytes: [totals.bytes_in, totals.bytes_out]
-                .map(|bytes| (bytes / successful.max(1)).min(u32::MAX.into()))
-                .into(),
+            mean_bytes_in: mean_bytes(totals.bytes_in),
+            mean_bytes_out: mean_bytes(totals.bytes_out),
             duration: Duration::from_secs_f64(totals.duration_s),
         })
     }
+
+    fn to_record(
+        &self,
+        index: u64,
+        request: EstimatedRequest,
+        mut finished: Duration,
+        outcome: LoadRequestOutcome,
+    ) -> LoadRequestRecord {
+        // The first request marks the start of the run, so it must have been sent at time zero.
+        if index == 0 && finished.as_secs() == 0 {
+            finished = request.latency;
+        }
+        // No request was sent before the start of the run.
+        let earliest_finish = request.latency.min(self.duration);
+        let finished = truncate_to_micros(finished.max(earliest_finish));
+        let sent = finished.saturating_sub(request.latency);
+        LoadRequestRecord {
+            times: None,
+            is_warm_up: false,
+            index,
+            client: 0,
+            kind: request.kind,
+            picture: UNKNOWN_IMAGE,
+            intended: sent,
+            sent,
+            finished,
+            bytes_in: self.mean_bytes_in,
+            attempts: Vec::new(),
+            outcome,
+        }
+    }
 }
 
-fn sum(counts: impl IntoIterator<Item = u64>) -> u64 {
-    counts.into_iter().fold(0, u64::saturating_add)
+impl RequestSource for HistogramRequests {
+    fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
+        // The report counts the reasons only for the whole run, so each failed request takes the next unused one.
+        let mut reasons =
+            self.errors.iter().flat_map(|(reason, count)| iter::repeat_n(reason.as_str(), *count as usize));
+        let requests = self.seconds.iter().flat_map(|(start_s, second)| second.timed_requests(*start_s, self.duration));
+        Box::new(requests.zip(0..).map(move |((request, finished), index)| {
+            let outcome = match request.node {
+                Some(node) => {
+                    LoadRequestOutcome::Answered { node, job_time: Duration::ZERO, bytes_out: self.mean_bytes_out }
+                }
+                None => failed_outcome(reasons.next().unwrap_or("unknown")),
+            };
+            self.to_record(index, request, finished, outcome)
+        }))
+    }
 }
 
-fn count<T>(latencies: &Latencies<T>) -> u64 {
-    sum(latencies.iter().map(|(_, count, _)| *count))
+impl Second {
+    fn is_plausible(&self) -> bool {
+        let successful = count(&self.by_node);
+        successful == count(&self.by_kind) && successful.saturating_add(self.failed) <= MAX_REQUESTS_PER_SECOND
+    }
+
+    /// Returns each request with its finish time. The times are evenly spaced over this second, or until the run ends.
+    fn timed_requests(
+        &self,
+        start_s: u64,
+        run_duration: Duration,
+    ) -> impl Iterator<Item = (EstimatedRequest, Duration)> {
+        let start = Duration::from_secs(start_s);
+        let length = run_duration.saturating_sub(start).min(END_OF_SECOND);
+        let total = (count(&self.by_node) + self.failed) as u32;
+        let finish_times = (1..=total).map(move |number| start + length * number / total);
+        self.requests().zip(finish_times)
+    }
+
+    /// Returns the failed requests, and then the successful ones from the fastest to the slowest.
+    fn requests(&self) -> impl Iterator<Item = EstimatedRequest> {
+        // Both lists have the same latencies in the same order, so pairing them gives each latency a node and a kind.
+        let pairs = iter::zip(expand(&self.by_node), expand(&self.by_kind));
+        let successful = pairs.map(|((micros, node), (_, kind))| EstimatedRequest {
+            latency: Duration::from_micros(micros),
+            node: Some(node),
+            kind,
+        });
+        let failure = EstimatedRequest { latency: Duration::ZERO, node: None, kind: LoadRequestKind::Seal };
+        iter::repeat_n(failure, self.failed as usize).chain(successful)
+    }
 }
 
+/// Adds the latencies in one line of the log to their second. Returns `None` if the line is invalid. Headers and
+/// histograms without a tag are skipped.
 fn add_entry(seconds: &mut BTreeMap<u64, Second>, entry: LogEntry<'_>) -> Option<()> {
     let LogEntry::Interval(line) = entry else { return Some(()) };
     let encoded = BASE64_STANDARD.decode(line.encoded_histogram()).ok()?;
     let histogram: Histogram<u64> = Deserializer::new().deserialize(&mut &encoded[..]).ok()?;
-    let (second, Some(tag)) = (seconds.get_mut(&line.start_timestamp().as_secs())?, line.tag()) else {
-        return Some(());
-    };
+    let second = seconds.get_mut(&line.start_timestamp().as_secs())?;
+    let Some(tag) = line.tag() else { return Some(()) };
     for step in histogram.iter_recorded() {
-        let (micros, count) = (histogram.median_equivalent(step.value_iterated_to()), step.count_at_value());
+        let micros = histogram.median_equivalent(step.value_iterated_to());
+        let count = step.count_at_value();
         match tag.strip_prefix("node") {
-            Some(node) => second.by_node.push((micros, count, NodeId(node.parse().ok()?))),
-            None => second.by_kind.push((micros, count, LoadRequestKind::from_name(&tag)?)),
+            Some(node) => second.by_node.push(Bucket { micros, count, label: NodeId(node.parse().ok()?) }),
+            None => second.by_kind.push(Bucket { micros, count, label: LoadRequestKind::from_name(&tag)? }),
         }
     }
     Some(())
 }
 
-/// Lists each latency with its label, from the lowest to the highest.
-fn expand<T: Copy>(latencies: &Latencies<T>) -> Vec<(u64, T)> {
-    let mut all: Vec<_> =
-        latencies.iter().flat_map(|&(micros, count, label)| iter::repeat_n((micros, label), count as usize)).collect();
-    all.sort_by_key(|(micros, _)| *micros);
-    all
+fn failed_outcome(reason: &str) -> LoadRequestOutcome {
+    match reason {
+        "not_sent" => LoadRequestOutcome::NotSent,
+        "wrong_answer" => LoadRequestOutcome::Wrong { node: NodeId::default(), why: "unknown".to_owned() },
+        _ => LoadRequestOutcome::Failed { reason: reason.to_owned(), detail: "unknown".to_owned() },
+    }
 }
 
-impl RequestSource for HistogramRequests {
-    fn rows(&self) -> Box<dyn Iterator<Item = LoadRequestRecord> + '_> {
-        let mut reasons =
-            self.errors.iter().flat_map(|(reason, count)| iter::repeat_n(reason.as_str(), *count as usize));
-        let requests = self.seconds.iter().flat_map(|(t, second)| {
-            // Both lists have the same latencies in the same order.
-            let successful = expand(&second.by_node).into_iter().zip(expand(&second.by_kind));
-            let successful =
-                successful.map(|((micros, node), (_, kind))| (Duration::from_micros(micros), Some(node), kind));
-            let failed = iter::repeat_n((Duration::ZERO, None, LoadRequestKind::Seal), second.failed as usize);
-            let (start, total) = (Duration::from_secs(*t), (count(&second.by_node) + second.failed) as u32);
-            let length = self.duration.saturating_sub(start).min(Duration::from_micros(999_999));
-            failed.chain(successful).zip(1..).map(move |(request, number)| (request, start + length * number / total))
-        });
-        Box::new(requests.zip(0..).map(move |(((latency, node, kind), finished), index)| {
-            let outcome = match node {
-                Some(node) => {
-                    LoadRequestOutcome::Answered { node, job_time: Duration::ZERO, bytes_out: self.mean_bytes.1 }
-                }
-                None => match reasons.next().unwrap_or("unknown") {
-                    "not_sent" => LoadRequestOutcome::NotSent,
-                    "wrong_answer" => LoadRequestOutcome::Wrong { node: NodeId::default(), why: "unknown".to_owned() },
-                    reason => LoadRequestOutcome::Failed { reason: reason.to_owned(), detail: "unknown".to_owned() },
-                },
-            };
-            // The first request marks the start of the run.
-            let finished = if index == 0 && finished.as_secs() == 0 { latency } else { finished };
-            let finished = Duration::from_micros(finished.max(latency.min(self.duration)).as_micros() as u64);
-            let sent = finished.saturating_sub(latency);
-            let (picture, attempts) = (usize::MAX, Vec::new());
-            LoadRequestRecord {
-                times: None,
-                is_warm_up: false,
-                index,
-                client: 0,
-                kind,
-                picture,
-                intended: sent,
-                sent,
-                finished,
-                bytes_in: self.mean_bytes.0,
-                attempts,
-                outcome,
-            }
-        }))
+/// Lists the latency and label of each request in the buckets, from the lowest latency to the highest.
+fn expand<T: Copy>(buckets: &[Bucket<T>]) -> Vec<(u64, T)> {
+    let mut requests = Vec::new();
+    for bucket in buckets {
+        requests.extend(iter::repeat_n((bucket.micros, bucket.label), bucket.count as usize));
     }
+    requests.sort_by_key(|(micros, _)| *micros);
+    requests
+}
+
+fn count<T>(buckets: &[Bucket<T>]) -> u64 {
+    saturating_sum(buckets.iter().map(|bucket| bucket.count))
+}
+
+fn saturating_sum(counts: impl Iterator<Item = u64>) -> u64 {
+    counts.fold(0, u64::saturating_add)
+}
+
+fn truncate_to_micros(time: Duration) -> Duration {
+    Duration::from_micros(time.as_micros() as u64)
 }

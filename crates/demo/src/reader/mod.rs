@@ -1,4 +1,7 @@
 //! Opens a recorded run of any release, for comparisons, merges, sweeps and replays.
+//!
+//! A run's record consists of its manifest (`run.json`), its requests and the nodes' events. If the manifest or the
+//! requests are missing, as in runs of older releases, the record is reconstructed from `report.json`.
 
 mod histogram_requests;
 mod report_file;
@@ -17,7 +20,9 @@ pub(crate) use self::report_file::parse_report;
 pub(crate) fn read_run(path: &Path) -> Result<RunRecord, RecordedRunError> {
     let directory = if path.is_file() { path.parent().unwrap_or(path) } else { path };
     let is_complete = [MANIFEST_FILE, request_csv::FILE_NAME].iter().all(|name| directory.join(name).exists());
-    if is_complete && (path == directory || path.ends_with(REPORT_FILE)) {
+    // A report under any other name is read by itself, because it may not belong to the files next to it.
+    let names_whole_run = path == directory || path.ends_with(REPORT_FILE);
+    if is_complete && names_whole_run {
         return RunRecord::read(directory);
     }
     report_file::to_record(directory, report_file::read(path)?)

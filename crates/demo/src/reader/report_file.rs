@@ -1,9 +1,13 @@
 //! Reads `report.json`, which is the main record of a run from before 0.4.0.
+//!
+//! A report is normally computed from a [`RunRecord`]. This module also goes the other way, and reconstructs the record
+//! from the report.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use serde::Deserialize;
@@ -11,7 +15,7 @@ use serde::de::Error;
 use serde_json::Value;
 
 use super::histogram_requests::HistogramRequests;
-use crate::analyze::failure::NodeUnavailabilityKind;
+use crate::analyze::failure::{NodeFailureReport, NodeUnavailabilityKind};
 use crate::analyze::in_memory::UnresponsivePeriod;
 use crate::analyze::report::{LoadTestReport, ReportAdditions, RunReport};
 use crate::analyze::statistics::LatencyDistribution;
@@ -27,12 +31,18 @@ use crate::record::run_record::{
 pub(super) const REPORT_FILE: &str = "report.json";
 /// The year 10000, which keeps arithmetic on times from overflowing.
 const MAX_START_UNIX_MS: u64 = 253_402_300_800_000;
+/// Limits how far a time in a damaged report can be from the start of the run.
+const MAX_OFFSET_S: f64 = 1e9;
+/// Allows for rounding when a recomputed mean latency is compared with the reported one.
+const MEAN_TOLERANCE_MS: f64 = 1e-6;
 
 /// Reads a report, given its run directory or the file itself.
 pub(super) fn read(run: &Path) -> Result<RunReport, RecordedRunError> {
     let is_report = run.extension().is_some_and(|extension| extension == "json") && run.is_file();
     let path = if is_report { run.to_owned() } else { run.join(REPORT_FILE) };
-    if matches!(path.try_exists(), Ok(false)) || run.is_file() != is_report {
+    let is_missing = matches!(path.try_exists(), Ok(false));
+    let is_other_file = run.is_file() && !is_report;
+    if is_missing || is_other_file {
         return Err(RecordedRunError::NotFound(run.to_owned()));
     }
     parse_report(read_json(&path)?).map_err(|error| RecordedRunError::damaged(&path, error))
@@ -42,57 +52,65 @@ pub(crate) fn parse_report(mut json: Value) -> Result<RunReport, serde_json::Err
     // Every release wrote these. Other fields have defaults.
     let required = ["/run/id", "/metrics/success_rate", "/metrics/requests_per_sec", "/totals/requests", "/timeline"];
     if let Some(missing) = required.into_iter().find(|field| json.pointer(field).is_none()) {
-        return Err(Error::custom(format_args!("missing field `{}`", missing[1..].replace('/', "."))));
+        let field = missing.trim_start_matches('/').replace('/', ".");
+        return Err(Error::custom(format_args!("missing field `{field}`")));
     }
-    // A merge by 0.3.0 has null for each setting in which its runs differed.
+    // A merge by 0.3.0 has null for each setting in which its runs differed. Such settings get their defaults.
     for settings in ["run", "host", "conditions"] {
-        json.get_mut(settings)
-            .and_then(Value::as_object_mut)
-            .into_iter()
-            .for_each(|fields| fields.retain(|_, value| !value.is_null()));
+        if let Some(Value::Object(fields)) = json.get_mut(settings) {
+            fields.retain(|_, value| !value.is_null());
+        }
     }
-    let (added, report) = (ReportAdditions::deserialize(&json)?, LoadTestReport::deserialize(json)?);
-    let parts = report.merged_from.iter().map(|part| (part.started_unix_ms, part.duration_s));
-    let mut spans = parts.chain([(report.run.started_unix_ms, report.totals.duration_s)]);
-    let is_plausible = spans.all(|(start_ms, seconds)| {
-        start_ms < MAX_START_UNIX_MS && (0.0..=MAX_DURATION.as_secs_f64()).contains(&seconds)
-    }) && report.timeline.iter().all(|second| second.t <= MAX_DURATION.as_secs());
-    if is_plausible { Ok(RunReport { base: report, added }) } else { Err(Error::custom("a time is out of range")) }
+
+    let added = ReportAdditions::deserialize(&json)?;
+    let base = LoadTestReport::deserialize(json)?;
+    if !has_plausible_times(&base) {
+        return Err(Error::custom("a time is out of range"));
+    }
+    Ok(RunReport { base, added })
+}
+
+fn has_plausible_times(report: &LoadTestReport) -> bool {
+    is_plausible_span(report.run.started_unix_ms, report.totals.duration_s)
+        && report.merged_from.iter().all(|part| is_plausible_span(part.started_unix_ms, part.duration_s))
+        && report.timeline.iter().all(|second| second.t <= MAX_DURATION.as_secs())
+}
+
+fn is_plausible_span(start_unix_ms: u64, duration_s: f64) -> bool {
+    start_unix_ms < MAX_START_UNIX_MS && (0.0..=MAX_DURATION.as_secs_f64()).contains(&duration_s)
 }
 
 /// Reconstructs the record of a run from its report and its other files.
 pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord, RecordedRunError> {
     let RunReport { base: report, added } = report;
-    let (mut events, damage) = read_events(directory, None);
-    let (silences, is_event_missing) = silences(&report, &events);
-    let incomplete =
-        || RecordedRunError::damaged(&directory.join(EVENTS_FILE), format!("it lacks a failure from {REPORT_FILE}"));
-    let damage = damage.or_else(|| is_event_missing.then(incomplete));
-    let mut warnings = Vec::from_iter(damage.iter().map(describe_damaged_events));
-    warnings.extend(missing_manifest_warning(directory, &report));
-    let requests = read_requests(directory, &report, &mut warnings)?;
-    // The events of an attached cluster began with the load, after the first election.
-    let is_election = |event: &&NodeEvent| matches!(event.what, NodeEventKind::Elected(_));
-    let recorded: BTreeSet<_> = events.iter().filter(is_election).filter_map(confirmed_by).collect();
-    for election in report.elections.iter().filter(|election| !recorded.contains(&election.result.coordinator)) {
-        let (ElectedCoordinator { term, node }, what) =
-            (election.result.coordinator, NodeEventKind::Elected(election.result.clone()));
-        events.push(NodeEvent {
-            seq: 0,
-            at_unix_ms: millis(&report, election.at_s),
-            node,
-            term,
-            state: NodeState::Active,
-            what,
-        });
+    let (mut events, mut damage) = read_events(directory, None);
+    let unrecorded_failures = failures_without_event(&report, &events);
+    let silences = silences(&report, &unrecorded_failures);
+    if damage.is_none() && unrecorded_failures.into_iter().any(should_have_event) {
+        let why = format!("it lacks a failure from {REPORT_FILE}");
+        damage = Some(RecordedRunError::damaged(&directory.join(EVENTS_FILE), why));
     }
+
+    let mut warnings = Vec::new();
+    if let Some(damage) = &damage {
+        warnings.push(describe_damaged_events(damage));
+    }
+    if let Some(warning) = missing_manifest_warning(directory, &report) {
+        warnings.push(warning);
+    }
+    let requests = read_requests(directory, &report, &mut warnings)?;
+    add_missing_elections(&report, &mut events);
+
     let has_gaps = damage.is_some() || report.has_gaps_in_events;
     let LoadTestReport { tool, host, run, conditions, nodes, node_load, clocks, generator_limits, mut notes, .. } =
         report;
+    // A report repeats the load generator's limits in its notes, but a manifest does not.
     notes.retain(|note| !generator_limits.iter().any(|limit| limit.message == *note));
+    let has_fixed_count = conditions.duration_s.is_none();
+    let keeps_clients_busy = run.rate.is_none() && run.operation != "share";
     let manifest = RunManifest {
-        planned: Some(report.totals.planned).filter(|_| conditions.duration_s.is_none()),
-        target_in_flight: Some(run.clients).filter(|_| run.rate.is_none() && run.operation != "share"),
+        planned: has_fixed_count.then_some(report.totals.planned),
+        target_in_flight: keeps_clients_busy.then_some(run.clients),
         images: report.pictures,
         node_settings: added.node_settings,
         cluster: ClusterObservations { nodes, node_load, clocks, silences, has_gaps, ..ClusterObservations::default() },
@@ -114,39 +132,76 @@ pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord
 /// Returns a warning if the run had a manifest, which is gone.
 pub(super) fn missing_manifest_warning(directory: &Path, report: &LoadTestReport) -> Option<String> {
     let path = directory.join(MANIFEST_FILE);
-    let is_missing =
-        report.files.iter().any(|file| file.ends_with(MANIFEST_FILE)) && directory.is_dir() && !path.exists();
+    let is_missing = lists_file(report, MANIFEST_FILE) && directory.is_dir() && !path.exists();
     is_missing.then(|| format!("{} is missing; using {REPORT_FILE} instead", path.display()))
 }
 
-fn millis(report: &LoadTestReport, at_s: f64) -> u64 {
-    report.run.started_unix_ms.saturating_add_signed((at_s.clamp(-1e9, 1e9) * 1000.0).round() as i64)
+fn lists_file(report: &LoadTestReport, name: &str) -> bool {
+    report.files.iter().any(|file| file.ends_with(name))
 }
 
-/// Returns the report's lost connections and the failures that have no event, and whether one of them should have.
-fn silences(report: &LoadTestReport, events: &[NodeEvent]) -> (Vec<Silence>, bool) {
-    let silence = |node, from_s, until_s: Option<f64>| {
-        Silence::from(UnresponsivePeriod {
-            node,
-            from_unix_ms: millis(report, from_s),
-            until_unix_ms: until_s.map(|at_s| millis(report, at_s)),
-        })
-    };
-    let times: BTreeSet<_> = events.iter().map(|event| (event.node, event.at_unix_ms)).collect();
-    let unreported =
-        || report.failures.iter().filter(|failure| !times.contains(&(failure.node, millis(report, failure.from_s))));
-    let losses = report.connection_losses.iter().map(|loss| Silence {
-        is_down: false,
-        had_heartbeats: loss.was_running,
-        ..silence(loss.node, loss.from_s, loss.until_s)
-    });
-    let silences = unreported().map(|failure| silence(failure.node, failure.from_s, failure.until_s)).chain(losses);
-    (
-        silences.collect(),
-        unreported().any(|failure| failure.loss != NodeUnavailabilityKind::Silent && failure.from_s >= 0.0),
-    )
+/// Converts seconds since the start of the run to Unix milliseconds.
+fn unix_ms(report: &LoadTestReport, at_s: f64) -> u64 {
+    let offset_ms = at_s.clamp(-MAX_OFFSET_S, MAX_OFFSET_S) * 1000.0;
+    report.run.started_unix_ms.saturating_add_signed(offset_ms.round() as i64)
 }
 
+/// Adds an event for each election that only the report has. With `--attach`, events were recorded from the start of
+/// the load, so they lack the cluster's first election.
+fn add_missing_elections(report: &LoadTestReport, events: &mut Vec<NodeEvent>) {
+    let election_events = events.iter().filter(|event| matches!(event.what, NodeEventKind::Elected(_)));
+    let recorded: BTreeSet<ElectedCoordinator> = election_events.filter_map(confirmed_by).collect();
+    for election in &report.elections {
+        let coordinator = election.result.coordinator;
+        if recorded.contains(&coordinator) {
+            continue;
+        }
+        events.push(NodeEvent {
+            seq: 0,
+            at_unix_ms: unix_ms(report, election.at_s),
+            node: coordinator.node,
+            term: coordinator.term,
+            state: NodeState::Active,
+            what: NodeEventKind::Elected(election.result.clone()),
+        });
+    }
+}
+
+/// Returns the report's failures for which the failed node has no event at the time when the failure started.
+fn failures_without_event<'a>(report: &'a LoadTestReport, events: &[NodeEvent]) -> Vec<&'a NodeFailureReport> {
+    let event_times: BTreeSet<_> = events.iter().map(|event| (event.node, event.at_unix_ms)).collect();
+    let has_event =
+        |failure: &NodeFailureReport| event_times.contains(&(failure.node, unix_ms(report, failure.from_s)));
+    report.failures.iter().filter(|failure| !has_event(failure)).collect()
+}
+
+/// A failure has an event unless the node simply stopped responding, or failed before the load started.
+fn should_have_event(failure: &NodeFailureReport) -> bool {
+    failure.loss != NodeUnavailabilityKind::Silent && failure.from_s >= 0.0
+}
+
+/// Converts `failures` and the report's lost connections to silences: periods in which a node did not respond.
+fn silences(report: &LoadTestReport, failures: &[&NodeFailureReport]) -> Vec<Silence> {
+    let mut silences = Vec::new();
+    for failure in failures {
+        silences.push(silence(report, failure.node, failure.from_s, failure.until_s));
+    }
+    for loss in &report.connection_losses {
+        let period = silence(report, loss.node, loss.from_s, loss.until_s);
+        silences.push(Silence { is_down: false, had_heartbeats: loss.was_running, ..period });
+    }
+    silences
+}
+
+fn silence(report: &LoadTestReport, node: NodeId, from_s: f64, until_s: Option<f64>) -> Silence {
+    Silence::from(UnresponsivePeriod {
+        node,
+        from_unix_ms: unix_ms(report, from_s),
+        until_unix_ms: until_s.map(|at_s| unix_ms(report, at_s)),
+    })
+}
+
+/// Opens `requests.csv`. If it is missing, estimates the requests from the histograms and adds a warning.
 fn read_requests(
     directory: &Path,
     report: &LoadTestReport,
@@ -159,25 +214,35 @@ fn read_requests(
              gaps only to a second, and attempts and placements are not counted",
             path.display()
         ));
-        // Before 0.5.0, run.hlog had the tags.
-        let log =
-            if report.files.iter().any(|file| file.ends_with(TAGGED_LOG_FILE)) { TAGGED_LOG_FILE } else { "run.hlog" };
+        // Before 0.5.0, the histograms by node and by operation were in run.hlog.
+        let log = if lists_file(report, TAGGED_LOG_FILE) { TAGGED_LOG_FILE } else { "run.hlog" };
         return Ok(Box::new(HistogramRequests::read(&directory.join(log), report)?));
     }
+
+    // The timeline has one entry per second.
     let max_end = Duration::from_secs(report.timeline.len() as u64) + report.conditions.warm_up();
     let csv = RequestCsv::open(directory, &report.pictures, max_end);
     let csv = csv.map_err(|error| RecordedRunError::from_io(&path, error))?;
-    let (mut requests, mut latencies) = (0, LatencyDistribution::default());
-    for record in csv.records() {
-        requests += 1;
-        record.successful_node().inspect(|_| latencies.record(record.latency()));
-    }
-    let [mean, reported_mean] =
-        [&latencies.summary(), &report.metrics.latency_ms].map(|ms| ms.as_ref().map_or(0.0, |ms| ms.mean));
-    if (requests, latencies.count()) != (report.totals.requests, report.totals.successful)
-        || (mean - reported_mean).abs() > 1e-6
-    {
+    if !matches_report(&csv, report) {
         return Err(RecordedRunError::damaged(&path, format!("its requests differ from those in {REPORT_FILE}")));
     }
     Ok(Box::new(csv))
+}
+
+/// Returns whether the rows add up to the report's request counts and mean latency.
+fn matches_report(csv: &RequestCsv, report: &LoadTestReport) -> bool {
+    let mut requests = 0;
+    let mut latencies = LatencyDistribution::default();
+    for record in csv.records() {
+        requests += 1;
+        if record.successful_node().is_some() {
+            latencies.record(record.latency());
+        }
+    }
+    let mean = latencies.summary().map_or(0.0, |ms| ms.mean);
+    let reported_mean = report.metrics.latency_ms.as_ref().map_or(0.0, |ms| ms.mean);
+    if (mean - reported_mean).abs() > MEAN_TOLERANCE_MS {
+        return false;
+    }
+    requests == report.totals.requests && latencies.count() == report.totals.successful
 }

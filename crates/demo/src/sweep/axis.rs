@@ -5,15 +5,16 @@ use image_cloud_base::units::parse::integer_parser;
 
 use crate::run::options::MAX_CLIENTS;
 
+/// An option that accepts a list of values, e.g. `--clients 1,10`. A sweep runs each value.
 #[derive(Clone, Copy, Debug)]
 pub struct Axis {
     /// The name of the option, the JSON field and the CSV column.
     pub name: &'static str,
     /// The heading in tables and charts.
     pub title: &'static str,
-    /// Describes the value `#`. `(s)` marks a plural.
+    /// The template for [`Axis::describe`]. `#` stands for the value, and `(s)` for a plural ending.
     phrase: &'static str,
-    /// Reads the listed numbers. `None` if the values are names.
+    /// The function that reads the option's numbers from the command line. `None` if its values are names.
     numbers: Option<fn(&ArgMatches, &str) -> Vec<String>>,
 }
 
@@ -35,39 +36,55 @@ impl Axis {
 
     pub const ELECTION: Axis = Axis { name: "election", title: "Election", phrase: "# election", numbers: None };
 
-    /// All axes, from the one that changes least often during a sweep.
+    /// All axes, nested like loops: during a sweep, the first one changes least often and the last one most often.
     pub const ALL: [Axis; 6] = [Axis::NODES, Axis::DOWN, Axis::CLIENTS, Axis::RATE, Axis::PLACEMENT, Axis::ELECTION];
 
     pub fn is_numeric(self) -> bool {
         self.numbers.is_some()
     }
 
-    /// Returns the values on the command line, in canonical form.
+    /// Returns the values on the command line, in canonical form: equal numbers have the same text.
     pub fn values(self, matches: &ArgMatches) -> Vec<String> {
-        self.numbers.unwrap_or(raw)(matches, self.name)
+        match self.numbers {
+            Some(read_numbers) => read_numbers(matches, self.name),
+            None => raw(matches, self.name),
+        }
     }
 
     /// Describes a value, e.g. `10 clients`.
     pub fn describe(self, value: &str) -> String {
-        self.phrase.replace("(s)", if value == "1" { "" } else { "s" }).replace('#', value)
+        let plural_ending = if value == "1" { "" } else { "s" };
+        self.phrase.replace("(s)", plural_ending).replace('#', value)
     }
 }
 
+/// Returns an option's values as they were typed.
 fn raw(matches: &ArgMatches, id: &str) -> Vec<String> {
     matches.get_raw(id).into_iter().flatten().map(|text| text.to_string_lossy().into()).collect()
 }
 
+/// Returns the values of an option that clap parsed as a list of `T`.
 fn listed<T: ToString + Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Vec<String> {
     matches.get_many::<T>(id).into_iter().flatten().map(T::to_string).collect()
 }
 
 fn clients(matches: &ArgMatches, id: &str) -> Vec<String> {
-    raw(matches, id).iter().flat_map(|text| parse_clients(text)).flatten().map(|count| count.to_string()).collect()
+    let mut values = Vec::new();
+    for text in raw(matches, id) {
+        if let Ok(counts) = parse_clients(&text) {
+            values.extend(counts.iter().map(u32::to_string));
+        }
+    }
+    values
 }
 
 /// Parses one value of `--clients`. A single number may contain a thousands separator, so `1,500` is not a list.
 pub fn parse_clients(text: &str) -> Result<Vec<u32>, String> {
-    integer_parser(1..=MAX_CLIENTS)(text).map(|clients| vec![clients]).or_else(|_| parse_client_list(text))
+    let parse_number = integer_parser(1..=MAX_CLIENTS);
+    match parse_number(text) {
+        Ok(clients) => Ok(vec![clients]),
+        Err(_) => parse_client_list(text),
+    }
 }
 
 pub fn parse_client_list(text: &str) -> Result<Vec<u32>, String> {

@@ -1,16 +1,21 @@
-//! A sweep's charts: each group of figures against the numeric axis with the most values, with one series for each
-//! combination of the other axes. A marker or a bar is a median, and its whisker is the range of the repeats.
+//! A sweep's charts. Each shows a group of figures, which are measured values such as the throughput.
+//!
+//! The x axis is one of the swept options, and each combination of the other options is a series. A marker or a bar
+//! shows the median of the repeats, and its whisker shows their range.
+//!
+//! Horizontal positions are fractions of the x axis. Vertical positions are pixels from the top.
 
 use super::axis::Axis;
 use super::figures::FigureGroup;
 use super::measurements::{LINEAR, OFFERED};
 use super::plan::Combination;
-use super::results::{Spread, SweepResults, along};
+use super::results::{CombinationSummary, Spread, SweepResults, along};
 use super::text::format_range;
 use crate::render::chart::{self, Canvas, Panel, Scale, Stroke};
 use crate::render::svg::node_color;
 
-/// Positions in the node palette, ordered so that the first few differ most, and markers for print in grayscale.
+/// The color and marker of each series. The colors are indices into the node palette, ordered so that the first few
+/// differ most. The markers tell the series apart when printed in grayscale.
 const STYLES: [(usize, char); 6] = [(0, '●'), (1, '□'), (2, '▲'), (6, '◇'), (3, '▼'), (5, '○')];
 /// The space between the outer points and the ends of the x axis, as a fraction of its length.
 const X_PADDING: f64 = 0.06;
@@ -22,190 +27,313 @@ const PANEL_HEIGHT: f64 = 190.0;
 /// A panel with its title and x axis.
 const PLOT_HEIGHT: f64 = PANEL_HEIGHT + 76.0;
 
-struct XAxis {
-    /// `None` if the sweep only repeats one combination.
-    axis: Option<Axis>,
-    title: String,
-    /// Each value with its position, from left to right.
-    ticks: Vec<(f64, String)>,
+const TITLE_HEIGHT: f64 = 34.0;
+const LEGEND_LINE_HEIGHT: f64 = 18.0;
+/// The distance from the top of a legend line to the baseline of its text.
+const LEGEND_BASELINE: f64 = 12.0;
+const LEGEND_ENTRIES_PER_LINE: usize = 3;
+const X_CENTER: f64 = 0.5;
+/// The width that all bars of a plot may take together.
+const TOTAL_BAR_WIDTH: f64 = 0.8;
+const MAX_BAR_WIDTH: f64 = 0.12;
+const BAR_LABEL_GAP: f64 = 5.0;
+/// How far the caps of a whisker extend to each side.
+const WHISKER_CAP: f64 = 0.006;
+/// Reference lines borrow the dashed style that other charts use for p99.
+const DASHED: Stroke<'static> = Stroke::Class("p99");
+
+/// Renders each chart of the groups as a card of the HTML report.
+pub fn render_cards(results: &SweepResults, groups: &[FigureGroup]) -> Vec<String> {
+    let mut cards = Vec::new();
+    for plot in build_plots(results, groups) {
+        let mut canvas = Canvas::new(PLOT_HEIGHT, plot.group.title);
+        plot.draw(&mut canvas, 0.0);
+        cards.push(format!("<section>\n{}{}</section>\n", canvas.into_figure(), chart::legend(plot.legend())));
+    }
+    cards
 }
 
-impl XAxis {
-    fn choose(axes: &[(Axis, Vec<String>)]) -> XAxis {
-        let Some((axis, values)) = axes.iter().max_by_key(|(axis, values)| (axis.is_numeric(), values.len())) else {
-            return XAxis { axis: None, title: String::new(), ticks: vec![(0.5, "all repeats".to_owned())] };
-        };
-        let mut title = axis.title.to_owned();
-        let Ok(numbers) = values.iter().map(|value| value.parse()).collect::<Result<Vec<f64>, _>>() else {
-            let center = |(index, value): (usize, &String)| ((index as f64 + 0.5) / values.len() as f64, value.clone());
-            return XAxis { axis: Some(*axis), title, ticks: values.iter().enumerate().map(center).collect() };
-        };
-        let spread_out = |transform: fn(f64) -> f64| {
-            let mut ticks: Vec<_> = numbers.iter().map(|number| transform(*number)).zip(values.clone()).collect();
-            ticks.sort_by(|left, right| left.0.total_cmp(&right.0));
-            let (min, max) = (ticks[0].0, ticks[ticks.len() - 1].0);
-            ticks.iter_mut().for_each(|(x, _)| *x = X_PADDING + (*x - min) / (max - min) * (1.0 - 2.0 * X_PADDING));
-            ticks
-        };
-        let min_gap = |ticks: &[(f64, String)]| ticks.windows(2).map(|pair| pair[1].0 - pair[0].0).fold(1.0, f64::min);
-        let (mut ticks, logarithmic) = (spread_out(|number| number), spread_out(f64::ln));
-        if min_gap(&ticks) < MIN_LABEL_GAP && min_gap(&logarithmic) > min_gap(&ticks) {
-            (ticks, title) = (logarithmic, format!("{title}, log scale"));
+/// Returns the name and contents of each chart's file. `sweep.svg` has both the throughput and P95.
+pub fn render_files(results: &SweepResults) -> Vec<(String, String)> {
+    let groups = results.groups();
+    let mut files = Vec::new();
+    for group in &groups {
+        let svg = render_svg(results, std::slice::from_ref(group));
+        files.push((format!("{}.svg", group.file), svg));
+    }
+    let throughput_and_p95 = &groups[..2];
+    files.push(("sweep.svg".to_owned(), render_svg(results, throughput_and_p95)));
+    files
+}
+
+/// Renders the plots of the groups one below the other, each followed by its legend.
+fn render_svg(results: &SweepResults, groups: &[FigureGroup]) -> String {
+    let plots = build_plots(results, groups);
+    let height = plots.iter().map(Plot::height_with_legend).sum();
+    let mut canvas = Canvas::new(height, groups[0].title);
+    let mut top = 0.0;
+    for plot in plots {
+        plot.draw(&mut canvas, top);
+        top += PLOT_HEIGHT;
+        for line in plot.legend().chunks(LEGEND_ENTRIES_PER_LINE) {
+            let entries: Vec<_> = line.iter().map(|(stroke, name)| (*stroke, name.as_str())).collect();
+            canvas.legend(top + LEGEND_BASELINE, &entries);
+            top += LEGEND_LINE_HEIGHT;
         }
-        XAxis { axis: Some(*axis), title, ticks }
     }
-
-    fn position(&self, combination: &Combination) -> f64 {
-        let value = self.axis.and_then(|axis| combination.value(axis));
-        self.ticks.iter().find(|(_, label)| Some(label.as_str()) == value).map_or(0.5, |(x, _)| *x)
-    }
-
-    /// Returns the ticks whose labels do not collide.
-    fn labels(&self) -> Vec<(f64, String)> {
-        let mut labels = self.ticks.clone();
-        labels.dedup_by(|next, kept| next.0 - kept.0 < MIN_LABEL_GAP);
-        labels
-    }
-}
-
-struct Series {
-    name: String,
-    /// Whether it is a line to compare with, and not a measurement.
-    is_reference: bool,
-    /// From left to right.
-    points: Vec<(f64, Spread)>,
+    canvas.into_file()
 }
 
 /// One panel, with at most as many series as there are [`STYLES`].
 struct Plot<'a> {
     group: &'a FigureGroup,
-    x_axis: &'a XAxis,
-    series: &'a [Series],
-    /// The series of all panels of the group, which share a scale.
-    all_series: &'a [Series],
+    x_axis: XAxis,
+    series: Vec<Series>,
+    /// The lowest and highest value in all plots of the group, which share a scale.
+    value_range: (f64, f64),
 }
 
-/// Converts each plot of the groups.
-fn map_plots<T>(results: &SweepResults, groups: &[FigureGroup], mut convert: impl FnMut(Plot<'_>) -> T) -> Vec<T> {
-    let (summaries, x_axis, mut plots) = (results.summaries(), &XAxis::choose(&results.plan.axes), Vec::new());
+#[derive(Clone)]
+struct Series {
+    name: String,
+    /// Whether it is a line to compare with, and not a measurement.
+    is_reference: bool,
+    /// The position and values of each point, from left to right.
+    points: Vec<(f64, Spread)>,
+}
+
+struct SeriesStyle {
+    stroke: Stroke<'static>,
+    color: &'static str,
+    marker: char,
+}
+
+/// Returns one plot for each group, or several if the group has too many series for one.
+fn build_plots<'a>(results: &SweepResults, groups: &'a [FigureGroup]) -> Vec<Plot<'a>> {
+    let summaries = results.summaries();
+    let x_axis = XAxis::choose(&results.plan.axes);
+    let mut plots = Vec::new();
     for group in groups {
-        let mut series = Vec::new();
-        for (name, members) in along(&summaries, x_axis.axis) {
-            for (key, label) in &group.figures {
-                let label = if group.figures.len() > 1 { label } else { "" };
-                let name = format!("{label}, {name}").trim_matches([',', ' ']).to_owned();
-                let points = members
-                    .iter()
-                    .filter_map(|summary| Some((x_axis.position(&summary.combination), summary.get(key)?)));
-                series.push(Series { name, is_reference: key == LINEAR || key == OFFERED, points: points.collect() });
-            }
+        let all_series = build_series(group, &summaries, &x_axis);
+        let value_range = value_range(&all_series);
+        for series in all_series.chunks(series_per_plot(group)) {
+            plots.push(Plot { group, x_axis: x_axis.clone(), series: series.to_vec(), value_range });
         }
-        let per_plot =
-            (STYLES.len() - STYLES.len() % group.figures.len().max(1)).max(group.figures.len().min(STYLES.len()));
-        let all_series = &series[..];
-        plots.extend(series.chunks(per_plot).map(|series| convert(Plot { group, x_axis, series, all_series })));
     }
     plots
 }
 
+/// Returns a series for each figure of the group and each combination of the options that are not on the x axis.
+fn build_series(group: &FigureGroup, summaries: &[CombinationSummary], x_axis: &XAxis) -> Vec<Series> {
+    let mut series = Vec::new();
+    for (other_options, members) in along(summaries, x_axis.axis) {
+        for (key, label) in &group.figures {
+            let label = if group.figures.len() > 1 { label } else { "" };
+            // Trimming removes the separator if either part is empty.
+            let name = format!("{label}, {other_options}").trim_matches([',', ' ']).to_owned();
+            let mut points = Vec::new();
+            for summary in &members {
+                if let Some(spread) = summary.get(key) {
+                    points.push((x_axis.position(&summary.combination), spread));
+                }
+            }
+            series.push(Series { name, is_reference: key == LINEAR || key == OFFERED, points });
+        }
+    }
+    series
+}
+
+/// Returns how many series go in one plot. The figures of one combination stay together if they fit.
+fn series_per_plot(group: &FigureGroup) -> usize {
+    let series_per_combination = group.figures.len().clamp(1, STYLES.len());
+    let combinations_per_plot = STYLES.len() / series_per_combination;
+    combinations_per_plot * series_per_combination
+}
+
+fn value_range(all_series: &[Series]) -> (f64, f64) {
+    let mut min = f64::INFINITY;
+    let mut max = 0.0;
+    for (_, spread) in all_series.iter().flat_map(|series| &series.points) {
+        min = spread.min.min(min);
+        max = spread.max.max(max);
+    }
+    (min, max)
+}
+
 impl Plot<'_> {
-    fn styled(&self) -> impl Iterator<Item = (&Series, Stroke<'static>, &'static str, char)> {
-        self.series.iter().zip(STYLES).map(|(series, (color, marker))| {
-            let color = node_color(color);
-            (series, if series.is_reference { Stroke::Class("p99") } else { Stroke::Color(color) }, color, marker)
-        })
+    /// Draws the plot in the [`PLOT_HEIGHT`] pixels below `top`. A numeric x axis gets lines, and any other gets bars.
+    fn draw(&self, canvas: &mut Canvas, top: f64) {
+        let has_lines = self.x_axis.axis.is_some_and(Axis::is_numeric);
+        let (min, max) = self.value_range;
+        let is_latency = self.group.file == "p95";
+        let is_logarithmic = has_lines && is_latency && max > MAX_LINEAR_RATIO * min;
+        let scale = if is_logarithmic { Scale::log(min, max) } else { Scale::linear(max) };
+        let scale_name = if is_logarithmic { ", log scale" } else { "" };
+
+        let panel = Panel { top: top + TITLE_HEIGHT, bottom: top + TITLE_HEIGHT + PANEL_HEIGHT, scale };
+        canvas.grid(&panel, &format!("{} ({}{scale_name})", self.group.title, self.group.unit));
+        if has_lines {
+            self.draw_lines(canvas, &panel);
+        } else {
+            self.draw_bars(canvas, &panel);
+        }
+        canvas.x_axis(panel.bottom, self.x_axis.labels(), &self.x_axis.title);
+    }
+
+    fn draw_lines(&self, canvas: &mut Canvas, panel: &Panel) {
+        for (index, series) in self.series.iter().enumerate() {
+            let style = self.style(index);
+            let medians: Vec<_> = series.points.iter().map(|(x, spread)| (*x, panel.y(spread.median))).collect();
+            canvas.curve(&medians, style.stroke);
+            let marker_color = if series.is_reference { "var(--ink)" } else { style.color };
+            for &(x, spread) in &series.points {
+                canvas.marker((x, panel.y(spread.median)), style.marker, marker_color, &self.tooltip(spread));
+                draw_whisker(canvas, panel, x, spread);
+            }
+        }
+    }
+
+    /// Draws the bars of the series side by side, centered around each tick.
+    fn draw_bars(&self, canvas: &mut Canvas, panel: &Panel) {
+        let bar_count = self.x_axis.ticks.len() * self.series.len();
+        let width = (TOTAL_BAR_WIDTH / bar_count as f64).min(MAX_BAR_WIDTH);
+        let middle_index = (self.series.len() - 1) as f64 / 2.0;
+        for (index, series) in self.series.iter().enumerate() {
+            let SeriesStyle { color, marker, .. } = self.style(index);
+            let shift = (index as f64 - middle_index) * width;
+            for &(tick_x, spread) in &series.points {
+                let x = tick_x + shift;
+                let y = panel.y(spread.median);
+                let edges = [x - width / 2.0, y, x + width / 2.0, panel.bottom];
+                canvas.rect(edges, &format!("fill=\"{color}\" class=\"bar\""), &self.tooltip(spread));
+                draw_whisker(canvas, panel, x, spread);
+
+                let value = self.group.format(spread.median);
+                let label = if self.series.len() > 1 { format!("{marker} {value}") } else { value };
+                canvas.text((x, y - BAR_LABEL_GAP), "middle halo", &label);
+            }
+        }
+    }
+
+    fn style(&self, series_index: usize) -> SeriesStyle {
+        let (palette_index, marker) = STYLES[series_index];
+        let color = node_color(palette_index);
+        let stroke = if self.series[series_index].is_reference { DASHED } else { Stroke::Color(color) };
+        SeriesStyle { stroke, color, marker }
+    }
+
+    fn tooltip(&self, spread: Spread) -> String {
+        format!("{} {} ({})", self.group.format(spread.median), self.group.unit, format_range(spread))
     }
 
     fn legend(&self) -> Vec<(Stroke<'static>, String)> {
-        let named = self.styled().filter(|(series, ..)| !series.name.is_empty());
-        // The padding makes up for the width of the marker.
-        named.map(|(series, stroke, _, marker)| (stroke, format!("{marker} {}    ", series.name))).collect()
-    }
-
-    /// Draws the plot in the [`PLOT_HEIGHT`] pixels below `top`: lines over numbers, or else bars.
-    fn draw(&self, canvas: &mut Canvas, top: f64) {
-        let Plot { group, x_axis, series: all, all_series } = *self;
-        let (has_lines, spreads) =
-            (x_axis.axis.is_some_and(Axis::is_numeric), all_series.iter().flat_map(|series| &series.points));
-        let (min, max) =
-            spreads.fold((f64::INFINITY, 0.0), |(min, max), (_, spread)| (spread.min.min(min), spread.max.max(max)));
-        let (scale, scale_name) = match has_lines && group.file == "p95" && max > MAX_LINEAR_RATIO * min {
-            true => (Scale::log(min, max), ", log scale"),
-            false => (Scale::linear(max), ""),
-        };
-        let panel = Panel { top: top + 34.0, bottom: top + 34.0 + PANEL_HEIGHT, scale };
-        canvas.grid(&panel, &format!("{} ({}{scale_name})", group.title, group.unit));
-        let width = (0.8 / (x_axis.ticks.len() * all.len()) as f64).min(0.12);
-        for (index, (series, stroke, color, marker)) in self.styled().enumerate() {
-            let shift = if has_lines { 0.0 } else { (index as f64 - (all.len() - 1) as f64 / 2.0) * width };
-            let points = series.points.iter().map(|(x, spread)| ((x + shift, panel.y(spread.median)), *spread));
-            if has_lines {
-                canvas.curve(&points.clone().map(|(point, _)| point).collect::<Vec<_>>(), stroke);
-            }
-            for ((x, y), spread) in points {
-                let (value, [low, high]) =
-                    (group.format(spread.median), [spread.min, spread.max].map(|value| panel.y(value)));
-                let tooltip = format!("{value} {} ({})", group.unit, format_range(spread));
-                if has_lines {
-                    canvas.marker((x, y), marker, if series.is_reference { "var(--ink)" } else { color }, &tooltip);
-                } else {
-                    canvas.rect(
-                        [x - width / 2.0, y, x + width / 2.0, panel.bottom],
-                        &format!("fill=\"{color}\" class=\"bar\""),
-                        &tooltip,
-                    );
-                }
-                if low - high >= 1.0 {
-                    canvas.line((x, low), (x, high), Stroke::Class("whisker"));
-                    [low, high]
-                        .into_iter()
-                        .for_each(|y| canvas.line((x - 0.006, y), (x + 0.006, y), Stroke::Class("whisker")));
-                }
-                if !has_lines {
-                    canvas.text(
-                        (x, y - 5.0),
-                        "middle halo",
-                        &if all.len() > 1 { format!("{marker} {value}") } else { value },
-                    );
-                }
+        let mut entries = Vec::new();
+        for (index, series) in self.series.iter().enumerate() {
+            if !series.name.is_empty() {
+                let SeriesStyle { stroke, marker, .. } = self.style(index);
+                // The trailing spaces make up for the width of the marker.
+                entries.push((stroke, format!("{marker} {}    ", series.name)));
             }
         }
-        canvas.x_axis(panel.bottom, x_axis.labels(), &x_axis.title);
+        entries
+    }
+
+    fn height_with_legend(&self) -> f64 {
+        let legend_lines = self.legend().len().div_ceil(LEGEND_ENTRIES_PER_LINE);
+        PLOT_HEIGHT + legend_lines as f64 * LEGEND_LINE_HEIGHT
     }
 }
 
-/// Renders each chart of the groups as a card of the HTML report.
-pub fn render_cards(results: &SweepResults, groups: &[FigureGroup]) -> Vec<String> {
-    map_plots(results, groups, |plot| {
-        let mut canvas = Canvas::new(PLOT_HEIGHT, plot.group.title);
-        plot.draw(&mut canvas, 0.0);
-        format!("<section>\n{}{}</section>\n", canvas.into_figure(), chart::legend(plot.legend()))
-    })
+/// Draws a capped line from the lowest to the highest repeat, if they are at least a pixel apart.
+fn draw_whisker(canvas: &mut Canvas, panel: &Panel, x: f64, spread: Spread) {
+    let bottom = panel.y(spread.min);
+    let top = panel.y(spread.max);
+    if bottom - top >= 1.0 {
+        let stroke = Stroke::Class("whisker");
+        canvas.line((x, bottom), (x, top), stroke);
+        for y in [bottom, top] {
+            canvas.line((x - WHISKER_CAP, y), (x + WHISKER_CAP, y), stroke);
+        }
+    }
 }
 
-/// Returns the name and contents of each chart's file. `sweep.svg` has both the throughput and P95.
-pub fn render_files(results: &SweepResults) -> Vec<(String, String)> {
-    const LEGEND_LINE_HEIGHT: f64 = 18.0;
-    const LEGEND_ENTRIES_PER_LINE: usize = 3;
-    let height = |plot: Plot<'_>| {
-        PLOT_HEIGHT + plot.legend().len().div_ceil(LEGEND_ENTRIES_PER_LINE) as f64 * LEGEND_LINE_HEIGHT
-    };
-    let render = |name: &str, groups: &[FigureGroup]| {
-        let (mut canvas, mut top) =
-            (Canvas::new(map_plots(results, groups, height).iter().sum(), groups[0].title), 0.0);
-        map_plots(results, groups, |plot| {
-            plot.draw(&mut canvas, top);
-            top += PLOT_HEIGHT;
-            for entries in plot.legend().chunks(LEGEND_ENTRIES_PER_LINE) {
-                canvas
-                    .legend(top + 12.0, &Vec::from_iter(entries.iter().map(|(stroke, name)| (*stroke, name.as_str()))));
-                top += LEGEND_LINE_HEIGHT;
-            }
-        });
-        (format!("{name}.svg"), canvas.into_file())
-    };
-    let groups = results.groups();
-    groups.chunks(1).map(|group| render(group[0].file, group)).chain([render("sweep", &groups[..2])]).collect()
+#[derive(Clone)]
+struct XAxis {
+    /// `None` if the sweep only repeats one combination.
+    axis: Option<Axis>,
+    title: String,
+    /// One tick for each value of the option, from left to right.
+    ticks: Vec<Tick>,
+}
+
+#[derive(Clone)]
+struct Tick {
+    x: f64,
+    label: String,
+}
+
+impl XAxis {
+    /// Chooses the option for the x axis. It prefers numeric options, and then the one with the most values.
+    fn choose(axes: &[(Axis, Vec<String>)]) -> XAxis {
+        let Some((axis, values)) = axes.iter().max_by_key(|(axis, values)| (axis.is_numeric(), values.len())) else {
+            let tick = Tick { x: X_CENTER, label: "all repeats".to_owned() };
+            return XAxis { axis: None, title: String::new(), ticks: vec![tick] };
+        };
+        let title = axis.title.to_owned();
+        let numbers: Result<Vec<f64>, _> = values.iter().map(|value| value.parse()).collect();
+        let Ok(numbers) = numbers else {
+            return XAxis { axis: Some(*axis), title, ticks: evenly_spaced_ticks(values) };
+        };
+
+        let logarithms: Vec<f64> = numbers.iter().map(|number| number.ln()).collect();
+        let linear = proportional_ticks(&numbers, values);
+        let logarithmic = proportional_ticks(&logarithms, values);
+        let labels_collide = min_gap(&linear) < MIN_LABEL_GAP;
+        if labels_collide && min_gap(&logarithmic) > min_gap(&linear) {
+            return XAxis { axis: Some(*axis), title: format!("{title}, log scale"), ticks: logarithmic };
+        }
+        XAxis { axis: Some(*axis), title, ticks: linear }
+    }
+
+    fn position(&self, combination: &Combination) -> f64 {
+        let Some(value) = self.axis.and_then(|axis| combination.value(axis)) else { return X_CENTER };
+        self.ticks.iter().find(|tick| tick.label == value).map_or(X_CENTER, |tick| tick.x)
+    }
+
+    /// Returns the position and text of each label, leaving out those that would collide with the previous one.
+    fn labels(&self) -> Vec<(f64, String)> {
+        let mut ticks = self.ticks.clone();
+        ticks.dedup_by(|next, previous| next.x - previous.x < MIN_LABEL_GAP);
+        ticks.into_iter().map(|tick| (tick.x, tick.label)).collect()
+    }
+}
+
+/// Divides the axis into equal slots, and puts a tick in the middle of each.
+fn evenly_spaced_ticks(labels: &[String]) -> Vec<Tick> {
+    let mut ticks = Vec::new();
+    for (index, label) in labels.iter().enumerate() {
+        ticks.push(Tick { x: (index as f64 + 0.5) / labels.len() as f64, label: label.clone() });
+    }
+    ticks
+}
+
+/// Places each label according to its number, with the lowest at the left end and the highest at the right end.
+fn proportional_ticks(numbers: &[f64], labels: &[String]) -> Vec<Tick> {
+    let mut sorted: Vec<(f64, &String)> = numbers.iter().copied().zip(labels).collect();
+    sorted.sort_by(|(left, _), (right, _)| left.total_cmp(right));
+    let (min, _) = sorted[0];
+    let (max, _) = sorted[sorted.len() - 1];
+    let usable_width = 1.0 - 2.0 * X_PADDING;
+    let mut ticks = Vec::new();
+    for (number, label) in sorted {
+        let fraction = (number - min) / (max - min);
+        ticks.push(Tick { x: X_PADDING + fraction * usable_width, label: label.clone() });
+    }
+    ticks
+}
+
+fn min_gap(ticks: &[Tick]) -> f64 {
+    ticks.windows(2).map(|pair| pair[1].x - pair[0].x).fold(1.0, f64::min)
 }
 
 #[cfg(test)]

@@ -4,11 +4,10 @@
 //! interrupted or killed. It shares the sweep's process group, so Ctrl-Z suspends both.
 
 use std::convert::Infallible;
-
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::platform::process::own_program;
@@ -16,13 +15,17 @@ use tokio::process::Command;
 
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::console::progress::ProgressDisplay;
-
 use crate::run::spec::RunSpec;
 
 /// The variable that marks the child of a sweep. It holds the run's description.
 const SPEC_VARIABLE: &str = "IMAGE_CLOUD_SWEEP_RUN";
 /// The child's stdout and stderr, in its run directory.
 pub const LOG_FILE: &str = "demo.log";
+/// How much of the log is read to find its last line.
+const LOG_TAIL_BYTES: u64 = 1024;
+/// A process that exits because of a signal returns this plus the signal's number.
+const SIGNAL_EXIT_BASE: u8 = 128;
+const EXIT_FAILED: u8 = 1;
 
 /// Returns the run that this process is to perform for a sweep, if any.
 pub fn inherited_spec() -> anyhow::Result<Option<RunSpec>> {
@@ -39,7 +42,8 @@ pub async fn run(
 ) -> io::Result<(u8, Option<ShutdownSignal>)> {
     fs::create_dir_all(directory)?;
     // An earlier sweep in the same directory must not supply the results of this run.
-    crate::record::earlier_run::remove(directory, 0, None);
+    let node_logs_to_keep = 0;
+    crate::record::earlier_run::remove(directory, node_logs_to_keep, None);
     match fs::remove_file(directory.join("report.json")) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -48,38 +52,61 @@ pub async fn run(
 
     let mut command = Command::new(own_program()?);
     let mut spec = spec.clone();
-    (spec.arguments.out, spec.arguments.no_progress) = (Some(directory.to_owned()), true);
+    spec.arguments.out = Some(directory.to_owned());
+    spec.arguments.no_progress = true;
     command.env(SPEC_VARIABLE, serde_json::to_string(&(spec.shared(), spec.local()))?);
     let mut child = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?;
-    // `wait` would close a pipe that the child handle still owns.
+
+    // `wait` closes the child's stdin, which would stop the child. Hold the pipe until it exits or a signal arrives.
     let pipe = child.stdin.take();
     let signal = signals.run_until_interrupted(child.wait()).await.err();
     drop(pipe);
-    // A child that was killed or interrupted by someone else is a failed run.
-    let code = child.wait().await?.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code < 128);
-    Ok((code.or(signal.map(ShutdownSignal::exit_code)).unwrap_or(1), signal))
+    let status = child.wait().await?;
+    Ok((exit_code(status, signal), signal))
+}
+
+/// Returns the exit code of a run. `signal` is the signal that the sweep received, if any.
+fn exit_code(status: ExitStatus, signal: Option<ShutdownSignal>) -> u8 {
+    let child_code = status.code().and_then(|code| u8::try_from(code).ok());
+    if let Some(code) = child_code
+        && code < SIGNAL_EXIT_BASE
+    {
+        return code;
+    }
+    match signal {
+        Some(signal) => signal.exit_code(),
+        // A child that was killed or interrupted by someone else is a failed run.
+        None => EXIT_FAILED,
+    }
 }
 
 /// Shows what a child is waiting for, whenever its log ends with such a notice.
 pub async fn relay_waits(directory: &Path, progress: &ProgressDisplay) -> Infallible {
-    let last_line = || {
-        let (mut log, mut tail) = (File::open(directory.join(LOG_FILE)).ok()?, Vec::new());
-        log.seek(SeekFrom::Start(log.metadata().ok()?.len().saturating_sub(1024))).ok()?;
-        log.read_to_end(&mut tail).ok()?;
-        String::from_utf8_lossy(&tail).lines().last().map(str::to_owned)
-    };
     let mut shown = None;
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let notice = last_line().filter(|line| line.contains("; waiting up to ") && Some(line) != shown.as_ref());
-        notice.iter().for_each(|line| progress.println(line));
-        shown = notice.or(shown);
+        let Some(line) = last_log_line(directory) else { continue };
+        let is_notice = line.contains("; waiting up to ");
+        if is_notice && shown.as_ref() != Some(&line) {
+            progress.println(&line);
+            shown = Some(line);
+        }
     }
+}
+
+fn last_log_line(directory: &Path) -> Option<String> {
+    let mut log = File::open(directory.join(LOG_FILE)).ok()?;
+    let length = log.metadata().ok()?.len();
+    log.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES))).ok()?;
+    let mut tail = Vec::new();
+    log.read_to_end(&mut tail).ok()?;
+    String::from_utf8_lossy(&tail).lines().last().map(str::to_owned)
 }
 
 /// Returns the error and hints at the end of a child's log.
 pub fn last_error(directory: &Path) -> Option<String> {
     let log = fs::read(directory.join(LOG_FILE)).ok()?;
+    // The added newline lets an error on the first line match too.
     let log = format!("\n{}", String::from_utf8_lossy(&log));
     log.rsplit_once("\nerror: ").map(|(_, error)| error.trim_end().to_owned())
 }

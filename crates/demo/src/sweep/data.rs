@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::axis::Axis;
 use super::findings::findings;
-use super::measurements::LINEAR;
+use super::measurements::{LINEAR, RunMeasurements};
 use super::plan::Combination;
 use super::results::{CombinationSummary, RunOutcome, SweepResults};
 use crate::load::host_info::HostMachineSpecs;
@@ -39,14 +39,23 @@ pub fn render_json(results: &SweepResults, host: &HostMachineSpecs) -> String {
 pub fn render_csv(results: &SweepResults) -> String {
     let summaries = results.summaries();
     let rows: Vec<_> = results.outcomes.iter().map(|outcome| run_row(&summaries, outcome)).collect();
-    let cell = |value: &Value| match value {
+    let Some(first_row) = rows.first() else { return String::new() };
+    let header: Vec<String> = first_row.keys().cloned().collect();
+    let mut csv = header.join(",") + "\n";
+    for row in &rows {
+        let cells: Vec<String> = row.values().map(csv_cell).collect();
+        csv += &cells.join(",");
+        csv += "\n";
+    }
+    csv
+}
+
+fn csv_cell(value: &Value) -> String {
+    match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
-        number => number.to_string(),
-    };
-    let header = rows.first().map(|row| row.keys().cloned().collect::<Vec<_>>());
-    let lines = header.into_iter().chain(rows.iter().map(|row| row.values().map(cell).collect()));
-    lines.map(|cells| cells.join(",") + "\n").collect()
+        other => other.to_string(),
+    }
 }
 
 /// Returns the combination's values followed by the fields of `object`.
@@ -58,13 +67,45 @@ fn into_fields(object: Value) -> Map<String, Value> {
     if let Value::Object(fields) = object { fields } else { Map::new() }
 }
 
+/// Returns the columns of one run: the common ones, the swept options, and the figures that this sweep shows.
 fn run_row(summaries: &[CombinationSummary], outcome: &RunOutcome) -> Map<String, Value> {
-    let (planned, finished) = (&outcome.planned, outcome.finished());
+    let summary = &summaries[outcome.planned.combination];
+    let finished = outcome.finished();
+    let mut row = common_columns(outcome);
+    row.extend(summary.combination.fields());
+    for key in summary.figures.keys() {
+        let value = finished.and_then(|run| figure(run, summary, key));
+        // Some figures are already among the common columns.
+        row.entry(key).or_insert(json!(value.map(round)));
+    }
+    if summary.combination.value(Axis::ELECTION).is_some() {
+        let winners = finished.map(|run| run.winners.as_slice()).unwrap_or_default();
+        let wins = winners.iter().filter(|winner| winner.was_least_loaded).count();
+        let winner = winners.first().map(|winner| winner.node);
+        row.extend(into_fields(json!({"winner": winner, "elections": winners.len(), "least_loaded_wins": wins})));
+    }
+    row
+}
+
+fn figure(run: &RunMeasurements, summary: &CombinationSummary, key: &str) -> Option<f64> {
+    match run.figures.get(key) {
+        Some(value) => Some(*value),
+        // No run measures linear scaling. It is computed for the whole combination.
+        None if key == LINEAR => summary.get(LINEAR).map(|spread| spread.median),
+        None => None,
+    }
+}
+
+/// Returns the columns that every sweep has. Settings come from any run with a report, but results only from a run
+/// that finished.
+fn common_columns(outcome: &RunOutcome) -> Map<String, Value> {
+    let planned = &outcome.planned;
     let reported = outcome.measurements.as_ref();
-    let (totals, metrics) = (finished.map(|run| &run.totals), finished.map(|run| &run.metrics));
+    let finished = outcome.finished();
+    let totals = finished.map(|run| &run.totals);
+    let metrics = finished.map(|run| &run.metrics);
     let latency = metrics.and_then(|metrics| metrics.latency_ms.as_ref());
-    let round = |value: f64| (value * 1000.0).round() / 1000.0;
-    let mut row = into_fields(json!({
+    into_fields(json!({
         "run": planned.number,
         "repeat": planned.repeat,
         "nodes": reported.map(|report| report.run.nodes),
@@ -90,20 +131,12 @@ fn run_row(summaries: &[CombinationSummary], outcome: &RunOutcome) -> Map<String
         "limited_by": finished.map(|run| run.limited_by),
         "sustained": finished.map(|run| run.sustained),
         "processor_limited": finished.map(|run| run.is_processor_limited),
-    }));
-    let summary = &summaries[planned.combination];
-    row.extend(summary.combination.fields());
-    for key in summary.figures.keys() {
-        let linear = summary.get(LINEAR).filter(|_| key == LINEAR).map(|spread| spread.median);
-        row.entry(key).or_insert(json!(finished.and_then(|run| run.figures.get(key).copied().or(linear)).map(round)));
-    }
-    if summary.combination.value(Axis::ELECTION).is_some() {
-        let winners = finished.map_or(&[][..], |run| &run.winners);
-        let wins = winners.iter().filter(|winner| winner.was_least_loaded).count();
-        let winner = winners.first().map(|winner| winner.node);
-        row.extend(into_fields(json!({"winner": winner, "elections": winners.len(), "least_loaded_wins": wins})));
-    }
-    row
+    }))
+}
+
+/// Rounds to three decimal places.
+fn round(value: f64) -> f64 {
+    (value * 1000.0).round() / 1000.0
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The figures that a sweep shows for what it varies.
+//! Chooses the figures that a sweep shows, depending on which options it varies. A figure is one number per run, such
+//! as the throughput or the failover time.
 
 use std::collections::BTreeSet;
 
@@ -41,26 +42,24 @@ impl FigureGroup {
 
 /// Returns the groups to show. The first two are the throughput and P95.
 pub fn groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureGroup> {
-    let group = |file, title, unit, figures: &[(&str, &str)]| FigureGroup {
-        file,
-        title,
-        unit,
-        figures: figures.iter().map(|&(key, label)| (key.into(), label.into())).collect(),
-    };
-    let (varies, runs) = (|axis| plan.varies(axis), runs.iter());
     let mut throughput = vec![(THROUGHPUT, "Achieved")];
-    throughput.extend(varies(Axis::RATE).then_some((OFFERED, "Offered")));
-    throughput.extend(varies(Axis::NODES).then_some((LINEAR, "Linear scaling")));
+    if plan.varies(Axis::RATE) {
+        throughput.push((OFFERED, "Offered"));
+    }
+    if plan.varies(Axis::NODES) {
+        throughput.push((LINEAR, "Linear scaling"));
+    }
     let mut groups = vec![
         group("throughput", "Throughput", "req/s", &throughput),
         group("p95", "P95 latency", "ms", &[(P95, "P95")]),
     ];
-    if varies(Axis::PLACEMENT) {
-        let nodes: BTreeSet<NodeId> = runs.clone().flat_map(|run| run.nodes.iter().copied()).collect();
+
+    if plan.varies(Axis::PLACEMENT) {
+        let nodes: BTreeSet<NodeId> = runs.iter().flat_map(|run| run.nodes.iter().copied()).collect();
         let figures = nodes.into_iter().map(|node| (busy_key(node), format!("Node {node} busy"))).collect();
-        groups.push(FigureGroup { figures, ..group("utilization", "Utilization of the workers", "%", &[]) });
+        groups.push(FigureGroup { file: "utilization", title: "Utilization of the workers", unit: "%", figures });
     }
-    if varies(Axis::ELECTION) {
+    if plan.varies(Axis::ELECTION) {
         groups.push(group(
             "winner-load",
             "Load of the new coordinator",
@@ -68,11 +67,11 @@ pub fn groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureGroup> {
             &[(WINNER_LOAD, "Winner's load")],
         ));
     }
-    if runs.clone().any(|run| run.down > 0 || matches!(run.run.failures.as_str(), "scenario" | "random")) {
+    if runs.iter().any(|run| injects_failures(run)) {
         let parts = [(FAILOVER, "Failover"), ("detection_ms", "Detection"), ("election_ms", "Election")];
         groups.push(group("failover", "Failover time", "ms", &parts));
         groups.push(group("messages", "Messages per election", "count", &[("election_messages", "Messages")]));
-        if !varies(Axis::ELECTION) {
+        if !plan.varies(Axis::ELECTION) {
             groups.push(group("failed", "Failed requests", "count", &[("failed_requests", "Failed requests")]));
             groups.push(group("sync-entries", "State sync", "entries", &[("sync_entries", "State sync")]));
             groups.push(group("sync-time", "State sync", "ms", &[("sync_ms", "State sync")]));
@@ -80,4 +79,13 @@ pub fn groups(plan: &SweepPlan, runs: &[&RunMeasurements]) -> Vec<FigureGroup> {
     }
     debug_assert!(groups.iter().all(|group| CHART_NAMES.contains(&group.file)));
     groups
+}
+
+fn group(file: &'static str, title: &'static str, unit: &'static str, figures: &[(&str, &str)]) -> FigureGroup {
+    let figures = figures.iter().map(|&(key, label)| (key.to_owned(), label.to_owned())).collect();
+    FigureGroup { file, title, unit, figures }
+}
+
+fn injects_failures(run: &RunMeasurements) -> bool {
+    run.down > 0 || matches!(run.run.failures.as_str(), "scenario" | "random")
 }

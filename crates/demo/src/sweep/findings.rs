@@ -1,163 +1,223 @@
-//! The conclusions of a sweep. Results differ, are equal within a margin, or need more evidence.
+//! The conclusions of a sweep, as sentences. There are three kinds:
+//!
+//! - A *trend* describes how the results change along one axis (a swept option), e.g. with the number of nodes.
+//! - A *contest* finds the value of an axis that is best in one respect, e.g. the placement with the lowest P95.
+//! - A *caveat* says why the results may mislead.
+//!
+//! Trends and contests look at one *group* at a time: the combinations that differ only along the axis.
 
 use super::axis::Axis;
 use super::contest::CONTESTS;
-use super::measurements::{LINEAR, THROUGHPUT};
-use super::results::{CombinationSummary, RunOutcome, SweepResults, along};
+use super::measurements::{LINEAR, RunMeasurements, THROUGHPUT};
+use super::plan::SweepPlan;
+use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults, along};
 use crate::analyze::balance::format_share;
 use crate::analyze::comparison::EQUAL_MARGIN;
 use crate::format::{format_count, format_value};
 
-/// Describes the combinations along one axis, which are in ascending order.
+/// Describes a group, which is in ascending order along its axis. Returns `None` if too few runs have finished.
 type Trend = fn(&[&CombinationSummary]) -> Option<String>;
 
 pub fn findings(results: &SweepResults) -> Vec<String> {
-    let (summaries, plan, mut sentences) = (results.summaries(), &results.plan, Vec::new());
-    let mut add = |group: &str, text: Option<String>| {
-        sentences.extend(text.map(|text| if group.is_empty() { text + "." } else { format!("{text} ({group}).") }));
-    };
-    let runs = || results.outcomes.iter().filter_map(RunOutcome::finished);
-    let paused = runs().filter(|run| run.was_paused).count();
-    add(
-        "",
-        (paused > 0).then(|| {
-            format!("The demo was suspended or stalled in {paused} of the runs, which distorts the results; repeat the sweep")
-        }),
-    );
+    let summaries = results.summaries();
+    let runs: Vec<&RunMeasurements> = results.outcomes.iter().filter_map(RunOutcome::finished).collect();
+    let mut sentences = Vec::new();
+    let paused = runs.iter().filter(|run| run.was_paused).count();
+    if paused > 0 {
+        sentences.push(format!(
+            "The demo was suspended or stalled in {paused} of the runs, which distorts the results; repeat the sweep"
+        ));
+    }
+    sentences.extend(describe_trends(&results.plan, &summaries));
+    sentences.extend(judge_contests(&results.plan, &summaries));
+    sentences.extend(caveats(&results.plan, &summaries, &runs));
+    sentences.into_iter().map(|sentence| sentence + ".").collect()
+}
+
+fn describe_trends(plan: &SweepPlan, summaries: &[CombinationSummary]) -> Vec<String> {
     let trends: [(Axis, Trend); 4] = [
         (Axis::ELECTION, least_loaded_wins),
         (Axis::RATE, capacity),
         (Axis::NODES, scaling),
         (Axis::DOWN, failure_cost),
     ];
-    for (axis, describe) in trends.into_iter().filter(|(axis, _)| plan.varies(*axis)) {
-        along(&summaries, Some(axis)).iter().for_each(|(name, group)| add(name, describe(group)));
+    let mut sentences = Vec::new();
+    for (axis, describe) in trends {
+        if !plan.varies(axis) {
+            continue;
+        }
+        for (name, group) in along(summaries, Some(axis)) {
+            if let Some(sentence) = describe(&group) {
+                sentences.push(with_group_name(sentence, &name));
+            }
+        }
+    }
+    sentences
+}
+
+fn judge_contests(plan: &SweepPlan, summaries: &[CombinationSummary]) -> Vec<String> {
+    let [throughput, p95, failover] = &CONTESTS;
+    let mut contests_by_axis = vec![
+        (Axis::ELECTION, vec![throughput, p95, failover]),
+        (Axis::PLACEMENT, vec![throughput, p95]),
+        (Axis::CLIENTS, vec![throughput]),
+    ];
+    contests_by_axis.retain(|(axis, _)| plan.varies(*axis));
+
+    // The more pairs are compared, the likelier it is that one differs by chance, so each contest needs their total.
+    let mut comparisons = 0;
+    for (axis, contests) in &contests_by_axis {
+        for (_, group) in along(summaries, Some(*axis)) {
+            let pairs = group.len() * (group.len() - 1) / 2;
+            comparisons += contests.len() * pairs;
+        }
     }
 
-    // Values compete under otherwise equal conditions, in this many contests.
-    let axes = [(Axis::ELECTION, 3), (Axis::PLACEMENT, 2), (Axis::CLIENTS, 1)];
-    let axes = axes
-        .into_iter()
-        .filter(|(axis, _)| plan.varies(*axis))
-        .map(|(axis, count)| (axis, count, along(&summaries, Some(axis))));
-    let comparisons =
-        axes.clone().map(|(_, contests, groups)| contests * summaries.len() * (groups[0].1.len() - 1) / 2).sum();
-    for (axis, contests, groups) in axes {
-        for contest in &CONTESTS[..contests] {
+    let mut sentences = Vec::new();
+    for (axis, contests) in contests_by_axis {
+        let groups = along(summaries, Some(axis));
+        for contest in contests {
             for (name, group) in &groups {
                 for sentence in contest.judge(group, axis, comparisons) {
-                    add(name, Some(sentence));
+                    sentences.push(with_group_name(sentence, name));
                 }
             }
         }
     }
-    let paced = runs().filter(|run| run.follows_rate() && summaries.len() > 1 && !plan.varies(Axis::RATE)).count();
-    add("", (paced > 0).then(|| format!("In {paced} of the runs, the throughput shows --rate and not the capacity; omit it to compare capacities")));
-    let unelected: usize = summaries.iter().map(|summary| summary.runs.saturating_sub(summary.elections)).sum();
-    let needs = "the coordinator must fail for long enough, while a majority remains";
-    add(
-        "",
-        (unelected > 0 && plan.varies(Axis::ELECTION))
-            .then(|| format!("No failover was measured in {unelected} of the runs: {needs}")),
-    );
-    let is_unrepeated = summaries.iter().any(|summary| summary.runs == 1);
-    add(
-        "",
-        is_unrepeated
-            .then(|| "With one repeat, the noise is unknown, so there is no winner; use --repeat 3".to_owned()),
-    );
-    let limited: usize = summaries.iter().map(|summary| summary.processor_limited_runs).sum();
-    let delay = match runs().next() {
-        Some(run) if !run.run.attached.is_empty() => "a separate computer",
-        Some(run) if run.has_delay => "a longer --delay",
-        _ => "--delay",
-    };
-    let advice = format!("use {delay} or less load to measure the cluster instead");
-    add("", (limited > 0).then(|| format!("This computer's processors limited {limited} of the runs; {advice}")));
     sentences
 }
 
-/// Formats a share that results from dividing two throughputs, with its error if there are repeats.
-fn format_ratio(share: f64, summaries: [&CombinationSummary; 2]) -> Option<String> {
-    let error = summaries[0].get(THROUGHPUT)?.ratio_error(summaries[1].get(THROUGHPUT)?).map(|error| error * share);
-    Some(match error {
-        None => format_share(share),
-        Some(error) => {
-            let remedy = if error > EQUAL_MARGIN { "; inconclusive without a higher --repeat" } else { "" };
-            format!("{} (±{:.0} points{remedy})", format_share(share), (error * 100.0).ceil())
-        }
-    })
+/// Appends the name of the group that a sentence is about. The name is empty if the sweep has only one axis.
+fn with_group_name(sentence: String, name: &str) -> String {
+    if name.is_empty() { sentence } else { format!("{sentence} ({name})") }
 }
 
-fn least_loaded_wins(group: &[&CombinationSummary]) -> Option<String> {
-    let counts = group.iter().filter(|summary| summary.elections > 0).filter_map(|summary| {
-        Some(format!(
-            "{} of {} with {}",
-            summary.least_loaded_wins,
-            summary.elections,
-            summary.combination.value(Axis::ELECTION)?
-        ))
-    });
-    Some(format!("Elections that the least-loaded node won: {}", counts.reduce(|list, count| list + ", " + &count)?))
-}
+fn caveats(plan: &SweepPlan, summaries: &[CombinationSummary], runs: &[&RunMeasurements]) -> Vec<String> {
+    let mut sentences = Vec::new();
+    let paced = runs.iter().filter(|run| run.follows_rate()).count();
+    let compares_capacities = summaries.len() > 1 && !plan.varies(Axis::RATE);
+    if paced > 0 && compares_capacities {
+        sentences.push(format!(
+            "In {paced} of the runs, the throughput shows --rate and not the capacity; omit it to compare capacities"
+        ));
+    }
 
-fn capacity(group: &[&CombinationSummary]) -> Option<String> {
-    let peak = group.iter().filter_map(|summary| Some(summary.get(THROUGHPUT)?.median)).reduce(f64::max)?;
-    let overloaded = group.iter().position(|summary| summary.sustained == Some(false));
-    let sustained =
-        match group[..overloaded.unwrap_or(group.len())].iter().rfind(|summary| summary.sustained == Some(true)) {
-            Some(summary) => format!("Highest sustained rate: {} req/s", summary.number(Axis::RATE)?),
-            None => "No rate was clearly sustained".to_owned(),
+    let without_election: usize = summaries.iter().map(|summary| summary.runs.saturating_sub(summary.elections)).sum();
+    if without_election > 0 && plan.varies(Axis::ELECTION) {
+        let requirement = "the coordinator must fail for long enough, while a majority remains";
+        sentences.push(format!("No failover was measured in {without_election} of the runs: {requirement}"));
+    }
+
+    if summaries.iter().any(|summary| summary.runs == 1) {
+        sentences.push("With one repeat, the noise is unknown, so there is no winner; use --repeat 3".to_owned());
+    }
+
+    let limited: usize = summaries.iter().map(|summary| summary.processor_limited_runs).sum();
+    if limited > 0 {
+        let remedy = match runs.first() {
+            Some(first) if !first.run.attached.is_empty() => "a separate computer",
+            Some(first) if first.has_delay => "a longer --delay",
+            _ => "--delay",
         };
-    let below = overloaded.and_then(|index| group[..index].last()).filter(|summary| summary.sustained.is_none());
-    let unclear = below
-        .and_then(|summary| summary.number(Axis::RATE))
-        .map(|rate| format!("; {rate} is inconclusive, so try a longer --duration, or see its runs' reports"));
-    let sustained = sustained + &unclear.unwrap_or_default();
-    Some(match overloaded.and_then(|index| group[index].number(Axis::RATE)) {
-        Some(rate) => {
-            format!("{sustained}; {rate} was too much, and the throughput peaked at {} req/s", format_value(peak))
-        }
-        None if group.last()?.sustained.is_none() => {
-            format!(
-                "{sustained}; higher rates are inconclusive, so try a longer --duration, or see their runs' reports"
-            )
-        }
-        None => format!("{sustained}; add a higher rate to find the limit"),
-    })
+        let advice = format!("use {remedy} or less load to measure the cluster instead");
+        sentences.push(format!("This computer's processors limited {limited} of the runs; {advice}"));
+    }
+    sentences
 }
 
+/// Says how often the least-loaded node won under each election rule.
+fn least_loaded_wins(group: &[&CombinationSummary]) -> Option<String> {
+    let mut counts = Vec::new();
+    for summary in group {
+        if summary.elections > 0
+            && let Some(rule) = summary.combination.value(Axis::ELECTION)
+        {
+            counts.push(format!("{} of {} with {rule}", summary.least_loaded_wins, summary.elections));
+        }
+    }
+    if counts.is_empty() {
+        return None;
+    }
+    Some(format!("Elections that the least-loaded node won: {}", counts.join(", ")))
+}
+
+/// Names the highest rate that the cluster sustained, and the first rate that overloaded it.
+fn capacity(group: &[&CombinationSummary]) -> Option<String> {
+    let throughputs = group.iter().filter_map(|summary| summary.get(THROUGHPUT));
+    let peak = throughputs.map(|spread| spread.median).reduce(f64::max)?;
+    let first_overloaded = group.iter().position(|summary| summary.sustained == Some(false));
+    let below_overload = &group[..first_overloaded.unwrap_or(group.len())];
+    let mut text = match below_overload.iter().rfind(|summary| summary.sustained == Some(true)) {
+        Some(summary) => format!("Highest sustained rate: {} req/s", summary.number(Axis::RATE)?),
+        None => "No rate was clearly sustained".to_owned(),
+    };
+
+    if let Some(index) = first_overloaded {
+        if let Some(previous) = below_overload.last()
+            && previous.sustained.is_none()
+        {
+            let rate = previous.number(Axis::RATE)?;
+            text += &format!("; {rate} is inconclusive, so try a longer --duration, or see its runs' reports");
+        }
+        let rate = group[index].number(Axis::RATE)?;
+        text += &format!("; {rate} was too much, and the throughput peaked at {} req/s", format_value(peak));
+    } else if group.last()?.sustained.is_none() {
+        text += "; higher rates are inconclusive, so try a longer --duration, or see their runs' reports";
+    } else {
+        text += "; add a higher rate to find the limit";
+    }
+    Some(text)
+}
+
+/// Compares the throughput of the largest cluster with linear scaling from the smallest one.
 fn scaling(group: &[&CombinationSummary]) -> Option<String> {
-    let largest = group[1..].iter().rfind(|summary| summary.runs > 0)?;
-    let share = largest.get(THROUGHPUT)?.median / largest.get(LINEAR).filter(|linear| linear.median > 0.0)?.median;
-    let [from, to] = [group[0].number(Axis::NODES)?, largest.number(Axis::NODES)?];
-    Some(match largest.has_spare_capacity {
-        true => format!("The load did not saturate {to} nodes, so the scaling is unknown; raise --clients or --rate"),
-        false => format!(
-            "From {from} to {to} nodes, the throughput reaches {} of linear scaling",
-            format_ratio(share, [largest, group[0]])?
-        ),
-    })
+    let (smallest, larger) = group.split_first()?;
+    let largest = larger.iter().rfind(|summary| summary.runs > 0)?;
+    let achieved = largest.get(THROUGHPUT)?;
+    let linear = largest.get(LINEAR).filter(|linear| linear.median > 0.0)?;
+    let from = smallest.number(Axis::NODES)?;
+    let to = largest.number(Axis::NODES)?;
+    if largest.has_spare_capacity {
+        return Some(format!(
+            "The load did not saturate {to} nodes, so the scaling is unknown; raise --clients or --rate"
+        ));
+    }
+    let share = format_ratio(achieved.median / linear.median, achieved, smallest.get(THROUGHPUT)?);
+    Some(format!("From {from} to {to} nodes, the throughput reaches {share} of linear scaling"))
 }
 
+/// Says how much of the throughput remains as more nodes are down.
 fn failure_cost(group: &[&CombinationSummary]) -> Option<String> {
-    let name =
-        |summary: &CombinationSummary| summary.combination.value(Axis::DOWN).map(|count| Axis::DOWN.describe(count));
-    let baseline = group[0].get(THROUGHPUT).filter(|rate| rate.median > 0.0)?.median;
-    let shares = group[1..].iter().filter_map(|summary| {
-        Some(format!(
-            "{} with {}",
-            format_ratio(summary.get(THROUGHPUT)?.median / baseline, [summary, group[0]])?,
-            name(summary)?
-        ))
-    });
-    let (shares, failed) =
-        (shares.reduce(|list, share| list + ", " + &share)?, group.iter().map(|summary| summary.failed).sum());
+    let (fewest_down, others) = group.split_first()?;
+    let baseline = fewest_down.get(THROUGHPUT).filter(|throughput| throughput.median > 0.0)?;
+    let mut shares = Vec::new();
+    for summary in others {
+        let Some(throughput) = summary.get(THROUGHPUT) else { continue };
+        let share = format_ratio(throughput.median / baseline.median, throughput, baseline);
+        shares.push(format!("{share} with {}", describe_nodes_down(summary)?));
+    }
+    if shares.is_empty() {
+        return None;
+    }
+    let failed = group.iter().map(|summary| summary.failed).sum();
     Some(format!(
-        "Compared with {}, the throughput is {shares}; {} failed",
-        name(group[0])?,
+        "Compared with {}, the throughput is {}; {} failed",
+        describe_nodes_down(fewest_down)?,
+        shares.join(", "),
         format_count(failed, "request")
     ))
+}
+
+fn describe_nodes_down(summary: &CombinationSummary) -> Option<String> {
+    summary.combination.value(Axis::DOWN).map(|count| Axis::DOWN.describe(count))
+}
+
+/// Formats a share that is based on dividing `throughput` by `baseline`, with its error if both have repeats.
+fn format_ratio(share: f64, throughput: Spread, baseline: Spread) -> String {
+    let Some(relative_error) = throughput.ratio_error(baseline) else { return format_share(share) };
+    let error = relative_error * share;
+    let remedy = if error > EQUAL_MARGIN { "; inconclusive without a higher --repeat" } else { "" };
+    format!("{} (±{:.0} points{remedy})", format_share(share), (error * 100.0).ceil())
 }
 
 #[cfg(test)]

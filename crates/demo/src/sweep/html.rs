@@ -2,11 +2,10 @@
 
 use image_cloud_base::units::format::format_list;
 
-use super::axis::Axis;
 use super::findings::findings;
 use super::measurements::{P95, RunMeasurements, THROUGHPUT};
-use super::plan::MAX_RUNS;
-use super::results::{CombinationSummary, Spread, SweepResults};
+use super::plan::{Combination, MAX_RUNS};
+use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
 use super::text::{self, MISSING};
 use super::{SUMMARY_FILE, charts, child};
 use crate::format::{format_count, format_percent, format_thousands, format_value};
@@ -16,17 +15,25 @@ use crate::render::page::{Header, columns, facts, group, link, list, note, rende
 use crate::render::sections::LATENCY_METHOD;
 use crate::render::table::{Cell, Table};
 
+/// The first two groups of figures are the throughput and P95.
+const MAIN_GROUPS: usize = 2;
+const GIB: u64 = 1 << 30;
+
 pub fn render_html(results: &SweepResults, host: &HostMachineSpecs) -> String {
-    // The first chart of the throughput and of P95 share the first printed page with the results.
+    // The first chart of each main group goes on the first printed page, with the results.
     let mut main_charts = Vec::new();
     let mut other_charts = Vec::new();
-    for (index, figures) in results.groups().chunks(1).enumerate() {
-        let mut cards = charts::render_cards(results, figures).into_iter();
-        if index < 2 {
-            main_charts.extend(cards.next());
+    for (group_index, figures) in results.groups().iter().enumerate() {
+        let cards = charts::render_cards(results, std::slice::from_ref(figures));
+        for (card_index, card) in cards.into_iter().enumerate() {
+            if group_index < MAIN_GROUPS && card_index == 0 {
+                main_charts.push(card);
+            } else {
+                other_charts.push(card);
+            }
         }
-        other_charts.extend(cards);
     }
+
     let overview = [
         group("conclusions", &[optional_section("Conclusions", &list(findings(results)))]),
         columns(&main_charts),
@@ -63,7 +70,7 @@ fn optional_section(title: &str, html: &str) -> String {
     if html.is_empty() { String::new() } else { section(title, html) }
 }
 
-/// Renders, for each combination, the figures that the report of a single run starts with.
+/// Renders, for each combination, the same headline results as in the report of a single run.
 fn results_table(results: &SweepResults) -> String {
     let headers = [
         "Combination",
@@ -133,10 +140,10 @@ fn or_missing(text: Option<String>) -> Cell {
 
 fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
     let tool = ToolVersion::current();
-    let machine = format!("{}, {} GiB, {}", format_count(host.cores as u64, "core"), host.memory_bytes >> 30, host.os);
-    let charts = results.groups().into_iter().map(|group| format!("{}.svg", group.file));
-    let files = ["runs.csv", SUMMARY_FILE, "sweep.svg"].map(String::from).into_iter().chain(charts);
-    let files = files.map(|name| link(&name, &name)).collect::<Vec<_>>().join(", ");
+    let machine = format!("{}, {} GiB, {}", format_count(host.cores as u64, "core"), host.memory_bytes / GIB, host.os);
+    let mut file_names = vec!["runs.csv".to_owned(), SUMMARY_FILE.to_owned(), "sweep.svg".to_owned()];
+    file_names.extend(results.groups().iter().map(|group| format!("{}.svg", group.file)));
+    let files = file_names.iter().map(|name| link(name, name)).collect::<Vec<_>>().join(", ");
     let build = format!("{}, {}", tool.version, tool.profile);
     [
         facts(&[("Sweep", results.id.clone()), ("Version", build), ("Machine", machine)]),
@@ -147,29 +154,38 @@ fn conditions(results: &SweepResults, host: &HostMachineSpecs) -> String {
 }
 
 fn runs_table(results: &SweepResults) -> String {
-    let axes: Vec<Axis> = results.plan.axes.iter().map(|(axis, _)| *axis).collect();
-    let titles = axes.iter().map(|axis| axis.title);
-    let header =
-        ["Report"].into_iter().chain(titles).chain(["Repeat", "Status", "Throughput (req/s)", "P95 (ms)", "Failed"]);
-    let mut table = Table::new(header).text_columns(0..axes.len() + 3).max_rows(MAX_RUNS as usize);
+    let mut header = vec!["Report"];
+    header.extend(results.plan.axes.iter().map(|(axis, _)| axis.title));
+    header.extend(["Repeat", "Status"]);
+    let text_columns = 0..header.len();
+    header.extend(["Throughput (req/s)", "P95 (ms)", "Failed"]);
+
+    let mut table = Table::new(header).text_columns(text_columns).max_rows(MAX_RUNS as usize);
     for outcome in &results.outcomes {
-        let (planned, run) = (&outcome.planned, outcome.finished());
-        let file = if outcome.measurements.is_some() { "report.html" } else { child::LOG_FILE };
-        let mut row = vec![Cell::link(&format!("{}/{file}", planned.directory), &format!("Run {}", planned.number))];
-        row.extend(results.plan.combinations[planned.combination].0.iter().map(|(_, value)| value.as_str().into()));
-        row.push(planned.repeat.to_string().into());
-        let limit = if run.is_some_and(|run| run.is_processor_limited) { ", limited by the processors" } else { "" };
-        let status = format!("{}{limit}", outcome.status());
-        row.push(if outcome.status() == "ok" { status.into() } else { Cell::bad(&status) });
-        let values = [
-            run.map(|run| format_value(run.metrics.requests_per_sec)),
-            run.and_then(|run| run.metrics.latency_ms.as_ref()).map(|ms| format_value(ms.p95)),
-            run.map(|run| format_thousands(run.totals.failed)),
-        ];
-        row.extend(values.map(or_missing));
-        table.row(row);
+        table.row(run_row(results, outcome));
     }
     table.to_html()
+}
+
+fn run_row(results: &SweepResults, outcome: &RunOutcome) -> Vec<Cell> {
+    let planned = &outcome.planned;
+    let file = if outcome.measurements.is_some() { "report.html" } else { child::LOG_FILE };
+    let mut row = vec![Cell::link(&format!("{}/{file}", planned.directory), &format!("Run {}", planned.number))];
+    let Combination(settings) = &results.plan.combinations[planned.combination];
+    row.extend(settings.iter().map(|(_, value)| value.as_str().into()));
+    row.push(planned.repeat.to_string().into());
+
+    let run = outcome.finished();
+    let limit = if run.is_some_and(|run| run.is_processor_limited) { ", limited by the processors" } else { "" };
+    let status = format!("{}{limit}", outcome.status());
+    row.push(if outcome.status() == "ok" { status.into() } else { Cell::bad(&status) });
+    let values = [
+        run.map(|run| format_value(run.metrics.requests_per_sec)),
+        run.and_then(|run| run.metrics.latency_ms.as_ref()).map(|ms| format_value(ms.p95)),
+        run.map(|run| format_thousands(run.totals.failed)),
+    ];
+    row.extend(values.map(or_missing));
+    row
 }
 
 #[cfg(test)]

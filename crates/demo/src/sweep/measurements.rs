@@ -1,4 +1,5 @@
-//! The figures that a sweep takes from the report of each run.
+//! The figures that a sweep takes from the report of each run. A figure is one number per run, such as the throughput.
+//! Its key is also its name in `sweep.json` and `runs.csv`.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +18,7 @@ pub const FAILOVER: &str = "failover_ms";
 pub const WINNER_LOAD: &str = "winner_load";
 /// The throughput of the smallest cluster, scaled to the number of nodes.
 pub const LINEAR: &str = "linear_requests_per_sec";
+/// The target rate that `--rate` set.
 pub const OFFERED: &str = "offered_requests_per_sec";
 
 pub fn busy_key(node: NodeId) -> String {
@@ -28,15 +30,19 @@ pub fn busy_key(node: NodeId) -> String {
 pub struct RunMeasurements {
     pub run: LoadTestSettings,
     pub placement: String,
+    /// The number of nodes that were kept failed for the whole run.
     pub down: u16,
     pub metrics: LoadTestMetrics,
     pub totals: LoadTestTotals,
     /// The number of load-balancing decisions.
     pub decisions: u64,
     pub limited_by: Bottleneck,
+    /// Whether the cluster kept up with `--rate`. `None` without that option, or if the run was inconclusive.
     pub sustained: Option<bool>,
     pub is_processor_limited: bool,
+    /// Whether `--delay` slowed down any node.
     pub has_delay: bool,
+    /// Whether the load generator was suspended or stalled.
     pub was_paused: bool,
     pub nodes: Vec<NodeId>,
     pub figures: BTreeMap<String, f64>,
@@ -44,7 +50,7 @@ pub struct RunMeasurements {
 }
 
 impl RunMeasurements {
-    /// Whether `--rate` may have set the throughput.
+    /// Whether `--rate` may have set the throughput, which then does not show the cluster's capacity.
     pub fn follows_rate(&self) -> bool {
         self.run.rate.is_some() && self.sustained != Some(false)
     }
@@ -52,15 +58,17 @@ impl RunMeasurements {
 
 impl From<RunReport> for RunMeasurements {
     fn from(report: RunReport) -> RunMeasurements {
-        let (sustained, is_processor_limited) = (is_rate_sustained(&report), is_limited_by_processors(&report));
-        let ((figures, winners), nodes) = (measure(&report), report.nodes.iter().map(|row| row.node).collect());
+        let sustained = is_rate_sustained(&report);
+        let is_processor_limited = is_limited_by_processors(&report);
+        let (figures, winners) = measure(&report);
+        let nodes = report.nodes.iter().map(|row| row.node).collect();
         let was_paused = report.was_paused();
         let LoadTestReport { run, conditions, metrics, totals, load_balancing, concurrency, .. } = report.base;
-        let limited_by = concurrency.map(|run| run.limited_by).unwrap_or_default();
+        let limited_by = concurrency.map(|concurrency| concurrency.limited_by).unwrap_or_default();
         RunMeasurements {
             run,
             was_paused,
-            has_delay: conditions.nodes.iter().any(|node| node.delay_ms > Some(0)),
+            has_delay: conditions.nodes.iter().any(|node| node.delay_ms.is_some_and(|ms| ms > 0)),
             placement: conditions.placement,
             down: conditions.down,
             metrics,
@@ -83,50 +91,88 @@ pub struct Winner {
     pub was_least_loaded: bool,
 }
 
-/// Returns a run's figures, each a mean over its failures if there were several, and the winners of its failovers.
-/// Without failures, the first election counts.
+/// Returns a run's figures and the winners of its failovers. A figure that is measured once per failure is averaged.
+/// For a run without failures, the winner of the first election is returned.
 fn measure(report: &RunReport) -> (BTreeMap<String, f64>, Vec<Winner>) {
-    let mut samples = BTreeMap::<String, Vec<f64>>::new();
-    let mut add = |key: &str, value: Option<f64>| samples.entry(key.to_owned()).or_default().extend(value);
-    add(THROUGHPUT, Some(report.metrics.requests_per_sec));
-    add(P95, report.metrics.latency_ms.as_ref().map(|ms| ms.p95));
-    add(OFFERED, report.run.rate);
-    add("failed_requests", Some(report.totals.failed as f64));
-    for node in report.utilization().iter().flat_map(|usage| &usage.nodes) {
-        add(&busy_key(node.node), node.workers_busy.map(|busy| busy * 100.0));
+    let mut samples = Samples::default();
+    measure_load(report, &mut samples);
+    let mut elections = measure_failures(report, &mut samples);
+    if report.failures.is_empty()
+        && let Some(first) = report.elections.first()
+    {
+        elections.push(&first.result);
     }
-    let mut elections: Vec<&ElectionResult> = Vec::new();
+
+    let mut winners = Vec::new();
+    for election in elections {
+        let node = election.handed_over_to.unwrap_or(election.coordinator.node);
+        // The coordinator that the election replaced does not count as a candidate.
+        let replaced = election.vacancy.map(|coordinator| coordinator.node);
+        let candidates: Vec<_> =
+            election.standings.iter().filter(|standing| Some(standing.member.node) != replaced).collect();
+        let Some(winner) = candidates.iter().find(|candidate| candidate.member.node == node) else { continue };
+        samples.add(WINNER_LOAD, winner.load.into());
+        let was_least_loaded = candidates.iter().all(|candidate| candidate.load >= winner.load);
+        winners.push(Winner { node, was_least_loaded });
+    }
+    (samples.into_means(), winners)
+}
+
+fn measure_load(report: &RunReport, samples: &mut Samples) {
+    samples.add(THROUGHPUT, report.metrics.requests_per_sec);
+    if let Some(latency) = &report.metrics.latency_ms {
+        samples.add(P95, latency.p95);
+    }
+    if let Some(rate) = report.run.rate {
+        samples.add(OFFERED, rate);
+    }
+    samples.add("failed_requests", report.totals.failed as f64);
+    if let Some(utilization) = report.utilization() {
+        for usage in &utilization.nodes {
+            if let Some(busy) = usage.workers_busy {
+                samples.add(&busy_key(usage.node), busy * 100.0);
+            }
+        }
+    }
+}
+
+/// Adds samples for each recovery and failover. Returns the elections of those failovers.
+fn measure_failures<'a>(report: &'a RunReport, samples: &mut Samples) -> Vec<&'a ElectionResult> {
+    let mut elections = Vec::new();
     for failure in &report.failures {
-        add("sync_entries", failure.recovery.as_ref().map(|sync| sync.entries as f64));
-        add("sync_ms", failure.recovery.as_ref().map(|sync| sync.took_ms as f64));
+        if let Some(sync) = &failure.recovery {
+            samples.add("sync_entries", sync.entries as f64);
+            samples.add("sync_ms", sync.took_ms as f64);
+        }
         let Some(failover) = failure.timed_failover() else { continue };
-        let result = report
-            .elections
-            .iter()
-            .map(|election| &election.result)
-            .find(|result| result.coordinator == failover.coordinator);
-        let election_ms = result.map(|result| result.took_micros as f64 / 1000.0);
-        add(FAILOVER, Some(failover.took_ms));
-        add("election_ms", election_ms);
-        add("detection_ms", election_ms.map(|ms| failover.took_ms - ms));
-        let messages = report.added.election_messages.get(&failover.coordinator.term.0);
-        add("election_messages", messages.map(|counts| counts.values().map(|count| *count as f64).sum()));
-        elections.extend(result);
+        samples.add(FAILOVER, failover.took_ms);
+        let election = report.elections.iter().find(|election| election.result.coordinator == failover.coordinator);
+        if let Some(election) = election {
+            let election_ms = election.result.took_micros as f64 / 1000.0;
+            samples.add("election_ms", election_ms);
+            samples.add("detection_ms", failover.took_ms - election_ms);
+            elections.push(&election.result);
+        }
+        if let Some(counts) = report.added.election_messages.get(&failover.coordinator.term.0) {
+            samples.add("election_messages", counts.values().map(|count| *count as f64).sum());
+        }
     }
-    if report.failures.is_empty() {
-        elections.extend(report.elections.first().map(|election| &election.result));
+    elections
+}
+
+/// The values that one run measured for each figure.
+#[derive(Default)]
+struct Samples {
+    by_key: BTreeMap<String, Vec<f64>>,
+}
+
+impl Samples {
+    fn add(&mut self, key: &str, value: f64) {
+        self.by_key.entry(key.to_owned()).or_default().push(value);
     }
-    let winners = elections.into_iter().filter_map(|result| {
-        let node = result.handed_over_to.unwrap_or(result.coordinator.node);
-        let mut candidates = result
-            .standings
-            .iter()
-            .filter(|standing| result.vacancy.is_none_or(|old| old.node != standing.member.node));
-        let load = candidates.clone().find(|standing| standing.member.node == node)?.load;
-        add(WINNER_LOAD, Some(load.into()));
-        Some(Winner { node, was_least_loaded: candidates.all(|standing| standing.load >= load) })
-    });
-    let winners = winners.collect();
-    let measured = samples.into_iter().filter(|(_, values)| !values.is_empty());
-    (measured.map(|(key, values)| (key, values.iter().sum::<f64>() / values.len() as f64)).collect(), winners)
+
+    fn into_means(self) -> BTreeMap<String, f64> {
+        let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
+        self.by_key.into_iter().map(|(key, values)| (key, mean(&values))).collect()
+    }
 }

@@ -1,4 +1,5 @@
-//! Sweeps: a list in an option that is an [`axis`], or `--repeat`, runs every combination.
+//! A sweep runs the load test several times and compares the results. Some options accept a list of values, e.g.
+//! `--clients 1,10`; such an option is an [`axis`]. Every combination of the values runs `--repeat` times.
 //!
 //! [`plan`] orders the runs. Each is an ordinary run in a [`child`] process, with its own run directory. [`results`]
 //! aggregates their reports, and `text`, `html`, `charts` and `data` render the result. Only this module and [`child`]
@@ -19,15 +20,17 @@ mod setup;
 mod text;
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, bail};
 use image_cloud_base::cli::{format_error, format_warning};
 use image_cloud_base::diagnostic;
 use image_cloud_base::output::print_result;
 use image_cloud_base::time::{now, unix_millis};
 
+use self::measurements::RunMeasurements;
+use self::plan::{PlannedRun, SweepPlan};
 use self::results::{RunOutcome, SweepResults};
 pub use self::setup::Sweep;
 use crate::console::interrupt;
@@ -43,47 +46,25 @@ use crate::run::setup::SetupError;
 const SUMMARY_FILE: &str = "sweep.json";
 /// Typical time to start and stop a run's cluster, for the first estimate of the remaining time.
 const RUN_OVERHEAD: Duration = Duration::from_secs(2);
+const LINE_WIDTH: usize = 80;
 
 /// Runs the sweep and returns its exit code. The reports are rewritten after every run, so that they survive a crash.
 pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> Result<u8> {
-    let (plan, arguments, host) = (&sweep.plan, &sweep.spec.arguments, host_info());
-    let has_team = arguments.conditions.team.machines > Some(1);
-    let bar = if arguments.no_progress { ProgressBarVisibility::Hidden } else { ProgressBarVisibility::Shown };
-    let started_unix_ms = unix_millis();
-    let id = run_directory::run_id(started_unix_ms, std::process::id());
-    if let Some(out) = arguments.out.as_ref().filter(|out| out.join("report.json").exists()) {
-        let message = format!("{} already contains a single run; hint: choose another --out DIR", out.display());
-        return Err(SetupError::Usage(message).into());
-    }
-    if let Some(out) = arguments.out.as_ref().filter(|out| read_json(&out.join(SUMMARY_FILE)).is_err()) {
-        let charts = figures::CHART_NAMES.map(|name| format!("{name}.svg"));
-        let names = [SUMMARY_FILE, "runs.csv", "report.html"].into_iter().chain(charts.iter().map(String::as_str));
-        earlier_run::check_unused(out, names).map_err(SetupError::Usage)?;
-    }
-    let directory = run_directory::create(arguments.out.as_deref(), &id)?;
-    for run in plan.runs.iter().map(|planned| directory.join(&planned.directory)) {
-        if earlier_run::check(&run).map_err(SetupError::Usage)? {
-            diagnostic!("note: this sweep replaces the run in {}", run.display());
-        } else if !directory.join(SUMMARY_FILE).exists() {
-            // A run that could not start has left only its log.
-            earlier_run::check_unused(&run, [child::LOG_FILE].into_iter()).map_err(SetupError::Usage)?;
-        }
-    }
-    let (command, notes) = (sweep.command.clone(), sweep.notes.clone());
-    let mut results = SweepResults { id, started_unix_ms, command, notes, plan: plan.clone(), outcomes: Vec::new() };
-    let (total, mut took) = (plan.runs.len(), Vec::new());
-    let expected = arguments.conditions.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
-    print_result(&render_header(sweep, plan.remaining_time(&took, expected), &directory));
+    let plan = &sweep.plan;
+    let arguments = &sweep.spec.arguments;
+    let host = host_info();
+    let (directory, mut results) = prepare(sweep)?;
+    let mut run_times = Vec::new();
+    let expected_run_time = arguments.conditions.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
+    print_result(&render_header(sweep, plan.remaining_time(&run_times, expected_run_time), &directory));
 
-    let progress = ProgressDisplay::new(total as u64, bar);
+    let bar = if arguments.no_progress { ProgressBarVisibility::Hidden } else { ProgressBarVisibility::Shown };
+    let progress = ProgressDisplay::new(plan.runs.len() as u64, bar);
     let mut interrupted_by = None;
     for planned in &plan.runs {
-        let left = plan.remaining_time(&took, expected).map(|time| format!(" ({} left)", format_estimate(time)));
-        let (position, name) = (format!("[{}/{total}]", planned.number), plan.describe(planned));
-        progress.println(&format!("{position} {name}{}", left.unwrap_or_default()));
-        progress.show(took.len() as u64, "press Ctrl-C to stop and keep the finished runs".to_owned());
-
-        let (started, run_directory) = (now(), directory.join(&planned.directory));
+        announce_run(plan, planned, plan.remaining_time(&run_times, expected_run_time), &progress);
+        let started = now();
+        let run_directory = directory.join(&planned.directory);
         let mut spec = sweep.spec_for(planned)?;
         spec.arguments.conditions.team.sweep_id = Some(results.id.clone());
         let exit = tokio::select! {
@@ -91,43 +72,144 @@ pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> R
             never = child::relay_waits(&run_directory, &progress) => match never {},
         };
         let (code, signal) = exit.with_context(|| format!("cannot start a run in {}", run_directory.display()))?;
-        took.push(now().since(started));
-        let measurements =
-            reader::read_report(&run_directory).ok().filter(|_| run_directory.join("report.json").exists());
-        let measurements = measurements.map(|(report, warnings)| {
-            warnings.iter().for_each(|warning| progress.println(&format_warning(warning)));
-            report.into()
-        });
+        run_times.push(now().since(started));
+
+        let measurements = read_measurements(&run_directory, &progress);
+        // A run without a report has failed, even if it exited with 0.
         let exit_code = if measurements.is_some() { code } else { code.max(1) };
         let outcome = RunOutcome { planned: planned.clone(), exit_code, measurements, was_stopped: signal.is_some() };
-        progress.println(&format!("{:1$} {2}", "", position.len(), text::describe_outcome(&outcome)));
-        let has_lost_machine = has_team && outcome.finished().is_none();
-        let has_error = (outcome.measurements.is_none() || has_lost_machine) && signal.is_none();
-        if has_error {
-            let error =
-                child::last_error(&run_directory).unwrap_or_else(|| "the run did not write a report".to_owned());
-            let log = run_directory.join(child::LOG_FILE);
-            progress.println(&format_error(format!("{error}; hint: see {}", log.display())));
-        }
+        print_outcome(sweep, &outcome, &run_directory, &progress);
+        let has_error = ended_with_error(sweep, &outcome);
         results.outcomes.push(outcome);
         write_reports(&directory, &results, &host)?;
+
         interrupted_by = signal;
-        // If even the first run cannot start, the cause is almost always common to all. Assistants leave after an error.
-        if signal.is_some() || (has_error && (results.finished_runs() == 0 || has_team)) {
+        if signal.is_some() || (has_error && must_stop_after_error(sweep, &results)) {
             break;
         }
     }
     progress.end();
 
     if results.finished_runs() > 0 {
-        let (report, csv) = (directory.join("report.html"), directory.join("runs.csv"));
-        let summary = text::render_summary(&results);
-        print_result(&format!("{summary}\nHTML report: {}\nCSV: {}\n", report.display(), csv.display()));
+        print_summary(&results, &directory);
         if arguments.out.is_none() {
             run_directory::update_latest_link(&results.id);
         }
     }
-    Ok(interrupted_by.map_or(results.exit_code(), interrupt::ShutdownSignal::exit_code))
+    match interrupted_by {
+        Some(signal) => Ok(signal.exit_code()),
+        None => Ok(results.exit_code()),
+    }
+}
+
+/// Creates the sweep's directory and its empty results. Fails if the sweep would overwrite unrelated files.
+fn prepare(sweep: &Sweep) -> Result<(PathBuf, SweepResults)> {
+    let started_unix_ms = unix_millis();
+    let id = run_directory::run_id(started_unix_ms, std::process::id());
+    let out = sweep.spec.arguments.out.as_deref();
+    if let Some(out) = out {
+        check_output_directory(out)?;
+    }
+    let directory = run_directory::create(out, &id)?;
+    check_run_directories(&sweep.plan, &directory)?;
+    let results = SweepResults {
+        id,
+        started_unix_ms,
+        command: sweep.command.clone(),
+        notes: sweep.notes.clone(),
+        plan: sweep.plan.clone(),
+        outcomes: Vec::new(),
+    };
+    Ok((directory, results))
+}
+
+fn check_output_directory(out: &Path) -> Result<(), SetupError> {
+    if out.join("report.json").exists() {
+        let message = format!("{} already contains a single run; hint: choose another --out DIR", out.display());
+        return Err(SetupError::Usage(message));
+    }
+    let has_earlier_sweep = read_json(&out.join(SUMMARY_FILE)).is_ok();
+    if !has_earlier_sweep {
+        let charts = figures::CHART_NAMES.map(|name| format!("{name}.svg"));
+        let names = [SUMMARY_FILE, "runs.csv", "report.html"].into_iter().chain(charts.iter().map(String::as_str));
+        earlier_run::check_unused(out, names).map_err(SetupError::Usage)?;
+    }
+    Ok(())
+}
+
+fn check_run_directories(plan: &SweepPlan, directory: &Path) -> Result<(), SetupError> {
+    for planned in &plan.runs {
+        let run = directory.join(&planned.directory);
+        let has_earlier_run = earlier_run::check(&run).map_err(SetupError::Usage)?;
+        if has_earlier_run {
+            diagnostic!("note: this sweep replaces the run in {}", run.display());
+        } else if !directory.join(SUMMARY_FILE).exists() {
+            // A run of an earlier sweep leaves only its log if it cannot start. Without an earlier sweep, a file of
+            // that name belongs to the user.
+            earlier_run::check_unused(&run, [child::LOG_FILE].into_iter()).map_err(SetupError::Usage)?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the report of a run and prints any warnings. Returns `None` if the run did not write a report.
+fn read_measurements(run_directory: &Path, progress: &ProgressDisplay) -> Option<RunMeasurements> {
+    let (report, warnings) = reader::read_report(run_directory).ok()?;
+    // The reader can also compute a report from the records of a run that failed before writing one.
+    if !run_directory.join("report.json").exists() {
+        return None;
+    }
+    for warning in &warnings {
+        progress.println(&format_warning(warning));
+    }
+    Some(report.into())
+}
+
+fn uses_several_machines(sweep: &Sweep) -> bool {
+    sweep.spec.arguments.conditions.team.machines.is_some_and(|machines| machines > 1)
+}
+
+fn ended_with_error(sweep: &Sweep, outcome: &RunOutcome) -> bool {
+    if outcome.was_stopped {
+        return false;
+    }
+    let has_lost_machine = uses_several_machines(sweep) && outcome.finished().is_none();
+    outcome.measurements.is_none() || has_lost_machine
+}
+
+/// If no run has finished yet, the cause of an error is almost always common to all runs. A sweep from several machines
+/// cannot continue either, because the other machines exit after an error.
+fn must_stop_after_error(sweep: &Sweep, results: &SweepResults) -> bool {
+    results.finished_runs() == 0 || uses_several_machines(sweep)
+}
+
+/// Formats a run's position in the sweep, e.g. `[3/12]`.
+fn format_position(plan: &SweepPlan, run: &PlannedRun) -> String {
+    format!("[{}/{}]", run.number, plan.runs.len())
+}
+
+fn announce_run(plan: &SweepPlan, run: &PlannedRun, remaining_time: Option<Duration>, progress: &ProgressDisplay) {
+    let time_left = remaining_time.map(|time| format!(" ({} left)", format_estimate(time))).unwrap_or_default();
+    progress.println(&format!("{} {}{time_left}", format_position(plan, run), plan.describe(run)));
+    let runs_done = run.number - 1;
+    progress.show(runs_done as u64, "press Ctrl-C to stop and keep the finished runs".to_owned());
+}
+
+fn print_outcome(sweep: &Sweep, outcome: &RunOutcome, run_directory: &Path, progress: &ProgressDisplay) {
+    let indent = " ".repeat(format_position(&sweep.plan, &outcome.planned).len());
+    progress.println(&format!("{indent} {}", text::describe_outcome(outcome)));
+    if ended_with_error(sweep, outcome) {
+        let error = child::last_error(run_directory).unwrap_or_else(|| "the run did not write a report".to_owned());
+        let log = run_directory.join(child::LOG_FILE);
+        progress.println(&format_error(format!("{error}; hint: see {}", log.display())));
+    }
+}
+
+fn print_summary(results: &SweepResults, directory: &Path) {
+    let summary = text::render_summary(results);
+    let report = directory.join("report.html");
+    let csv = directory.join("runs.csv");
+    print_result(&format!("{summary}\nHTML report: {}\nCSV: {}\n", report.display(), csv.display()));
 }
 
 fn render_header(sweep: &Sweep, estimate: Option<Duration>, directory: &Path) -> String {
@@ -140,26 +222,27 @@ fn render_header(sweep: &Sweep, estimate: Option<Duration>, directory: &Path) ->
         plan.seed,
         estimate.map(|time| format!(", {}", format_estimate(time))).unwrap_or_default()
     );
-    let notes: String = sweep.notes.iter().map(|note| wrap_text("", note, 80) + "\n").collect();
+    let notes: String = sweep.notes.iter().map(|note| wrap_text("", note, LINE_WIDTH) + "\n").collect();
     format!("{size}\nDirectory: {}\n{notes}\n", directory.display())
 }
 
 fn write_reports(directory: &Path, results: &SweepResults, host: &HostMachineSpecs) -> Result<()> {
-    let files = [
-        (SUMMARY_FILE, data::render_json(results, host)),
-        ("runs.csv", data::render_csv(results)),
-        ("report.html", html::render_html(results, host)),
+    let mut files = vec![
+        (SUMMARY_FILE.to_owned(), data::render_json(results, host)),
+        ("runs.csv".to_owned(), data::render_csv(results)),
+        ("report.html".to_owned(), html::render_html(results, host)),
     ];
-    let files = files.map(|(name, content)| (name.to_owned(), content));
-    files.into_iter().chain(charts::render_files(results)).try_for_each(|(name, content)| {
+    files.extend(charts::render_files(results));
+    for (name, content) in files {
         let path = directory.join(name);
-        fs::write(&path, content).map_err(|error| {
-            anyhow!(
+        if let Err(error) = fs::write(&path, content) {
+            bail!(
                 "cannot write {}: {error}; hint: each finished run has a report in its own directory",
                 path.display()
-            )
-        })
-    })
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Refuses an output directory that holds a sweep's results, which a run or another sweep would overwrite.
@@ -176,7 +259,11 @@ pub fn check_not_overwritten(out: &Path) -> Result<(), SetupError> {
 /// Returns an error message if `path`, which should name a single run, names a sweep.
 pub fn reject_as_run(path: &Path) -> Option<String> {
     let directory = if path.ends_with(SUMMARY_FILE) { path.parent()? } else { path };
-    let summary = fs::read(directory.join(SUMMARY_FILE)).ok().filter(|_| !directory.join("report.json").exists())?;
+    let summary = fs::read(directory.join(SUMMARY_FILE)).ok()?;
+    let has_single_run = directory.join("report.json").exists();
+    if has_single_run {
+        return None;
+    }
     let summary: serde_json::Value = serde_json::from_slice(&summary).unwrap_or_default();
     let example = summary["runs"][0]["directory"].as_str().unwrap_or("run-1").escape_debug().to_string();
     Some(format!(

@@ -1,4 +1,4 @@
-//! The pure plan of a sweep: every combination of the listed values, and the order of the runs.
+//! The plan of a sweep: every combination of the listed values, and the order of the runs.
 //!
 //! Repeats are interleaved (A B C, A B C), so that a machine that gets slower or busier affects all combinations alike.
 //! The runs of one repeat share a seed, and therefore their images.
@@ -12,7 +12,7 @@ use super::axis::Axis;
 /// Maximum number of runs in a sweep.
 pub const MAX_RUNS: u32 = 1000;
 
-/// One value for each swept axis.
+/// One value for each axis, which is an option that the sweep varies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Combination(pub Vec<(Axis, String)>);
 
@@ -21,9 +21,12 @@ impl Combination {
         self.0.iter().find(|(other, _)| *other == axis).map(|(_, value)| value.as_str())
     }
 
-    /// Returns the values by the names of their options.
+    /// Returns the values as JSON fields, named after their options. Numeric values become JSON numbers.
     pub fn fields(&self) -> impl Iterator<Item = (String, serde_json::Value)> {
-        self.0.iter().map(|(axis, text)| (axis.name.to_owned(), text.parse().unwrap_or_else(|_| text.as_str().into())))
+        self.0.iter().map(|(axis, text)| {
+            let value = text.parse().unwrap_or_else(|_| serde_json::Value::String(text.clone()));
+            (axis.name.to_owned(), value)
+        })
     }
 
     pub fn without(&self, axis: Axis) -> Combination {
@@ -76,17 +79,9 @@ impl SweepPlan {
         if total > u64::from(MAX_RUNS) {
             return Err(PlanError::TooManyRuns(total));
         }
-        let mut combinations = vec![Combination::default()];
-        for (axis, values) in &axes {
-            if let Some((_, value)) = values.iter().enumerate().find(|(index, value)| values[..*index].contains(value))
-            {
-                return Err(PlanError::Duplicate { axis: *axis, value: value.clone() });
-            }
-            let extend = |base: Combination| {
-                values.iter().map(move |value| Combination([&base.0[..], &[(*axis, value.clone())]].concat()))
-            };
-            combinations = combinations.into_iter().flat_map(extend).collect();
-        }
+        check_no_duplicates(&axes)?;
+        let combinations = all_combinations(&axes);
+
         let digits = total.to_string().len();
         let mut runs = Vec::new();
         for repeat in 1..=repeats {
@@ -94,9 +89,13 @@ impl SweepPlan {
                 let number = runs.len() + 1;
                 let values: String =
                     combination.0.iter().map(|(axis, value)| format!("-{}-{value}", axis.name)).collect();
-                let (directory, seed) =
-                    (format!("run-{number:0digits$}{values}"), seed.wrapping_add(u64::from(repeat - 1)));
-                runs.push(PlannedRun { number, combination: index, repeat, seed, directory });
+                runs.push(PlannedRun {
+                    number,
+                    combination: index,
+                    repeat,
+                    seed: seed.wrapping_add(u64::from(repeat - 1)),
+                    directory: format!("run-{number:0digits$}{values}"),
+                });
             }
         }
         Ok(SweepPlan { axes, combinations, repeats, seed, runs })
@@ -108,24 +107,55 @@ impl SweepPlan {
 
     /// Describes a run, e.g. `10 clients, load placement, repeat 2`.
     pub fn describe(&self, run: &PlannedRun) -> String {
-        match self.combinations[run.combination].describe() {
-            text if text.is_empty() => format!("repeat {}", run.repeat),
-            text if self.repeats == 1 => text,
-            text => format!("{text}, repeat {}", run.repeat),
+        let combination = self.combinations[run.combination].describe();
+        if combination.is_empty() {
+            format!("repeat {}", run.repeat)
+        } else if self.repeats == 1 {
+            combination
+        } else {
+            format!("{combination}, repeat {}", run.repeat)
         }
     }
 
     /// Estimates the time for the remaining runs, given how long the finished ones `took`. A run is expected to take as
     /// long as the last one of its combination, or else the mean so far, or else `expected`.
     pub fn remaining_time(&self, took: &[Duration], expected: Option<Duration>) -> Option<Duration> {
-        let fallback = took.iter().sum::<Duration>().checked_div(took.len() as u32).or(expected)?;
+        let fallback = if took.is_empty() { expected? } else { took.iter().sum::<Duration>() / took.len() as u32 };
         let mut by_combination = vec![fallback; self.combinations.len()];
-        for (run, took) in self.runs.iter().zip(took) {
-            by_combination[run.combination] = *took;
+        for (run, duration) in self.runs.iter().zip(took) {
+            by_combination[run.combination] = *duration;
         }
         let remaining = self.runs.iter().skip(took.len()).map(|run| by_combination[run.combination]);
         Some(remaining.fold(Duration::ZERO, Duration::saturating_add))
     }
+}
+
+fn check_no_duplicates(axes: &[(Axis, Vec<String>)]) -> Result<(), PlanError> {
+    for (axis, values) in axes {
+        for (index, value) in values.iter().enumerate() {
+            if values[..index].contains(value) {
+                return Err(PlanError::Duplicate { axis: *axis, value: value.clone() });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the Cartesian product of the axes' values, in which the last axis changes most often.
+fn all_combinations(axes: &[(Axis, Vec<String>)]) -> Vec<Combination> {
+    let mut combinations = vec![Combination::default()];
+    for (axis, values) in axes {
+        let mut extended = Vec::new();
+        for Combination(earlier_settings) in &combinations {
+            for value in values {
+                let mut settings = earlier_settings.clone();
+                settings.push((*axis, value.clone()));
+                extended.push(Combination(settings));
+            }
+        }
+        combinations = extended;
+    }
+    combinations
 }
 
 #[cfg(test)]

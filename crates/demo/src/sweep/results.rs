@@ -1,4 +1,4 @@
-//! Pure aggregation of a sweep's runs into one summary per combination.
+//! Aggregates a sweep's runs into one summary per combination of the swept options.
 //!
 //! A summary gives the median and range of the runs' own results, which shows how much repeats vary. It does not pool
 //! their requests, so a median P95 is the P95 of a typical run.
@@ -15,131 +15,10 @@ use super::plan::{Combination, PlannedRun, SweepPlan};
 use crate::analyze::comparison::noise;
 use crate::analyze::report::Bottleneck;
 
-/// A run whose process has exited.
-#[derive(Clone, Debug)]
-pub struct RunOutcome {
-    pub planned: PlannedRun,
-    pub exit_code: u8,
-    /// `None` if the run wrote no report.
-    pub measurements: Option<RunMeasurements>,
-    /// Whether the sweep stopped the run.
-    pub was_stopped: bool,
-}
-
-impl RunOutcome {
-    /// Returns the measurements of a run that finished its load.
-    pub fn finished(&self) -> Option<&RunMeasurements> {
-        self.measurements.as_ref().filter(|measurements| !measurements.run.partial)
-    }
-
-    pub fn status(&self) -> &'static str {
-        match (self.finished(), self.exit_code) {
-            (None, _) if self.was_stopped || self.measurements.is_some() => "interrupted",
-            (None, _) => "error",
-            (Some(_), 0) => "ok",
-            (Some(_), 99) => "threshold missed",
-            (Some(run), _) if run.totals.failed > 0 => "failed requests",
-            (Some(_), _) => "check failed",
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Spread {
-    pub median: f64,
-    pub min: f64,
-    pub max: f64,
-    /// The mean and its standard error, and the degrees of freedom.
-    #[serde(skip)]
-    estimate: (f64, f64, f64),
-}
-
-impl Spread {
-    pub fn of(values: impl Iterator<Item = f64>) -> Option<Spread> {
-        let mut sorted: Vec<f64> = values.collect();
-        sorted.sort_by(f64::total_cmp);
-        let (min, max) = (*sorted.first()?, *sorted.last()?);
-        let (count, mean) = (sorted.len() as f64, sorted.iter().sum::<f64>() / sorted.len() as f64);
-        let variance = sorted.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0).max(1.0);
-        let median = f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]);
-        Some(Spread { median, min, max, estimate: (mean, (variance / count).sqrt(), count - 1.0) })
-    }
-
-    pub fn has_repeats(self) -> bool {
-        self.estimate.2 > 0.0
-    }
-
-    /// Returns the relative change from `other`, and how much of it noise can explain in one of several `comparisons`.
-    pub fn change_from(self, other: Spread, comparisons: usize) -> (f64, f64) {
-        let scale = other.estimate.0.max(1e-9);
-        let errors = [self, other].map(|Spread { estimate: (_, error, freedom), .. }| (error / scale, freedom));
-        ((self.estimate.0 - other.estimate.0) / scale, noise(errors, comparisons))
-    }
-
-    /// Returns the relative error of this divided by `other`, unless there are no repeats.
-    pub fn ratio_error(self, other: Spread) -> Option<f64> {
-        let errors =
-            [self, other].map(|Spread { estimate: (mean, error, freedom), .. }| (error / mean.max(1e-9), freedom));
-        (self.has_repeats() && other.has_repeats()).then(|| noise(errors, 1))
-    }
-}
-
-/// The finished runs of one combination.
-#[derive(Clone, Debug, Serialize)]
-pub struct CombinationSummary {
-    #[serde(skip)]
-    pub combination: Combination,
-    pub runs: usize,
-    /// The figures that the sweep shows. `None` if no run measured one.
-    #[serde(flatten)]
-    pub figures: BTreeMap<String, Option<Spread>>,
-    pub processor_limited_runs: usize,
-    /// Whether a run had too little load to saturate anything.
-    #[serde(skip)]
-    pub has_spare_capacity: bool,
-    /// Whether `--rate` may have set the throughput of a run.
-    #[serde(skip)]
-    pub follows_rate: bool,
-    pub winners: BTreeSet<NodeId>,
-    pub elections: usize,
-    pub least_loaded_wins: usize,
-    /// The fraction of successful requests in all runs together.
-    pub success_rate: Option<f64>,
-    pub failed: u64,
-    /// Whether all runs sustained their target rate. `None` if there is none, or if a run does not show it.
-    pub sustained: Option<bool>,
-}
-
-impl CombinationSummary {
-    /// Returns the header of the combination's row in a table.
-    pub fn name(&self) -> String {
-        let name = self.combination.describe();
-        if name.is_empty() { "all runs".to_owned() } else { name }
-    }
-
-    pub fn get(&self, key: &str) -> Option<Spread> {
-        *self.figures.get(key)?
-    }
-
-    pub fn number(&self, axis: Axis) -> Option<f64> {
-        self.combination.value(axis)?.parse().ok()
-    }
-}
-
-/// Groups the summaries that differ only along `axis`, each group in ascending order of its numbers.
-pub fn along(summaries: &[CombinationSummary], axis: Option<Axis>) -> Vec<(String, Vec<&CombinationSummary>)> {
-    let mut groups: Vec<(String, Vec<&CombinationSummary>)> = Vec::new();
-    for summary in summaries {
-        let name = axis.map(|axis| summary.combination.without(axis).describe()).unwrap_or_default();
-        match groups.iter_mut().find(|(other, _)| *other == name) {
-            Some((_, members)) => members.push(summary),
-            None => groups.push((name, vec![summary])),
-        }
-    }
-    let number = |summary: &CombinationSummary| axis.and_then(|axis| summary.number(axis)).unwrap_or(0.0);
-    groups.iter_mut().for_each(|(_, members)| members.sort_by(|left, right| number(left).total_cmp(&number(right))));
-    groups
-}
+/// The exit code of a run that missed a `--threshold`.
+const EXIT_THRESHOLD_MISSED: u8 = 99;
+/// Replaces a mean of zero as a divisor.
+const MIN_DIVISOR: f64 = 1e-9;
 
 /// A sweep and its runs so far.
 #[derive(Clone, Debug)]
@@ -166,56 +45,237 @@ impl SweepResults {
     }
 
     pub fn groups(&self) -> Vec<FigureGroup> {
-        figures::groups(&self.plan, &Vec::from_iter(self.outcomes.iter().filter_map(RunOutcome::finished)))
+        let runs: Vec<_> = self.outcomes.iter().filter_map(RunOutcome::finished).collect();
+        figures::groups(&self.plan, &runs)
     }
 
     /// Summarizes every combination, in plan order.
     pub fn summaries(&self) -> Vec<CombinationSummary> {
         let keys: Vec<String> = self.groups().into_iter().flat_map(|group| group.figures).map(|(key, _)| key).collect();
-        let summarize = |(index, combination): (usize, &Combination)| {
-            let runs = self.runs_of(index);
-            let requests: u64 = runs.iter().map(|run| run.totals.requests).sum();
-            let successful: u64 = runs.iter().map(|run| run.totals.successful).sum();
-            let spread = |key| Spread::of(runs.iter().filter_map(|run| run.figures.get(key).copied()));
-            let winners = runs.iter().flat_map(|run| &run.winners);
-            CombinationSummary {
-                combination: combination.clone(),
-                runs: runs.len(),
-                figures: keys.iter().map(|key| (key.clone(), spread(key))).collect(),
-                processor_limited_runs: runs.iter().filter(|run| run.is_processor_limited).count(),
-                has_spare_capacity: runs.iter().any(|run| {
-                    matches!(run.limited_by, Bottleneck::Clients | Bottleneck::TargetRate) || run.follows_rate()
-                }),
-                follows_rate: runs.iter().any(|run| run.follows_rate()),
-                winners: winners.clone().map(|winner| winner.node).collect(),
-                elections: winners.clone().count(),
-                least_loaded_wins: winners.filter(|winner| winner.was_least_loaded).count(),
-                success_rate: (requests > 0).then(|| successful as f64 / requests as f64),
-                failed: runs.iter().map(|run| run.totals.failed).sum(),
-                sustained: runs
-                    .iter()
-                    .map(|run| run.sustained)
-                    .min_by_key(|verdict| (*verdict != Some(false), *verdict))
-                    .flatten(),
-            }
-        };
-        let mut summaries: Vec<CombinationSummary> = self.plan.combinations.iter().enumerate().map(summarize).collect();
-        let per_node = |(name, group): (String, Vec<&CombinationSummary>)| {
-            Some((name, group[0].get(THROUGHPUT)?.median / group[0].number(Axis::NODES)?))
-        };
-        let per_node: BTreeMap<String, f64> =
-            along(&summaries, Some(Axis::NODES)).into_iter().filter_map(per_node).collect();
-        for summary in &mut summaries {
-            let rate = per_node.get(&summary.combination.without(Axis::NODES).describe());
-            let linear = rate.zip(summary.number(Axis::NODES)).map(|(rate, nodes)| rate * nodes);
-            summary.figures.entry(LINEAR.to_owned()).and_modify(|figure| *figure = Spread::of(linear.into_iter()));
+        let mut summaries = Vec::new();
+        for (index, combination) in self.plan.combinations.iter().enumerate() {
+            summaries.push(summarize(combination, &self.runs_of(index), &keys));
         }
+        add_linear_scaling(&mut summaries);
         summaries
     }
 
     /// Returns the highest exit code of any run. As in a single run, a missed threshold outranks failed requests.
     pub fn exit_code(&self) -> u8 {
         self.outcomes.iter().map(|outcome| outcome.exit_code).max().unwrap_or(0)
+    }
+}
+
+/// A run whose process has exited.
+#[derive(Clone, Debug)]
+pub struct RunOutcome {
+    pub planned: PlannedRun,
+    pub exit_code: u8,
+    /// `None` if the run wrote no report.
+    pub measurements: Option<RunMeasurements>,
+    /// Whether the sweep stopped the run.
+    pub was_stopped: bool,
+}
+
+impl RunOutcome {
+    /// Returns the measurements of a run that finished its load.
+    pub fn finished(&self) -> Option<&RunMeasurements> {
+        self.measurements.as_ref().filter(|measurements| !measurements.run.partial)
+    }
+
+    pub fn status(&self) -> &'static str {
+        let Some(run) = self.finished() else {
+            let has_partial_report = self.measurements.is_some();
+            return if self.was_stopped || has_partial_report { "interrupted" } else { "error" };
+        };
+        match self.exit_code {
+            0 => "ok",
+            EXIT_THRESHOLD_MISSED => "threshold missed",
+            _ if run.totals.failed > 0 => "failed requests",
+            _ => "check failed",
+        }
+    }
+}
+
+/// How one figure (a measured value, such as the throughput) varies over the repeats of a combination.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Spread {
+    pub median: f64,
+    pub min: f64,
+    pub max: f64,
+    #[serde(skip)]
+    mean: f64,
+    /// The standard error of the mean.
+    #[serde(skip)]
+    standard_error: f64,
+    /// The number of values, minus 1.
+    #[serde(skip)]
+    degrees_of_freedom: f64,
+}
+
+impl Spread {
+    pub fn of(values: impl Iterator<Item = f64>) -> Option<Spread> {
+        let mut sorted: Vec<f64> = values.collect();
+        sorted.sort_by(f64::total_cmp);
+        let min = *sorted.first()?;
+        let max = *sorted.last()?;
+        // With an odd number of values, both indices are the middle one.
+        let median = f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]);
+
+        let count = sorted.len() as f64;
+        let mean = sorted.iter().sum::<f64>() / count;
+        let degrees_of_freedom = count - 1.0;
+        let squared_deviations: f64 = sorted.iter().map(|value| (value - mean).powi(2)).sum();
+        let variance = squared_deviations / degrees_of_freedom.max(1.0);
+        let standard_error = (variance / count).sqrt();
+        Some(Spread { median, min, max, mean, standard_error, degrees_of_freedom })
+    }
+
+    pub fn has_repeats(self) -> bool {
+        self.degrees_of_freedom > 0.0
+    }
+
+    /// Returns the relative change of the mean from `other`, and the largest change that noise can explain. The latter
+    /// grows with `comparisons`, the number of pairs that are compared in total.
+    pub fn change_from(self, other: Spread, comparisons: usize) -> (f64, f64) {
+        let change = (self.mean - other.mean) / other.mean.max(MIN_DIVISOR);
+        let errors = [self.error_relative_to(other.mean), other.error_relative_to(other.mean)];
+        (change, noise(errors, comparisons))
+    }
+
+    /// Returns the relative error of the ratio `self / other`, if both have repeats.
+    pub fn ratio_error(self, other: Spread) -> Option<f64> {
+        if !self.has_repeats() || !other.has_repeats() {
+            return None;
+        }
+        let errors = [self.error_relative_to(self.mean), other.error_relative_to(other.mean)];
+        let comparisons = 1;
+        Some(noise(errors, comparisons))
+    }
+
+    /// Returns the standard error as a fraction of `mean`, and its degrees of freedom, as [`noise`] takes them.
+    fn error_relative_to(self, mean: f64) -> (f64, f64) {
+        (self.standard_error / mean.max(MIN_DIVISOR), self.degrees_of_freedom)
+    }
+}
+
+/// The finished runs of one combination.
+#[derive(Clone, Debug, Serialize)]
+pub struct CombinationSummary {
+    #[serde(skip)]
+    pub combination: Combination,
+    pub runs: usize,
+    /// The figures that the sweep shows. `None` if no run measured one.
+    #[serde(flatten)]
+    pub figures: BTreeMap<String, Option<Spread>>,
+    pub processor_limited_runs: usize,
+    /// Whether a run had too little load to saturate anything.
+    #[serde(skip)]
+    pub has_spare_capacity: bool,
+    /// Whether `--rate` may have set the throughput of a run.
+    #[serde(skip)]
+    pub follows_rate: bool,
+    pub winners: BTreeSet<NodeId>,
+    pub elections: usize,
+    pub least_loaded_wins: usize,
+    /// The fraction of successful requests in all runs together.
+    pub success_rate: Option<f64>,
+    pub failed: u64,
+    /// Whether all runs sustained their target rate. `None` without a target rate, or if a run was inconclusive.
+    pub sustained: Option<bool>,
+}
+
+impl CombinationSummary {
+    /// Returns the header of the combination's row in a table.
+    pub fn name(&self) -> String {
+        let name = self.combination.describe();
+        if name.is_empty() { "all runs".to_owned() } else { name }
+    }
+
+    pub fn get(&self, key: &str) -> Option<Spread> {
+        self.figures.get(key).copied().flatten()
+    }
+
+    /// Returns the combination's value on a numeric axis.
+    pub fn number(&self, axis: Axis) -> Option<f64> {
+        self.combination.value(axis)?.parse().ok()
+    }
+}
+
+/// Groups the summaries that differ only along `axis`. A group is named after the values that its members share, and
+/// is in ascending order if the axis is numeric. Without an axis, all summaries form one unnamed group.
+pub fn along(summaries: &[CombinationSummary], axis: Option<Axis>) -> Vec<(String, Vec<&CombinationSummary>)> {
+    let mut groups: Vec<(String, Vec<&CombinationSummary>)> = Vec::new();
+    for summary in summaries {
+        let name = axis.map(|axis| summary.combination.without(axis).describe()).unwrap_or_default();
+        match groups.iter_mut().find(|(other, _)| *other == name) {
+            Some((_, members)) => members.push(summary),
+            None => groups.push((name, vec![summary])),
+        }
+    }
+    if let Some(axis) = axis {
+        let number = |summary: &CombinationSummary| summary.number(axis).unwrap_or(0.0);
+        for (_, members) in &mut groups {
+            members.sort_by(|left, right| number(left).total_cmp(&number(right)));
+        }
+    }
+    groups
+}
+
+/// Summarizes the finished runs of a combination. `keys` names the figures to include.
+fn summarize(combination: &Combination, runs: &[&RunMeasurements], keys: &[String]) -> CombinationSummary {
+    let requests: u64 = runs.iter().map(|run| run.totals.requests).sum();
+    let successful: u64 = runs.iter().map(|run| run.totals.successful).sum();
+    let spread = |key| Spread::of(runs.iter().filter_map(|run| run.figures.get(key).copied()));
+    let winners: Vec<_> = runs.iter().flat_map(|run| &run.winners).collect();
+    let follows_rate = runs.iter().any(|run| run.follows_rate());
+    let is_limited_by_load =
+        runs.iter().any(|run| matches!(run.limited_by, Bottleneck::Clients | Bottleneck::TargetRate));
+    CombinationSummary {
+        combination: combination.clone(),
+        runs: runs.len(),
+        figures: keys.iter().map(|key| (key.clone(), spread(key))).collect(),
+        processor_limited_runs: runs.iter().filter(|run| run.is_processor_limited).count(),
+        has_spare_capacity: is_limited_by_load || follows_rate,
+        follows_rate,
+        winners: winners.iter().map(|winner| winner.node).collect(),
+        elections: winners.len(),
+        least_loaded_wins: winners.iter().filter(|winner| winner.was_least_loaded).count(),
+        success_rate: (requests > 0).then(|| successful as f64 / requests as f64),
+        failed: runs.iter().map(|run| run.totals.failed).sum(),
+        sustained: all_sustained(runs),
+    }
+}
+
+/// Returns whether all runs sustained their target rate, or `None` if that is unknown.
+fn all_sustained(runs: &[&RunMeasurements]) -> Option<bool> {
+    if runs.iter().any(|run| run.sustained == Some(false)) {
+        return Some(false);
+    }
+    if runs.is_empty() || runs.iter().any(|run| run.sustained.is_none()) {
+        return None;
+    }
+    Some(true)
+}
+
+/// Fills in the [`LINEAR`] figure: the throughput if each node did as much as a node of the smallest cluster.
+fn add_linear_scaling(summaries: &mut [CombinationSummary]) {
+    let mut throughput_per_node = BTreeMap::new();
+    for (group_name, group) in along(summaries, Some(Axis::NODES)) {
+        let smallest = group[0];
+        if let Some(throughput) = smallest.get(THROUGHPUT)
+            && let Some(nodes) = smallest.number(Axis::NODES)
+        {
+            throughput_per_node.insert(group_name, throughput.median / nodes);
+        }
+    }
+    for summary in summaries {
+        let group_name = summary.combination.without(Axis::NODES).describe();
+        let Some(per_node) = throughput_per_node.get(&group_name) else { continue };
+        let Some(nodes) = summary.number(Axis::NODES) else { continue };
+        if let Some(figure) = summary.figures.get_mut(LINEAR) {
+            *figure = Spread::of(std::iter::once(per_node * nodes));
+        }
     }
 }
 

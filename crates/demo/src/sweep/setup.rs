@@ -1,7 +1,8 @@
-//! Derives the description of each run from that of the sweep, so that only the swept options vary.
+//! Validates a sweep, and derives each run's options (its [`RunSpec`]) from those of the sweep. Defaults that would
+//! disturb the comparison are replaced, so that only the swept options vary.
 
 use super::axis::Axis;
-use super::plan::{PlannedRun, SweepPlan};
+use super::plan::{Combination, PlannedRun, SweepPlan};
 use crate::format::format_count;
 use crate::render::run_conditions::describe_settings;
 use crate::run::options::FailureInjectionMode;
@@ -21,56 +22,97 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    pub fn new(mut spec: RunSpec, plan: SweepPlan, cores: usize) -> Result<Sweep, SetupError> {
-        let usage_error = |message: &str| Err(SetupError::Usage(message.to_owned()));
-        let (command, arguments, mut notes) = (spec.command.to_string(), &mut spec.arguments, Vec::new());
-        let conditions = &mut arguments.conditions;
-        if arguments.keep_running {
-            return usage_error("--keep-running cannot be used in a sweep; hint: omit it, or start a single run");
+    pub fn new(spec: RunSpec, plan: SweepPlan, cores: usize) -> Result<Sweep, SetupError> {
+        if spec.arguments.keep_running {
+            let message = "--keep-running cannot be used in a sweep; hint: omit it, or start a single run";
+            return Err(SetupError::Usage(message.to_owned()));
         }
-        if let Some(machines @ 2..) = conditions.team.machines {
-            notes.push(format!("The load comes from {machines} machines."));
+        let command = spec.command.to_string();
+        let mut sweep = Sweep { plan, spec, command, notes: Vec::new() };
+
+        let machines = sweep.spec.arguments.conditions.team.machines.unwrap_or(1);
+        if machines > 1 {
+            sweep.notes.push(format!("The load comes from {machines} machines."));
         }
-        if arguments.failures.is_none() && conditions.down.is_none() && !plan.varies(Axis::ELECTION) {
-            if conditions.fail_for.is_some() {
-                return usage_error("--fail-for requires --failures in a sweep; hint: add --failures scenario");
-            }
-            arguments.failures = Some(FailureInjectionMode::None);
-            spec.command = spec.command.with("failures", "none");
-            notes.push("Failure injection is off in a sweep; turn it on with --failures scenario.".to_owned());
+        sweep.disable_default_failures()?;
+        let has_load_per_node = sweep.spec.simulated_load.len() > 1;
+        if sweep.plan.varies(Axis::ELECTION) && !has_load_per_node {
+            let note = "Nodes may tie for the lowest load; give them unequal loads with --simulated-load.";
+            sweep.notes.push(note.to_owned());
         }
-        if plan.varies(Axis::ELECTION) && spec.simulated_load.len() < 2 {
-            notes.push("Nodes may tie for the lowest load; give them unequal loads with --simulated-load.".to_owned());
+        sweep.pin_workers_per_node(cores);
+        sweep.validate_combinations()?;
+
+        // The election rule can differ between the runs, so it is not listed among their common settings.
+        let common = RunSpec { election: None, ..sweep.spec.clone() };
+        if let Some(list) = describe_settings(&common.changed_settings()) {
+            sweep.notes.push(format!("Node settings: {list}."));
         }
-        let sizes = plan.combinations.iter().filter_map(|values| values.value(Axis::NODES)?.parse::<usize>().ok());
-        if let Some(largest) =
-            sizes.max().filter(|_| conditions.workers.is_empty() && spec.configured.jobs.workers == 0)
-        {
-            conditions.workers = vec![(cores / largest).max(1) as u32];
-            spec.command = spec.command.with("workers", conditions.workers[0]);
-            notes.push(format!("Every node has {}.", format_count(conditions.workers[0].into(), "worker")));
-        }
-        let mut sweep = Sweep { plan, spec, command, notes };
-        for run in sweep.plan.runs.iter().filter(|run| run.repeat == 1) {
-            let spec = sweep.spec_for(run)?;
-            spec.resolve()?;
-            let note = spec.election_note().filter(|note| !sweep.notes.contains(note));
-            sweep.notes.extend(note);
-        }
-        let settings = describe_settings(&RunSpec { election: None, ..sweep.spec.clone() }.changed_settings());
-        sweep.notes.extend(settings.map(|list| format!("Node settings: {list}.")));
         Ok(sweep)
     }
 
+    /// Returns the options of one run: those of the sweep, with the run's own combination and seed.
     pub fn spec_for(&self, run: &PlannedRun) -> Result<RunSpec, SetupError> {
-        let mut shared = self.spec.shared();
-        shared.extend(self.plan.combinations[run.combination].fields());
-        let mut spec = RunSpec::from_parts(shared, self.spec.local())?;
+        let combination = &self.plan.combinations[run.combination];
+        let mut options = self.spec.shared();
+        options.extend(combination.fields());
+        let mut spec = RunSpec::from_parts(options, self.spec.local())?;
         spec.arguments.seed = Some(run.seed);
-        let (single, values) =
-            (spec.command.with("seed", run.seed).without("repeat"), &self.plan.combinations[run.combination].0);
-        spec.command = values.iter().fold(single, |command, (axis, value)| command.with(axis.name, value));
         spec.arguments.conditions.team.more_runs = run.number < self.plan.runs.len();
+
+        // The command line must reproduce this run alone.
+        spec.command = spec.command.with("seed", run.seed).without("repeat");
+        let Combination(settings) = combination;
+        for (axis, value) in settings {
+            spec.command = spec.command.with(axis.name, value);
+        }
         Ok(spec)
+    }
+
+    /// Turns failure injection off, unless the user configured failures or the sweep compares election rules.
+    fn disable_default_failures(&mut self) -> Result<(), SetupError> {
+        let arguments = &mut self.spec.arguments;
+        let is_configured = arguments.failures.is_some() || arguments.conditions.down.is_some();
+        if is_configured || self.plan.varies(Axis::ELECTION) {
+            return Ok(());
+        }
+        if arguments.conditions.fail_for.is_some() {
+            let message = "--fail-for requires --failures in a sweep; hint: add --failures scenario";
+            return Err(SetupError::Usage(message.to_owned()));
+        }
+        arguments.failures = Some(FailureInjectionMode::None);
+        self.spec.command = self.spec.command.with("failures", "none");
+        self.notes.push("Failure injection is off in a sweep; turn it on with --failures scenario.".to_owned());
+        Ok(())
+    }
+
+    /// If the number of nodes varies, gives a node the same number of workers in every run: its share of the cores in
+    /// the largest cluster. A number that the user configured is kept.
+    fn pin_workers_per_node(&mut self, cores: usize) {
+        let sizes = self.plan.combinations.iter().filter_map(|combination| combination.value(Axis::NODES));
+        let Some(largest) = sizes.filter_map(|size| size.parse::<usize>().ok()).max() else { return };
+        let conditions = &mut self.spec.arguments.conditions;
+        let is_configured = !conditions.workers.is_empty() || self.spec.configured.jobs.workers > 0;
+        if is_configured {
+            return;
+        }
+        let workers = (cores / largest).max(1) as u32;
+        conditions.workers = vec![workers];
+        self.spec.command = self.spec.command.with("workers", workers);
+        self.notes.push(format!("Every node has {}.", format_count(workers.into(), "worker")));
+    }
+
+    /// Checks the options of each combination before anything runs, and adds the notes on their election rules.
+    fn validate_combinations(&mut self) -> Result<(), SetupError> {
+        for run in self.plan.runs.iter().filter(|run| run.repeat == 1) {
+            let spec = self.spec_for(run)?;
+            spec.resolve()?;
+            if let Some(note) = spec.election_note()
+                && !self.notes.contains(&note)
+            {
+                self.notes.push(note);
+            }
+        }
+        Ok(())
     }
 }

@@ -3,6 +3,7 @@
 use super::axis::Axis;
 use super::findings::findings;
 use super::measurements::{P95, THROUGHPUT};
+use super::plan::Combination;
 use super::results::{CombinationSummary, RunOutcome, Spread, SweepResults};
 use crate::format::{format_count, format_percent, format_value, wrap_text};
 use crate::render::table::Table;
@@ -10,84 +11,179 @@ use crate::render::table::Table;
 /// Placeholder for a value that was not measured.
 pub const MISSING: &str = "-";
 
+const LINE_WIDTH: usize = 80;
+
+/// Renders the tables and the findings for a terminal.
+pub fn render_summary(results: &SweepResults) -> String {
+    let mut text = String::from("\n");
+    text += &render_summary_table(results);
+    if let Some(table) = details_table(results) {
+        // Remove the indent that `to_text` gives each line.
+        text += &format!("\n{}", table.to_text()).replace("\n  ", "\n");
+    }
+
+    let mut sentences = vec![describe_runs(results)];
+    sentences.extend(findings(results));
+    sentences.extend(problems(results));
+    for sentence in sentences {
+        text += &format!("\n{}", wrap_text("", &sentence, LINE_WIDTH));
+    }
+    text + "\n"
+}
+
 /// Describes a run's result in a few words.
 pub fn describe_outcome(outcome: &RunOutcome) -> String {
     let Some(run) = outcome.finished() else { return outcome.status().to_owned() };
     let mut parts = vec![format!("{} req/s", format_value(run.metrics.requests_per_sec))];
-    parts.extend(run.metrics.latency_ms.as_ref().map(|ms| format!("P95 {} ms", format_value(ms.p95))));
+    if let Some(latency) = &run.metrics.latency_ms {
+        parts.push(format!("P95 {} ms", format_value(latency.p95)));
+    }
     if run.totals.failed > 0 {
         parts.push(format_count(run.totals.failed, "failed request"));
     }
-    parts.extend(run.is_processor_limited.then(|| "limited by the processors".to_owned()));
-    parts.extend(run.was_paused.then(|| "suspended".to_owned()));
-    if outcome.exit_code > u8::from(run.totals.failed > 0) {
+    if run.is_processor_limited {
+        parts.push("limited by the processors".to_owned());
+    }
+    if run.was_paused {
+        parts.push("suspended".to_owned());
+    }
+    // Failed requests, which are listed above, already explain exit code 1.
+    let is_explained = outcome.exit_code == 1 && run.totals.failed > 0;
+    if outcome.exit_code != 0 && !is_explained {
         parts.push(outcome.status().to_owned());
     }
     parts.join(", ")
 }
 
-/// Returns the header and one row per combination.
-fn summary_table(results: &SweepResults) -> (Vec<&'static str>, Vec<Vec<String>>) {
+/// Renders a table with one row per combination.
+fn render_summary_table(results: &SweepResults) -> String {
     let has_range = results.plan.repeats > 1;
-    let mut header: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.title).collect();
-    header.extend(["Throughput (req/s)", "P95 (ms)"]);
+    let mut titles: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.title).collect();
+    titles.extend(["Throughput (req/s)", "P95 (ms)"]);
     if has_range {
-        header.extend(["Range (req/s)", "Range (ms)"]);
+        titles.extend(["Range (req/s)", "Range (ms)"]);
     }
-    header.push("Success");
-    let row = |summary: &CombinationSummary| {
-        let mut cells: Vec<Option<String>> =
-            summary.combination.0.iter().map(|(_, value)| Some(value.clone())).collect();
-        let spreads = [THROUGHPUT, P95].map(|key| summary.get(key));
-        cells.extend(spreads.map(|spread| spread.map(|spread| format_value(spread.median))));
-        if has_range {
-            cells.extend(spreads.map(|spread| spread.filter(|_| summary.runs > 1).map(format_range)));
-        }
-        cells.push(summary.success_rate.map(format_percent));
-        cells.into_iter().map(|cell| cell.unwrap_or_else(|| MISSING.to_owned())).collect()
-    };
-    (header, results.summaries().iter().map(row).collect())
+    titles.push("Success");
+
+    // Units go on a second line, so that two swept axes fit in 80 columns.
+    let mut names = Vec::new();
+    let mut units = Vec::new();
+    for title in &titles {
+        let unit_start = title.find(" (").unwrap_or(title.len());
+        let (name, unit) = title.split_at(unit_start);
+        names.push(name.to_owned());
+        units.push(unit.trim().to_owned());
+    }
+    let mut rows = vec![names, units];
+    for summary in results.summaries() {
+        rows.push(summary_row(&summary, has_range));
+    }
+    align_columns(&titles, rows)
 }
 
-/// Returns the further figures that belong to what the sweep varies, if there are any.
+fn summary_row(summary: &CombinationSummary, has_range: bool) -> Vec<String> {
+    let Combination(settings) = &summary.combination;
+    let mut cells: Vec<String> = settings.iter().map(|(_, value)| value.clone()).collect();
+    let spreads = [summary.get(THROUGHPUT), summary.get(P95)];
+    for spread in spreads {
+        cells.push(or_missing(spread.map(|spread| format_value(spread.median))));
+    }
+    if has_range {
+        for spread in spreads {
+            let range = if summary.runs > 1 { spread.map(format_range) } else { None };
+            cells.push(or_missing(range));
+        }
+    }
+    cells.push(or_missing(summary.success_rate.map(format_percent)));
+    cells
+}
+
+fn or_missing(cell: Option<String>) -> String {
+    cell.unwrap_or_else(|| MISSING.to_owned())
+}
+
+/// Joins the rows into lines, with names aligned to the left and numbers to the right.
+fn align_columns(titles: &[&str], mut rows: Vec<Vec<String>>) -> String {
+    for (column, title) in titles.iter().enumerate() {
+        let width = rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+        let holds_names = Axis::ALL.iter().any(|axis| axis.title == *title && !axis.is_numeric());
+        for row in &mut rows {
+            let cell = &row[column];
+            row[column] = if holds_names { format!("{cell:<width$}") } else { format!("{cell:>width$}") };
+        }
+    }
+    let mut text = String::new();
+    for row in rows {
+        text += row.join("  ").trim_end();
+        text += "\n";
+    }
+    text
+}
+
+/// A column of the details table, with one cell per combination.
+struct Column {
+    title: String,
+    cells: Vec<String>,
+}
+
+impl Column {
+    fn new(title: &str, summaries: &[CombinationSummary], cell: &dyn Fn(&CombinationSummary) -> String) -> Column {
+        Column { title: title.to_owned(), cells: summaries.iter().map(cell).collect() }
+    }
+}
+
+/// Returns a table of the results other than the throughput and P95, or `None` if this sweep has none.
 pub fn details_table(results: &SweepResults) -> Option<Table> {
-    let (summaries, mut columns) = (results.summaries(), Vec::<(String, Vec<String>)>::new());
-    let mut add = |title: &str, cell: &dyn Fn(&CombinationSummary) -> Option<String>| {
-        columns.push((
-            title.to_owned(),
-            summaries.iter().map(|summary| cell(summary).unwrap_or(MISSING.to_owned())).collect(),
-        ));
-    };
-    add("Combination", &|summary| Some(summary.name()));
+    let summaries = results.summaries();
+    let mut columns = detail_columns(results, &summaries);
+    if columns.is_empty() {
+        return None;
+    }
+    columns.insert(0, Column::new("Combination", &summaries, &CombinationSummary::name));
+    let mut table = Table::new(columns.iter().map(|column| &column.title)).max_rows(summaries.len());
+    for row in 0..summaries.len() {
+        table.row(columns.iter().map(|column| &column.cells[row]));
+    }
+    Some(table)
+}
+
+fn detail_columns(results: &SweepResults, summaries: &[CombinationSummary]) -> Vec<Column> {
+    let mut columns = Vec::new();
     if results.plan.varies(Axis::ELECTION) {
-        add("Winning nodes", &|summary| {
-            summary.winners.iter().map(ToString::to_string).reduce(|list, node| list + ", " + &node)
-        });
-        add("Least-loaded won", &|summary| Some(format!("{} of {}", summary.least_loaded_wins, summary.elections)));
+        columns.push(Column::new("Winning nodes", summaries, &format_winners));
+        let wins = |summary: &CombinationSummary| format!("{} of {}", summary.least_loaded_wins, summary.elections);
+        columns.push(Column::new("Least-loaded won", summaries, &wins));
     }
     for group in results.groups() {
         for (key, label) in group.figures.iter().filter(|(key, _)| key != THROUGHPUT && key != P95) {
-            add(&format!("{label} ({})", group.unit), &|summary| Some(group.format(summary.get(key)?.median)));
+            let title = format!("{label} ({})", group.unit);
+            columns.push(Column::new(&title, summaries, &|summary| {
+                or_missing(summary.get(key).map(|spread| group.format(spread.median)))
+            }));
         }
     }
     if results.plan.varies(Axis::RATE) || summaries.iter().any(|summary| summary.sustained.is_some()) {
-        add("Sustained", &|summary| {
-            Some(
-                summary
-                    .sustained
-                    .map_or("inconclusive", |is_sustained| if is_sustained { "yes" } else { "no" })
-                    .to_owned(),
-            )
-        });
+        columns.push(Column::new("Sustained", summaries, &format_sustained));
     }
     if summaries.iter().any(|summary| summary.processor_limited_runs > 0) {
-        add("Processor-limited runs", &|summary| {
-            Some(format!("{} of {}", summary.processor_limited_runs, summary.runs))
-        });
+        let limited = |summary: &CombinationSummary| format!("{} of {}", summary.processor_limited_runs, summary.runs);
+        columns.push(Column::new("Processor-limited runs", summaries, &limited));
     }
-    let mut table = Table::new(columns.iter().map(|(title, _)| title)).max_rows(summaries.len());
-    (0..summaries.len()).for_each(|row| table.row(columns.iter().map(|(_, cells)| &cells[row])));
-    (columns.len() > 1).then_some(table)
+    columns
+}
+
+fn format_winners(summary: &CombinationSummary) -> String {
+    let nodes: Vec<String> = summary.winners.iter().map(ToString::to_string).collect();
+    if nodes.is_empty() { MISSING.to_owned() } else { nodes.join(", ") }
+}
+
+fn format_sustained(summary: &CombinationSummary) -> String {
+    let verdict = match summary.sustained {
+        Some(true) => "yes",
+        Some(false) => "no",
+        None => "inconclusive",
+    };
+    verdict.to_owned()
 }
 
 pub fn format_range(spread: Spread) -> String {
@@ -96,33 +192,32 @@ pub fn format_range(spread: Spread) -> String {
 
 /// Says how many runs the results are based on.
 pub fn count_runs(results: &SweepResults) -> String {
-    let (finished, planned) = (results.finished_runs(), results.plan.runs.len());
+    let finished = results.finished_runs();
+    let planned = results.plan.runs.len();
     let runs = format_count(planned as u64, "run");
     if finished == planned { format!("{runs} finished") } else { format!("{finished} of {runs} finished") }
 }
 
 fn describe_runs(results: &SweepResults) -> String {
     let count = count_runs(results) + ".";
-    match results.plan.repeats {
-        1 => count,
-        _ if results.finished_runs() < results.plan.runs.len() => {
-            format!("{count} Values are medians of the finished repeats.")
-        }
-        repeats => format!("{count} Values are medians of {repeats} repeats."),
+    let repeats = results.plan.repeats;
+    if repeats == 1 {
+        count
+    } else if results.finished_runs() < results.plan.runs.len() {
+        format!("{count} Values are medians of the finished repeats.")
+    } else {
+        format!("{count} Values are medians of {repeats} repeats.")
     }
 }
 
 /// Describes the first few runs that had failed requests or did not end well.
 pub fn problems(results: &SweepResults) -> Vec<String> {
     const MAX_LISTED: usize = 5;
-    let has_problem = |outcome: &&RunOutcome| {
-        outcome.finished().is_none_or(|run| run.totals.failed > 0 || run.was_paused) || outcome.exit_code != 0
-    };
-    let describe = |outcome: &RunOutcome| {
-        let planned = &outcome.planned;
-        format!("Run {} ({}): {}.", planned.number, results.plan.describe(planned), describe_outcome(outcome))
-    };
-    let mut lines: Vec<String> = results.outcomes.iter().filter(has_problem).map(describe).collect();
+    let mut lines = Vec::new();
+    for outcome in results.outcomes.iter().filter(|outcome| has_problem(outcome)) {
+        let name = results.plan.describe(&outcome.planned);
+        lines.push(format!("Run {} ({name}): {}.", outcome.planned.number, describe_outcome(outcome)));
+    }
     if lines.len() > MAX_LISTED {
         let more = format_count((lines.len() - MAX_LISTED) as u64, "more run");
         lines.truncate(MAX_LISTED);
@@ -131,34 +226,9 @@ pub fn problems(results: &SweepResults) -> Vec<String> {
     lines
 }
 
-/// Renders the table and the findings for a terminal.
-pub fn render_summary(results: &SweepResults) -> String {
-    let (header, mut rows) = summary_table(results);
-    // Units go on a second line, so that two swept axes fit in 80 columns.
-    let titles = header.iter().map(|title| title.split_at(title.find(" (").unwrap_or(title.len())));
-    let (names, units) = titles.map(|(name, unit)| (name.to_owned(), unit.trim().to_owned())).unzip();
-    rows.splice(0..0, [names, units]);
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..header.len()).map(width).collect();
-    let mut text = String::from("\n");
-    for row in &rows {
-        let align = |((cell, &width), &title): ((&String, &usize), &&str)| match Axis::ALL
-            .iter()
-            .any(|axis| axis.title == title && !axis.is_numeric())
-        {
-            true => format!("{cell:<width$}"),
-            false => format!("{cell:>width$}"),
-        };
-        text += row.iter().zip(&widths).zip(&header).map(align).collect::<Vec<_>>().join("  ").trim_end();
-        text += "\n";
-    }
-    for table in details_table(results).iter().map(Table::to_text) {
-        text += &format!("\n{table}").replace("\n  ", "\n");
-    }
-    for sentence in [describe_runs(results)].into_iter().chain(findings(results)).chain(problems(results)) {
-        text += &format!("\n{}", wrap_text("", &sentence, 80));
-    }
-    text + "\n"
+fn has_problem(outcome: &RunOutcome) -> bool {
+    let Some(run) = outcome.finished() else { return true };
+    run.totals.failed > 0 || run.was_paused || outcome.exit_code != 0
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! `--assist`: sends a share of the load for each run of one lead, and delivers the records.
+//! `--assist`: sends a share of the load for another machine, the lead, and then delivers the records to it.
+//!
+//! The machines communicate by posting their states on a shared [`Board`]. If the lead runs a sweep (a series of runs),
+//! this machine offers itself again for each run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,26 +32,35 @@ pub async fn assist(own: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8
         Ok(board) => board?,
         Err(signal) => return Ok(signal.exit_code()),
     };
-    let team = team.map(|team| format!(" --team {team}")).unwrap_or_default();
-    say(&format!("waiting for the first machine to run `demo --attach --machines N{team}`"));
+    let team_flag = team.map(|team| format!(" --team {team}")).unwrap_or_default();
+    say(&format!("waiting for the first machine to run `demo --attach --machines N{team_flag}`"));
     let mut sweep_id = None;
     loop {
-        let found = signals.run_until_interrupted(find_lead(&board, sweep_id.as_ref())).await;
-        let Some((lead, plan, index)) = found.unwrap_or(Ok(None))? else {
+        let assignment = match signals.run_until_interrupted(find_lead(&board, sweep_id.as_ref())).await {
+            Ok(found) => found?,
+            Err(_signal) => None,
+        };
+        let Some(Assignment { lead, plan, index }) = assignment else {
+            // Either this machine or the lead was interrupted.
             return Ok(signals.received().unwrap_or(ShutdownSignal::Interrupted).exit_code());
         };
+
         let assistant = Assistant { board: board.clone(), lead };
-        let result = async { assistant.run(plan.share(own, index)?, signals).await }.await;
+        let result = match plan.share(own, index) {
+            Ok(spec) => assistant.run(spec, signals).await,
+            Err(error) => Err(error.into()),
+        };
         let failure = match &result {
             Ok(None) => None,
-            Ok(Some(_)) => Some("it was interrupted".to_owned()),
+            Ok(Some(_signal)) => Some("it was interrupted".to_owned()),
             Err(error) => Some(format!("{error:#}")),
         };
         if let Some(failure) = failure {
             assistant.post(AssistantState::Failed(failure));
-            // Otherwise, the lead notices the silence.
+            // If this fails, the lead still notices that this machine has stopped posting.
             let _ = board.flush().await;
         }
+
         if let Some(signal) = result? {
             return Ok(signal.exit_code());
         }
@@ -59,45 +71,56 @@ pub async fn assist(own: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8
     }
 }
 
-/// Offers this machine until a lead accepts it. Returns the lead, its plan and this machine's position, or `None` if the
-/// sweep was interrupted.
-async fn find_lead(board: &Board, sweep_id: Option<&String>) -> Result<Option<(MachineId, Plan, u32)>> {
-    let (mut offered_to, mut last_seen) = (None, now());
+/// This machine's place in the run of a lead that has accepted it.
+struct Assignment {
+    lead: MachineId,
+    plan: Plan,
+    /// The index of this machine's share. The lead has index 0.
+    index: u32,
+}
+
+/// Offers this machine until a lead accepts it. With a `sweep_id`, only a run of that sweep qualifies, and the result
+/// is `None` if the sweep was interrupted.
+async fn find_lead(board: &Board, sweep_id: Option<&String>) -> Result<Option<Assignment>> {
+    let mut offered_to = None;
+    let mut sweep_last_seen = now();
     loop {
         board.check_contact()?;
-        for heard in board.state.lock().others.values() {
-            match &heard.post.role {
-                Role::Lead(run) if sweep_id.is_none() || run.plan.sweep_id.as_ref() != sweep_id => {}
-                Role::Lead(LeadState { is_interrupted: true, .. }) => return Ok(None),
-                Role::Lead(LeadState { outcome: Some(Err(error)), .. }) => {
-                    let message = format!("the first machine ended the sweep: {}", without_hint(error));
-                    return Err(SetupError::Unavailable(message).into());
-                }
-                Role::Lead(_) if heard.age() < LIVE_AGE => last_seen = now(),
-                _ => {}
+        if let Some(sweep_id) = sweep_id {
+            match sweep_status(board, sweep_id)? {
+                SweepStatus::Interrupted => return Ok(None),
+                SweepStatus::Running => sweep_last_seen = now(),
+                SweepStatus::Unknown => {}
             }
         }
+
         let leads = board.live().into_iter().map(|heard| heard.post).filter(|post| post.is_lead);
-        let mut open = Vec::new();
+        let mut open_leads = Vec::new();
         for post in leads {
             check_release(&post)?;
             let Role::Lead(LeadState { plan, assistants, .. }) = post.role else { continue };
             let position = assistants.iter().position(|id| *id == board.id);
-            if let Some(position) = position.filter(|_| offered_to == Some(post.id)) {
-                say(&format!("assisting {} as machine {} of {}", post.name, position + 2, plan.machines));
-                return Ok(Some((post.id, plan, position as u32 + 1)));
+            if let Some(position) = position
+                && offered_to == Some(post.id)
+            {
+                // The assistants come after the lead, and messages number the machines from 1.
+                let index = position as u32 + 1;
+                say(&format!("assisting {} as machine {} of {}", post.name, index + 1, plan.machines));
+                return Ok(Some(Assignment { lead: post.id, plan, index }));
             }
-            let is_wanted = sweep_id.is_none_or(|id| plan.sweep_id.as_ref() == Some(id));
-            if is_wanted && position.is_none() && assistants.len() + 1 < plan.machines as usize {
-                open.push(post.id);
+            let qualifies = sweep_id.is_none() || plan.sweep_id.as_ref() == sweep_id;
+            let needs_machines = assistants.len() + 1 < plan.machines as usize;
+            if qualifies && needs_machines && position.is_none() {
+                open_leads.push(post.id);
             }
         }
-        // Keep an offer while its lead is only slow, because the lead may have accepted it.
-        let is_slow = |id: &MachineId| board.find(*id).is_some_and(|heard| heard.age() >= LIVE_AGE);
-        offered_to = offered_to.filter(|id| open.contains(id) || is_slow(id)).or(open.first().copied());
-        let offer = offered_to.map(|lead| Role::Assistant { lead, state: AssistantState::Offered });
-        board.state.lock().role = offer.unwrap_or_default();
-        if sweep_id.is_some() && now().since(last_seen) > NEXT_RUN_TIMEOUT {
+
+        offered_to = choose_lead(board, offered_to, &open_leads);
+        board.state.lock().role = match offered_to {
+            Some(lead) => Role::Assistant { lead, state: AssistantState::Offered },
+            None => Role::Waiting,
+        };
+        if sweep_id.is_some() && now().since(sweep_last_seen) > NEXT_RUN_TIMEOUT {
             let message = "the sweep's next run did not start within 2 minutes; hint: check the first machine";
             return Err(SetupError::Unavailable(message.to_owned()).into());
         }
@@ -105,6 +128,46 @@ async fn find_lead(board: &Board, sweep_id: Option<&String>) -> Result<Option<(M
     }
 }
 
+enum SweepStatus {
+    Running,
+    Interrupted,
+    /// No run of the sweep has posted recently.
+    Unknown,
+}
+
+/// Reads a sweep's status from the posts of its runs. Fails if one of them ended with an error.
+fn sweep_status(board: &Board, sweep_id: &str) -> Result<SweepStatus> {
+    let mut status = SweepStatus::Unknown;
+    for heard in board.state.lock().others.values() {
+        let Role::Lead(lead) = &heard.post.role else { continue };
+        if lead.plan.sweep_id.as_deref() != Some(sweep_id) {
+            continue;
+        }
+        if lead.is_interrupted {
+            return Ok(SweepStatus::Interrupted);
+        }
+        if let Some(Err(error)) = &lead.outcome {
+            let message = format!("the first machine ended the sweep: {}", without_hint(error));
+            return Err(SetupError::Unavailable(message).into());
+        }
+        if heard.age() < LIVE_AGE {
+            status = SweepStatus::Running;
+        }
+    }
+    Ok(status)
+}
+
+/// Chooses the lead to offer this machine to. `open_leads` are those that still need machines.
+fn choose_lead(board: &Board, offered_to: Option<MachineId>, open_leads: &[MachineId]) -> Option<MachineId> {
+    // A lead whose posts are late may already have accepted the offer, so the offer stands until that lead is lost.
+    let is_late = |lead| board.find(lead).is_some_and(|heard| heard.age() >= LIVE_AGE);
+    match offered_to {
+        Some(lead) if open_leads.contains(&lead) || is_late(lead) => Some(lead),
+        _ => open_leads.first().copied(),
+    }
+}
+
+/// This machine during one run.
 #[derive(Clone)]
 struct Assistant {
     board: Arc<Board>,
@@ -123,66 +186,84 @@ impl Assistant {
 
     /// Runs this machine's share. Returns the signal that interrupted this machine or the lead, if any.
     async fn run(&self, mut spec: RunSpec, signals: &ShutdownSignalWatcher) -> Result<Option<ShutdownSignal>> {
-        let out = &mut spec.arguments.out;
-        *out = out.as_ref().map(|out| out.join(run_directory::run_id(unix_millis(), std::process::id())));
+        // Each run gets its own directory inside `--out`.
+        if let Some(out) = &mut spec.arguments.out {
+            out.push(run_directory::run_id(unix_millis(), std::process::id()));
+        }
+        // The run stops on a signal to this machine, or when the lead stops.
         let stop = signals.or(self.clone().wait_for_stop());
         let (mut prepared, down) = match stop.run_until_interrupted(self.wait_for_start(&spec)).await {
             Ok(started) => started?,
-            Err(signal) => return self.explain_stop(signals).map(|()| Some(signal)),
+            Err(signal) => {
+                self.explain_stop(signals)?;
+                return Ok(Some(signal));
+            }
         };
-        let parts = printable(&self.lead_state().unwrap_or_default().parts);
+        let lead_directory = printable(&self.lead_state().unwrap_or_default().parts);
         let finished = FinishedRun::record(&spec, &mut prepared, &stop, down).await?;
         prepared.progress.end();
         finished.written?;
+
         self.post(AssistantState::Finished);
         self.board.renew_patience();
         let directory = &prepared.directory;
         let delivery = signals.run_until_interrupted(transfer::deliver(&self.board, self.lead, directory)).await;
         self.board.state.lock().is_transferring = false;
         let directory = directory.display().to_string();
-        let undelivered = |cause: &str| {
-            format!(
-                "the records were not delivered: {}; hint: if the first machine writes a report, copy {directory} there, \
-                 and run `demo merge {}/* {}`",
-                without_hint(cause),
-                ShellSyntax::NATIVE.quote(&parts),
-                ShellSyntax::NATIVE.quote(&directory)
-            )
-        };
+        let undelivered = |cause: &str| describe_undelivered(cause, &directory, &lead_directory);
         match delivery {
             Ok(Ok(())) => say(&format!("the first machine has the records; a copy is in {directory}")),
             Ok(Err(error)) => bail!(undelivered(&format!("{error:#}"))),
-            Err(_) => prepared.progress.println(&format_warning(undelivered("interrupted"))),
+            Err(_signal) => prepared.progress.println(&format_warning(undelivered("interrupted"))),
         }
-        let by_lead = self.lead_state().is_some_and(|lead| lead.is_interrupted).then_some(ShutdownSignal::Interrupted);
-        Ok(signals.received().or(by_lead))
+
+        let is_lead_interrupted = self.lead_state().is_some_and(|lead| lead.is_interrupted);
+        match signals.received() {
+            Some(signal) => Ok(Some(signal)),
+            None if is_lead_interrupted => Ok(Some(ShutdownSignal::Interrupted)),
+            None => Ok(None),
+        }
     }
 
     async fn wait_for_start(&self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
         let prepared = prepare_run(spec, spec.resolve()?).await?;
         let down = NodesDown::begin(&prepared).await?;
         self.post(AssistantState::Ready { images_checksum: images_checksum(&prepared.pictures) });
-        while self.board.find(self.lead).and_then(|heard| heard.start).is_none_or(|start| now() < start) {
+        while !self.is_time_to_start() {
             self.board.check_contact()?;
             tick().await;
         }
         Ok((prepared, down))
     }
 
+    fn is_time_to_start(&self) -> bool {
+        let Some(lead) = self.board.find(self.lead) else { return false };
+        lead.start.is_some_and(|start| now() >= start)
+    }
+
     /// Completes when the lead is interrupted, has ended, or has been silent for a minute. A shorter silence may be an
     /// outage that the run is meant to measure.
     async fn wait_for_stop(self) {
-        let is_running =
-            |role: &Role| matches!(role, Role::Lead(lead) if !lead.is_interrupted && lead.outcome.is_none());
-        while self.board.state.lock().others.get(&self.lead).is_some_and(|heard| is_running(&heard.post.role)) {
+        while self.is_lead_running() {
             tick().await;
         }
     }
 
-    /// Returns the reason for a stop before the load, unless it was an interrupt.
+    fn is_lead_running(&self) -> bool {
+        let state = self.board.state.lock();
+        // The board forgets a post after a minute.
+        let Some(heard) = state.others.get(&self.lead) else { return false };
+        let Role::Lead(lead) = &heard.post.role else { return false };
+        !lead.is_interrupted && lead.outcome.is_none()
+    }
+
+    /// Handles a stop before the load has started. An interrupt on either machine is `Ok`; any other cause is an error.
     fn explain_stop(&self, signals: &ShutdownSignalWatcher) -> Result<()> {
-        let cause = match self.lead_state() {
-            _ if signals.received().is_some() => return Ok(()),
+        let lead = self.lead_state();
+        if signals.received().is_some() {
+            return Ok(());
+        }
+        let cause = match lead {
             Some(LeadState { outcome: Some(Err(error)), .. }) => printable(&error),
             Some(_) => {
                 say("the first machine was interrupted");
@@ -192,4 +273,15 @@ impl Assistant {
         };
         Err(SetupError::Unavailable(format!("the first machine did not start the run: {cause}")).into())
     }
+}
+
+/// Explains how to merge the records in `directory` manually with those that the lead has in `lead_directory`.
+fn describe_undelivered(cause: &str, directory: &str, lead_directory: &str) -> String {
+    format!(
+        "the records were not delivered: {}; hint: if the first machine writes a report, copy {directory} there, \
+         and run `demo merge {}/* {}`",
+        without_hint(cause),
+        ShellSyntax::NATIVE.quote(lead_directory),
+        ShellSyntax::NATIVE.quote(directory)
+    )
 }

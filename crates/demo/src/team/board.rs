@@ -1,4 +1,8 @@
-//! Publishes this machine's post and reads those of its team. Every node gets a copy, so any one of them is enough.
+//! The board through which the machines of a run communicate. It is stored in mailboxes on the cluster's nodes.
+//!
+//! Each machine keeps publishing a *post* with its current state, and reads the posts of the others. Every node gets a
+//! copy, so one reachable node is enough. Posts also serve as heartbeats: their age shows whether a machine still runs.
+//! The *lead* is the machine that directs the run. Its *assistants* send it their results in *chunks*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,67 +35,7 @@ const LOST_AGE: Duration = Duration::from_secs(15);
 /// Posts are forgotten at this age, and a machine gives up if no node responds for as long.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
-pub async fn tick() {
-    tokio::time::sleep(TICK).await;
-}
-
-/// The latest post of another machine.
-#[derive(Clone, Debug)]
-pub struct Heard {
-    pub post: Post,
-    /// When it was received, and its age then. It can be older than this process's clock.
-    received: (MonotonicTime, Duration),
-    /// The earliest estimate of its start time. Delays on the way only make an estimate later.
-    pub start: Option<MonotonicTime>,
-}
-
-impl Heard {
-    pub fn age(&self) -> Duration {
-        self.age_at(now())
-    }
-
-    fn age_at(&self, now: MonotonicTime) -> Duration {
-        now.since(self.received.0) + self.received.1
-    }
-}
-
-#[derive(Default)]
-pub struct BoardState {
-    /// This machine's role.
-    pub role: Role,
-    pub start: Option<MonotonicTime>,
-    pub is_transferring: bool,
-    pub others: BTreeMap<MachineId, Heard>,
-    /// The latest chunk from each assistant.
-    pub chunks: BTreeMap<MachineId, Chunk>,
-    serial: u64,
-    /// Until this time, no machine counts as lost.
-    patient_until: MonotonicTime,
-    /// The node that responded last, and when.
-    contact: (usize, MonotonicTime),
-}
-
-impl BoardState {
-    fn receive(&mut self, now: MonotonicTime, own_id: MachineId, message: &MailboxMessage) {
-        if let Ok(chunk) = serde_json::from_str::<Chunk>(&message.text) {
-            self.chunks.insert(chunk.from, chunk);
-        }
-        let post = serde_json::from_str::<Post<Value>>(&message.text).ok().filter(|post| post.id != own_id);
-        let Some(Post { id, name, release, serial, is_lead, start_in_ms, role }) = post else { return };
-        let (name, role) = (machine_name(&name), serde_json::from_value(role).unwrap_or_default());
-        let post = Post { id, name, release, serial, is_lead, start_in_ms, role };
-        let age = Duration::from_millis(message.age_ms).min(MAX_AGE);
-        let heard =
-            self.others.entry(id).or_insert_with(|| Heard { post: post.clone(), received: (now, age), start: None });
-        let start = start_in_ms.map(|ms| now + Duration::from_millis(ms).min(MAX_AGE) - age);
-        heard.start = heard.start.into_iter().chain(start).min();
-        if serial > heard.post.serial {
-            (heard.post, heard.received) = (post, (now, age));
-        }
-    }
-}
-
-/// Refreshes itself until the process exits.
+/// This machine's connection to the board. Background tasks keep `state` in sync until the process exits.
 pub struct Board {
     pub id: MachineId,
     pub name: String,
@@ -121,7 +65,8 @@ impl Board {
             let board = board.clone();
             spawn(async move {
                 loop {
-                    let is_fast = board.refresh(node).await.is_ok() && board.state.lock().is_transferring;
+                    let result = board.refresh(node).await;
+                    let is_fast = result.is_ok() && board.state.lock().is_transferring;
                     tokio::time::sleep(if is_fast { TICK } else { REFRESH_INTERVAL }).await;
                 }
             });
@@ -132,7 +77,8 @@ impl Board {
     /// Waits until a node has this machine's current post.
     pub async fn flush(&self) -> Result<(), SetupError> {
         let attempts = (0..self.urls.len()).map(|node| self.refresh(node).boxed());
-        futures::future::select_ok(attempts).await.map(drop).map_err(|error| match &error {
+        let Err(error) = futures::future::select_ok(attempts).await else { return Ok(()) };
+        Err(match &error {
             NodeRequestError::Refused(problem) if problem.code == ProblemCode::Unauthorized => {
                 SetupError::Unavailable(NO_TOKEN.to_owned())
             }
@@ -146,17 +92,20 @@ impl Board {
     /// Fails if no node has responded for a long time.
     pub fn check_contact(&self) -> Result<(), SetupError> {
         let message = "no node has responded for a minute";
-        let has_contact = now().since(self.state.lock().contact.1) < MAX_AGE;
+        let has_contact = now().since(self.state.lock().last_contact_at) < MAX_AGE;
         if has_contact { Ok(()) } else { Err(SetupError::unavailable_at(message, &self.urls)) }
     }
 
     /// Returns the post of a machine, unless that machine is lost.
     pub fn find(&self, id: MachineId) -> Option<Heard> {
         let state = self.state.lock();
-        state.others.get(&id).filter(|heard| heard.age() < LOST_AGE || now() < state.patient_until).cloned()
+        let heard = state.others.get(&id)?;
+        let is_lost = heard.age() >= LOST_AGE && now() >= state.patient_until;
+        if is_lost { None } else { Some(heard.clone()) }
     }
 
-    /// Counts silences from now on, because the load may have caused earlier ones.
+    /// Gives every machine another [`LOST_AGE`] before it counts as lost. This is called after the load, which may have
+    /// kept posts from getting through.
     pub fn renew_patience(&self) {
         self.state.lock().patient_until = now() + LOST_AGE;
     }
@@ -169,20 +118,33 @@ impl Board {
 
     /// Leaves a chunk for `lead` on one node.
     pub async fn send(&self, lead: MachineId, chunk: &Chunk) -> Result<(), NodeRequestError> {
-        let put = [(format!("demo-records/{lead}/{}", self.id), json!(chunk).to_string())].into();
-        let node = self.state.lock().contact.0;
-        self.exchange(node, MailboxRequest { put, ..MailboxRequest::default() }).await.map(drop)
+        let key = format!("demo-records/{lead}/{}", self.id);
+        let put = BTreeMap::from([(key, json!(chunk).to_string())]);
+        let node = self.state.lock().last_contact_node;
+        self.exchange(node, MailboxRequest { put, ..MailboxRequest::default() }).await?;
+        Ok(())
     }
 
+    /// Publishes this machine's post on one node, reads the team's posts, and takes any chunks left for this machine.
     async fn refresh(&self, node: usize) -> Result<(), NodeRequestError> {
-        let (prefix, post) = (format!("demo/{}/", self.team), json!(self.next_post()).to_string());
-        let put = [(format!("{prefix}{}", self.id), post)].into();
-        let request = MailboxRequest { put, read: Some(prefix), take: Some(format!("demo-records/{}/", self.id)) };
+        let team_prefix = format!("demo/{}/", self.team);
+        let own_key = format!("{team_prefix}{}", self.id);
+        let post = json!(self.next_post()).to_string();
+        let request = MailboxRequest {
+            put: BTreeMap::from([(own_key, post)]),
+            read: Some(team_prefix),
+            take: Some(format!("demo-records/{}/", self.id)),
+        };
         let messages = self.exchange(node, request).await?;
-        let (now, mut state) = (now(), self.state.lock());
-        messages.iter().for_each(|message| state.receive(now, self.id, message));
+
+        let now = now();
+        let mut state = self.state.lock();
+        for message in &messages {
+            state.receive(now, self.id, message);
+        }
         state.others.retain(|_, heard| heard.age_at(now) <= MAX_AGE);
-        state.contact = (node, now);
+        state.last_contact_node = node;
+        state.last_contact_at = now;
         Ok(())
     }
 
@@ -204,6 +166,100 @@ impl Board {
         let exchange = mailbox::exchange(&self.cluster, &self.urls[node], &request);
         tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.unwrap_or(Err(NodeRequestError::Timeout(REQUEST_TIMEOUT)))
     }
+}
+
+/// The latest post of another machine.
+#[derive(Clone, Debug)]
+pub struct Heard {
+    pub post: Post,
+    received_at: MonotonicTime,
+    /// The age is stored instead of the time of posting, which may be before this process's clock started.
+    age_when_received: Duration,
+    /// When that machine starts the load. Network delays only make an estimate later, so the earliest one is kept.
+    pub start: Option<MonotonicTime>,
+}
+
+impl Heard {
+    pub fn age(&self) -> Duration {
+        self.age_at(now())
+    }
+
+    fn age_at(&self, now: MonotonicTime) -> Duration {
+        now.since(self.received_at) + self.age_when_received
+    }
+}
+
+/// What this machine publishes, and what it has read from the others.
+#[derive(Default)]
+pub struct BoardState {
+    /// This machine's role.
+    pub role: Role,
+    /// When the load starts. Only the lead sets it.
+    pub start: Option<MonotonicTime>,
+    /// Whether chunks are being transferred, which makes the board refresh faster.
+    pub is_transferring: bool,
+    pub others: BTreeMap<MachineId, Heard>,
+    /// The latest chunk from each assistant.
+    pub chunks: BTreeMap<MachineId, Chunk>,
+    /// The serial number of this machine's latest post.
+    serial: u64,
+    /// Until this time, no machine counts as lost.
+    patient_until: MonotonicTime,
+    /// The index of the node that responded last.
+    last_contact_node: usize,
+    last_contact_at: MonotonicTime,
+}
+
+impl BoardState {
+    /// Stores a message from a mailbox, which is either a chunk or a post.
+    fn receive(&mut self, now: MonotonicTime, own_id: MachineId, message: &MailboxMessage) {
+        if let Ok(chunk) = serde_json::from_str::<Chunk>(&message.text) {
+            self.chunks.insert(chunk.from, chunk);
+        }
+        let Some(post) = parse_post(&message.text) else { return };
+        if post.id == own_id {
+            return;
+        }
+
+        let age = Duration::from_millis(message.age_ms).min(MAX_AGE);
+        let heard = self.others.entry(post.id).or_insert_with(|| Heard {
+            post: post.clone(),
+            received_at: now,
+            age_when_received: age,
+            start: None,
+        });
+        if let Some(start_in_ms) = post.start_in_ms {
+            let countdown = Duration::from_millis(start_in_ms).min(MAX_AGE);
+            let estimate = now + countdown - age;
+            if heard.start.is_none_or(|earliest| estimate < earliest) {
+                heard.start = Some(estimate);
+            }
+        }
+        if post.serial > heard.post.serial {
+            heard.post = post;
+            heard.received_at = now;
+            heard.age_when_received = age;
+        }
+    }
+}
+
+/// Parses a post of any release. A role that this release cannot parse becomes [`Role::Waiting`].
+fn parse_post(text: &str) -> Option<Post> {
+    let post: Post<Value> = serde_json::from_str(text).ok()?;
+    Some(Post {
+        id: post.id,
+        name: machine_name(&post.name),
+        release: post.release,
+        serial: post.serial,
+        is_lead: post.is_lead,
+        start_in_ms: post.start_in_ms,
+        role: serde_json::from_value(post.role).unwrap_or_default(),
+    })
+}
+
+/// Waits before the next look at the board.
+pub async fn tick() {
+    tokio::time::sleep(TICK).await;
 }
 
 /// Fails if another machine runs a different release.

@@ -1,4 +1,7 @@
 //! `--machines`: gathers the assistants, starts the load on all machines together, and merges their records.
+//!
+//! This machine is the *lead*, and those that run `--assist` are its *assistants*. They communicate by posting their
+//! states on a shared [`Board`]. Each machine's record (the files of its run) is one *part* of the merged run.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use crate::format::printable;
 use crate::load::generator_limits::GeneratorLimitHit;
 use crate::merge::combine::MergedRun;
 use crate::record::earlier_run::{self, PARTS};
+use crate::record::manifest::RunManifest;
 use crate::record::run_directory;
 use crate::record::run_record::RunRecord;
 use crate::run::nodes_down::NodesDown;
@@ -29,7 +33,7 @@ use crate::run::spec::RunSpec;
 use crate::run::{FinishedRun, exit_code};
 
 const DEFAULT_WAIT: Duration = Duration::from_secs(120);
-/// Gives every assistant several readings of the start time.
+/// The time from announcing the start to starting. It lets every assistant read the announcement several times.
 const COUNTDOWN: Duration = Duration::from_millis(1500);
 
 /// Leads one run, and returns its exit code.
@@ -38,11 +42,13 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
         Ok(board) => board?,
         Err(signal) => return Ok(signal.exit_code()),
     };
-    let (id, arguments) = (run_directory::run_id(unix_millis(), std::process::id()), spec.arguments.clone());
-    let mut lead =
-        Lead { directory: run_directory::create(arguments.out.as_deref(), &id)?, board, assistants: Vec::new() };
-    let board = lead.board.clone();
+    let id = run_directory::run_id(unix_millis(), std::process::id());
+    let directory = run_directory::create(spec.arguments.out.as_deref(), &id)?;
+    let mut lead = Lead { directory, board: board.clone(), assistants: Vec::new() };
     update(&board, |state| state.parts = lead.directory.join(PARTS).display().to_string());
+
+    // This future waits for a signal and posts it for the assistants. It never completes, so that the run can still
+    // collect their records.
     let pass_on_interrupt = async {
         let _ = signals.run_until_interrupted(std::future::pending::<()>()).await;
         update(&board, |state| state.is_interrupted = true);
@@ -54,18 +60,33 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
         result = lead.run(spec, signals) => result,
     };
     board.state.lock().is_transferring = false;
-    let code = result.and_then(|run| run.map(|(own, parts)| lead.report(own, parts, &id, &arguments)).transpose());
-    let outcome = code.as_ref().map(drop).map_err(|error| format!("{error:#}"));
-    update(&board, |state| (state.outcome, state.is_interrupted) = (Some(outcome), signals.received().is_some()));
-    // Otherwise, the assistants notice the silence.
+    let reported = match result {
+        Ok(Some(records)) => lead.report(records, &id, &spec.arguments).map(Some),
+        Ok(None) => Ok(None),
+        Err(error) => Err(error),
+    };
+
+    let outcome = match &reported {
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("{error:#}")),
+    };
+    update(&board, |state| {
+        state.outcome = Some(outcome);
+        state.is_interrupted = signals.received().is_some();
+    });
+    // If this fails, the assistants still notice that the lead has stopped posting.
     let _ = board.flush().await;
-    Ok(code?.or(signals.received().map(ShutdownSignal::exit_code)).unwrap_or(1))
+    match reported? {
+        Some(code) => Ok(code),
+        // The run was interrupted before the load started, so it has no report.
+        None => Ok(signals.received().map_or(1, ShutdownSignal::exit_code)),
+    }
 }
 
 /// Posts the plan, unless another run of the team is in progress.
 async fn claim_board(spec: &RunSpec) -> Result<Arc<Board>> {
     let board = Board::connect(&spec.resolve()?, spec.arguments.conditions.team.team.as_ref()).await?;
-    // The post of a lead that was just killed still looks live.
+    // The post of a lead that was just killed still looks live, so wait long enough for such a post to expire.
     let deadline = now() + LIVE_AGE + Duration::from_secs(1);
     while let Some(other) = board.live().into_iter().find(|heard| heard.post.is_lead) {
         if now() > deadline {
@@ -81,6 +102,7 @@ async fn claim_board(spec: &RunSpec) -> Result<Arc<Board>> {
     Ok(board)
 }
 
+/// Changes the state that the lead posts.
 fn update(board: &Board, change: impl FnOnce(&mut LeadState)) {
     if let Role::Lead(state) = &mut board.state.lock().role {
         change(state);
@@ -90,43 +112,64 @@ fn update(board: &Board, change: impl FnOnce(&mut LeadState)) {
 struct Lead {
     board: Arc<Board>,
     directory: PathBuf,
-    /// Each assistant's ID and its label, e.g. `2-laptop`.
-    assistants: Vec<(MachineId, String)>,
+    assistants: Vec<Assistant>,
+}
+
+struct Assistant {
+    id: MachineId,
+    /// The machine's number and name, e.g. `2-laptop`.
+    label: String,
+}
+
+struct CollectedRecords {
+    own: FinishedRun,
+    /// Each assistant's record, or the reason why it is missing, in the order of [`Lead::assistants`].
+    from_assistants: Vec<Result<RunRecord>>,
+}
+
+/// An assistant whose record is missing.
+struct LostMachine<'a> {
+    label: &'a str,
+    cause: String,
 }
 
 impl Lead {
     /// Returns this machine's run and the assistants' records, or `None` after an interrupt before the start.
-    async fn run(
-        &mut self,
-        spec: &RunSpec,
-        signals: &ShutdownSignalWatcher,
-    ) -> Result<Option<(FinishedRun, Vec<Result<RunRecord>>)>> {
+    async fn run(&mut self, spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<Option<CollectedRecords>> {
         let Ok(started) = signals.run_until_interrupted(self.start(spec)).await else { return Ok(None) };
         let (mut prepared, down) = started?;
         let own = FinishedRun::record(spec, &mut prepared, signals, down).await?;
         prepared.progress.end();
+
         self.board.renew_patience();
         say("collecting the records of the other machines");
         // A transfer must not compete with the load of a slower machine.
-        while self.assistants.iter().any(|(id, _)| matches!(self.state_of(*id), Ok(AssistantState::Ready { .. }))) {
+        while self.assistants.iter().any(|assistant| self.is_still_sending(assistant)) {
             tick().await;
         }
         self.board.state.lock().is_transferring = true;
-        Ok(Some((own, join_all(self.assistants.iter().map(|(id, label)| self.collect(*id, label))).await)))
+        let transfers = self.assistants.iter().map(|assistant| self.collect(assistant.id, &assistant.label));
+        let from_assistants = join_all(transfers).await;
+        Ok(Some(CollectedRecords { own, from_assistants }))
     }
 
-    /// Returns at the moment when all machines start.
+    /// Prepares this machine's share and waits for the assistants. Returns at the moment when all machines start.
     async fn start(&mut self, spec: &RunSpec) -> Result<(PreparedLoadTest, NodesDown)> {
-        let (plan, team) = (Plan::new(spec), spec.arguments.conditions.team.clone());
-        let mut spec = plan.share(spec, 0)?;
-        spec.arguments.out = Some(self.directory.join(part_path(&format!("1-{}", self.board.name))));
+        let plan = Plan::new(spec);
+        let mut share = plan.share(spec, 0)?;
+        let own_label = format!("1-{}", self.board.name);
+        share.arguments.out = Some(self.directory.join(part_path(&own_label)));
         say(&format!("this is machine 1 of {}; its share of the load follows", plan.machines));
-        let prepared = prepare_run(&spec, spec.resolve()?).await?;
-        let team_flag = team.team.map(|team| format!(" --team {team}")).unwrap_or_default();
+        let prepared = prepare_run(&share, share.resolve()?).await?;
+
+        let team = &spec.arguments.conditions.team;
+        let team_flag = team.team.as_ref().map(|name| format!(" --team {name}")).unwrap_or_default();
         let hint = format!("run `demo --attach --assist{team_flag}` on each other machine");
         self.gather(plan.machines as usize, team.wait.unwrap_or(DEFAULT_WAIT), &hint).await?;
         self.wait_until_ready(&images_checksum(&prepared.pictures)).await?;
-        earlier_run::remove(&self.directory, 0, Some(&prepared.directory));
+
+        let node_logs_to_keep = 0;
+        earlier_run::remove(&self.directory, node_logs_to_keep, Some(&prepared.directory));
         let down = NodesDown::begin(&prepared).await?;
         let start = now() + COUNTDOWN;
         self.board.state.lock().start = Some(start);
@@ -134,20 +177,24 @@ impl Lead {
         Ok((prepared, down))
     }
 
+    /// Accepts assistants until there are `machines` machines, including this one.
     async fn gather(&mut self, machines: usize, wait: Duration, hint: &str) -> Result<()> {
-        let (deadline, seconds) = (now() + wait, wait.as_secs_f64());
+        let deadline = now() + wait;
+        let seconds = wait.as_secs_f64();
         let waiting = format!("; waiting up to {seconds} s: {hint}");
         say(&format!("1 of {machines} machines has arrived{waiting}"));
         while self.assistants.len() + 1 < machines {
-            let (arrived, posts) = (self.assistants.len() + 1, self.board.live());
-            posts.iter().try_for_each(|heard| check_release(&heard.post))?;
-            let is_new = |id| self.assistants.iter().all(|(known, _)| *known != id);
-            let is_offer = |id| is_new(id) && self.state_of(id).is_ok_and(|state| state == AssistantState::Offered);
-            if let Some(post) = posts.into_iter().map(|heard| heard.post).find(|post| is_offer(post.id)) {
+            let arrived = self.assistants.len() + 1;
+            let posts: Vec<_> = self.board.live().into_iter().map(|heard| heard.post).collect();
+            for post in &posts {
+                check_release(post)?;
+            }
+            if let Some(post) = posts.iter().find(|post| self.is_new_offer(post.id)) {
+                let number = arrived + 1;
                 update(&self.board, |state| state.assistants.push(post.id));
-                self.assistants.push((post.id, format!("{}-{}", arrived + 1, post.name)));
-                let waiting = if arrived + 1 < machines { &waiting } else { "" };
-                say(&format!("{} of {machines} machines have arrived, now {}{waiting}", arrived + 1, post.name));
+                self.assistants.push(Assistant { id: post.id, label: format!("{number}-{}", post.name) });
+                let suffix = if number < machines { &waiting } else { "" };
+                say(&format!("{number} of {machines} machines have arrived, now {}{suffix}", post.name));
             } else if now() >= deadline {
                 bail!(SetupError::Unavailable(format!(
                     "only {arrived} of {machines} machines arrived within {seconds} s; hint: {hint}, or raise --wait"
@@ -158,23 +205,45 @@ impl Lead {
         Ok(())
     }
 
+    fn is_new_offer(&self, id: MachineId) -> bool {
+        let is_accepted = self.assistants.iter().any(|assistant| assistant.id == id);
+        !is_accepted && matches!(self.state_of(id), Ok(AssistantState::Offered))
+    }
+
     async fn wait_until_ready(&self, own_checksum: &str) -> Result<()> {
-        let is_ready = |(id, label): &(MachineId, String)| match self.state_of(*id) {
-            Ok(AssistantState::Ready { images_checksum }) if images_checksum != own_checksum => {
-                Err(SetupError::Usage(format!(
-                    "machine {label} has different images; hint: give every machine the same files with --images DIR"
-                )))
-            }
-            Ok(state) => Ok(state != AssistantState::Offered),
-            Err(cause) => Err(SetupError::Unavailable(format!("machine {label} cannot join the run: {cause}"))),
-        };
-        while self.assistants.iter().map(is_ready).collect::<Result<Vec<_>, _>>()?.contains(&false) {
+        while !self.are_all_ready(own_checksum)? {
             tick().await;
         }
         Ok(())
     }
 
-    /// Returns the state of a machine that assists this lead, or else what became of it.
+    /// Returns whether all assistants are ready to start. Fails if any of them cannot take part.
+    fn are_all_ready(&self, own_checksum: &str) -> Result<bool, SetupError> {
+        let mut all_ready = true;
+        for Assistant { id, label } in &self.assistants {
+            let state = self
+                .state_of(*id)
+                .map_err(|cause| SetupError::Unavailable(format!("machine {label} cannot join the run: {cause}")))?;
+            if let AssistantState::Ready { images_checksum } = &state
+                && images_checksum != own_checksum
+            {
+                return Err(SetupError::Usage(format!(
+                    "machine {label} has different images; hint: give every machine the same files with --images DIR"
+                )));
+            }
+            if state == AssistantState::Offered {
+                all_ready = false;
+            }
+        }
+        Ok(all_ready)
+    }
+
+    /// An assistant stays in the `Ready` state until it has sent its whole load.
+    fn is_still_sending(&self, assistant: &Assistant) -> bool {
+        matches!(self.state_of(assistant.id), Ok(AssistantState::Ready { .. }))
+    }
+
+    /// Returns the state of an assistant. Fails with the cause if the assistant has failed or is gone.
     fn state_of(&self, id: MachineId) -> Result<AssistantState> {
         match self.board.find(id).map(|heard| heard.post.role) {
             Some(Role::Assistant { state: AssistantState::Failed(cause), .. }) => Err(anyhow!("{}", printable(&cause))),
@@ -183,74 +252,101 @@ impl Lead {
         }
     }
 
+    /// Copies an assistant's record to this machine and reads it.
     async fn collect(&self, id: MachineId, label: &str) -> Result<RunRecord> {
         if self.state_of(id)? != AssistantState::Finished {
             bail!("it did not finish");
         }
         let directory = self.directory.join(part_path(label));
         let copied = transfer::collect(&self.board, id, &directory).await;
-        update(&self.board, |state| _ = state.wanted.remove(&id));
-        let path = directory.clone();
-        let record = async {
-            copied?;
-            Ok(spawn_blocking(move || RunRecord::read(&path)).await??)
-        }
-        .await;
-        match &record {
-            Ok(_) => update(&self.board, |state| _ = state.collected.insert(id)),
-            // Only the original is of use now.
-            Err(_) => drop(std::fs::remove_dir_all(&directory)),
+        update(&self.board, |state| {
+            state.wanted.remove(&id);
+        });
+
+        let record = match copied {
+            Ok(()) => read_record(directory.clone()).await,
+            Err(error) => Err(error),
+        };
+        if record.is_ok() {
+            update(&self.board, |state| {
+                state.collected.insert(id);
+            });
+        } else {
+            // The copy is incomplete or damaged. The assistant still has the original.
+            let _ = std::fs::remove_dir_all(&directory);
         }
         record
     }
 
-    /// Merges the records and publishes the report.
-    fn report(
-        &self,
-        own: FinishedRun,
-        parts: Vec<Result<RunRecord>>,
-        id: &str,
-        arguments: &DemoArguments,
-    ) -> Result<u8> {
-        let (mut records, mut lost) = (vec![own.record], Vec::new());
-        for ((_, label), part) in self.assistants.iter().zip(parts) {
+    /// Merges the records, publishes the report and returns the exit code. If a record is missing, it publishes a
+    /// partial report and then fails.
+    fn report(&self, collected: CollectedRecords, id: &str, arguments: &DemoArguments) -> Result<u8> {
+        let FinishedRun { record: own_record, written: own_written, interrupted_by, all_recovered } = collected.own;
+        let mut records = vec![own_record];
+        let mut lost = Vec::new();
+        for (Assistant { label, .. }, part) in self.assistants.iter().zip(collected.from_assistants) {
             match part {
                 Ok(record) => records.push(record),
-                Err(error) => lost.push((label.as_str(), format!("{error:#}"))),
+                Err(error) => lost.push(LostMachine { label, cause: without_hint(&format!("{error:#}")) }),
             }
         }
         let paths: Vec<String> = records.iter().map(|record| record.directory.display().to_string()).collect();
-        // The report names each machine by its directory.
-        records
-            .iter_mut()
-            .for_each(|record| record.directory = record.directory.file_name().unwrap_or_default().into());
-        let mut merged = MergedRun::started_together(&records[0], &records[1..], id);
-        let manifest = &mut merged.manifest;
-        (manifest.spec, manifest.command) = (records[0].manifest.spec.clone(), records[0].manifest.command.clone());
-        manifest.thresholds = arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect();
-        (manifest.run.verify, manifest.run.partial) =
-            (arguments.verify.to_string(), manifest.run.partial || !lost.is_empty());
-        manifest.run.rate = if lost.is_empty() { arguments.rate } else { manifest.run.rate };
-        manifest
-            .generator_limits
-            .extend(lost.iter().map(|(label, cause)| GeneratorLimitHit::machine_lost(label, &without_hint(cause))));
-        let (record, written) = merged.write(&self.directory)?;
-        let (report, all_recovered, interrupted_by) = (report_of(&record), own.all_recovered, own.interrupted_by);
-        FinishedRun { record, written: own.written.and(written), ..own }.publish(&report, arguments)?;
-        if lost.is_empty() {
-            // An interrupt after this machine's load may still have stopped a slower one.
-            let signal = interrupted_by.or(report.run.partial.then_some(ShutdownSignal::Interrupted));
-            return Ok(signal.map_or_else(|| exit_code(arguments, &report, all_recovered), ShutdownSignal::exit_code));
+        // The report names each machine by its directory, so shorten that to the machine's label.
+        for record in &mut records {
+            record.directory = record.directory.file_name().unwrap_or_default().into();
         }
-        let causes: Vec<String> =
-            lost.iter().map(|(label, cause)| format!("{label} ({})", without_hint(cause))).collect();
-        bail!(
-            "the report lacks the requests of machine {}; hint: unless its demo was killed, copy its run directory here, \
-             and run `demo merge {} DIR`",
-            causes.join(" and "),
-            Vec::from_iter(paths.iter().map(|path| ShellSyntax::NATIVE.quote(path))).join(" ")
-        )
+
+        let mut merged = MergedRun::started_together(&records[0], &records[1..], id);
+        complete_manifest(&mut merged.manifest, &records[0].manifest, arguments, &lost);
+        let (record, merged_written) = merged.write(&self.directory)?;
+        let report = report_of(&record);
+        let written = own_written.and(merged_written);
+        FinishedRun { record, written, interrupted_by, all_recovered }.publish(&report, arguments)?;
+
+        if !lost.is_empty() {
+            return Err(lost_machines_error(&lost, &paths));
+        }
+        if let Some(signal) = interrupted_by {
+            return Ok(signal.exit_code());
+        }
+        // An interrupt that came after this machine finished its load may still have stopped a slower machine.
+        if report.run.partial {
+            return Ok(ShutdownSignal::Interrupted.exit_code());
+        }
+        Ok(exit_code(arguments, &report, all_recovered))
     }
+}
+
+async fn read_record(directory: PathBuf) -> Result<RunRecord> {
+    Ok(spawn_blocking(move || RunRecord::read(&directory)).await??)
+}
+
+/// Adds what a merge cannot derive from the machines' shares: the options of the whole run, and the lost machines.
+fn complete_manifest(merged: &mut RunManifest, own: &RunManifest, arguments: &DemoArguments, lost: &[LostMachine<'_>]) {
+    merged.spec = own.spec.clone();
+    merged.command = own.command.clone();
+    merged.thresholds = arguments.threshold.iter().map(|threshold| threshold.expression.clone()).collect();
+    merged.run.verify = arguments.verify.to_string();
+    if lost.is_empty() {
+        merged.run.rate = arguments.rate;
+    } else {
+        merged.run.partial = true;
+    }
+    for machine in lost {
+        merged.generator_limits.push(GeneratorLimitHit::machine_lost(machine.label, &machine.cause));
+    }
+}
+
+/// Explains how to merge the missing records manually with those in `paths`.
+fn lost_machines_error(lost: &[LostMachine<'_>], paths: &[String]) -> anyhow::Error {
+    let causes: Vec<String> = lost.iter().map(|machine| format!("{} ({})", machine.label, machine.cause)).collect();
+    let quoted_paths: Vec<_> = paths.iter().map(|path| ShellSyntax::NATIVE.quote(path)).collect();
+    anyhow!(
+        "the report lacks the requests of machine {}; hint: unless its demo was killed, copy its run directory here, \
+         and run `demo merge {} DIR`",
+        causes.join(" and "),
+        quoted_paths.join(" ")
+    )
 }
 
 fn part_path(label: &str) -> PathBuf {

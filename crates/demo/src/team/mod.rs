@@ -1,7 +1,8 @@
-//! One run from several machines: `--machines` leads it, and `--assist` sends a share of the load.
+//! One load test from several machines. The *lead* runs `demo --machines N`, and each *assistant* runs `demo --assist`.
+//! Every machine sends a share of the load.
 //!
-//! The machines never connect to each other. Each keeps a [`post`] about its state on a [`board`] in the nodes'
-//! mailboxes, and acts on the posts of the others:
+//! The machines never connect to each other. Instead, they leave messages in mailboxes on the cluster's nodes. Each
+//! machine publishes its state as a [`post`] on this shared [`board`], and acts on the posts of the others:
 //!
 //! 1. The lead posts a [`plan`]. Assistants offer themselves, and the lead lists those that it accepts.
 //! 2. When all are ready, the lead posts the time until the start, so the clocks need not agree.
@@ -25,7 +26,7 @@ fn say(line: &str) {
     ProgressDisplay::new(0, ProgressBarVisibility::Hidden).println(&printable(line));
 }
 
-/// Shortens the error of another machine, whose hints apply only there.
+/// Removes the hints from another machine's error, because they apply only on that machine.
 fn without_hint(error: &str) -> String {
     printable(error.split("; hint: ").next().unwrap_or_default())
 }

@@ -1,4 +1,7 @@
 //! The plan of a run from several machines, and each machine's share of it.
+//!
+//! The lead (the first machine) publishes its options as a plan. Every machine combines the plan with its own local
+//! options, such as paths, to get the run that it performs.
 
 use std::time::Duration;
 
@@ -12,12 +15,13 @@ use crate::run::options::{FailureInjectionMode, MAX_CLIENTS};
 use crate::run::setup::SetupError;
 use crate::run::spec::RunSpec;
 
+/// The longest duration that a plan may set for any option.
 const MAX_TIME: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Plan {
     pub machines: u32,
-    /// See [`RunSpec::shared`].
+    /// The options that apply to all machines. See [`RunSpec::shared`].
     spec: Map<String, Value>,
     pub sweep_id: Option<String>,
     /// Whether another run of the sweep follows.
@@ -27,18 +31,21 @@ pub struct Plan {
 impl Plan {
     pub fn new(spec: &RunSpec) -> Plan {
         let team = spec.arguments.conditions.team.clone();
-        let mut spec = spec.shared();
-        // Only the lead evaluates them, and a post is small.
-        spec.insert("threshold".to_owned(), Value::Array(Vec::new()));
-        spec.remove("configured");
-        Plan { machines: team.machines.unwrap_or(1), spec, sweep_id: team.sweep_id, more_runs: team.more_runs }
+        let mut options = spec.shared();
+        // The plan must fit in a small message, so it omits what only the lead needs: thresholds and node settings.
+        options.insert("threshold".to_owned(), Value::Array(Vec::new()));
+        options.remove("configured");
+        Plan { machines: team.machines.unwrap_or(1), spec: options, sweep_id: team.sweep_id, more_runs: team.more_runs }
     }
 
-    /// Returns the run of the machine at `index`, which has the `own` command line. The lead is at 0.
+    /// Returns the run of the machine at `index`, where the lead is at 0. `own` is that machine's command line.
     pub fn share(&self, own: &RunSpec, index: u32) -> Result<RunSpec, SetupError> {
         let mut spec = RunSpec::from_parts(self.spec.clone(), own.local())?;
-        let (arguments, machines) = (&mut spec.arguments, self.machines.max(index + 1));
+        let machines = self.machines.max(index + 1);
+        let arguments = &mut spec.arguments;
         let conditions = &mut arguments.conditions;
+
+        // The plan may come from another machine, so this machine's argument parser has not checked it.
         let times = [
             conditions.duration,
             conditions.fail_for,
@@ -46,16 +53,28 @@ impl Plan {
             conditions.shape.ramp,
             conditions.shape.timeout,
         ];
-        if !(machines..=MAX_CLIENTS).contains(&arguments.clients) || times.iter().any(|time| *time > Some(MAX_TIME)) {
+        let are_clients_in_range = (machines..=MAX_CLIENTS).contains(&arguments.clients);
+        let are_times_in_range = times.iter().flatten().all(|time| *time <= MAX_TIME);
+        if !are_clients_in_range || !are_times_in_range {
             return Err(SetupError::Usage("the run's options are out of range; hint: check the first machine".into()));
         }
         conditions.team.share = Some(MachineShare { index, machines, all_clients: arguments.clients });
-        if index > 0 {
-            let has_failures = arguments.failures.take().is_some_and(|mode| mode != FailureInjectionMode::None);
+
+        let is_assistant = index > 0;
+        if is_assistant {
+            // Only the lead injects failures. An assistant just needs to know how long they may outlast the load.
+            let injects_failures = arguments.failures.is_some_and(|mode| mode != FailureInjectionMode::None);
+            let keeps_nodes_down = conditions.down.is_some_and(|nodes| nodes > 0);
             conditions.team.remote_failures =
-                (has_failures || conditions.down > Some(0)).then(|| conditions.failure_overhang());
-            (conditions.down, conditions.fail_for) = (None, None);
-            spec.is_key_optional |= arguments.verify == ResponseVerifyMode::All;
+                if injects_failures || keeps_nodes_down { Some(conditions.failure_overhang()) } else { None };
+            arguments.failures = None;
+            conditions.down = None;
+            conditions.fail_for = None;
+
+            // An assistant may not have the cluster key, and then verifies as much as it can without it.
+            if arguments.verify == ResponseVerifyMode::All {
+                spec.is_key_optional = true;
+            }
         }
         Ok(spec)
     }
@@ -65,7 +84,8 @@ impl Plan {
 pub fn images_checksum(images: &[InputImage]) -> String {
     let mut hasher = blake3::Hasher::new();
     for image in images {
-        hasher.update(image.name.as_bytes()).update(blake3::hash(&image.bytes).as_bytes());
+        hasher.update(image.name.as_bytes());
+        hasher.update(blake3::hash(&image.bytes).as_bytes());
     }
     hasher.finalize().to_string()
 }

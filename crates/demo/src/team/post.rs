@@ -1,4 +1,7 @@
-//! What the machines of a run tell each other.
+//! The messages that the machines of a run exchange through the board (mailboxes on the cluster's nodes).
+//!
+//! The lead is the machine that directs the run, and the others are its assistants. Each machine keeps publishing its
+//! state as a [`Post`]. After the load, each assistant sends its record (the files of its run) in [`Chunk`]s.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,14 +12,17 @@ use super::plan::Plan;
 /// Identifies a `demo` process on the board.
 pub type MachineId = u64;
 
-/// The fields outside `role` never change, so that different releases recognize each other.
+/// The current state of one machine.
+///
+/// The fields other than `role` have the same format in every release. A post is first parsed with plain JSON as `R`,
+/// so that a machine with a different release is recognized even if its role cannot be parsed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Post<R = Role> {
     pub id: MachineId,
     /// The host name.
     pub name: String,
     pub release: String,
-    /// Orders the copies of a post on different nodes.
+    /// Increases with every post of a machine, which identifies the newest of the copies on different nodes.
     pub serial: u64,
     pub is_lead: bool,
     /// The time from sending this post to the start of the load.
@@ -43,21 +49,23 @@ pub struct LeadState {
     /// The lead's directory for the records, only to be shown in a hint.
     pub parts: String,
     pub is_interrupted: bool,
-    /// The next part of each record that is being fetched.
+    /// The position of the chunk that the lead wants next from each assistant.
     pub wanted: BTreeMap<MachineId, RecordPosition>,
     /// The assistants whose records have arrived.
     pub collected: BTreeSet<MachineId>,
-    /// How the run ended, once the lead needs no more from the others.
+    /// How the run ended. `None` while the lead still needs its assistants.
     pub outcome: Option<Result<(), String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AssistantState {
+    /// Has offered to assist, but is not yet ready to start.
     Offered,
     /// Waiting for the start, or sending.
     Ready {
         images_checksum: String,
     },
+    /// Has sent its load, and can deliver its record.
     Finished,
     Failed(String),
 }
@@ -65,6 +73,7 @@ pub enum AssistantState {
 /// A place in the files of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordPosition {
+    /// An index into the list of files that are transferred.
     pub file: usize,
     pub offset: u64,
 }
@@ -80,7 +89,9 @@ pub struct Chunk {
 
 /// Makes a host name fit for a directory name and a terminal.
 pub fn machine_name(host: &str) -> String {
-    let name: String = host.chars().take_while(|ch| *ch != '.').take(24).collect();
+    const MAX_CHARS: usize = 24;
+    let without_domain = host.chars().take_while(|ch| *ch != '.');
+    let name: String = without_domain.take(MAX_CHARS).collect();
     if name.is_empty() { "unnamed".to_owned() } else { name.replace(|ch: char| !ch.is_ascii_alphanumeric(), "-") }
 }
 

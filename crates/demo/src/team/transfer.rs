@@ -1,4 +1,7 @@
-//! Copies an assistant's record to the lead, one requested chunk at a time. The record's own checksums cover the copy.
+//! Copies the record of a run (its files) from an assisting machine to the lead, the machine that merges the records.
+//!
+//! The lead publishes the position that it wants next, and the assistant sends the chunk at that position. An empty
+//! chunk ends a file. Chunks need no checksums, because the record's own checksums are verified when it is read.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -14,15 +17,16 @@ use super::post::{Chunk, MachineId, RecordPosition, Role};
 use crate::record::request_csv;
 use crate::record::run_record::{EVENTS_FILE, MANIFEST_FILE};
 
-/// The manifest is last, so that an incomplete copy is not a run.
+/// The manifest is last, so that an incomplete copy cannot be mistaken for a complete run.
 const FILES: [&str; 3] = [request_csv::FILE_NAME, EVENTS_FILE, MANIFEST_FILE];
-const CHUNK_BYTES: u64 = 512 << 10;
+const CHUNK_BYTES: u64 = 512 * 1024;
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves the record in `directory` until `lead` has all of it.
 pub async fn deliver(board: &Board, lead: MachineId, directory: &Path) -> Result<()> {
-    let mut sent = None;
+    // The position and time of the last chunk that reached a node.
+    let mut last_sent = None;
     loop {
         let Some(Role::Lead(state)) = board.find(lead).map(|heard| heard.post.role) else {
             bail!("the first machine stopped responding");
@@ -30,34 +34,47 @@ pub async fn deliver(board: &Board, lead: MachineId, directory: &Path) -> Result
         if state.collected.contains(&board.id) {
             return Ok(());
         }
-        if let Some(outcome) = state.outcome {
-            bail!(outcome.err().unwrap_or_else(|| "the first machine gave up waiting for them".to_owned()));
+        match state.outcome {
+            Some(Err(error)) => bail!(error),
+            Some(Ok(())) => bail!("the first machine gave up waiting for them"),
+            None => {}
         }
+
         let wanted = state.wanted.get(&board.id).copied();
         board.state.lock().is_transferring = wanted.is_some();
-        let is_due = |at: &_| sent.is_none_or(|(last, time)| last != *at || now().since(time) > RESEND_INTERVAL);
-        if let Some(at) = wanted.filter(is_due) {
-            let chunk = Chunk { from: board.id, at, base64: BASE64_STANDARD.encode(read_chunk(directory, at)?) };
-            sent = board.send(lead, &chunk).await.ok().map(|()| (at, now()));
+        if let Some(at) = wanted {
+            let is_due = match last_sent {
+                Some((position, time)) if position == at => now().since(time) > RESEND_INTERVAL,
+                _ => true,
+            };
+            if is_due {
+                let chunk = Chunk { from: board.id, at, base64: BASE64_STANDARD.encode(read_chunk(directory, at)?) };
+                let result = board.send(lead, &chunk).await;
+                last_sent = if result.is_ok() { Some((at, now())) } else { None };
+            }
         }
         tick().await;
     }
 }
 
 fn read_chunk(directory: &Path, at: RecordPosition) -> io::Result<Vec<u8>> {
-    let mut file = File::open(directory.join(FILES.get(at.file).ok_or(io::ErrorKind::InvalidInput)?))?;
+    let name = FILES.get(at.file).ok_or(io::ErrorKind::InvalidInput)?;
+    let mut file = File::open(directory.join(name))?;
     file.seek(SeekFrom::Start(at.offset))?;
     let mut bytes = Vec::new();
-    file.take(CHUNK_BYTES).read_to_end(&mut bytes).map(|_| bytes)
+    file.take(CHUNK_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Fetches the record of `assistant` into `directory`.
 pub async fn collect(board: &Board, assistant: MachineId, directory: &Path) -> Result<()> {
     fs::create_dir_all(directory)?;
     for (file, name) in FILES.iter().enumerate() {
-        let (mut at, mut out) = (RecordPosition { file, offset: 0 }, File::create(directory.join(name))?);
+        let mut at = RecordPosition { file, offset: 0 };
+        let mut out = File::create(directory.join(name))?;
         loop {
-            let bytes = BASE64_STANDARD.decode(fetch_chunk(board, assistant, at).await?.base64)?;
+            let chunk = fetch_chunk(board, assistant, at).await?;
+            let bytes = BASE64_STANDARD.decode(chunk.base64)?;
             if bytes.is_empty() {
                 break;
             }
@@ -74,7 +91,11 @@ async fn fetch_chunk(board: &Board, assistant: MachineId, at: RecordPosition) ->
     }
     let deadline = now() + STALL_TIMEOUT;
     while now() < deadline && board.find(assistant).is_some() {
-        if let Some(chunk) = board.state.lock().chunks.remove(&assistant).filter(|chunk| chunk.at == at) {
+        let received = board.state.lock().chunks.remove(&assistant);
+        // A chunk from another position is a late duplicate, and is discarded.
+        if let Some(chunk) = received
+            && chunk.at == at
+        {
             return Ok(chunk);
         }
         tick().await;

@@ -62,6 +62,7 @@ pub async fn run(arguments: TourArguments) -> ExitCode {
     }
 }
 
+/// Returns the exit code.
 async fn run_tour(arguments: &TourArguments) -> Result<u8> {
     let signals = interrupt::listen().context("cannot install the Ctrl-C handler")?;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
@@ -75,13 +76,18 @@ async fn run_tour(arguments: &TourArguments) -> Result<u8> {
         Ok(result) => result.with_context(|| tour.narrator.describe_current_step()),
         Err(signal) => return Ok(signal.exit_code()),
     };
-    let page = tour.narrator.finish(result.as_ref().err().map(|error| format!("{error:#}")).as_deref())?;
+
+    // The page is written even if a step failed, and then shows the error.
+    let failure = result.as_ref().err().map(|error| format!("{error:#}"));
+    let page = tour.narrator.finish(failure.as_deref())?;
     let alice = result?;
     print_result(&format!("\nAll checks passed. Illustrated report: {}\n", page.display()));
-    if terminal::is_terminal()
-        && let Ok(gallery_result) = signals.run_until_interrupted(tour.serve_gallery(alice)).await
-    {
-        gallery_result?;
+    if terminal::is_terminal() {
+        match signals.run_until_interrupted(tour.serve_gallery(alice)).await {
+            Ok(gallery_result) => gallery_result?,
+            // Ctrl-C is the normal way to stop the gallery.
+            Err(_signal) => {}
+        }
     }
     Ok(0)
 }

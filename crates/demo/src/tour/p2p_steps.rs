@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::ops::ControlFlow;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -16,25 +17,23 @@ use super::steps::{DemoTourContext, TourPhoto, TourUsers};
 
 const REQUESTED_VIEWS: u64 = 3;
 const GRANTED_VIEWS: u64 = 1;
+/// Lets the operating system choose a free port.
+const ANY_PORT: u16 = 0;
 
 impl DemoTourContext<'_> {
     pub(super) async fn transfer_file(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Alice offers Bob the file, and he downloads it from her machine");
-        let (alice_directory, bob_directory) =
-            (self.nodes.local.directory().join("alice"), self.nodes.local.directory().join("bob"));
-        for directory in [&alice_directory, &bob_directory] {
-            fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
-        }
+        let alice_directory = self.create_user_directory("alice")?;
+        let bob_directory = self.create_user_directory("bob")?;
         let file = alice_directory.join(default_sealed_name(photo.original.name.as_ref()));
         fs::write(&file, &photo.sealed.bytes).with_context(|| format!("cannot write {}", file.display()))?;
-        users
-            .alice
-            .identity
-            .save_catalog_entry(&photo.sealed.to_catalog_entry(photo.original.name.clone(), Some(file)))?;
+        let catalog_entry = photo.sealed.to_catalog_entry(photo.original.name.clone(), Some(file));
+        users.alice.identity.save_catalog_entry(&catalog_entry)?;
         let bob = users.bob.identity.user();
         let item_number = users.alice.offer(&photo.sealed, bob).await?.number.context("the offer has no number")?;
-        let server = P2pServer::open(users.alice.clone(), 0).await?;
+        let server = P2pServer::open(users.alice.clone(), ANY_PORT).await?;
 
+        // The first attempt is stopped halfway by its progress callback.
         let offer = IncomingOffer::from_inbox_item(&users.bob.inbox_item(item_number).await?, bob)?;
         let stop_at_half = |bytes_received| {
             if bytes_received < offer.bytes / 2 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -45,6 +44,8 @@ impl DemoTourContext<'_> {
             Err(error) => return Err(error.into()),
             Ok(_) => bail!("the transfer completed despite being interrupted"),
         };
+
+        // The second attempt must resume, so even its first (lowest) progress report must exceed `received`.
         let first_progress = AtomicU64::new(u64::MAX);
         let record_progress = |bytes_received| {
             first_progress.fetch_min(bytes_received, Ordering::Relaxed);
@@ -53,6 +54,7 @@ impl DemoTourContext<'_> {
         let download_path = p2p::fetch(&users.bob, &connections, &offer, &bob_directory, &record_progress).await?;
         server.close().await;
         ensure!(first_progress.into_inner() > received, "the second attempt restarted instead of resuming");
+
         ensure!(fs::read(&download_path)? == photo.sealed.bytes, "Bob's file differs from Alice's");
         let state = users.alice.inbox_item(item_number).await?.letter.state;
         ensure!(state == InboxItemState::Fetched, "unexpected offer state: {state:?}");
@@ -66,6 +68,12 @@ impl DemoTourContext<'_> {
         Ok(())
     }
 
+    fn create_user_directory(&self, user: &str) -> Result<PathBuf> {
+        let directory = self.nodes.local.directory().join(user);
+        fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        Ok(directory)
+    }
+
     pub(super) async fn request_access(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Mallory requests access, and Alice grants one view");
         let request = users.mallory.request_views(&photo.sealed, REQUESTED_VIEWS).await?;
@@ -73,12 +81,11 @@ impl DemoTourContext<'_> {
         let item = users.alice.inbox_item(item_number).await?;
         let image_name = item.picture.context("the request has no image name")?;
         ensure!(image_name == photo.original.name, "the request is for the wrong image: {image_name}");
-        users
-            .alice
-            .send_inbox_request(&InboxRequest::Approve { number: item_number, views: Some(GRANTED_VIEWS) })
-            .await?;
-        let right = ViewBalance { granted: GRANTED_VIEWS, left: 0, spent: GRANTED_VIEWS, ..ViewBalance::default() };
-        let plaintext = self.expect_view(&users.mallory, photo, right).await?;
+
+        let approval = InboxRequest::Approve { number: item_number, views: Some(GRANTED_VIEWS) };
+        users.alice.send_inbox_request(&approval).await?;
+        let balance = ViewBalance { granted: GRANTED_VIEWS, left: 0, spent: GRANTED_VIEWS, ..ViewBalance::default() };
+        let plaintext = self.expect_view(&users.mallory, photo, balance).await?;
         self.narrator.add_paragraph(format!(
             "Alice's inbox shows a request from user {} for {} of {image_name}. She grants {}, and Mallory can now \
              open the file.",

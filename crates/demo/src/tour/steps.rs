@@ -1,4 +1,7 @@
 //! The tour's steps, one method per step.
+//!
+//! To *seal* a photo is to encrypt it and hide it in a public cover image. A user's *balance*, which responses call
+//! `right`, counts their granted, spent and remaining views. A *lease* reserves views for offline use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +20,7 @@ use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{format_local, now, unix_millis};
 use image_cloud_base::units::format::{format_size, pluralize};
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::keystore::{KeyStore, UserIdentity, ViewLeaseError, ViewLeaseStore};
+use image_cloud_client::keystore::{KeyStore, ViewLeaseError, ViewLeaseStore};
 use image_cloud_client::sharing::audit::{self, ImageAuditReport};
 use image_cloud_client::sharing::{
     self, RegistrationOptions, ShareOptions, SharingError, UserSession, ViewLeaseReceipt,
@@ -43,6 +46,8 @@ const LEASE_TTL: Duration = Duration::from_secs(3600);
 /// Offset of the header byte that the tour tampers with. It is in the cluster-encrypted section, within the first
 /// user's view quota.
 const TAMPERED_BYTE_OFFSET: usize = 140;
+/// How much of a hash or a user ID is printed.
+const SHOWN_HEX_DIGITS: usize = 16;
 
 /// The tour's cluster and the context shared by its steps.
 pub struct DemoTourContext<'a> {
@@ -68,12 +73,12 @@ pub(super) struct TourPhoto {
 
 impl TourUsers {
     fn name_of(&self, user: UserId) -> &str {
-        let sessions = [&self.alice, &self.bob, &self.carol, &self.mallory];
-        sessions
-            .map(|session| &session.identity)
-            .into_iter()
-            .find(|identity| identity.user() == user)
-            .map_or("an unknown user", UserIdentity::name)
+        for session in [&self.alice, &self.bob, &self.carol, &self.mallory] {
+            if session.identity.user() == user {
+                return session.identity.name();
+            }
+        }
+        "an unknown user"
     }
 }
 
@@ -138,8 +143,10 @@ impl DemoTourContext<'_> {
         for name in ["alice", "bob", "carol", "mallory"] {
             let session = self.register(&cluster_identity, name).await?;
             let user = session.identity.user().to_string();
+            // The narration introduces Mallory in a later step.
             if name != "mallory" {
-                self.narrator.add_paragraph(format!("User {name} is registered with ID {}…", &user[..16]));
+                self.narrator
+                    .add_paragraph(format!("User {name} is registered with ID {}…", &user[..SHOWN_HEX_DIGITS]));
             }
             sessions.push(Arc::new(session));
         }
@@ -167,13 +174,14 @@ impl DemoTourContext<'_> {
         let generated =
             spawn_blocking(move || input_images::generate(seed)).await.context("cannot generate the photo")?;
         let mut original = generated?.swap_remove(0);
-        "photo.jpg".clone_into(&mut original.name);
+        original.name = "photo.jpg".to_owned();
         let file_size = format_size(original.bytes.len() as u64);
         self.narrator.add_image("photo.jpg", &original.bytes, &format!("Alice's photo, {file_size}"))?;
+
         let owner: Arc<UserRequestSigner> = Arc::new(users.alice.signer().clone());
         let recipients = vec![("bob".to_owned(), BOBS_VIEWS), ("carol".to_owned(), CAROLS_VIEWS)];
-        let (input, options) =
-            ((&*original.name, original.bytes.clone()), ShareOptions { to: recipients, ..ShareOptions::default() });
+        let input = (original.name.as_str(), original.bytes.clone());
+        let options = ShareOptions { to: recipients, ..ShareOptions::default() };
         let response = sharing::seal_on_node(&self.nodes.cluster, &owner, input, &options, new_request_id()).await?;
         let sealed = SealedImageFile::parse(response.image.clone(), ImageSizeLimits::default())?;
         let info = image_cloud_image::inspect(&response.image, &sealed.limits)?;
@@ -192,8 +200,14 @@ impl DemoTourContext<'_> {
             info.height,
             format_size(response.image.len() as u64)
         ));
-        // Recompression by a chat app destroys the hidden original but preserves the cover, which identifies the copy.
-        let copy = recompress(&response.image)?;
+        self.reject_recompressed_copy(&response.image)?;
+        self.narrator.add_image("locked.png", &response.image, "The public cover: Access Denied")?;
+        Ok(TourPhoto { original, sealed })
+    }
+
+    /// Recompression by a chat app destroys the hidden original but preserves the cover, which identifies the copy.
+    fn reject_recompressed_copy(&mut self, sealed: &[u8]) -> Result<()> {
+        let copy = recompress(sealed)?;
         let error = SealedImageFile::parse(copy, ImageSizeLimits::default())
             .err()
             .context("a recompressed copy was accepted as an encrypted image")?;
@@ -203,11 +217,10 @@ impl DemoTourContext<'_> {
              opening it fails: “{}”.",
             error_reason(&error)
         ));
-        self.narrator.add_image("locked.png", &response.image, "The public cover: Access Denied")?;
-        Ok(TourPhoto { original, sealed })
+        Ok(())
     }
 
-    /// Opens the photo, expecting success. Verifies that it matches Alice's original and that the recipient's right
+    /// Opens the photo, expecting success. Verifies that it matches Alice's original and that the recipient's balance
     /// then equals `expected`.
     pub(super) async fn expect_view(
         &self,
@@ -216,8 +229,8 @@ impl DemoTourContext<'_> {
         expected: ViewBalance,
     ) -> Result<Vec<u8>> {
         let view = recipient.open_image(&photo.sealed).await?;
-        let right = view.right.context("the response does not include the remaining views")?;
-        ensure!(right == expected, "permissions are {right:?}, expected {expected:?}");
+        let balance = view.right.context("the response does not include the remaining views")?;
+        ensure!(balance == expected, "permissions are {balance:?}, expected {expected:?}");
         check_original(photo, &view.original, &view.released)?;
         let original = view.original.clone();
         view.close()?;
@@ -235,18 +248,19 @@ impl DemoTourContext<'_> {
 
     async fn spend_initial_views(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Bob opens the photo three times");
-        let mut right = ViewBalance { granted: BOBS_VIEWS, left: BOBS_VIEWS, ..ViewBalance::default() };
+        let mut balance = ViewBalance { granted: BOBS_VIEWS, left: BOBS_VIEWS, ..ViewBalance::default() };
         let mut plaintext = Vec::new();
         for _ in 0..BOBS_VIEWS {
-            (right.left, right.spent) = (right.left - 1, right.spent + 1);
+            balance.left -= 1;
+            balance.spent += 1;
             let start = now();
-            plaintext = self.expect_view(&users.bob, photo, right).await?;
+            plaintext = self.expect_view(&users.bob, photo, balance).await?;
             self.narrator.add_paragraph(format!(
                 "View {}: {:.0} ms, {} of {} views left. The image is byte-identical to the original.",
-                right.spent,
+                balance.spent,
                 now().since(start).as_secs_f64() * 1000.0,
-                right.left,
-                right.granted
+                balance.left,
+                balance.granted
             ));
         }
         let header_len = photo.sealed.header.as_bytes().len();
@@ -281,7 +295,8 @@ impl DemoTourContext<'_> {
         );
         for entry in &report.audit {
             let left = entry.right.context("an audit entry for a view has no permissions")?.left;
-            let (timestamp, user_name) = (format_local(entry.at.0), users.name_of(entry.by));
+            let timestamp = format_local(entry.at.0);
+            let user_name = users.name_of(entry.by);
             self.narrator.add_paragraph(format!(
                 "{}. {timestamp}: viewed by {user_name} via node {}, {left} left",
                 entry.number, entry.node
@@ -293,13 +308,13 @@ impl DemoTourContext<'_> {
     async fn grant_extra_views(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Alice grants two more views");
         let action = ImageRightsAction::Grant { user: users.bob.identity.user(), views: EXTRA_VIEWS };
-        let right = self.act_as_alice(users, photo, action).await?;
+        let balance = self.act_as_alice(users, photo, action).await?;
         let granted = BOBS_VIEWS + EXTRA_VIEWS;
         let expected = ViewBalance { granted, left: EXTRA_VIEWS, spent: BOBS_VIEWS, ..ViewBalance::default() };
-        ensure!(right == expected, "Bob's permissions are {right:?}, expected {expected:?}");
+        ensure!(balance == expected, "Bob's permissions are {balance:?}, expected {expected:?}");
         self.narrator.add_paragraph(format!(
             "Bob has {} of {} views left. The file is unchanged and did not have to be sent again.",
-            right.left, right.granted
+            balance.left, balance.granted
         ));
         Ok(())
     }
@@ -319,16 +334,18 @@ impl DemoTourContext<'_> {
         let before = self.nodes.cluster.coordinator().await?;
         let start = now();
         self.nodes.local.kill(before.node)?;
-        let (granted, spent) = (BOBS_VIEWS + EXTRA_VIEWS, BOBS_VIEWS + 1);
-        let right = ViewBalance { granted, left: granted - spent, spent, ..ViewBalance::default() };
-        let plaintext = self.expect_view(&users.bob, photo, right).await?;
+        let granted = BOBS_VIEWS + EXTRA_VIEWS;
+        let spent = BOBS_VIEWS + 1;
+        let balance = ViewBalance { granted, left: granted - spent, spent, ..ViewBalance::default() };
+        let plaintext = self.expect_view(&users.bob, photo, balance).await?;
         let elapsed_ms = now().since(start).as_secs_f64() * 1000.0;
         let after = self.nodes.cluster.coordinator().await?;
+        // Coordinators are ordered by their terms.
         ensure!(after > before, "node {} is still the coordinator in term {}", after.node, after.term);
         self.narrator.add_paragraph(format!(
             "Node {}, the coordinator in term {}, was killed (kill -9). Bob opened the image {elapsed_ms:.0} ms later: \
              the remaining nodes had elected node {} in term {}. Views left: {} of {}.",
-            before.node, before.term, after.node, after.term, right.left, right.granted
+            before.node, before.term, after.node, after.term, balance.left, balance.granted
         ));
         self.narrator.add_image("bob-opens-again.jpg", &plaintext, "What Bob sees with one node down")?;
         Ok(before.node)
@@ -336,15 +353,15 @@ impl DemoTourContext<'_> {
 
     async fn revoke_carol(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Alice revokes Carol's access");
-        let right =
+        let balance =
             self.act_as_alice(users, photo, ImageRightsAction::Revoke { user: users.carol.identity.user() }).await?;
         let expected =
             ViewBalance { granted: CAROLS_VIEWS, revoked: CAROLS_VIEWS, is_revoked: true, ..ViewBalance::default() };
-        ensure!(right == expected, "Carol's permissions are {right:?}, expected {expected:?}");
+        ensure!(balance == expected, "Carol's permissions are {balance:?}, expected {expected:?}");
         let reason = self.expect_denial(&users.carol, photo).await?;
         self.narrator.add_paragraph(format!(
             "Alice revoked {} before Carol opened the photo. When Carol tries, the cluster responds: “{reason}”.",
-            format_count(right.revoked, "view")
+            format_count(balance.revoked, "view")
         ));
         self.narrator.add_image("carol-denied.png", &photo.sealed.bytes, "What Carol's client saves")
     }
@@ -363,7 +380,8 @@ impl DemoTourContext<'_> {
         self.narrator.start_step("One byte of the header is tampered with");
         let tampered = flip_header_bit(&photo.sealed)?;
         let file = SealedImageFile::parse(tampered.clone(), ImageSizeLimits::default())?;
-        let (old, new) = (photo.sealed.header.as_bytes(), file.header.as_bytes());
+        let old = photo.sealed.header.as_bytes();
+        let new = file.header.as_bytes();
         let differing: Vec<usize> =
             (0..old.len().max(new.len())).filter(|offset| old.get(*offset) != new.get(*offset)).collect();
         ensure!(differing == [TAMPERED_BYTE_OFFSET], "unexpected header differences at offsets {differing:?}");
@@ -404,17 +422,19 @@ impl DemoTourContext<'_> {
         self.narrator.start_step("Bob reserves his last view for offline use");
         let ViewLeaseReceipt { until: expires, answer: response } =
             users.bob.lease(&photo.sealed, 1, LEASE_TTL).await?;
-        let right = response.right.context("the response does not include the remaining views")?;
-        let (granted, spent) = (BOBS_VIEWS + EXTRA_VIEWS, BOBS_VIEWS + 1);
+        let balance = response.right.context("the response does not include the remaining views")?;
+        let granted = BOBS_VIEWS + EXTRA_VIEWS;
+        // Bob has spent his initial views, and one more when the coordinator was killed.
+        let spent = BOBS_VIEWS + 1;
         let expected = ViewBalance { granted, spent, leased: 1, ..ViewBalance::default() };
-        ensure!(right == expected, "Bob's permissions are {right:?}, expected {expected:?}");
+        ensure!(balance == expected, "Bob's permissions are {balance:?}, expected {expected:?}");
         self.narrator.add_paragraph(format!(
             "One view is leased until {}: {} of {} left, {} spent, {} leased.",
             format_local(expires.0),
-            right.left,
-            right.granted,
-            right.spent,
-            right.leased
+            balance.left,
+            balance.granted,
+            balance.spent,
+            balance.leased
         ));
         Ok(())
     }
@@ -428,11 +448,11 @@ impl DemoTourContext<'_> {
             "{} form a hash chain: each contains the hash of the previous entry. Replaying them yields the hash that \
              the cluster reports: {}…",
             pluralize(report.entries, "entry", "entries"),
-            &head_hash[..16]
+            &head_hash[..SHOWN_HEX_DIGITS]
         ));
-        for (user, right) in &report.rights {
-            let ViewBalance { granted, left, spent, revoked, burnt, leased, .. } = right;
-            ensure!(right.is_conserved(), "the view counts for {} do not add up: {right:?}", users.name_of(*user));
+        for (user, balance) in &report.rights {
+            let ViewBalance { granted, left, spent, revoked, burnt, leased, .. } = balance;
+            ensure!(balance.is_conserved(), "the view counts for {} do not add up: {balance:?}", users.name_of(*user));
             self.narrator.add_paragraph(format!(
                 "{}: {granted} granted = {left} left + {spent} spent + {revoked} revoked + {burnt} burned + {leased} \
                  leased",
@@ -458,7 +478,7 @@ impl DemoTourContext<'_> {
         self.narrator.add_paragraph(format!(
             "All {} have applied {commit} entries and report the same state hash: {}…",
             format_count(NODES.into(), "node"),
-            &hash[..16]
+            &hash[..SHOWN_HEX_DIGITS]
         ));
         Ok(())
     }
@@ -475,7 +495,7 @@ impl DemoTourContext<'_> {
             format_count(left, "leased view")
         ));
         let retry_error = spend().err().context("a spent lease was accepted again")?;
-        let is_spent = retry_error.downcast_ref().is_some_and(|error| matches!(error, ViewLeaseError::Spent));
+        let is_spent = matches!(retry_error.downcast_ref(), Some(ViewLeaseError::Spent));
         ensure!(is_spent, "the lease was rejected for an unexpected reason: {retry_error:#}");
         self.narrator.add_paragraph(format!("A second attempt fails: “{}”.", error_reason(&retry_error)));
         self.narrator.add_image("bob-offline.jpg", &plaintext, "What Bob sees while offline")
@@ -504,11 +524,17 @@ fn recompress(sealed: &[u8]) -> Result<Bytes> {
 
 /// Flips one header bit in the sealed image and re-encodes it losslessly.
 fn flip_header_bit(sealed: &SealedImageFile) -> Result<Bytes> {
+    const SAMPLES_PER_PIXEL: usize = 3;
+    const SAMPLES_PER_BYTE: usize = 2;
+
     let banner_rows = image_cloud_image::inspect(&sealed.bytes, &sealed.limits)?.banner_rows as usize;
     let mut pixels = image::load_from_memory_with_format(&sealed.bytes, image::ImageFormat::Png)?.to_rgb8();
-    // Below the banner, each sample carries four bits, high nibble first.
-    let sample = banner_rows * pixels.width() as usize * 3 + 2 * TAMPERED_BYTE_OFFSET;
-    *pixels.get_mut(sample).context("the sample offset is outside the encrypted image")? ^= 1;
+    // The header is hidden in the rows below the cover's banner. Each sample (one color channel of a pixel) carries
+    // four bits, high nibble first.
+    let banner_samples = banner_rows * pixels.width() as usize * SAMPLES_PER_PIXEL;
+    let offset = banner_samples + SAMPLES_PER_BYTE * TAMPERED_BYTE_OFFSET;
+    let sample = pixels.get_mut(offset).context("the sample offset is outside the encrypted image")?;
+    *sample ^= 1;
     let mut file = std::io::Cursor::new(Vec::new());
     pixels.write_to(&mut file, image::ImageFormat::Png)?;
     Ok(file.into_inner().into())

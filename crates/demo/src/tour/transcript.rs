@@ -71,10 +71,10 @@ impl TourNarrator {
 
     /// Returns the current step's number and title, for error context.
     pub fn describe_current_step(&self) -> String {
-        self.steps.last().map_or_else(
-            || "before the first step".to_owned(),
-            |step| format!("step {} ({})", self.steps.len(), step.title),
-        )
+        match self.steps.last() {
+            Some(step) => format!("step {} ({})", self.steps.len(), step.title),
+            None => "before the first step".to_owned(),
+        }
     }
 
     /// Writes the HTML page and returns its path. If the tour failed, the page shows `failure` as the reason.
@@ -93,7 +93,8 @@ impl TourNarrator {
                 let _ = writeln!(steps, "<p>{}</p>", escape(paragraph));
             }
             for CaptionedImage { file, caption } in &step.images {
-                let (file, caption) = (escape(file), escape(caption));
+                let file = escape(file);
+                let caption = escape(caption);
                 let _ = writeln!(
                     steps,
                     "<figure><a href=\"{file}\"><img src=\"{file}\" alt=\"{caption}\"></a>\
@@ -102,14 +103,15 @@ impl TourNarrator {
             }
             steps.push_str("</li>\n");
         }
-        let failure = failure
-            .map(|reason| format!("<p class=\"broke\">The tour failed here: {}</p>\n", escape(reason)))
-            .unwrap_or_default();
+        let failure_html = match failure {
+            Some(reason) => format!("<p class=\"broke\">The tour failed here: {}</p>\n", escape(reason)),
+            None => String::new(),
+        };
         format!(
             "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
              content=\"width=device-width, initial-scale=1\">\n<meta name=\"color-scheme\" content=\"light dark\">\n\
              <title>Image Cloud: the tour</title>\n<style>\n{STYLE}</style>\n</head>\n<body>\n<main>\n<h1>One photo, \
-             three recipients and a node failure</h1>\n<ol>\n{steps}</ol>\n{failure}</main>\n</body>\n</html>\n"
+             three recipients and a node failure</h1>\n<ol>\n{steps}</ol>\n{failure_html}</main>\n</body>\n</html>\n"
         )
     }
 }
