@@ -1,4 +1,6 @@
 //! Streams a backup of the replicated state without holding it in memory.
+//!
+//! On request, the response starts with a list of the blobs (stored image files) that the state references.
 
 use std::time::Duration;
 
@@ -53,6 +55,7 @@ impl BackupDownload {
         self.response.headers().get(BLOB_COUNT)?.to_str().ok()?.parse().ok()
     }
 
+    /// Reads the blob list from the start of the response, and buffers any bytes that follow it.
     async fn read_blob_list(&mut self) -> Result<Vec<BlobRef>, ClientError> {
         let Some(count) = self.blob_count() else {
             let detail = "this node's release cannot back up images; hint: upgrade the nodes, or omit --with-images and \
@@ -60,7 +63,8 @@ impl BackupDownload {
             let problem = ProblemDetails::new(ProblemCode::Conflict, detail);
             return Err(self.client_error(NodeRequestError::Refused(Box::new(problem))));
         };
-        let (mut blobs, mut buffer) = (Vec::new(), BytesMut::new());
+        let mut blobs = Vec::new();
+        let mut buffer = BytesMut::new();
         while (blobs.len() as u64) < count {
             if let Ok(blob) = read_blob_ref(&mut &buffer[..]) {
                 blobs.push(blob);
@@ -88,8 +92,8 @@ impl BackupDownload {
     /// Fails if the connection is lost or times out.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         let chunk = match self.buffered.take() {
+            Some(buffered) => Some(buffered),
             None => self.read_chunk().await?,
-            chunk => chunk,
         };
         if let Some(chunk) = &chunk {
             self.verifier.update(chunk);
@@ -103,10 +107,10 @@ impl BackupDownload {
     /// Fails if the backup is incomplete or corrupt.
     pub fn finish(self) -> Result<BackupMetadata, ClientError> {
         let BackupDownload { response, verifier, .. } = self;
-        let result = verifier.finish();
-        result
-            .map(|(description, _)| description)
-            .map_err(|error| exchange_error(&response, NodeRequestError::BadAnswer(error.to_string())))
+        match verifier.finish() {
+            Ok((metadata, _)) => Ok(metadata),
+            Err(error) => Err(exchange_error(&response, NodeRequestError::BadAnswer(error.to_string()))),
+        }
     }
 
     fn client_error(&self, source: NodeRequestError) -> ClientError {
@@ -114,6 +118,7 @@ impl BackupDownload {
     }
 }
 
+/// Attributes an error to the node that sent `response`.
 pub(super) fn exchange_error(response: &Response, source: NodeRequestError) -> ClientError {
     ClientError::Exchange { address: response.url().origin().ascii_serialization(), source }
 }

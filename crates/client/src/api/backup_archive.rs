@@ -1,5 +1,5 @@
-//! Assembles a backup with images from a backup of the state and one download per blob. Each download can resume at
-//! another node, so no connection has to last for the whole backup.
+//! Assembles a backup with images from a backup of the state and one download per blob (stored image file). Each
+//! download can resume at another node, so no connection has to last for the whole backup.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,8 @@ impl Cluster {
     /// Fails if the cluster is unavailable, or the node runs a release that cannot back up images.
     pub async fn backup_with_images(&self) -> Result<BackupArchiveDownload, ClientError> {
         let (mut blobs, state) = self.backup_with_blob_list().await?;
-        // Editing a share link deletes its previous image list. The lists are small, so this saves them first.
+        // A share link's image list is a small blob that is deleted when the link is edited. Downloading the smallest
+        // blobs first leaves the least time for that to happen.
         blobs.sort_by_key(|blob| blob.bytes);
         Ok(BackupArchiveDownload { cluster: self.clone(), state, blobs })
     }
@@ -70,7 +71,10 @@ impl Cluster {
             result => result?,
         };
         write(&ArchiveRecord::Blob(blob).encode())?;
-        let (mut hasher, mut stalled_attempts) = (blake3::Hasher::new(), 0);
+
+        let mut hasher = blake3::Hasher::new();
+        let mut stalled_attempts = 0;
+        // The hasher counts the bytes received. If the node sends too many, the loop ends and the hash check fails.
         while hasher.count() <= blob.bytes {
             match self.read_blob_chunk(&mut response).await {
                 Ok(Some(chunk)) => {
@@ -88,6 +92,7 @@ impl Cluster {
                 }
             }
         }
+
         if hasher.finalize() != blob.hash.0 {
             let detail = format!("image file {} does not match its hash; hint: run the backup again", blob.hash);
             return Err(exchange_error(&response, NodeRequestError::BadAnswer(detail)).into());
@@ -119,24 +124,26 @@ impl BackupArchiveDownload {
             }
         }
         let metadata = state.finish()?;
+        // An empty record marks the end of the state.
         write(&ArchiveRecord::State { bytes: 0 }.encode())?;
 
         let mut absent = BTreeSet::new();
         for blob in &blobs {
-            if !cluster.write_blob_record(*blob, &mut write).await? {
+            let was_found = cluster.write_blob_record(*blob, &mut write).await?;
+            if !was_found {
                 absent.insert(*blob);
             }
         }
         let included = (blobs.len() - absent.len()) as u64;
         write(&ArchiveRecord::End { blobs: included }.encode())?;
 
-        let still_referenced = if absent.is_empty() { Vec::new() } else { cluster.backup_with_blob_list().await?.0 };
-        let missing = still_referenced.iter().filter(|blob| absent.contains(blob)).count() as u64;
-        Ok(BackupArchiveSummary {
-            metadata,
-            included,
-            withdrawn: (absent.len() as u64).saturating_sub(missing),
-            missing,
-        })
+        // An absent blob is missing if the cluster still references it. Otherwise it was withdrawn during the backup.
+        let mut missing = 0;
+        if !absent.is_empty() {
+            let (still_referenced, _) = cluster.backup_with_blob_list().await?;
+            missing = still_referenced.iter().filter(|blob| absent.contains(blob)).count() as u64;
+        }
+        let withdrawn = (absent.len() as u64).saturating_sub(missing);
+        Ok(BackupArchiveSummary { metadata, included, withdrawn, missing })
     }
 }

@@ -1,4 +1,5 @@
-//! Blob upload, download and status.
+//! Blob upload, download and status. A blob is an encrypted file that the nodes store for an offer or a share link.
+//! Transfers do not need the leader, so they start at a random node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use image_cloud_base::time::now;
 use reqwest::{Method, Response};
 
 use super::client_core::{
-    Attempt, CONNECTION_LIMIT, CallKind, CallSpec, ClientInput, Health, Hedging, Progress, Recovery, ResponseHead,
-    RetryRules,
+    Attempt, CONNECTION_LIMIT, CallFailure, CallKind, CallSpec, ClientInput, Health, Hedging, Progress, Recovery,
+    ResponseHead, RetryRules,
 };
 use super::cluster_client::Cluster;
 use super::driver::Registration;
@@ -25,23 +26,22 @@ use super::request_signer::{UserRequestSigner, new_request_id};
 /// The maximum time without data from a live node during a download.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The assumed minimum rate, which extends the deadline. With a stall timeout, it covers only the replication.
+/// The slowest rate assumed for uploading a blob, and for replicating it between the nodes.
 const MIN_UPLOAD_BYTES_PER_SEC: u64 = 32 << 10;
 
 impl Cluster {
-    /// Uploads a blob, which must already be sealed with both layers. Tries each node until one succeeds.
+    /// Uploads a blob, which must already have both layers of encryption. Tries each node until one succeeds.
     ///
     /// # Errors
     /// Fails with [`ProblemCode::StorageFull`] if the nodes' disks are full.
     pub async fn upload_blob(&self, signer: &UserRequestSigner, blob: Bytes) -> Result<BlobRef, ClientError> {
-        let (hash, id) = (BodyHash::from_body(&blob), new_request_id());
+        let hash = BodyHash::from_body(&blob);
+        let id = new_request_id();
         let transfer_time = Duration::from_secs(blob.len() as u64 / MIN_UPLOAD_BYTES_PER_SEC);
-        let (rules, has_stall_timeout) = (RetryRules::new(&self.shared.settings, recovery), self.has_stall_timeout);
-        let deadline = if has_stall_timeout { rules.deadline } else { rules.deadline.saturating_add(transfer_time) };
         let driver = &self.shared.driver;
         let put = |Attempt { id: attempt, url, .. }| {
             let authorization = signer.authorization("PUT", route::BLOBS, hash, id);
-            let request = self.shared.driver.pool.client().put(format!("{url}{}", route::BLOBS));
+            let request = driver.pool.client().put(format!("{url}{}", route::BLOBS));
             let request = request.header("authorization", authorization).header(REQUEST_ID, id.to_string());
             let request = driver.with_upload(request, attempt, blob.clone());
             async move {
@@ -50,10 +50,25 @@ impl Cluster {
                 Ok(stored)
             }
         };
-        // A connection can die while its node stays reachable, e.g. when this computer's address changes.
-        let hedging = Hedging::OnSilenceOrAfter((rules.deadline / 4).max(self.shared.settings.attempt_timeout));
         let kind = CallKind::Upload { bytes: blob.len() as u64, processing_time: transfer_time };
-        self.call_blob_store(RetryRules { deadline, hedging, has_stall_timeout, ..rules }, kind, put).await
+        self.call_blob_store(self.blob_upload_rules(transfer_time), kind, put).await
+    }
+
+    /// Returns the retry rules for an upload that may take up to `transfer_time`.
+    fn blob_upload_rules(&self, transfer_time: Duration) -> RetryRules {
+        let mut rules = RetryRules::new(&self.shared.settings, recovery);
+
+        // A connection can die while its node stays reachable, e.g. when this computer's address changes. An upload
+        // without progress is therefore hedged (sent a second time) after a quarter of the deadline.
+        let hedge_delay = (rules.deadline / 4).max(self.shared.settings.attempt_timeout);
+        rules.hedging = Hedging::OnSilenceOrAfter(hedge_delay);
+
+        // A stall timeout restarts whenever bytes move, but a fixed deadline must cover the whole transfer.
+        rules.has_stall_timeout = self.has_stall_timeout;
+        if !rules.has_stall_timeout {
+            rules.deadline = rules.deadline.saturating_add(transfer_time);
+        }
+        rules
     }
 
     /// Downloads the blob of an offer, starting at a byte offset. Tries each node until one has it.
@@ -119,13 +134,20 @@ impl Cluster {
     pub(crate) async fn read_blob_chunk(&self, response: &mut Response) -> Result<Option<Bytes>, NodeRequestError> {
         let url = response.url().origin().ascii_serialization();
         let driver = &self.shared.driver;
-        if let (None, Some(bytes)) = (response.extensions().get::<Arc<Registration>>(), response.content_length()) {
+
+        // The first read registers the download with the driver, which tracks its progress. The registration is stored
+        // in the response, so that it ends when the response is dropped.
+        let is_registered = response.extensions().get::<Arc<Registration>>().is_some();
+        if !is_registered && let Some(bytes) = response.content_length() {
             let download = driver.register(|id| ClientInput::Download(id, url.as_str().into(), bytes));
             response.extensions_mut().insert(Arc::new(download));
         }
-        let chunk = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
-        let chunk = driver.run_until(&url, Health::Silent, READ_TIMEOUT, chunk).await?;
-        if let Some((download, chunk)) = response.extensions().get::<Arc<Registration>>().zip(chunk.as_ref()) {
+
+        let read = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
+        let chunk = driver.run_until(&url, Health::Silent, READ_TIMEOUT, read).await?;
+        if let Some(chunk) = &chunk
+            && let Some(download) = response.extensions().get::<Arc<Registration>>()
+        {
             driver.step(ClientInput::Progress(download.id, Progress::Received(chunk.len() as u64)));
         }
         Ok(chunk)
@@ -133,7 +155,8 @@ impl Cluster {
 
     /// Reads a whole download with [`read_blob_chunk`](Self::read_blob_chunk).
     pub(crate) async fn read_blob(&self, mut response: Response) -> Result<Vec<u8>, NodeRequestError> {
-        let (mut blob, limit) = (Vec::new(), self.shared.settings.answer_limit);
+        let limit = self.shared.settings.answer_limit;
+        let mut blob = Vec::new();
         while let Some(chunk) = self.read_blob_chunk(&mut response).await? {
             blob.extend_from_slice(&chunk);
             if blob.len() as u64 > limit {
@@ -156,13 +179,21 @@ impl Cluster {
     {
         let spec = CallSpec { kind, rules, started_at: now(), preferred: self.shared.random_url() };
         let (result, _) = self.shared.driver.call(spec, send).await;
-        result.map(|(_, response)| response).map_err(|failure| match &failure.error {
-            // The nodes did respond, so the usual advice would be wrong.
-            NodeRequestError::Broken(cause) if cause.contains(CONNECTION_LIMIT) => {
-                ClientError::Exchange { address: self.shared.address_list(), source: failure.error }
-            }
-            _ => self.call_error(failure),
-        })
+        match result {
+            Ok((_, response)) => Ok(response),
+            Err(failure) => Err(self.blob_call_error(failure)),
+        }
+    }
+
+    fn blob_call_error(&self, failure: CallFailure) -> ClientError {
+        // If the transfer outlasted a node's time limit for connections, the usual advice to check that the nodes are
+        // running would be wrong.
+        if let NodeRequestError::Broken(cause) = &failure.error
+            && cause.contains(CONNECTION_LIMIT)
+        {
+            return ClientError::Exchange { address: self.shared.address_list(), source: failure.error };
+        }
+        self.call_error(failure)
     }
 }
 

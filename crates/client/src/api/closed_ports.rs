@@ -31,14 +31,15 @@ fn socket_address(url: &Url) -> Option<SocketAddr> {
     Some((ip, url.port_or_known_default()?).into())
 }
 
-/// Wraps one of reqwest's connection attempts.
+/// Wraps one of reqwest's connection attempts, so that it fails as soon as its local port is known to be closed.
 pub(super) fn fail_if_closed<T>(
     attempt: impl Future<Output = Result<T, ConnectError>> + Send + 'static,
 ) -> BoxFuture<'static, Result<T, ConnectError>> {
     let Ok(Some(address)) = DESTINATION.try_with(|address| *address) else { return attempt.boxed() };
     let refusal = async move {
         net::wait_until_unbound(address).await;
-        // The attempt may be in its TLS handshake, at a port that the kernel forwards without a socket.
+        // The kernel can forward a port to which no socket is bound, so the attempt may have connected and be in its
+        // TLS handshake. Only a refused connection proves that the port is closed.
         match net::connect(address).await {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => error,
             _ => std::future::pending().await,

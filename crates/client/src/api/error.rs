@@ -21,8 +21,12 @@ use super::resolver::pending_lookup;
 pub(super) const REMOTE_NODES_ADVICE: &str =
     "check that the nodes are running and reachable from this machine, and pass any changed address with --nodes";
 
+/// The next step if a node's host name is still being resolved when a call fails.
 pub(super) const SLOW_LOOKUP_ADVICE: &str =
     "DNS lookups are too slow, so add the names to the hosts file, or use IP addresses";
+
+/// Stands for [`io::ErrorKind::ConnectionRefused`] in a [`NodeRequestError::Connection`].
+const CONNECTION_REFUSED: &str = "Connection refused";
 
 /// The failure of a single attempt at one node.
 #[derive(Clone, Debug, Error)]
@@ -108,12 +112,14 @@ impl NodeRequestError {
         matches!(self, NodeRequestError::Refused(_) | NodeRequestError::Certificate(_))
     }
 
-    /// Returns the message without a claim that the request was not applied. A node vouches only for its own attempt.
+    /// Returns the message without a claim that the request was not applied. That claim covers only one
+    /// attempt, and another attempt may have been applied.
     pub(crate) fn without_outcome(&self) -> String {
         self.to_string().replace("; the request was not applied", "").replace(", so the request was not applied", "")
     }
 
-    /// Returns the message for a call that continues. The user must not retry as well, which a node may have advised.
+    /// Returns the message to show while the client is still retrying. If the node has advised the user to retry, the
+    /// message advises them to wait instead.
     pub(crate) fn describe_wait(&self) -> String {
         if self.problem_code() == Some(ProblemCode::OutcomeUnknown) {
             return replace_last_step(&self.to_string(), "wait while this command retries");
@@ -140,28 +146,30 @@ impl NodeRequestError {
 
     /// Classifies an error by the types and kinds of its causes, because the operating system's messages are localized.
     fn from_cause(error: &(dyn Error + 'static), is_connect: bool) -> Self {
-        // The source of an `io::Error` skips the error that it wraps.
-        let causes = successors(Some(error), |&cause| match cause.downcast_ref::<io::Error>() {
-            Some(cause) => cause.get_ref().map(|inner| inner as _),
-            None => cause.source(),
-        });
-        let mut kinds = causes.clone().filter_map(|cause| cause.downcast_ref().map(io::Error::kind));
-        let root = causes.last().unwrap_or(error);
-        match root.downcast_ref() {
-            Some(rustls::Error::InvalidCertificate(defect)) => NodeRequestError::Certificate(describe_defect(defect)),
-            _ if !is_connect => NodeRequestError::Broken(root.to_string()),
-            _ if kinds.clone().any(|kind| kind == io::ErrorKind::ConnectionRefused) => {
-                NodeRequestError::Connection(CONNECTION_REFUSED.to_owned())
-            }
-            _ => {
-                NodeRequestError::Connection(format!("{root}{}", kinds.find_map(net::connect_hint).unwrap_or_default()))
-            }
+        let causes = successors(Some(error), |&cause| next_cause(cause));
+        let root = causes.clone().last().unwrap_or(error);
+        if let Some(rustls::Error::InvalidCertificate(defect)) = root.downcast_ref() {
+            return NodeRequestError::Certificate(describe_defect(defect));
         }
+        if !is_connect {
+            return NodeRequestError::Broken(root.to_string());
+        }
+
+        let mut io_kinds = causes.filter_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind);
+        if io_kinds.clone().any(|kind| kind == io::ErrorKind::ConnectionRefused) {
+            return NodeRequestError::Connection(CONNECTION_REFUSED.to_owned());
+        }
+        let hint = io_kinds.find_map(net::connect_hint).unwrap_or_default();
+        NodeRequestError::Connection(format!("{root}{hint}"))
     }
 }
 
-/// Stands for [`io::ErrorKind::ConnectionRefused`] in a [`NodeRequestError::Connection`].
-const CONNECTION_REFUSED: &str = "Connection refused";
+/// Like [`Error::source`], but does not skip the error that an [`io::Error`] wraps.
+fn next_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
+    let Some(io_error) = error.downcast_ref::<io::Error>() else { return error.source() };
+    let wrapped = io_error.get_ref()?;
+    Some(wrapped)
+}
 
 fn describe_defect(defect: &CertificateError) -> String {
     let clock = format!("by this computer's clock, which shows {}; hint: correct the clock", format_utc(unix_millis()));
@@ -184,10 +192,13 @@ fn describe_defect(defect: &CertificateError) -> String {
     }
 }
 
-/// Returns the hint to append if `error` may mean that the node has left `address`.
+/// Returns the hint to append if the node did not respond, and a slow DNS lookup or a changed address may be the cause.
+/// Returns an empty string otherwise.
 fn address_hint(address: &str, error: &NodeRequestError) -> String {
     let is_silent = matches!(error, NodeRequestError::Connection(_) | NodeRequestError::Timeout(_));
-    if let Some(lookup) = pending_lookup(address).filter(|_| is_silent) {
+    if let Some(lookup) = pending_lookup(address)
+        && is_silent
+    {
         return format!(" ({lookup}); hint: {SLOW_LOOKUP_ADVICE}");
     }
     let is_remote = address.parse().is_ok_and(|url| !is_loopback(&url));
@@ -225,6 +236,7 @@ pub enum ClientError {
     NoCoordinator,
     #[error("no node responded at {addresses} ({why}); hint: {advice}")]
     NobodyAnswers { addresses: String, why: String, advice: &'static str },
+    /// A request to the node at `address` failed.
     #[error("node at {address}: {source}{}", address_hint(.address, .source))]
     Exchange { address: String, source: NodeRequestError },
 }
@@ -285,7 +297,8 @@ fn describe_unknown_outcome(message: &str, advice: &str) -> String {
     }
 }
 
-/// Replaces the end of a node's hint, because only the client knows whether a retry is still safe.
+/// Replaces the last step of a node's hint with `advice`, because only the client knows whether a retry is still safe.
+/// A message has the form `CAUSE; hint: STEP; then STEP`, in which the steps are optional.
 fn replace_last_step(message: &str, advice: &str) -> String {
     if let Some((start, _)) = message.rsplit_once("; then ") {
         return format!("{start}; then {advice}");

@@ -29,7 +29,8 @@ impl Cluster {
     pub async fn list_inbox(&self, signer: &UserRequestSigner) -> Result<Vec<InboxItem>, ClientError> {
         let mut items: Vec<InboxItem> = Vec::new();
         loop {
-            let page = self.inbox_page(signer, items.last().map_or(0, |last| last.number), MAX_INBOX_PAGE_SIZE).await?;
+            let after = items.last().map_or(0, |last| last.number);
+            let page = self.inbox_page(signer, after, MAX_INBOX_PAGE_SIZE).await?;
             let is_last = !page.more || page.letters.is_empty();
             items.extend(page.letters);
             if is_last {
@@ -44,6 +45,7 @@ impl Cluster {
         Ok(page.letters.into_iter().next().filter(|item| item.number == number))
     }
 
+    /// Returns up to `limit` items with numbers above `after`. The protocol calls inbox items "letters".
     async fn inbox_page(&self, signer: &UserRequestSigner, after: u64, limit: usize) -> Result<InboxPage, ClientError> {
         let path = format!("{}?after={after}&limit={limit}", route::INBOX);
         self.send_signed(signer, new_request_id(), Method::GET, &path, Vec::new()).await

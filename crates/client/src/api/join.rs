@@ -1,9 +1,11 @@
 //! Creates and redeems join codes, and finds the current addresses of a joined cluster.
+//!
+//! A new computer redeems a join code to obtain the cluster's secrets, either as a node or as an administrator.
 
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::select_ok;
+use futures::{FutureExt, TryFutureExt};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::invitation::encode_secret;
 use image_cloud_base::protocol::join::{
@@ -22,23 +24,18 @@ use super::settings::ClientSettings;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Cluster {
-    /// Connects to the cluster of a join code at `addresses`, after verifying its CA. Also returns one that responds.
+    /// Connects to the cluster of a join code at `addresses`, after verifying its CA. Also returns the address that
+    /// responded first.
     pub(crate) async fn for_join_code(
         code: &JoinCode,
         addresses: &[HostAndPort],
     ) -> Result<(Cluster, HostAndPort), ClientError> {
         let (settings, responding) = ClientSettings::from_fingerprint(addresses, code.authority).await?;
-        Ok((
-            Cluster::new(ClientSettings {
-                request_deadline: JOIN_TIMEOUT,
-                query_timeout: JOIN_TIMEOUT / 2,
-                ..settings
-            })?,
-            responding,
-        ))
+        let settings = ClientSettings { request_deadline: JOIN_TIMEOUT, query_timeout: JOIN_TIMEOUT / 2, ..settings };
+        Ok((Cluster::new(settings)?, responding))
     }
 
-    /// Fetches the secrets for `node`, or for a client.
+    /// Fetches the secrets for `node`, or for an administrator's client if `node` is `None`.
     pub(crate) async fn redeem(&self, code: &JoinCode, node: Option<JoiningNode>) -> Result<JoinResponse, ClientError> {
         let body = http::to_json(&JoinRequest { secret: encode_secret(&code.secret), until: code.until, node })?;
         let build =
@@ -48,10 +45,11 @@ impl Cluster {
 
     /// Creates a join code, which replaces the previous one. Requires the admin token.
     pub(crate) async fn create_join_code(&self, ttl: Duration) -> Result<String, ClientError> {
-        let body = http::to_json(&JoinCodeRequest { for_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) })?;
+        let for_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let body = http::to_json(&JoinCodeRequest { for_ms })?;
         let build =
             |base: &str| self.unsigned_request(Method::POST, &format!("{base}{}", route::JOIN_CODE)).body(body.clone());
-        // A hedged request would replace the code of the one that responds first.
+        // Each request creates a new code, so a second, concurrent request could invalidate the code that is returned.
         let response = self.call_leader_with(Hedging::Never, build, http::read_json::<JoinCodeResponse>).await;
         response.map(|response| response.code).map_err(|failure| failure.error)
     }
@@ -64,10 +62,12 @@ impl Cluster {
     /// Asks all nodes at once for the cluster's identity. Returns the first response and its node's URL.
     pub(crate) async fn first_identity(&self) -> Option<(String, ClusterIdentityResponse)> {
         let nodes = self.shared.nodes();
-        let requests = nodes.iter().map(|node| &node.url).map(|url| {
-            let identity = self.get(url, sharing_api::route::IDENTITY);
-            identity.map(|identity| identity.map(|identity| (url.to_string(), identity))).boxed()
-        });
-        select_ok(requests).await.ok().map(|(response, _)| response)
+        let mut requests = Vec::new();
+        for node in &nodes {
+            let request = self.get(&node.url, sharing_api::route::IDENTITY);
+            requests.push(request.map_ok(|identity| (node.url.clone(), identity)).boxed());
+        }
+        let (first_response, _) = select_ok(requests).await.ok()?;
+        Some(first_response)
     }
 }

@@ -1,4 +1,5 @@
-//! Key-value store API.
+//! Key-value store API. The keys are part of the ledger, the cluster's replicated state, so reads and writes go to the
+//! leader. State hashes and log tails describe a single node, and are fetched from each node directly.
 
 use std::time::Duration;
 
@@ -90,12 +91,14 @@ impl Cluster {
     pub async fn bulk(&self, requests: Vec<KvBulkRequestItem>) -> Result<Vec<KvBulkItemResult>, ClientError> {
         let has_writes = requests.iter().any(|request| matches!(request, KvBulkRequestItem::Write { .. }));
         let guard = has_writes.then(WriteGuard::default);
-        let result =
-            self.post_to_leader(guard.as_ref(), route::BULK, None, http::to_json(&KvBulkRequest { requests })?).await;
-        result.map(|response: KvBulkResponse| response.answers).map_err(|failure| match guard {
-            Some(guard) => failure.into_write_error(&guard.advice(None)),
-            None => failure.error,
-        })
+        let body = http::to_json(&KvBulkRequest { requests })?;
+        match self.post_to_leader::<KvBulkResponse>(guard.as_ref(), route::BULK, None, body).await {
+            Ok(response) => Ok(response.answers),
+            Err(failure) => match guard {
+                Some(guard) => Err(failure.into_write_error(&guard.advice(None))),
+                None => Err(failure.error),
+            },
+        }
     }
 
     /// Posts a JSON body to the leader and decodes the response.
@@ -114,8 +117,9 @@ impl Cluster {
                 None => request,
             }
         };
-        // Allow 1 ms extra per KiB. A large body takes longer to send, and every hedge would write it to the log again.
-        let transfer_time = Duration::from_millis(body.len() as u64 >> 10);
+        // Wait 1 ms longer per KiB before hedging (also sending the request to another node). A large body takes longer
+        // to send, and every hedge would write it to the log again.
+        let transfer_time = Duration::from_millis(body.len() as u64 / 1024);
         self.call_guarded(guard, Hedging::OnSilenceOrAfter(HEDGE_DELAY + transfer_time), build, http::read_json).await
     }
 
@@ -139,8 +143,11 @@ impl Cluster {
             Err(ClientError::Exchange { source: NodeRequestError::Refused(problem), .. })
                 if problem.code == ProblemCode::NotFound =>
             {
-                let (commit, revision) = (problem.commit.unwrap_or_default(), problem.revision.unwrap_or_default());
-                Ok(KvLookupResult { commit, revision, value: None })
+                Ok(KvLookupResult {
+                    commit: problem.commit.unwrap_or_default(),
+                    revision: problem.revision.unwrap_or_default(),
+                    value: None,
+                })
             }
             Err(error) => Err(error),
         }
@@ -209,8 +216,11 @@ impl Cluster {
         self.inspect(report, &format!("{}?last={limit}&all={include_all}", job_route::LOG)).await
     }
 
+    /// Fetches `path` from the node in `report`, unless its status query has already failed.
     async fn inspect<T: DeserializeOwned>(&self, report: &NodeStatusResult, path: &str) -> Result<T, String> {
-        report.result.as_ref().map_err(String::clone)?;
+        if let Err(error) = &report.result {
+            return Err(error.clone());
+        }
         let request = http::send_for_json(self.unsigned_request(Method::GET, &format!("{}{path}", report.address)));
         let limit = self.shared.settings.query_timeout.max(MIN_INSPECTION_TIMEOUT);
         let result = self.shared.driver.run_until(&report.address, Health::Lost, limit, request).await;
@@ -235,12 +245,16 @@ async fn parse_value(response: Response) -> Result<VersionedValue, NodeRequestEr
         create_revision: parse_u64_header(&headers, route::CREATE_REVISION)?,
         mod_revision: parse_u64_header(&headers, route::MOD_REVISION)?,
         version: parse_u64_header(&headers, route::VERSION)?,
-        expires: headers
-            .contains_key(route::EXPIRES)
-            .then(|| parse_u64_header(&headers, route::EXPIRES))
-            .transpose()?
-            .map(LedgerTime),
+        expires: parse_expiry(&headers)?,
     })
+}
+
+fn parse_expiry(headers: &HeaderMap) -> Result<Option<LedgerTime>, NodeRequestError> {
+    if !headers.contains_key(route::EXPIRES) {
+        return Ok(None);
+    }
+    let unix_ms = parse_u64_header(headers, route::EXPIRES)?;
+    Ok(Some(LedgerTime(unix_ms)))
 }
 
 fn parse_u64_header(headers: &HeaderMap, name: &str) -> Result<u64, NodeRequestError> {

@@ -1,4 +1,7 @@
 //! Key watches. A watch fails over to another node without missing or duplicating changes.
+//!
+//! A node streams the changes as server-sent events. A `data` field holds one change, and an `id` field marks a
+//! revision as complete. After a failure, the watch resumes from the last complete revision.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +16,7 @@ use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 
-/// Even a node that responds to probes is left if it sends nothing for this long.
+/// The watch fails over if its node sends nothing for this long, even if the node responds to probes.
 /// Nodes send more than two keepalives in this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -23,12 +26,16 @@ const MIN_RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum size of an event.
 const MAX_EVENT_BYTES: usize = 4 << 20;
 
+/// The empty line that ends an event.
+const EVENT_TERMINATOR: &[u8] = b"\n\n";
+
 /// A stream of changes to the keys with a given prefix.
 pub struct KvWatchStream {
     cluster: Cluster,
     prefix: String,
     /// The last fully received revision.
     last_revision: Option<u64>,
+    /// The index of the current node, modulo the number of nodes.
     node_index: usize,
     /// The current connection, if any.
     response: Option<Response>,
@@ -41,6 +48,7 @@ pub struct KvWatchStream {
     /// Changes of a revision that may be incomplete. They are released together, so that a reconnect neither drops nor
     /// duplicates any.
     pending: Vec<KvWatchEvent>,
+    /// Changes of complete revisions that the caller has not taken yet.
     ready: VecDeque<KvWatchEvent>,
 }
 
@@ -48,19 +56,17 @@ impl Cluster {
     /// Watches the keys that start with `prefix`, beginning after the revision `after`, or from the current revision if
     /// it is `None`.
     pub fn watch(&self, prefix: &str, after: Option<u64>) -> KvWatchStream {
-        let prefix = prefix.to_owned();
-        let (cluster, buffer, pending, ready) = (self.clone(), Vec::new(), Vec::new(), VecDeque::new());
         KvWatchStream {
-            cluster,
-            prefix,
+            cluster: self.clone(),
+            prefix: prefix.to_owned(),
             last_revision: after,
             node_index: 0,
             response: None,
             connected_at: None,
             has_reported_outage: false,
-            buffer,
-            pending,
-            ready,
+            buffer: Vec::new(),
+            pending: Vec::new(),
+            ready: VecDeque::new(),
         }
     }
 }
@@ -88,29 +94,35 @@ impl KvWatchStream {
                     result => result?,
                 }
             }
+
             let url = self.address();
             let Some(response) = &mut self.response else { continue };
-            let chunk = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
-            let result = self.cluster.shared.driver.run_until(&url, Health::Silent, READ_TIMEOUT, chunk).await;
+            let read = async { response.chunk().await.map_err(|error| NodeRequestError::from_transport(&error)) };
+            let result = self.cluster.shared.driver.run_until(&url, Health::Silent, READ_TIMEOUT, read).await;
             match result {
-                Ok(Some(chunk)) => {
-                    // The two newlines that end an event may be split across chunks, so rescan the last byte.
-                    let scanned = self.buffer.len().saturating_sub(1);
-                    self.buffer.extend_from_slice(&chunk);
-                    if let Err(source) = self.parse_events(scanned) {
-                        let address = self.address();
-                        self.fail_over();
-                        return Err(ClientError::Exchange { address, source });
-                    }
-                }
+                Ok(Some(chunk)) => self.receive_chunk(&chunk)?,
                 // The node is down or unresponsive. Resume from the last revision on another node.
-                _ => self.fail_over(),
+                Ok(None) | Err(_) => self.fail_over(),
             }
         }
     }
 
+    /// Buffers a chunk and parses the events that it completes. An invalid event closes the connection.
+    fn receive_chunk(&mut self, chunk: &[u8]) -> Result<(), ClientError> {
+        // The two newlines that end an event may be split across chunks, so rescan the last byte.
+        let scanned = self.buffer.len().saturating_sub(1);
+        self.buffer.extend_from_slice(chunk);
+        if let Err(source) = self.parse_events(scanned) {
+            let address = self.address();
+            self.fail_over();
+            return Err(ClientError::Exchange { address, source });
+        }
+        Ok(())
+    }
+
     fn report_outage(&mut self, reason: &str) {
-        if !std::mem::replace(&mut self.has_reported_outage, true) {
+        if !self.has_reported_outage {
+            self.has_reported_outage = true;
             (self.cluster.shared.settings.on_wait)(reason);
         }
     }
@@ -124,22 +136,24 @@ impl KvWatchStream {
 
     async fn connect(&mut self) -> Result<(), ClientError> {
         // A stopping node may close every connection immediately, so throttle reconnects.
-        if let Some(remaining) =
-            self.connected_at.and_then(|connected_at| MIN_RECONNECT_INTERVAL.checked_sub(now().since(connected_at)))
+        if let Some(connected_at) = self.connected_at
+            && let Some(remaining) = MIN_RECONNECT_INTERVAL.checked_sub(now().since(connected_at))
         {
             tokio::time::sleep(remaining).await;
         }
+
         let after = self.last_revision.map_or(String::new(), |revision| format!("&after={revision}"));
         let path = format!("{}?prefix={}{after}", route::WATCH, utf8_percent_encode(&self.prefix, NON_ALPHANUMERIC));
-        let (cluster, shared) = (&self.cluster, &self.cluster.shared);
-        let recovery =
-            |error: &NodeRequestError| if error.is_retryable() { Recovery::NextNode } else { Recovery::Fail };
+        let cluster = &self.cluster;
+        let shared = &cluster.shared;
         let send = |url: NodeUrl| http::send(cluster.unsigned_request(Method::GET, &format!("{url}{path}")));
-        let (rules, first) = (RetryRules::new(&shared.settings, recovery), Some(self.address().into()));
-        match shared.driver.request(rules, first, send).await {
+        let rules = RetryRules::new(&shared.settings, recovery);
+        let preferred = Some(self.address().into());
+        match shared.driver.request(rules, preferred, send).await {
             Ok((url, response)) => {
                 self.node_index = shared.index_of(&url).unwrap_or_default();
-                (self.response, self.connected_at) = (Some(response), Some(now()));
+                self.connected_at = Some(now());
+                self.response = Some(response);
                 Ok(())
             }
             Err(failure) if failure.error.is_retryable() => Err(cluster.unreachable_error(Some(&failure.error))),
@@ -155,32 +169,54 @@ impl KvWatchStream {
     /// Parses complete events from the buffer. The first `scanned` bytes are known to contain no terminator, which
     /// avoids rescanning a long event for every chunk.
     fn parse_events(&mut self, mut scanned: usize) -> Result<(), NodeRequestError> {
-        while let Some(end) = self.buffer[scanned..].windows(2).position(|pair| pair == b"\n\n") {
-            let event: Vec<u8> = self.buffer.drain(..scanned + end + 2).collect();
+        while let Some(offset) = find_terminator(&self.buffer[scanned..]) {
+            let event_len = scanned + offset + EVENT_TERMINATOR.len();
+            let event: Vec<u8> = self.buffer.drain(..event_len).collect();
             scanned = 0;
-            let text = String::from_utf8_lossy(&event);
-            let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
-            if let Some(data) = field("data: ") {
-                let change = serde_json::from_str(data);
-                self.pending.push(
-                    change.map_err(|error| NodeRequestError::BadAnswer(format!("invalid change event: {error}")))?,
-                );
-            }
-            match field(": ") {
-                Some(route::WATCH_WITHOUT_QUORUM) => {
-                    self.report_outage(&format!("{} has no quorum; trying the other nodes", self.address()));
-                }
-                // Every stream starts with this comment, even on a node without a quorum.
-                Some("watching") => {}
-                _ => self.has_reported_outage = false,
-            }
-            // Everything up to this revision has been received.
-            if let Some(revision) = field("id: ").and_then(|id| id.parse().ok()) {
-                self.last_revision = Some(revision);
-                self.ready.extend(self.pending.drain(..));
-            }
+            self.handle_event(&String::from_utf8_lossy(&event))?;
         }
-        let (have, limit) = (self.buffer.len() as u64, MAX_EVENT_BYTES as u64);
-        if have > limit { Err(NodeRequestError::AnswerTooLarge { have, limit }) } else { Ok(()) }
+        if self.buffer.len() > MAX_EVENT_BYTES {
+            return Err(NodeRequestError::AnswerTooLarge {
+                have: self.buffer.len() as u64,
+                limit: MAX_EVENT_BYTES as u64,
+            });
+        }
+        Ok(())
     }
+
+    fn handle_event(&mut self, event: &str) -> Result<(), NodeRequestError> {
+        let field = |prefix| event.lines().find_map(|line| line.strip_prefix(prefix));
+        if let Some(data) = field("data: ") {
+            let change = serde_json::from_str(data)
+                .map_err(|error| NodeRequestError::BadAnswer(format!("invalid change event: {error}")))?;
+            self.pending.push(change);
+        }
+
+        let comment = field(": ");
+        match comment {
+            Some(route::WATCH_WITHOUT_QUORUM) => {
+                self.report_outage(&format!("{} has no quorum; trying the other nodes", self.address()));
+            }
+            // Every stream starts with this comment, even on a node without a quorum.
+            Some("watching") => {}
+            // Any other event ends an outage.
+            _ => self.has_reported_outage = false,
+        }
+
+        // Everything up to this revision has been received.
+        if let Some(revision) = field("id: ").and_then(|id| id.parse().ok()) {
+            self.last_revision = Some(revision);
+            self.ready.extend(self.pending.drain(..));
+        }
+        Ok(())
+    }
+}
+
+fn find_terminator(bytes: &[u8]) -> Option<usize> {
+    bytes.windows(EVENT_TERMINATOR.len()).position(|window| window == EVENT_TERMINATOR)
+}
+
+/// Decides how to continue after a failed attempt to open the stream.
+fn recovery(error: &NodeRequestError) -> Recovery {
+    if error.is_retryable() { Recovery::NextNode } else { Recovery::Fail }
 }

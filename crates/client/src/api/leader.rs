@@ -1,4 +1,8 @@
 //! Routes requests to the leader: remembers it, follows redirects, and decides which errors another node can avoid.
+//!
+//! A call consists of attempts at single nodes, starting at the leader hint: the URL of the last known leader. A hedge
+//! is an attempt that starts while another is still open. The caller supplies two functions: `build` creates the
+//! request for a node's base URL, and `read` decodes a successful response.
 
 use std::time::Duration;
 
@@ -13,8 +17,11 @@ use super::http;
 use super::write_guard::WriteGuard;
 
 /// How long a request waits at a live node before it is also sent to another one. A leader that is cut off from its
-/// peers still responds to probes, and by then the others have replaced it.
+/// peers still responds to probes, so it looks live. After this delay, its peers have elected another leader.
 pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(500);
+
+/// The start of the error message for a redirect to another scheme.
+const UNSAFE_REDIRECT: &str = "not following the redirect to";
 
 impl Cluster {
     /// Sends an idempotent request to the leader or, if the leader is unknown, to any node, which forwards it. A node
@@ -49,10 +56,15 @@ impl Cluster {
         build: impl Fn(&str) -> RequestBuilder + Sync,
         read: impl Fn(Response) -> Read + Sync,
     ) -> Result<T, RetriesExhausted> {
-        let (shared, build, read) = (&*self.shared, &build, &read);
-        let rules = RetryRules::new(&shared.settings, recovery);
-        // The jitter does not grow, because every millisecond of it prolongs a failover.
-        let rules = RetryRules { hedging, backoff_cap: shared.settings.back_off_base.min(rules.backoff_cap), ..rules };
+        let shared = &*self.shared;
+        let mut rules = RetryRules::new(&shared.settings, recovery);
+        rules.hedging = hedging;
+        // Cap the backoff at its initial value, because every millisecond of backoff prolongs a failover.
+        rules.backoff_cap = shared.settings.back_off_base.min(rules.backoff_cap);
+
+        // All attempts share these functions, so `send` must capture references to them.
+        let build = &build;
+        let read = &read;
         let send = move |url: NodeUrl| async move {
             let request = send_attempt(guard, &url, build(&url));
             let response = match hedging {
@@ -61,11 +73,10 @@ impl Cluster {
                 _ => request.await,
             };
             let response = response.map_err(|error| self.on_leader_error(&url, error))?;
-            let leader = response.headers().get(job_route::LEADER).and_then(|leader| leader.to_str().ok());
-            // Cache only a configured address, because others may be unreachable from this client.
-            let leader = leader.filter(|leader| shared.index_of(leader).is_some()).map(NodeUrl::from);
+            let leader = self.reported_leader(&response);
             Ok((leader, read(response).await?))
         };
+
         let hint = shared.leader_url.lock().clone();
         let result = tokio::select! {
             biased;
@@ -88,22 +99,35 @@ impl Cluster {
         self.shared.leader_url.lock().as_deref().map(str::to_owned)
     }
 
+    /// Returns the leader that `response` names, if it is a configured address. Other addresses may be unreachable from
+    /// this client.
+    fn reported_leader(&self, response: &Response) -> Option<NodeUrl> {
+        let leader = response.headers().get(job_route::LEADER)?.to_str().ok()?;
+        let is_configured = self.shared.index_of(leader).is_some();
+        is_configured.then(|| NodeUrl::from(leader))
+    }
+
     /// Updates the leader hint after an error from the node at `url`, and rejects an unsafe redirect.
     fn on_leader_error(&self, url: &str, error: NodeRequestError) -> NodeRequestError {
         let mut hint = self.shared.leader_url.lock();
+        // Another request may have replaced the hint already, in which case it must not be cleared.
+        let is_hinted_node = hint.as_deref() == Some(url);
         match recovery(&error) {
             // Requests carry credentials, so a node must not be able to redirect the client from TLS to plain HTTP.
             Recovery::Redirect(leader) if scheme(&leader) != scheme(url) => {
-                hint.take_if(|hint| **hint == *url);
+                if is_hinted_node {
+                    *hint = None;
+                }
                 let detail = format!("{UNSAFE_REDIRECT} {leader}, which does not use {}", scheme(url));
                 return NodeRequestError::BadAnswer(detail);
             }
             Recovery::Redirect(leader) => *hint = Some(leader),
             // A final error does not indicate a leader change.
             Recovery::Fail => {}
-            // Another request may have replaced the hint already.
             Recovery::NextNode | Recovery::OtherNodesOnly | Recovery::Backoff => {
-                _ = hint.take_if(|hint| **hint == *url);
+                if is_hinted_node {
+                    *hint = None;
+                }
             }
         }
         error
@@ -121,15 +145,13 @@ async fn send_attempt(
     }
 }
 
+/// Resolves when `guard` ends the call. Never resolves without a guard.
 async fn stopped_by(guard: Option<&WriteGuard>) -> ClientError {
     match guard {
         Some(guard) => guard.stopped().await,
         None => std::future::pending().await,
     }
 }
-
-/// The start of the error message for a redirect to another scheme.
-const UNSAFE_REDIRECT: &str = "not following the redirect to";
 
 /// The final error of a request to the leader.
 pub(super) struct RetriesExhausted {
@@ -145,19 +167,26 @@ impl RetriesExhausted {
     }
 }
 
+/// Decides how a call to the leader continues after a failed attempt.
 fn recovery(error: &NodeRequestError) -> Recovery {
-    let problem = match error {
-        _ if !error.is_retryable() => return Recovery::Fail,
-        NodeRequestError::BadAnswer(detail) if detail.starts_with(UNSAFE_REDIRECT) => return Recovery::Fail,
-        NodeRequestError::Refused(problem) => problem,
-        _ => return Recovery::NextNode,
-    };
-    match (problem.code, &problem.leader) {
-        (ProblemCode::NotLeader, Some(leader)) => Recovery::Redirect(leader.as_str().into()),
-        // A retry delay means that a quorum is expected. Without one, another node may have a quorum.
-        (ProblemCode::NoQuorum, _) if error.retry_after().is_none() => Recovery::NextNode,
+    if !error.is_retryable() {
+        return Recovery::Fail;
+    }
+    if let NodeRequestError::BadAnswer(detail) = error
+        && detail.starts_with(UNSAFE_REDIRECT)
+    {
+        return Recovery::Fail;
+    }
+    let NodeRequestError::Refused(problem) = error else { return Recovery::NextNode };
+    match problem.code {
+        ProblemCode::NotLeader => match &problem.leader {
+            Some(leader) => Recovery::Redirect(leader.as_str().into()),
+            None => Recovery::Backoff,
+        },
+        // A node requests a retry delay if it expects to have a quorum soon. Otherwise, another node may have a quorum.
+        ProblemCode::NoQuorum if error.retry_after().is_none() => Recovery::NextNode,
         // A node in standby does not know the leader.
-        (ProblemCode::NotActive, _) => Recovery::NextNode,
+        ProblemCode::NotActive => Recovery::NextNode,
         _ => Recovery::Backoff,
     }
 }

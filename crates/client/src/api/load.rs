@@ -28,11 +28,13 @@ impl Cluster {
         let request = AddLoadRequest { load, duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX) };
         match self.post_command(node, route::LOAD, &request).await {
             Err(ClientError::Exchange { address, source }) if source.problem_code() == Some(ProblemCode::NotFound) => {
+                // Older releases do not have this route.
                 let detail = format!("node {node} does not support added load; hint: upgrade it to 0.3.0 or later");
                 let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::NotFound, detail)));
                 Err(ClientError::Exchange { address, source })
             }
-            result => result.map(|()| node),
+            Err(error) => Err(error),
+            Ok(()) => Ok(node),
         }
     }
 
@@ -51,9 +53,14 @@ impl Cluster {
     pub async fn election_details(&self) -> Result<Vec<ElectionDetails>, ClientError> {
         let nodes = self.shared.nodes();
         let queries = nodes.iter().map(|node| self.get_list_lenient(&node.url, route::ELECTIONS));
-        let mut histories: Vec<Vec<ElectionDetails>> = join_all(queries).await.into_iter().flatten().collect();
+        let mut histories: Vec<Vec<ElectionDetails>> =
+            join_all(queries).await.into_iter().filter_map(Result::ok).collect();
+
+        // Use the history that ends with the highest term. Empty histories sort first.
         histories.sort_by_key(|history| history.last().map(|details| details.result.coordinator.term));
         let mut latest = histories.pop().ok_or_else(|| self.unavailable_error())?;
+
+        // The breakdown of a winner's load comes from that winner, so copy it from the other nodes' histories.
         for other in histories.into_iter().flatten().filter(|other| !other.load_parts.is_empty()) {
             if let Some(details) = latest.iter_mut().find(|details| details.result == other.result) {
                 details.load_parts = other.load_parts;

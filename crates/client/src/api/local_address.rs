@@ -13,7 +13,11 @@ impl Cluster {
     pub async fn local_addresses(&self) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         for node in &self.shared.nodes() {
-            addresses.extend(local_address_for(&node.url).await.filter(|address| !addresses.contains(address)));
+            if let Some(address) = local_address_for(&node.url).await
+                && !addresses.contains(&address)
+            {
+                addresses.push(address);
+            }
         }
         if addresses.iter().any(|address| !address.is_loopback()) {
             addresses.retain(|address| !address.is_loopback());
@@ -25,6 +29,7 @@ impl Cluster {
 async fn local_address_for(url: &str) -> Option<IpAddr> {
     let url = Url::parse(url).ok()?;
     let host = url.host_str()?.trim_matches(['[', ']']);
-    let remote = tokio::net::lookup_host((host, url.port_or_known_default()?)).await.ok()?.next()?;
+    let port = url.port_or_known_default()?;
+    let remote = tokio::net::lookup_host((host, port)).await.ok()?.next()?;
     route_source(remote.ip())
 }

@@ -1,4 +1,4 @@
-//! Exchanges messages through the mailbox of one node.
+//! Exchanges messages through the mailbox of one node. The load generators of one test use it to find each other.
 
 use image_cloud_base::protocol::mailbox::{MailboxMessage, MailboxRequest, ROUTE};
 use reqwest::Method;

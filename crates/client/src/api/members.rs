@@ -1,4 +1,10 @@
 //! Cluster membership API.
+//!
+//! A change adds, removes or replaces one node. A new node first becomes a learner, which receives the log but does not
+//! vote. A replacement keeps the node ID, but has another incarnation.
+//!
+//! Each request has a precondition: it applies only to the membership with a given commit index. A delayed copy of a
+//! request therefore changes nothing.
 
 use std::time::Duration;
 
@@ -19,8 +25,8 @@ use super::leader::RetriesExhausted;
 /// Timeout for a membership change, on top of the time allowed for a new member to catch up.
 pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How many successive memberships a change is sent for: the one that the user saw, the one with the change's own
-/// learner, and one after a change to another node.
+/// The maximum number of preconditions that a change tries. After the first attempt, the membership may change twice
+/// without a conflict: when the change adds its own learner, and when another command changes a different node.
 const MAX_PRECONDITION_ATTEMPTS: usize = 3;
 
 impl Cluster {
@@ -32,13 +38,15 @@ impl Cluster {
         let responsive = self.status().await.into_iter().filter(|report| report.result.is_ok());
         let query = async |address: String| self.get::<MemberList>(&address, route::MEMBERS).await.ok();
         let responses = futures::future::join_all(responsive.map(|report| query(report.address))).await;
+        // Prefer a leader's view, and then the highest commit index.
         let latest = responses.into_iter().flatten().max_by_key(|members| (members.leads, members.commit));
         latest.ok_or_else(|| self.unavailable_error())
     }
 
     /// Returns the URL of the member at `address`. All nodes of a cluster use the same scheme.
     pub fn url_of(&self, address: &HostAndPort) -> String {
-        let scheme = self.shared.settings.nodes.first().and_then(|node| node.url.split("://").next()).unwrap_or("http");
+        let first_node = self.shared.settings.nodes.first();
+        let scheme = first_node.and_then(|node| node.url.split("://").next()).unwrap_or("http");
         format!("{scheme}://{address}")
     }
 
@@ -55,8 +63,8 @@ impl Cluster {
 
     /// Like [`change_members`](Self::change_members), provided that the affected node is still as in `seen`.
     ///
-    /// Each request names one membership, so a late copy of it changes nothing. A retry after a lost response is
-    /// rejected too, so after a rejection this checks whether the change is complete or can continue.
+    /// If a response is lost, the retry fails its precondition although the change may have been applied. After a
+    /// rejection, this therefore reads the membership to check whether the change is complete or can continue.
     ///
     /// # Errors
     /// Also fails with [`ProblemCode::Conflict`] if another command has changed that node.
@@ -104,27 +112,31 @@ impl Cluster {
 }
 
 fn is_failed_precondition(error: &ClientError) -> bool {
-    matches!(error, ClientError::Exchange { source: NodeRequestError::Refused(problem), .. }
-        if problem.status == StatusCode::PRECONDITION_FAILED.as_u16())
+    let ClientError::Exchange { source: NodeRequestError::Refused(problem), .. } = error else { return false };
+    problem.status == StatusCode::PRECONDITION_FAILED.as_u16()
 }
 
 /// What has happened to the node of a change since the user saw it.
 #[derive(Debug, PartialEq, Eq)]
 enum ChangeProgress {
+    /// The change has been applied.
     Done,
-    /// Nothing, except that the change may have added its learner.
+    /// The node is unchanged, except that the change may have added its learner.
     Pending,
-    /// The node has changed in another way, or may have.
+    /// The node has changed in another way, or that cannot be ruled out.
     Superseded,
 }
 
+/// Compares the membership that the user has `seen` with the `current` one. `outcome_unknown` says whether an earlier
+/// attempt may have been applied.
 fn progress(
     change: &MembershipChangeRequest,
     seen: &MemberList,
     current: &MemberList,
     outcome_unknown: bool,
 ) -> ChangeProgress {
-    // Compare the incarnations first, because a replacement at the same address looks applied from the start.
+    // `is_applied_in` is not enough: for a replacement at the same address, it is true even before the change. So first
+    // check that the node's incarnations or addresses have changed.
     if affected_members(change, seen) != affected_members(change, current) {
         return if change.is_applied_in(current) { ChangeProgress::Done } else { ChangeProgress::Superseded };
     }

@@ -16,10 +16,13 @@ impl NetworkLinkFaults {
     /// Collects the active faults from status reports, skipping nodes that did not respond.
     pub fn from_reports(reports: &[NodeStatusResult]) -> NetworkLinkFaults {
         let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
-        let by_link = |node, faults: &[NetworkLinkFault]| {
-            faults.iter().map(|fault| ((node, fault.peer), *fault)).collect::<Vec<_>>()
-        };
-        NetworkLinkFaults(statuses.flat_map(|status| by_link(status.node, &status.faults)).collect())
+        let mut faults = BTreeMap::new();
+        for status in statuses {
+            for fault in &status.faults {
+                faults.insert((status.node, fault.peer), *fault);
+            }
+        }
+        NetworkLinkFaults(faults)
     }
 
     /// Returns the entry for the link from `node` to `peer`, creating it if needed.
@@ -29,11 +32,14 @@ impl NetworkLinkFaults {
 
     /// Removes all cuts, healing any partition. Delay and loss are unchanged.
     pub fn join(&mut self) {
-        self.0.values_mut().for_each(|fault| (fault.cut_in, fault.cut_out) = (false, false));
+        for fault in self.0.values_mut() {
+            fault.cut_in = false;
+            fault.cut_out = false;
+        }
     }
 
-    /// Cuts one direction of a link at both ends. The receiver needs the entry because the sender's OS still accepts
-    /// its probes, which must be treated as timeouts.
+    /// Cuts one direction of a link at both ends. The OS of `from` still accepts probes from `to`, so `to` needs its
+    /// own entry in order to treat those probes as timeouts.
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
         self.entry(from, to).cut_out = true;
         self.entry(to, from).cut_in = true;

@@ -1,4 +1,7 @@
 //! Calls that target individual nodes: status, events, and fault injection for nodes and network links.
+//!
+//! These calls cannot fail over. If a node has moved, the client learns its new address from the status of its peers.
+//! The client also records each node's last query error, to explain a call that no node served.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -82,8 +85,9 @@ impl fmt::Display for SimulatedFailureTarget {
 /// reports that it has lost its quorum, which its remaining followers cannot detect.
 pub fn confirmed_coordinator(statuses: &[&NodeStatus]) -> Option<ElectedCoordinator> {
     let coordinator = statuses.iter().filter_map(|status| status.coordinator).max()?;
-    let has_lost_quorum = |status: &&NodeStatus| status.node == coordinator.node && status.without_quorum_ms.is_some();
-    (!statuses.iter().any(has_lost_quorum)).then_some(coordinator)
+    let has_lost_quorum =
+        statuses.iter().any(|status| status.node == coordinator.node && status.without_quorum_ms.is_some());
+    if has_lost_quorum { None } else { Some(coordinator) }
 }
 
 /// Returns the message for a failed command that has no request ID, such as [`Cluster::fail`]. It says if the command
@@ -98,33 +102,13 @@ pub fn describe_command_error(error: &ClientError) -> String {
     format!("{failure}, but the command may still take effect; hint: {hint}")
 }
 
-/// Whether `peers` includes `node`, and shows no recent heartbeat from it.
-fn have_lost_contact(peers: &[PeerStatus], node: &NodeAddress) -> bool {
-    let address = node.url.split_once("://").map(|(_, address)| address);
-    let reports = peers.iter().filter(|peer| Some(peer.node) == node.node || peer.address.as_deref() == address);
-    reports.map(|peer| peer.last_seen_ms.unwrap_or(u64::MAX)).min().is_some_and(|age_ms| age_ms >= LOST_CONTACT_MS)
-}
-
 impl Cluster {
     /// Queries the status of the configured nodes concurrently, and then of any further peers they report. The reports
     /// are returned in that order.
     pub async fn status(&self) -> Vec<NodeStatusResult> {
         let mut reports = self.query_configured_nodes().await;
-        let mut advertised = BTreeMap::new();
-        // A node that does not respond at its configured address may have moved, so retry at the address that its peers
-        // report.
-        let responsive: BTreeSet<NodeId> =
-            reports.iter().filter(|report| report.result.is_ok()).filter_map(|report| report.node).collect();
-        for report in &reports {
-            // All nodes of a cluster use the same scheme.
-            let scheme = report.address.split("://").next().unwrap_or("http");
-            let peers = report.result.as_ref().map_or(&[][..], |status| &status.peers);
-            for peer in peers.iter().filter(|peer| !responsive.contains(&peer.node)) {
-                if let Some(address) = &peer.address {
-                    advertised.entry(peer.node).or_insert_with(|| format!("{scheme}://{address}"));
-                }
-            }
-        }
+        let advertised = advertised_urls(&reports);
+
         // Peers may know the node ID of an unresponsive address.
         for report in reports.iter_mut().filter(|report| report.node.is_none()) {
             report.node = advertised.iter().find(|(_, address)| **address == report.address).map(|(node, _)| *node);
@@ -132,23 +116,18 @@ impl Cluster {
                 self.shared.set_id(&report.address, node);
             }
         }
-        let query = async |(node, address): (NodeId, String)| {
-            let result = self.get::<NodeStatus>(&address, route::STATUS).await.map_err(|error| error.to_string());
-            NodeStatusResult { address, node: Some(node), result }
-        };
+
         let tried: BTreeSet<String> = reports.iter().map(|report| report.address.clone()).collect();
-        let advertised = advertised.into_iter().filter(|(_, address)| !tried.contains(address));
-        let extra_reports = join_all(advertised.map(query)).await;
+        let untried = advertised.into_iter().filter(|(_, address)| !tried.contains(address));
+        let extra_reports = join_all(untried.map(|(node, address)| self.query_advertised_node(node, address))).await;
+
         // If a node is unresponsive at its configured address, keep only the report for its peer-reported address, even
         // if that query failed too.
-        let has_moved = |report: &NodeStatusResult| {
-            report.result.is_err()
-                && report.node.is_some()
-                && extra_reports.iter().any(|other| other.node == report.node)
-        };
-        reports.retain(|report| !has_moved(report));
+        reports.retain(|report| !has_moved(report, &extra_reports));
         for report in extra_reports {
-            if let (Some(node), Ok(_)) = (report.node, &report.result) {
+            if report.result.is_ok()
+                && let Some(node) = report.node
+            {
                 self.shared.discovered_urls.lock().insert(node, report.address.clone());
             }
             reports.push(report);
@@ -156,17 +135,22 @@ impl Cluster {
         reports
     }
 
+    async fn query_advertised_node(&self, node: NodeId, address: String) -> NodeStatusResult {
+        let result = self.get::<NodeStatus>(&address, route::STATUS).await.map_err(|error| error.to_string());
+        NodeStatusResult { address, node: Some(node), result }
+    }
+
     async fn query_configured_nodes(&self) -> Vec<NodeStatusResult> {
         let peers: Mutex<Vec<PeerStatus>> = Mutex::default();
-        let query = async |node: &NodeAddress| {
-            let result = self.query_status(node, &peers).await;
-            NodeStatusResult {
-                address: node.url.clone(),
-                node: result.as_ref().map_or(node.node, |status| Some(status.node)),
-                result: result.map_err(|error| error.to_string()),
-            }
-        };
-        join_all(self.shared.nodes().iter().map(query)).await
+        join_all(self.shared.nodes().iter().map(|node| self.query_configured_node(node, &peers))).await
+    }
+
+    async fn query_configured_node(&self, node: &NodeAddress, peers: &Mutex<Vec<PeerStatus>>) -> NodeStatusResult {
+        let address = node.url.clone();
+        match self.query_status(node, peers).await {
+            Ok(status) => NodeStatusResult { address, node: Some(status.node), result: Ok(status) },
+            Err(error) => NodeStatusResult { address, node: node.node, result: Err(error.to_string()) },
+        }
     }
 
     /// Queries one node's status. `peers` collects what the nodes report about each other, which distinguishes a hung
@@ -177,7 +161,8 @@ impl Cluster {
         peers: &Mutex<Vec<PeerStatus>>,
     ) -> Result<NodeStatus, NodeRequestError> {
         let start = now();
-        let hang = async {
+        // This future resolves only if both this client and the node's peers find the node silent.
+        let confirmed_hang = async {
             tokio::time::sleep(HUNG_NODE_TIMEOUT).await;
             self.shared.driver.wait_for(&node.url, Health::Silent).await;
             let is_confirmed = have_lost_contact(&peers.lock(), node);
@@ -188,7 +173,7 @@ impl Cluster {
         let status = tokio::select! {
             biased;
             result = self.get::<NodeStatus>(&node.url, route::STATUS) => result?,
-            () = hang => {
+            () = confirmed_hang => {
                 let error = NodeRequestError::Timeout(now().since(start));
                 self.shared.query_errors.lock().insert(node.url.clone(), error.clone());
                 return Err(error);
@@ -215,23 +200,32 @@ impl Cluster {
         Err(self.unavailable_error())
     }
 
-    /// Like [`ping_any`](Self::ping_any), but waits for nodes that do not respond as long as a job would.
+    /// Like [`ping_any`](Self::ping_any), but keeps trying silent nodes until the request deadline, as a job would.
     ///
     /// # Errors
     /// Fails after the request deadline, or as soon as no node can be connected to.
     pub async fn wait_for_any_node(&self) -> Result<(), ClientError> {
         let deadline = now() + self.shared.settings.request_deadline;
-        let (mut start, mut result) = (now(), self.ping_any().await);
-        let is_silence = |(_, error)| matches!(error, NodeRequestError::Timeout(_) | NodeRequestError::Broken(_));
-        while result.is_err()
-            && now() < deadline
-            && now().since(start) >= HUNG_NODE_TIMEOUT
-            && self.last_errors().any(is_silence)
-        {
-            start = now();
-            result = tokio::time::timeout(deadline.since(start), self.ping_any()).await.unwrap_or(result);
+        let mut ping_started_at = now();
+        let mut result = self.ping_any().await;
+        while result.is_err() && now() < deadline {
+            // Another ping is only worthwhile if the last one waited for a node that may still respond.
+            let failed_quickly = now().since(ping_started_at) < HUNG_NODE_TIMEOUT;
+            if failed_quickly || !self.has_silent_node() {
+                break;
+            }
+            ping_started_at = now();
+            let time_left = deadline.since(ping_started_at);
+            if let Ok(new_result) = tokio::time::timeout(time_left, self.ping_any()).await {
+                result = new_result;
+            }
         }
         result
+    }
+
+    /// Whether any node's last query timed out or lost its connection.
+    fn has_silent_node(&self) -> bool {
+        self.last_errors().any(|(_, error)| matches!(error, NodeRequestError::Timeout(_) | NodeRequestError::Broken(_)))
     }
 
     /// Checks whether a node is ready to accept image jobs.
@@ -274,6 +268,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the node is unknown or no node responds.
     pub async fn for_node(&self, node: NodeId) -> Result<Cluster, ClientError> {
+        // The probe finds the node's new address if it has moved. If the probe fails, use the last known address.
         let probe = |url: String| async move { self.get::<NodeStatus>(&url, route::STATUS).await.map(|_| url) };
         let url = match self.call_node(node, probe).await {
             Ok(url) => url,
@@ -307,15 +302,16 @@ impl Cluster {
         &self,
         node: NodeId,
         route: &str,
-        post_command: &T,
+        command: &T,
     ) -> Result<(), ClientError> {
-        let body = http::to_json(post_command)?;
+        let body = http::to_json(command)?;
         let post = |url: String| {
             let request = self.unsigned_request(Method::POST, &format!("{url}{route}"));
             let request = request.header("content-type", "application/json").body(body.clone());
             async move { self.query(&url, http::send(request)).await }
         };
-        self.call_node(node, post).await.map(drop)
+        self.call_node(node, post).await?;
+        Ok(())
     }
 
     /// Calls a node at its last known address. If the connection fails, looks up its current address from its peers and
@@ -327,6 +323,7 @@ impl Cluster {
         let mut address = self.node_url(node).await?;
         let mut result = call(address.clone()).await;
         if matches!(result, Err(NodeRequestError::Connection(_))) {
+            // A status query records the addresses that the peers report.
             self.status().await;
             let new_address = self.node_url(node).await?;
             if new_address != address {
@@ -395,23 +392,21 @@ impl Cluster {
     /// Returns the best error for a query that no node served: a [non-retryable error](Self::non_retryable_error) if
     /// there is one, then the response of an inactive node, and otherwise an error that lists all addresses.
     pub fn unavailable_error(&self) -> ClientError {
-        let is_not_active =
-            |(_, error): &(String, NodeRequestError)| error.problem_code() == Some(ProblemCode::NotActive);
-        let not_active = || {
-            Some(self.last_errors().find(is_not_active)?)
-                .map(|(address, source)| ClientError::Exchange { address, source })
-        };
-        let unreachable = || self.unreachable_error(self.last_errors().next().map(|(_, error)| error).as_ref());
-        self.non_retryable_error().or_else(not_active).unwrap_or_else(unreachable)
+        if let Some(error) = self.non_retryable_error() {
+            return error;
+        }
+        for (address, source) in self.last_errors() {
+            if source.problem_code() == Some(ProblemCode::NotActive) {
+                return ClientError::Exchange { address, source };
+            }
+        }
+        let cause = self.last_errors().next().map(|(_, error)| error);
+        self.unreachable_error(cause.as_ref())
     }
 
     /// Returns the first non-retryable error among the nodes' last errors. Such a node is running but does not serve
     /// this client.
     pub fn non_retryable_error(&self) -> Option<ClientError> {
-        let is_final = |error: &NodeRequestError| match error {
-            NodeRequestError::Refused(problem) => !problem.code.is_retryable(),
-            error => error.is_diagnostic(),
-        };
         let (address, source) = self.last_errors().find(|(_, error)| is_final(error))?;
         Some(ClientError::Exchange { address, source })
     }
@@ -434,12 +429,11 @@ impl Cluster {
 
     /// Builds the error that lists all node addresses and one underlying cause.
     pub(super) fn unreachable_error(&self, cause: Option<&NodeRequestError>) -> ClientError {
-        let advice = match self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
-            true => {
-                "run `cloud-node up` to start the nodes in this directory, or specify other nodes with --nodes or \
-                 CLOUD_NODES"
-            }
-            false => REMOTE_NODES_ADVICE,
+        let advice = if self.shared.settings.nodes.iter().all(NodeAddress::is_local) {
+            "run `cloud-node up` to start the nodes in this directory, or specify other nodes with --nodes or \
+             CLOUD_NODES"
+        } else {
+            REMOTE_NODES_ADVICE
         };
         if let Some(lookup) = self.shared.nodes().iter().find_map(|node| pending_lookup(&node.url)) {
             return ClientError::NobodyAnswers {
@@ -454,30 +448,29 @@ impl Cluster {
 
     /// Returns a node's URL, querying all nodes for their IDs if it is not known yet.
     pub(super) async fn node_url(&self, node: NodeId) -> Result<String, ClientError> {
-        let find = || {
-            let moved = self.shared.discovered_urls.lock().get(&node).cloned();
-            moved.or_else(|| {
-                self.shared
-                    .nodes()
-                    .iter()
-                    .find(|known_node| known_node.node == Some(node))
-                    .map(|known_node| known_node.url.clone())
-            })
-        };
-        if let Some(url) = find() {
+        if let Some(url) = self.known_url(node) {
             return Ok(url);
         }
         let reports = self.status().await;
-        if let Some(url) = find() {
+        if let Some(url) = self.known_url(node) {
             return Ok(url);
         }
         if reports.iter().all(|report| report.result.is_err()) {
             return Err(self.unavailable_error());
         }
-        let mut known: Vec<NodeId> = self.shared.nodes().iter().filter_map(|known| known.node).collect();
-        known.sort();
-        let known = known.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+        let mut known_ids: Vec<NodeId> = self.shared.nodes().iter().filter_map(|address| address.node).collect();
+        known_ids.sort();
+        let known = known_ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
         Err(ClientError::UnknownNode { node, known })
+    }
+
+    /// Returns the URL that peers have reported for a node, or else its configured URL.
+    fn known_url(&self, node: NodeId) -> Option<String> {
+        if let Some(url) = self.shared.discovered_urls.lock().get(&node) {
+            return Some(url.clone());
+        }
+        let configured = self.shared.nodes().into_iter().find(|address| address.node == Some(node))?;
+        Some(configured.url)
     }
 
     /// Builds a request that carries the client's credentials instead of a user's signature.
@@ -485,24 +478,71 @@ impl Cluster {
         self.shared.settings.credentials.apply(url, self.shared.driver.pool.client().request(method, url))
     }
 
+    /// Fetches JSON from the node at `url`. For a configured node, also records or clears its last error.
     pub(super) async fn get<T: DeserializeOwned>(&self, url: &str, route: &str) -> Result<T, NodeRequestError> {
         let request = self.unsigned_request(Method::GET, &format!("{url}{route}"));
         let result = self.query(url, http::send_for_json(request)).await;
-        match &result {
-            Err(error) if self.shared.index_of(url).is_some() => {
-                self.shared.query_errors.lock().insert(url.to_owned(), error.clone())
-            }
-            _ => self.shared.query_errors.lock().remove(url),
-        };
+        if let Err(error) = &result
+            && self.shared.index_of(url).is_some()
+        {
+            self.shared.query_errors.lock().insert(url.to_owned(), error.clone());
+        } else {
+            self.shared.query_errors.lock().remove(url);
+        }
         result
     }
 
-    /// Runs a request that only the node at `url` can serve. A live node has until the query timeout.
+    /// Runs a request that only the node at `url` can serve. It fails after the query timeout, or sooner if the node
+    /// also stops responding to probes.
     pub(super) async fn query<T>(
         &self,
         url: &str,
         request: impl Future<Output = Result<T, NodeRequestError>>,
     ) -> Result<T, NodeRequestError> {
         self.shared.driver.run_until(url, Health::Lost, self.shared.settings.query_timeout, request).await
+    }
+}
+
+/// Returns the URLs that the responding nodes report for all other nodes, which may have moved or may not be
+/// configured.
+fn advertised_urls(reports: &[NodeStatusResult]) -> BTreeMap<NodeId, String> {
+    let responsive: BTreeSet<NodeId> =
+        reports.iter().filter(|report| report.result.is_ok()).filter_map(|report| report.node).collect();
+    let mut urls = BTreeMap::new();
+    for report in reports {
+        let Ok(status) = &report.result else { continue };
+        // All nodes of a cluster use the same scheme.
+        let scheme = report.address.split("://").next().unwrap_or("http");
+        for peer in &status.peers {
+            if !responsive.contains(&peer.node)
+                && let Some(address) = &peer.address
+            {
+                urls.entry(peer.node).or_insert_with(|| format!("{scheme}://{address}"));
+            }
+        }
+    }
+    urls
+}
+
+/// Whether the query in `report` failed, and `extra_reports` has the same node at another address.
+fn has_moved(report: &NodeStatusResult, extra_reports: &[NodeStatusResult]) -> bool {
+    let Some(node) = report.node else { return false };
+    report.result.is_err() && extra_reports.iter().any(|other| other.node == Some(node))
+}
+
+/// Whether `peers` includes `node`, and shows no recent heartbeat from it.
+fn have_lost_contact(peers: &[PeerStatus], node: &NodeAddress) -> bool {
+    let address = node.url.split_once("://").map(|(_, address)| address);
+    let reports = peers.iter().filter(|peer| Some(peer.node) == node.node || peer.address.as_deref() == address);
+    // A node that has never been seen counts as silent forever.
+    let shortest_silence_ms = reports.map(|peer| peer.last_seen_ms.unwrap_or(u64::MAX)).min();
+    shortest_silence_ms.is_some_and(|silence_ms| silence_ms >= LOST_CONTACT_MS)
+}
+
+/// Whether the error shows that a node is running, but that retrying will not make it serve this client.
+fn is_final(error: &NodeRequestError) -> bool {
+    match error {
+        NodeRequestError::Refused(problem) => !problem.code.is_retryable(),
+        _ => error.is_diagnostic(),
     }
 }

@@ -1,5 +1,5 @@
-//! Verifies a node's certificate at any address. A node is identified by the name that its cluster's CA gave it, because
-//! its address may change. Any other server, such as a proxy, needs a certificate for its address.
+//! Verifies a node's certificate at any address. A node is identified by the name that its cluster's CA gave it,
+//! because its address may change. Any other server, such as a proxy, needs a certificate for its address.
 
 use std::sync::Arc;
 
@@ -22,16 +22,31 @@ pub(super) fn tls_config(ca_certs: &[CertificateDer<'static>]) -> Result<ClientC
     if clusters.is_empty() {
         return Ok(builder.with_root_certificates(roots).with_no_client_auth());
     }
-    let standard = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-    let verifier = NodeVerifier { standard: standard.map_err(|error| Error::General(error.to_string()))?, clusters };
+    let standard = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+        .build()
+        .map_err(|error| Error::General(error.to_string()))?;
+    let verifier = NodeVerifier { standard, clusters };
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
 }
 
+/// Runs the standard verification, but checks a node's certificate against its node name instead of its address.
 #[derive(Debug)]
 struct NodeVerifier {
     standard: Arc<WebPkiServerVerifier>,
     /// The names of the trusted clusters.
     clusters: Vec<String>,
+}
+
+impl NodeVerifier {
+    /// Returns the node name that `certificate` claims, if the name belongs to a trusted cluster.
+    fn trusted_node_name(&self, certificate: &CertificateDer<'_>) -> Option<ServerName<'static>> {
+        let name = certified_node_name(certificate)?;
+        let (_, cluster) = parse_node_name(&name)?;
+        if !self.clusters.iter().any(|trusted| trusted == cluster) {
+            return None;
+        }
+        ServerName::try_from(name).ok()
+    }
 }
 
 impl ServerCertVerifier for NodeVerifier {
@@ -43,11 +58,8 @@ impl ServerCertVerifier for NodeVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let is_trusted = |name: &String| {
-            parse_node_name(name).is_some_and(|(_, cluster)| self.clusters.iter().any(|trusted| trusted == cluster))
-        };
-        let node = certified_node_name(certificate).filter(is_trusted).and_then(|name| ServerName::try_from(name).ok());
-        let name = node.as_ref().unwrap_or(address);
+        let node_name = self.trusted_node_name(certificate);
+        let name = node_name.as_ref().unwrap_or(address);
         self.standard.verify_server_cert(certificate, intermediates, name, ocsp_response, now)
     }
 

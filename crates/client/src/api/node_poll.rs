@@ -37,9 +37,14 @@ pub async fn fetch_status(cluster: &Cluster, address: &str) -> Result<ClockedSta
 
 fn read_clock(headers: &HeaderMap) -> Option<RangeInclusive<u64>> {
     let header = |name: &str| headers.get(name)?.to_str().ok();
-    let exact = header(route::UNIX_MS).and_then(|text| text.parse().ok()).map(|unix_ms| unix_ms..=unix_ms);
+    if let Some(text) = header(route::UNIX_MS)
+        && let Ok(unix_ms) = text.parse()
+    {
+        return Some(unix_ms..=unix_ms);
+    }
     // Nodes before 0.4.0 send only the standard header.
-    exact.or_else(|| parse_http_date(header("date")?).map(|unix_ms| unix_ms..=unix_ms + MAX_DATE_AGE_MS))
+    let earliest = parse_http_date(header("date")?)?;
+    Some(earliest..=earliest + MAX_DATE_AGE_MS)
 }
 
 /// Fetches the events after `last` from the node at `address`. If the node has restarted, its sequence numbers begin at
@@ -52,10 +57,11 @@ pub async fn fetch_new_events(
     address: &str,
     last: Option<&NodeEvent>,
 ) -> Result<Vec<NodeEvent>, NodeRequestError> {
-    if let Some(last) = last
-        && let Some(events) = events_after(last, cluster.events_at(address, last.seq).await?)
-    {
-        return Ok(events);
+    if let Some(last) = last {
+        let events = cluster.events_at(address, last.seq).await?;
+        if let Some(new_events) = events_after(last, events) {
+            return Ok(new_events);
+        }
     }
     cluster.events_at(address, 1).await
 }
@@ -63,13 +69,17 @@ pub async fn fetch_new_events(
 /// Returns the events after `last`, given the node's `events` from that sequence number onward. Returns `None` if a
 /// restart has reset the sequence numbers.
 fn events_after(last: &NodeEvent, mut events: Vec<NodeEvent>) -> Option<Vec<NodeEvent>> {
+    // A node that has not reached the sequence number of `last` has restarted.
     let first = events.first()?;
-    if first.seq == last.seq {
-        if first != last {
-            return None;
-        }
-        events.remove(0);
+    if first.seq != last.seq {
+        // The node has evicted `last`, so all of these events are new.
+        return Some(events);
     }
+    if first != last {
+        // The node has restarted, and has reused the sequence number for another event.
+        return None;
+    }
+    events.remove(0);
     Some(events)
 }
 

@@ -1,5 +1,5 @@
-//! Bootstraps trust from an invitation code or a join code. The code contains the fingerprint of the cluster CA, and each node
-//! includes the CA certificate in its chain, so the client can pin the CA before sending any data.
+//! Bootstraps trust from an invitation code or a join code. The code contains the fingerprint of the cluster CA, and
+//! each node includes the CA certificate in its chain, so the client can pin the CA before sending any data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use image_cloud_base::protocol::job::route::LIVEZ;
 use parking_lot::Mutex;
 use reqwest::Client;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::aws_lc_rs;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
@@ -23,7 +23,7 @@ use super::settings::{ClientCredentials, ClientSettings, NodeAddress};
 /// Timeout for each node. All nodes are contacted concurrently.
 const CA_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// glibc tries a name server twice, for 5 s each.
+/// Timeout for resolving a node's name. glibc tries a name server twice, for 5 s each.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ClientSettings {
@@ -32,10 +32,11 @@ impl ClientSettings {
     /// # Errors
     /// Fails if no node responds or the responding nodes belong to another cluster.
     pub async fn from_invitation(invitation: &InvitationCode) -> Result<ClientSettings, ClientError> {
-        Ok(ClientSettings::from_fingerprint(&invitation.nodes, invitation.authority).await?.0)
+        let (settings, _) = ClientSettings::from_fingerprint(&invitation.nodes, invitation.authority).await?;
+        Ok(settings)
     }
 
-    /// Also returns the address that responded first.
+    /// Builds settings for the cluster whose CA has `fingerprint`. Also returns the address that responded first.
     pub(crate) async fn from_fingerprint(
         nodes: &[HostAndPort],
         fingerprint: CertificateFingerprint,
@@ -43,7 +44,8 @@ impl ClientSettings {
         let (ca_cert, responding) = find_ca(nodes, fingerprint).await?;
         let nodes = nodes.iter().map(|address| NodeAddress { node: None, url: https_url(address) }).collect();
         let credentials = ClientCredentials { authorities: vec![ca_cert], ..ClientCredentials::default() };
-        Ok((ClientSettings { credentials, ..ClientSettings::new(nodes, rand::random()) }, responding))
+        let settings = ClientSettings { credentials, ..ClientSettings::new(nodes, rand::random()) };
+        Ok((settings, responding))
     }
 }
 
@@ -56,13 +58,7 @@ async fn find_ca(
     nodes: &[HostAndPort],
     fingerprint: CertificateFingerprint,
 ) -> Result<(CertificateDer<'static>, HostAndPort), ClientError> {
-    let fetch = async |address: &HostAndPort| {
-        if let HostAndPort::Name(name, _) = address {
-            // The request reuses the result, or reports the error.
-            let _ = tokio::time::timeout(LOOKUP_TIMEOUT, image_cloud_base::dns::resolve(&without_port(name))).await;
-        }
-        (address.clone(), fetch_ca(&https_url(address), fingerprint).await)
-    };
+    let fetch = async |address: &HostAndPort| (address.clone(), fetch_ca(address, fingerprint).await);
     let mut requests: FuturesUnordered<_> = nodes.iter().map(fetch).collect();
     let mut failures = Vec::new();
     while let Some((address, result)) = requests.next().await {
@@ -71,49 +67,79 @@ async fn find_ca(
             Err(source) => failures.push((https_url(&address), source)),
         }
     }
+    Err(ca_not_found_error(nodes, failures))
+}
+
+/// Returns the error to report if no node has presented the CA. `failures` holds each node's URL and error.
+fn ca_not_found_error(nodes: &[HostAndPort], mut failures: Vec<(String, NodeRequestError)>) -> ClientError {
     // A certificate error is more informative than a connection error.
     let mismatch = failures.iter().position(|(_, error)| matches!(error, NodeRequestError::Certificate(_)));
     if let Some(index) = mismatch {
         let (address, source) = failures.swap_remove(index);
-        return Err(ClientError::Exchange { address, source });
+        return ClientError::Exchange { address, source };
     }
-    let why = failures.first().map_or_else(|| "the code lists no nodes".to_owned(), |(_, error)| error.to_string());
-    let why = failures.iter().find_map(|(url, _)| pending_lookup(url)).map_or(why, |lookup| lookup.to_string());
+
+    let why = if let Some(lookup) = failures.iter().find_map(|(url, _)| pending_lookup(url)) {
+        lookup.to_string()
+    } else if let Some((_, error)) = failures.first() {
+        error.to_string()
+    } else {
+        "the code lists no nodes".to_owned()
+    };
     let addresses = nodes.iter().map(https_url).collect::<Vec<_>>().join(", ");
     let advice = "check that the cluster is running, that this computer is on the same network, and that the servers' \
          firewalls allow that port (the code is still valid); if the servers' addresses have changed, ask for a new code; \
-                  on a network with public addresses, a server with a VPN needs --address";
-    Err(ClientError::NobodyAnswers { addresses, why, advice })
+         on a network with public addresses, a server with a VPN needs --address";
+    ClientError::NobodyAnswers { addresses, why, advice }
 }
 
-async fn fetch_ca(url: &str, fingerprint: CertificateFingerprint) -> Result<CertificateDer<'static>, NodeRequestError> {
+/// Starts a TLS handshake with one node, and returns the certificate in its chain that has `fingerprint`.
+async fn fetch_ca(
+    address: &HostAndPort,
+    fingerprint: CertificateFingerprint,
+) -> Result<CertificateDer<'static>, NodeRequestError> {
+    if let HostAndPort::Name(name, _) = address {
+        // Resolve the name in advance, with a longer timeout. The request below reuses the result or reports the error.
+        let _ = tokio::time::timeout(LOOKUP_TIMEOUT, image_cloud_base::dns::resolve(&without_port(name))).await;
+    }
+
     let provider = Arc::new(aws_lc_rs::default_provider());
     let schemes = provider.signature_verification_algorithms.supported_schemes();
-    let verifier = Arc::new(PinnedCaVerifier { fingerprint, schemes, matched_ca: Mutex::default() });
-    let connection_error = |error: &dyn std::fmt::Display| NodeRequestError::Connection(error.to_string());
+    let verifier = Arc::new(PinnedCaVerifier { fingerprint, schemes, outcome: Mutex::default() });
+
+    let url = https_url(address);
+    let response = http_client(provider, verifier.clone())?.get(format!("{url}{LIVEZ}")).send().await;
+
+    // The verifier aborts every handshake, so the request's error matters only if no chain was received.
+    let outcome = std::mem::take(&mut *verifier.outcome.lock());
+    match outcome {
+        CaSearch::Found(ca_cert) => Ok(ca_cert),
+        CaSearch::NotInChain => {
+            let message = "this node belongs to a different cluster than the code, so no data was sent; hint: ask for \
+                           a new code";
+            Err(NodeRequestError::Certificate(message.to_owned()))
+        }
+        CaSearch::NoChainReceived => match response {
+            Err(error) => Err(NodeRequestError::from_transport(&error)),
+            Ok(_) => Err(NodeRequestError::Connection("the server presented no certificate".to_owned())),
+        },
+    }
+}
+
+fn http_client(provider: Arc<CryptoProvider>, verifier: Arc<PinnedCaVerifier>) -> Result<Client, NodeRequestError> {
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| connection_error(&error))?
+        .map_err(|error| NodeRequestError::Connection(error.to_string()))?
         .dangerous()
-        .with_custom_certificate_verifier(verifier.clone())
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
-    let http = Client::builder()
+    Client::builder()
         .tls_backend_preconfigured(tls)
         .no_proxy()
         .dns_resolver(Resolver)
         .timeout(CA_FETCH_TIMEOUT)
-        .build();
-    let result = http.map_err(|error| connection_error(&error))?.get(format!("{url}{LIVEZ}")).send().await;
-    match (verifier.matched_ca.lock().take(), result) {
-        (Some(Some(ca_cert)), _) => Ok(ca_cert),
-        (Some(None), _) => {
-            let message = "this node belongs to a different cluster than the code, so no data was sent; hint: ask for a \
-                 new code";
-            Err(NodeRequestError::Certificate(message.to_owned()))
-        }
-        (None, Err(error)) => Err(NodeRequestError::from_transport(&error)),
-        (None, Ok(_)) => Err(connection_error(&"the server presented no certificate")),
-    }
+        .build()
+        .map_err(|error| NodeRequestError::Connection(error.to_string()))
 }
 
 /// Looks for the pinned CA in the server's chain and then aborts the handshake. The fingerprint authenticates the
@@ -122,8 +148,16 @@ async fn fetch_ca(url: &str, fingerprint: CertificateFingerprint) -> Result<Cert
 struct PinnedCaVerifier {
     fingerprint: CertificateFingerprint,
     schemes: Vec<SignatureScheme>,
-    /// `None` until a chain is received, then the pinned CA if the chain contained it.
-    matched_ca: Mutex<Option<Option<CertificateDer<'static>>>>,
+    outcome: Mutex<CaSearch>,
+}
+
+/// The outcome of looking for the pinned CA in a server's certificate chain.
+#[derive(Debug, Default)]
+enum CaSearch {
+    #[default]
+    NoChainReceived,
+    NotInChain,
+    Found(CertificateDer<'static>),
 }
 
 fn abort_handshake<T>() -> Result<T, Error> {
@@ -142,7 +176,10 @@ impl ServerCertVerifier for PinnedCaVerifier {
         let ca_cert = intermediates
             .iter()
             .find(|certificate| CertificateFingerprint::from_certificate(certificate) == self.fingerprint);
-        *self.matched_ca.lock() = Some(ca_cert.map(|ca_cert| ca_cert.clone().into_owned()));
+        *self.outcome.lock() = match ca_cert {
+            Some(ca_cert) => CaSearch::Found(ca_cert.clone().into_owned()),
+            None => CaSearch::NotInChain,
+        };
         abort_handshake()
     }
 

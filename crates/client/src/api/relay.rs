@@ -45,9 +45,13 @@ impl Cluster {
         let known = self.shared.address_list();
         let mut last_error = ClientError::UnknownNode { node, known };
         for known_node in &self.shared.nodes() {
-            // A node rejects the request immediately if the owner is not waiting there, so it is cheap to try nodes
-            // with unknown IDs.
-            if known_node.node.map_or(item_number.is_some(), |id| id == node) {
+            let should_try = match known_node.node {
+                Some(id) => id == node,
+                // When connecting to an owner, it is cheap to try nodes with unknown IDs: a node rejects the request
+                // immediately if the owner is not waiting there.
+                None => item_number.is_some(),
+            };
+            if should_try {
                 match self.open_relay_at(&known_node.url, signer, item_number).await {
                     Ok((_, stream)) => return Ok(stream),
                     Err(source) => last_error = ClientError::Exchange { address: known_node.url.clone(), source },
@@ -57,6 +61,7 @@ impl Cluster {
         Err(last_error)
     }
 
+    /// Performs the WebSocket handshake with the node at `address`. Returns the node's ID and the connection.
     async fn open_relay_at(
         &self,
         address: &str,
@@ -64,7 +69,8 @@ impl Cluster {
         item_number: Option<u64>,
     ) -> Result<(NodeId, Upgraded), NodeRequestError> {
         let query = item_number.map_or_else(String::new, |item_number| format!("?letter={item_number}"));
-        let (path, id) = (format!("{}{query}", route::RELAY), new_request_id());
+        let path = format!("{}{query}", route::RELAY);
+        let id = new_request_id();
         let request = self.shared.driver.pool.client().get(format!("{address}{path}"));
         let request = request
             .header(CONNECTION, "upgrade")

@@ -47,7 +47,8 @@ impl UserRequestSigner {
     /// string, encoded as it is sent.
     pub fn authorization(&self, method: &str, path: &str, body: BodyHash, id: RequestId) -> String {
         let UserRequestSigner { cluster, user, secret } = self;
-        let (key, at) = (secret.public().id(), UnixMillis(unix_millis()));
+        let key = secret.public().id();
+        let at = UnixMillis(unix_millis());
         let request = SignedRequestFields { cluster: *cluster, user: *user, key, method, path, body, at, id };
         request.sign(secret).to_string()
     }

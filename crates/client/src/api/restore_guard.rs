@@ -30,35 +30,45 @@ impl Cluster {
     /// Returns the configured nodes that are running with the data of `cluster` or of one of its `members`. Nodes are
     /// queried concurrently, and those that exceed the query timeout are treated as stopped.
     pub async fn find_running_nodes(&self, cluster: ClusterId, members: &BTreeSet<MemberId>) -> Vec<RunningNode> {
-        let probe = async |address: &String| {
-            let node = match self.get_patiently::<NodeStatus>(address, route::STATUS).await {
-                Ok(status) => {
-                    let is_member = members.contains(&MemberId { node: status.node, incarnation: status.incarnation });
-                    let is_same_cluster = status.cluster_id == Some(cluster.to_string());
-                    (is_member || is_same_cluster).then_some(Some(status.node))
-                }
-                Err(NodeRequestError::Connection(_) | NodeRequestError::Timeout(_)) => None,
+        let nodes = self.shared.nodes();
+        let probes = nodes.iter().map(|node| self.running_node_at(&node.url, cluster, members));
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the node at `address` if it is running and may hold the cluster's data.
+    async fn running_node_at(
+        &self,
+        address: &str,
+        cluster: ClusterId,
+        members: &BTreeSet<MemberId>,
+    ) -> Option<RunningNode> {
+        match self.get_patiently::<NodeStatus>(address, route::STATUS).await {
+            Ok(status) => {
+                let is_member = members.contains(&MemberId { node: status.node, incarnation: status.incarnation });
+                let is_same_cluster = status.cluster_id == Some(cluster.to_string());
+                let holds_data = is_member || is_same_cluster;
+                holds_data.then(|| RunningNode { address: address.to_owned(), node: Some(status.node) })
+            }
+            Err(NodeRequestError::Connection(_) | NodeRequestError::Timeout(_)) => None,
+            Err(_) => {
                 // The cluster ID is available even without the admin token, or when this client cannot parse the node's
                 // status format.
-                Err(_) => {
-                    match self.get_patiently::<ClusterIdentityResponse>(address, sharing_api::route::IDENTITY).await {
-                        Ok(identity) => (identity.cluster_id == cluster).then_some(None),
-                        // A node that also rejects this request, e.g. because it is busy, may belong to the cluster.
-                        Err(error) => {
-                            error.problem_code().is_some_and(|code| code != ProblemCode::NoClusterId).then_some(None)
-                        }
-                    }
-                }
-            };
-            node.map(|node| RunningNode { address: address.clone(), node })
-        };
-        join_all(self.shared.nodes().iter().map(|node| probe(&node.url))).await.into_iter().flatten().collect()
+                let identity = self.get_patiently::<ClusterIdentityResponse>(address, sharing_api::route::IDENTITY);
+                let may_hold_data = match identity.await {
+                    Ok(identity) => identity.cluster_id == cluster,
+                    // A node that also rejects this request, e.g. because it is busy, may belong to the cluster.
+                    Err(NodeRequestError::Refused(problem)) => problem.code != ProblemCode::NoClusterId,
+                    Err(_) => false,
+                };
+                may_hold_data.then(|| RunningNode { address: address.to_owned(), node: None })
+            }
+        }
     }
 
     /// Waits for the whole query timeout even if the node is silent, because mistaking it for stopped is unsafe.
     async fn get_patiently<T: DeserializeOwned>(&self, url: &str, path: &str) -> Result<T, NodeRequestError> {
-        let (request, limit) =
-            (self.unsigned_request(Method::GET, &format!("{url}{path}")), self.shared.settings.query_timeout);
+        let request = self.unsigned_request(Method::GET, &format!("{url}{path}"));
+        let limit = self.shared.settings.query_timeout;
         timeout(limit, http::send_for_json(request)).await.unwrap_or(Err(NodeRequestError::Timeout(limit)))
     }
 }

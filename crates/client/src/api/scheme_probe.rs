@@ -12,11 +12,15 @@ use super::settings::NodeAddress;
 /// Connect timeout, and response timeout for a local node. A node that is simulating a failure never responds.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The maximum number of bytes read from a response to a probe.
+const MAX_RESPONSE_BYTES: u64 = 4096;
+
 /// Switches all addresses from `http` to `https` if the first responding node uses TLS. All nodes of a cluster use the
 /// same scheme.
 pub fn detect_scheme(nodes: &mut [NodeAddress]) {
-    let plaintext_hosts = nodes.iter().filter_map(|node| node.url.strip_prefix("http://"));
-    if plaintext_hosts.filter_map(uses_tls).next() == Some(true) {
+    let mut plaintext_hosts = nodes.iter().filter_map(|node| node.url.strip_prefix("http://"));
+    let cluster_uses_tls = plaintext_hosts.find_map(uses_tls).unwrap_or(false);
+    if cluster_uses_tls {
         for node in nodes {
             if let Some(host) = node.url.strip_prefix("http://") {
                 node.url = format!("https://{host}");
@@ -27,14 +31,16 @@ pub fn detect_scheme(nodes: &mut [NodeAddress]) {
 
 /// Returns whether a node without TLS is running at a local address, as opposed to another program using the same port.
 pub fn is_node_at(host: &str) -> bool {
+    let Some(stream) = send_liveness_probe(host) else { return false };
     let mut response = Vec::new();
-    let result = send_liveness_probe(host).map(|stream| stream.take(4096).read_to_end(&mut response));
-    matches!(result, Some(Ok(_))) && response.ends_with(b"\r\n\r\nlive\n")
+    let result = stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response);
+    result.is_ok() && response.ends_with(b"\r\n\r\nlive\n")
 }
 
 /// Returns whether a node's URL accepts TCP connections.
 pub fn is_reachable(url: &str) -> bool {
-    connect(url.split_once("://").map_or(url, |(_, host)| host)).is_some()
+    let host = url.split_once("://").map_or(url, |(_, host)| host);
+    connect(host).is_some()
 }
 
 /// Detects TLS by sending a plaintext request, to which a TLS server responds with an alert or by closing the
@@ -42,7 +48,8 @@ pub fn is_reachable(url: &str) -> bool {
 fn uses_tls(host: &str) -> Option<bool> {
     let mut prefix = [0; 4];
     match send_liveness_probe(host)?.read(&mut prefix) {
-        Ok(n) => Some(!prefix[..n].starts_with(b"H")),
+        // A plaintext response starts with "HTTP", of which only the first byte may have arrived.
+        Ok(len) => Some(!prefix[..len].starts_with(b"H")),
         Err(error) if error.kind() == ErrorKind::ConnectionReset => Some(true),
         Err(_) => None,
     }

@@ -33,7 +33,7 @@ const DEFAULT_PORT: u16 = 8001;
 impl FromStr for NodeAddress {
     type Err = ClientError;
 
-    /// Parses `http://HOST:PORT`, `https://HOST:PORT`, `HOST:PORT`, `HOST` (port 8001) or `DEFAULT_PORT` (on this
+    /// Parses `http://HOST:PORT`, `https://HOST:PORT`, `HOST:PORT`, `HOST` (port 8001) or `PORT` (on this
     /// machine). The scheme defaults to `http` for loopback addresses and `https` otherwise.
     fn from_str(text: &str) -> Result<Self, ClientError> {
         let text = text.trim();
@@ -44,7 +44,9 @@ impl FromStr for NodeAddress {
         if !["http", "https"].contains(&url.scheme()) {
             return Err(invalid(format!("the scheme must be http or https, not {}", url.scheme())));
         }
-        if url.path() != "/" || url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() {
+        let ends_after_port = url.path() == "/" && url.query().is_none() && url.fragment().is_none();
+        let has_username = !url.username().is_empty();
+        if has_username || !ends_after_port {
             return Err(invalid("expected only a host and port".into()));
         }
         if !has_scheme && !is_loopback(&url) {
@@ -78,12 +80,14 @@ impl NodeAddress {
 
 /// Fills in the default host or port of an address without a scheme.
 fn with_host_and_port(text: &str) -> String {
-    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+    let is_port = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    if is_port {
         return format!("127.0.0.1:{text}");
     }
     if text.parse::<Ipv6Addr>().is_ok() {
         return format!("[{text}]:{DEFAULT_PORT}");
     }
+    // A colon introduces a port, unless it is inside the brackets of an IPv6 address.
     let after_ipv6_host = text.rsplit(']').next().unwrap_or(text);
     if after_ipv6_host.contains(':') { text.to_owned() } else { format!("{text}:{DEFAULT_PORT}") }
 }
@@ -93,13 +97,14 @@ fn with_host_and_port(text: &str) -> String {
 pub struct ClientSettings {
     /// All nodes of the cluster.
     pub nodes: Vec<NodeAddress>,
-    /// Overall deadline for a request, including retries and the wait for the link.
+    /// Overall deadline for a request, including retries and any wait for capacity on the client's network link.
     pub request_deadline: Duration,
-    /// Minimum time that an image job waits at a live node before it counts as overdue, and may be sent again. Any
-    /// job is overdue after this time or half of the request deadline without progress, whichever is longer.
+    /// Minimum time that an image job waits at a live node before it counts as overdue, and may be sent again. At the
+    /// latest, a job is overdue once it has made no progress for `max(attempt_timeout, request_deadline / 2)`.
     pub attempt_timeout: Duration,
-    /// Time to wait for the coordinator's placement while the client has no measurements of its own. A node that takes
-    /// longer to respond to an announcement is considered slow.
+    /// The client announces each job to the nodes, and the coordinator responds with the node that should run it. This
+    /// is the time to wait for that response while the client has no measurements of its own. A node that takes longer
+    /// to respond to an announcement is considered slow.
     pub announce_timeout: Duration,
     /// Minimum time after which an announcement to a silent node is aborted.
     pub announce_hang: Duration,
@@ -110,7 +115,7 @@ pub struct ClientSettings {
     pub back_off_base: Duration,
     /// Upper bound on the jitter, which is added to the delay that a node requests.
     pub back_off_cap: Duration,
-    /// Maximum number of concurrent image jobs. Further jobs wait, and so do those that the link has no room for.
+    /// Maximum number of concurrent image jobs. Further jobs wait. Jobs also wait while the network link is saturated.
     pub upload_limit: usize,
     /// Maximum size of a result image, in bytes.
     pub answer_limit: u64,
@@ -139,23 +144,30 @@ pub struct ClientCredentials {
 
 impl ClientCredentials {
     /// Loads credentials from files. Explicit paths must exist, while files in the configured secrets directory are
-    /// optional. For a cluster on other machines, the default is a bundle in the working directory.
+    /// optional. For a cluster on other machines, see [`credentials_directory`].
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
     pub fn load(config: &ClusterConfig, token: Option<&Path>, ca: Option<&Path>) -> Result<Self, SecretsError> {
         let directory = credentials_directory(config);
-        let configured_path = |name| Some(directory.join(name)).filter(|path: &PathBuf| path.exists());
-        let token = token.map(Path::to_owned).or_else(|| configured_path(ADMIN_TOKEN_FILE));
-        let ca_next_to_token =
-            || token.as_ref().map(|token| token.with_file_name(CA_CERT_FILE)).filter(|path| path.exists());
-        let ca_path = ca.map(Path::to_owned).or_else(ca_next_to_token).or_else(|| configured_path(CA_CERT_FILE));
-        let authorities = ca_path.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
-        Ok(ClientCredentials {
-            cluster: authorities.first().and_then(cluster_name_from_ca),
-            authorities,
-            token: token.as_deref().map(AdminToken::read).transpose()?,
-        })
+        let token_path = match token {
+            Some(path) => Some(path.to_owned()),
+            None => existing_path(directory.join(ADMIN_TOKEN_FILE)),
+        };
+        let ca_path = match ca {
+            Some(path) => Some(path.to_owned()),
+            None => default_ca_path(token_path.as_deref(), &directory),
+        };
+
+        let mut credentials = ClientCredentials::default();
+        if let Some(path) = ca_path {
+            credentials.authorities = read_certificates(&path)?;
+            credentials.cluster = credentials.authorities.first().and_then(cluster_name_from_ca);
+        }
+        if let Some(path) = token_path {
+            credentials.token = Some(AdminToken::read(&path)?);
+        }
+        Ok(credentials)
     }
 
     /// Adds the expected cluster name and, if the connection is secure, the admin token to an unsigned request.
@@ -179,20 +191,37 @@ impl ClientCredentials {
     fn token_for(&self, url: &str) -> Option<&AdminToken> {
         let token = self.token.as_ref()?;
         let url = Url::parse(url).ok()?;
-        (is_loopback(&url) || url.scheme() == "https").then_some(token)
+        let is_secure = is_loopback(&url) || url.scheme() == "https";
+        is_secure.then_some(token)
     }
 }
 
-/// Returns the directory with the secrets of the configured cluster, which may not exist.
+/// Looks for the CA certificate next to the admin token, and then in `directory`.
+fn default_ca_path(token_path: Option<&Path>, directory: &Path) -> Option<PathBuf> {
+    if let Some(token_path) = token_path
+        && let Some(ca_path) = existing_path(token_path.with_file_name(CA_CERT_FILE))
+    {
+        return Some(ca_path);
+    }
+    existing_path(directory.join(CA_CERT_FILE))
+}
+
+fn existing_path(path: PathBuf) -> Option<PathBuf> {
+    path.exists().then_some(path)
+}
+
+/// Returns the directory with the secrets of the configured cluster. The directory may not exist.
+///
+/// For a cluster on other machines, falls back to a secrets bundle that was copied to the working directory.
 pub fn credentials_directory(config: &ClusterConfig) -> PathBuf {
     let configured = config.secrets_directory();
-    let is_remote = config.nodes.iter().any(|node| !node.http.is_loopback());
-    if !is_remote || config.secrets.is_some() || configured.exists() {
+    let is_local = config.nodes.iter().all(|node| node.http.is_loopback());
+    if is_local || config.secrets.is_some() || configured.exists() {
         return configured;
     }
-    let bundles = config.nodes.iter().map(|node| format!("node-{}", node.id));
-    let mut directories = bundles.chain(["secrets/operator", "."].map(str::to_owned)).map(PathBuf::from);
-    directories.find(|directory| directory.join(CA_CERT_FILE).exists()).unwrap_or(configured)
+    let node_bundles = config.nodes.iter().map(|node| PathBuf::from(format!("node-{}", node.id)));
+    let mut candidates = node_bundles.chain([PathBuf::from("secrets/operator"), PathBuf::from(".")]);
+    candidates.find(|directory| directory.join(CA_CERT_FILE).exists()).unwrap_or(configured)
 }
 
 impl ClientSettings {

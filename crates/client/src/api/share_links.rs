@@ -1,4 +1,4 @@
-//! Share link API.
+//! Share link API. A share link lets a recipient view images in a browser, without registering as a user.
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::inbox::InboxResponse;
@@ -55,13 +55,7 @@ impl Cluster {
         signer: &UserRequestSigner,
         number: u64,
     ) -> Result<InboxResponse, ClientError> {
-        self.send_signed(
-            signer,
-            new_request_id(),
-            Method::DELETE,
-            &format!("{}?number={number}", route::SHARE_LINKS),
-            Vec::new(),
-        )
-        .await
+        let path = format!("{}?number={number}", route::SHARE_LINKS);
+        self.send_signed(signer, new_request_id(), Method::DELETE, &path, Vec::new()).await
     }
 }

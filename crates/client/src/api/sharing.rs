@@ -1,4 +1,6 @@
 //! User and rights API. Requests go to the leader and carry either a user's signature or the admin token.
+//!
+//! An image's rights say who may view it, and how often. They are stored in the ledger, the cluster's replicated state.
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
@@ -164,7 +166,8 @@ impl Cluster {
         image: ImageId,
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, ClientError> {
-        self.post_repeatable(signer, id, &route::IMAGE_RIGHTS.replace("{image}", &image.to_string()), &action).await
+        let path = route::IMAGE_RIGHTS.replace("{image}", &image.to_string());
+        self.post_repeatable(signer, id, &path, &action).await
     }
 
     /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried.
@@ -182,13 +185,23 @@ impl Cluster {
             Err(error) => return (Vec::new(), Err(error)),
         };
         let trace = |base: &str| attempted_urls.lock().push(base.to_owned());
-        let result = self.send_signed_traced(signer, id, (Method::POST, route::RIGHTS), body, None, trace).await;
+        let call = SignedCall { signer, id, method: Method::POST, path: route::RIGHTS, body, guard: None };
+        let result = self.send_signed_traced(call, trace).await;
+
         let mut attempted_urls = attempted_urls.into_inner();
-        if let Ok((responder, _)) | Err(ClientError::Exchange { address: responder, .. }) = &result {
-            move_responder_last(&mut attempted_urls, responder);
+        match &result {
+            Ok((url, _)) => move_responder_last(&mut attempted_urls, url),
+            Err(ClientError::Exchange { address, .. }) => move_responder_last(&mut attempted_urls, address),
+            Err(_) => {}
         }
-        let node = |url: &String| self.shared.nodes().iter().find(|node| node.url == *url).and_then(|node| node.node);
-        (attempted_urls.iter().map(node).collect(), result.map(|(_, response)| response))
+        let attempted_nodes = attempted_urls.iter().map(|url| self.node_id_at(url)).collect();
+        (attempted_nodes, result.map(|(_, response)| response))
+    }
+
+    /// Returns the ID of the configured node at `url`, if it is known.
+    fn node_id_at(&self, url: &str) -> Option<NodeId> {
+        let address = self.shared.nodes().into_iter().find(|address| address.url == url)?;
+        address.node
     }
 
     /// Reads an image's rights without spending a view.
@@ -208,8 +221,7 @@ impl Cluster {
     pub async fn images(&self, signer: &UserRequestSigner, id: RequestId) -> Result<Vec<OwnedImage>, ClientError> {
         let mut images: Vec<OwnedImage> = Vec::new();
         loop {
-            let after = images.last().map(|last| last.image);
-            let after = after.map_or(String::new(), |after: ImageId| format!("?after={after}"));
+            let after = images.last().map_or(String::new(), |last| format!("?after={}", last.image));
             let path = format!("{}{after}", route::IMAGES);
             let page: OwnedImageList = self.send_signed(signer, id, Method::GET, &path, Vec::new()).await?;
             let is_last = !page.more || page.images.is_empty();
@@ -240,8 +252,8 @@ impl Cluster {
         self.send_signed(signer, id, Method::POST, path, to_json(body)?).await
     }
 
-    /// Posts a signed request that is safe to retry after any pause: a read, or an action on an image, whose record keeps
-    /// the request ID.
+    /// Posts a signed request that is safe to retry at any time. That holds for reads, and for actions on an image,
+    /// because the image's record stores their request IDs.
     async fn post_repeatable<T: DeserializeOwned + Send>(
         &self,
         signer: &UserRequestSigner,
@@ -249,13 +261,13 @@ impl Cluster {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, ClientError> {
-        let (_, response) =
-            self.send_signed_traced(signer, id, (Method::POST, path), to_json(body)?, None, |_| {}).await?;
+        let call = SignedCall { signer, id, method: Method::POST, path, body: to_json(body)?, guard: None };
+        let (_, response) = self.send_signed_traced(call, |_| {}).await?;
         Ok(response)
     }
 
-    /// Sends a signed request. Retries reuse the request ID but get a fresh signature, so only a [`WriteGuard`] limits
-    /// their age.
+    /// Sends a signed request. Retries reuse the request ID but get a fresh signature, so they never expire. For a
+    /// write, a [`WriteGuard`] stops them before the cluster can forget the ID.
     pub(super) async fn send_signed<T: DeserializeOwned + Send>(
         &self,
         signer: &UserRequestSigner,
@@ -264,8 +276,10 @@ impl Cluster {
         path: &str,
         body: Vec<u8>,
     ) -> Result<T, ClientError> {
-        let guard = (method != Method::GET).then(WriteGuard::default);
-        let (_, response) = self.send_signed_traced(signer, id, (method, path), body, guard.as_ref(), |_| {}).await?;
+        let is_write = method != Method::GET;
+        let guard = is_write.then(WriteGuard::default);
+        let call = SignedCall { signer, id, method, path, body, guard: guard.as_ref() };
+        let (_, response) = self.send_signed_traced(call, |_| {}).await?;
         Ok(response)
     }
 
@@ -273,13 +287,10 @@ impl Cluster {
     /// and also returns the URL that responded.
     async fn send_signed_traced<T: DeserializeOwned + Send>(
         &self,
-        signer: &UserRequestSigner,
-        id: RequestId,
-        (method, path): (Method, &str),
-        body: Vec<u8>,
-        guard: Option<&WriteGuard>,
+        call: SignedCall<'_>,
         trace: impl Fn(&str) + Sync,
     ) -> Result<(String, T), ClientError> {
+        let SignedCall { signer, id, method, path, body, guard } = call;
         let hash = BodyHash::from_body(&body);
         let build = |base: &str| -> RequestBuilder {
             trace(base);
@@ -298,12 +309,25 @@ impl Cluster {
     }
 }
 
+/// A call to the leader whose attempts are each signed separately.
+struct SignedCall<'a> {
+    signer: &'a UserRequestSigner,
+    id: RequestId,
+    method: Method,
+    path: &'a str,
+    /// The JSON body, which is empty if the request has none.
+    body: Vec<u8>,
+    /// Limits how long the call is retried. `None` if a retry is safe at any time.
+    guard: Option<&'a WriteGuard>,
+}
+
 async fn read_url_and_json<T: DeserializeOwned>(response: reqwest::Response) -> Result<(String, T), NodeRequestError> {
     let url = response.url().to_string();
     Ok((url, http::read_json(response).await?))
 }
 
-/// Moves the last attempt at the responder's node to the end, because an attempt can finish before its hedges.
+/// Moves the responding node's last attempt to the end of the list. Attempts can overlap, so the attempt that got the
+/// response may not be the one that started last.
 fn move_responder_last(attempted_urls: &mut [String], responder: &str) {
     let origin = |url: &str| reqwest::Url::parse(url).ok().map(|url| url.origin());
     if let Some(index) = attempted_urls.iter().rposition(|url| origin(url) == origin(responder)) {

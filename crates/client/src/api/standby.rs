@@ -1,6 +1,7 @@
-//! Puts nodes into standby and returns them to service.
+//! Puts nodes into standby and returns them to service. A node in standby keeps running and accepts a restart command,
+//! but does not vote or process jobs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use image_cloud_base::id::NodeId;
@@ -47,7 +48,8 @@ pub struct NodeRestartOutcome {
 impl RemainingVoters {
     /// Returns whether any other voter is already unavailable.
     pub fn is_degraded(&self) -> bool {
-        self.taking_part.len() + 1 < self.voters
+        let other_voters = self.voters.saturating_sub(1);
+        self.taking_part.len() < other_voters
     }
 
     /// Returns whether the remaining voters can elect a coordinator and commit writes.
@@ -62,27 +64,32 @@ impl Cluster {
     /// # Errors
     /// Fails if no node responds.
     pub async fn remaining_voters(&self, node: NodeId) -> Result<RemainingVoters, ClientError> {
-        let (members, reports) = (self.members().await?, self.status().await);
-        let is_participating =
-            |status: &NodeStatus| !is_leaving(status) && !status.is_outsider && status.without_quorum_ms.is_none();
+        let members = self.members().await?;
+        let reports = self.status().await;
         let voters = members.members.iter().filter(|member| member.role == MemberRole::Voter);
         let voters: BTreeSet<NodeId> = voters.map(|voter| voter.node).collect();
-        let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
-        let remaining =
-            statuses.filter(|status| status.node != node && voters.contains(&status.node) && is_participating(status));
-        let cut_peers =
-            |status: &NodeStatus| status.faults.iter().filter(|fault| fault.is_cut()).map(|fault| fault.peer).collect();
-        let partitions =
-            network_faults::find_partitions(&remaining.map(|status| (status.node, cut_peers(status))).collect());
+
+        // Injected link faults may partition the remaining voters. Only the largest partition counts.
+        let mut cut_peers_by_voter = BTreeMap::new();
+        for report in &reports {
+            let Ok(status) = &report.result else { continue };
+            let is_other_voter = status.node != node && voters.contains(&status.node);
+            if is_other_voter && is_participating(status) {
+                cut_peers_by_voter.insert(status.node, cut_peers(status));
+            }
+        }
+        let partitions = network_faults::find_partitions(&cut_peers_by_voter);
         let taking_part = partitions.into_iter().max_by_key(BTreeSet::len).unwrap_or_default();
+
         // A cluster that has not been initialized has no voters and therefore no quorum to lose.
         let majority = if voters.is_empty() { 0 } else { majority(voters.len()) };
         Ok(RemainingVoters { taking_part, majority, voters: voters.len() })
     }
 
-    /// Returns whether enough of these voters have been shut down since they were counted that the rest is not a
-    /// quorum. Unresponsive voters are not counted as shut down.
-    pub async fn has_lost_quorum_since(&self, RemainingVoters { taking_part, majority, .. }: &RemainingVoters) -> bool {
+    /// Returns whether `voters` lack a quorum without those that have been shut down in the meantime. Unresponsive
+    /// voters do not count as shut down.
+    pub async fn has_lost_quorum_since(&self, voters: &RemainingVoters) -> bool {
+        let RemainingVoters { taking_part, majority, .. } = voters;
         let reports = self.status().await;
         let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
         let leaving = statuses.filter(|status| is_leaving(status) && taking_part.contains(&status.node)).count();
@@ -111,7 +118,8 @@ impl Cluster {
     /// Fails if the node is unknown, does not respond, rejects the command or has not finished after a minute.
     pub async fn shut_down(&self, node: NodeId) -> Result<(), ClientError> {
         self.send_standby_command(node, route::SHUTDOWN).await?;
-        self.wait_until(node, |status| status.stands_by).await.map(drop)
+        self.wait_until(node, |status| status.stands_by).await?;
+        Ok(())
     }
 
     /// Returns a standby node to service and waits until it has caught up.
@@ -124,12 +132,15 @@ impl Cluster {
         // A node accepts jobs before it has caught up, and cannot catch up without a coordinator.
         loop {
             let status = self.wait_until(node, |status| status.state == NodeState::Active && !status.stands_by).await?;
-            if status.coordinator.is_none() || self.ready_for_store(node).await.is_ok() {
-                return Ok(NodeRestartOutcome { stood_by, has_caught_up: status.coordinator.is_some() });
+            if status.coordinator.is_none() {
+                return Ok(NodeRestartOutcome { stood_by, has_caught_up: false });
+            }
+            if self.ready_for_store(node).await.is_ok() {
+                return Ok(NodeRestartOutcome { stood_by, has_caught_up: true });
             }
             if now() >= deadline {
-                let (state, seconds) = (NodeState::Recovering, STATE_CHANGE_TIMEOUT.as_secs());
-                return Err(ClientError::NotYet { node, state, seconds });
+                let seconds = STATE_CHANGE_TIMEOUT.as_secs();
+                return Err(ClientError::NotYet { node, state: NodeState::Recovering, seconds });
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -168,6 +179,17 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Returns whether a node is an active member that is in contact with a quorum.
+fn is_participating(status: &NodeStatus) -> bool {
+    let has_quorum = status.without_quorum_ms.is_none();
+    has_quorum && !is_leaving(status) && !status.is_outsider
+}
+
+/// Returns the peers from which injected faults cut a node off.
+fn cut_peers(status: &NodeStatus) -> BTreeSet<NodeId> {
+    status.faults.iter().filter(|fault| fault.is_cut()).map(|fault| fault.peer).collect()
 }
 
 /// Returns whether a node is in standby or draining its jobs before entering it.

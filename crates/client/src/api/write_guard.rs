@@ -1,4 +1,7 @@
-//! Applies a [`RetryWindow`] to the attempts of one write.
+//! Stops a write's retries before they could apply it twice.
+//!
+//! The cluster detects a duplicate by its request ID, but remembers the ID only for a limited time. Once an attempt may
+//! have been applied, further attempts are therefore safe only within a [`RetryWindow`].
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -17,15 +20,17 @@ use super::http;
 
 const CHECK_FIRST: &str = "check whether it was applied before you send it again";
 
+/// Enforces the retry window for the attempts of one write.
 #[derive(Default)]
 pub(super) struct WriteGuard {
     window: Mutex<RetryWindow>,
-    /// The node of the first attempt that came too late.
+    /// The URL of the first attempt that was stopped because the window had closed.
     stopped_at: SetOnce<String>,
 }
 
 impl WriteGuard {
-    /// Sends one attempt to the node at `url`. If it is too late for that, never resolves, and [`Self::stopped`] does.
+    /// Sends one attempt to the node at `url`. If the window has closed, this future stays pending forever, so the
+    /// caller must also wait for [`Self::stopped`].
     pub async fn send(&self, url: &str, request: RequestBuilder) -> Result<Response, NodeRequestError> {
         let attempt = self.window.lock().start_attempt(now_with_sleep());
         let mut response = pin!(http::send(request));
@@ -39,13 +44,14 @@ impl WriteGuard {
             Poll::Pending
         });
         let result = guarded.await;
-        if result.as_ref().is_err_and(|error| !error.is_outcome_unknown()) {
+        let certainly_not_applied = result.as_ref().is_err_and(|error| !error.is_outcome_unknown());
+        if certainly_not_applied {
             self.window.lock().rule_out(attempt);
         }
         result
     }
 
-    /// Resolves with the write's error once an attempt has come too late.
+    /// Resolves with the write's error once an attempt has been stopped because the window had closed.
     pub async fn stopped(&self) -> ClientError {
         let address = self.stopped_at.wait().await.clone();
         let detail = format!(

@@ -1,4 +1,7 @@
 //! Finds the addresses at which this computer and the cluster of a join code reach each other.
+//!
+//! The membership records one address for each node. A join code also lists further addresses, on which a node listens
+//! only temporarily. Redeeming the code at such an address makes the node move there.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,34 +21,38 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Connects to the members at their recorded addresses, and returns this computer's address on their network.
 ///
-/// A code also lists addresses on which a node listens only for now. If no other responds, redeeming the code at one of
-/// them makes the node move there.
+/// If no recorded address is reachable, moves a node to an address that is.
 pub async fn contact(code: &JoinCode) -> Result<(Cluster, Option<IpAddr>), JoinError> {
-    let (listed, responding) = Cluster::for_join_code(code, &code.nodes).await?;
-    // Without a response, redeeming the code reports the cause.
-    let recorded = recorded_addresses(&listed).await.unwrap_or_else(|| code.nodes.clone());
-    let (cluster, member) = match Cluster::for_join_code(code, &recorded).await {
+    let (listed_nodes, responding) = Cluster::for_join_code(code, &code.nodes).await?;
+    // If this query fails, continue with the code's addresses. The caller learns the cause when it redeems the code.
+    let recorded = recorded_addresses(&listed_nodes).await.unwrap_or_else(|| code.nodes.clone());
+    let (cluster, member_address) = match Cluster::for_join_code(code, &recorded).await {
         Ok(reached) => reached,
         Err(_) => {
+            // Make the node that responded move to the address at which it did.
             let (node, _) = Cluster::for_join_code(code, std::slice::from_ref(&responding)).await?;
             node.redeem(code, None).await?;
-            let moved = timeout(MOVE_TIMEOUT, wait_until_recorded(&node, &responding)).await.map_err(|_| {
-                JoinError::Network(format!(
+            let Ok(new_addresses) = timeout(MOVE_TIMEOUT, wait_until_recorded(&node, &responding)).await else {
+                return Err(JoinError::Network(format!(
                     "a node responds at {responding}, but the cluster uses {}, which this computer cannot reach; hint: \
                      connect this computer to that network",
                     format_list(&recorded)
-                ))
-            })?;
-            Cluster::for_join_code(code, &moved).await?
+                )));
+            };
+            Cluster::for_join_code(code, &new_addresses).await?
         }
     };
-    Ok((cluster, member.to_socket_addr().and_then(|member| route_source(member.ip()))))
+    let local_ip = member_address.to_socket_addr().and_then(|address| route_source(address.ip()));
+    Ok((cluster, local_ip))
 }
 
+/// Waits until the membership includes `address`, and returns all of its addresses.
 async fn wait_until_recorded(node: &Cluster, address: &HostAndPort) -> Vec<HostAndPort> {
     loop {
         sleep(POLL_INTERVAL).await;
-        if let Some(recorded) = recorded_addresses(node).await.filter(|recorded| recorded.contains(address)) {
+        if let Some(recorded) = recorded_addresses(node).await
+            && recorded.contains(address)
+        {
             return recorded;
         }
     }

@@ -1,4 +1,7 @@
 //! What the data directory holds before `create` or `join`, and how a new node takes its place.
+//!
+//! With `--start-over`, or if no other computer needs them, the previous contents are moved aside, to a numbered
+//! subdirectory `old-N`. The nodes whose data has been or will be moved there are this computer's "earlier nodes".
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,12 +19,16 @@ use image_cloud_base::protocol::membership::MemberStatus;
 use super::JoinError;
 use crate::node_runner::NodeRunnerError;
 
+/// A callback that moves the data directory's contents to `old-N`.
 type MoveAside<'a> = Box<dyn FnMut() -> Result<(), JoinError> + 'a>;
 
+/// The contents of the data directory.
 pub struct ExistingData<'a> {
+    /// The members whose data the directory holds.
     members: Vec<MemberId>,
+    /// Whether the contents may be moved aside.
     pub(super) can_move: bool,
-    /// Owns the directory's lock. The error says why it could not be taken.
+    /// The callback, which owns the directory's lock, or the reason why the directory could not be locked.
     move_aside: Result<MoveAside<'a>, String>,
 }
 
@@ -40,8 +47,12 @@ impl<'a> ExistingData<'a> {
         ExistingData { members: Vec::new(), can_move: false, move_aside: Err(reason) }
     }
 
+    /// Fails if the directory could not be locked.
     pub(super) fn require_lock(&self) -> Result<(), JoinError> {
-        self.move_aside.as_ref().map(drop).map_err(|reason| JoinError::Unavailable(reason.clone()))
+        match &self.move_aside {
+            Ok(_) => Ok(()),
+            Err(reason) => Err(JoinError::Unavailable(reason.clone())),
+        }
     }
 
     /// Fails unless the directory is empty, or its contents can be moved.
@@ -58,13 +69,14 @@ impl<'a> ExistingData<'a> {
         if self.can_move || is_empty { self.require_lock() } else { Err(occupied(config)) }
     }
 
+    /// Whether the directory holds the data of one of `members`.
     pub(super) fn belongs_to_any(&self, members: &[MemberStatus]) -> bool {
         members
             .iter()
             .any(|member| self.members.contains(&MemberId { node: member.node, incarnation: member.incarnation }))
     }
 
-    /// Installs the secrets that `fill` writes. The previous contents move only once those are complete.
+    /// Installs the secrets that `fill` writes. The previous contents are moved aside only after `fill` succeeds.
     pub(super) fn replace(
         &mut self,
         config: &ClusterConfig,
@@ -72,14 +84,18 @@ impl<'a> ExistingData<'a> {
     ) -> Result<(), JoinError> {
         shared_files::create_atomically(&config.secrets_directory(), |directory| {
             fill(directory)?;
-            match &mut self.move_aside {
-                Ok(move_aside) if self.can_move => move_aside(),
-                _ => self.require_lock(),
+            self.require_lock()?;
+            if self.can_move
+                && let Ok(move_aside) = &mut self.move_aside
+            {
+                move_aside()?;
             }
+            Ok(())
         })
     }
 }
 
+/// Returns the error for a data directory that belongs to another cluster.
 pub(super) fn occupied(config: &ClusterConfig) -> JoinError {
     JoinError::Usage(format!(
         "{} belongs to another cluster; hint: stop its nodes and add --start-over, which keeps the old data, or run this \
@@ -96,28 +112,56 @@ pub(super) fn is_same_cluster(directory: &Path, code: &JoinCode) -> bool {
 
 /// Returns the secrets directories of this computer's earlier nodes of the same cluster, latest first.
 fn earlier_secrets(config: &ClusterConfig, code: &JoinCode) -> impl Iterator<Item = PathBuf> {
-    let entries = fs::read_dir(&config.data).into_iter().flatten().flatten();
-    let mut numbers: Vec<u32> =
-        entries.filter_map(|entry| entry.file_name().to_str()?.strip_prefix("old-")?.parse().ok()).collect();
+    let mut directories = vec![config.secrets_directory()];
+    for number in old_directory_numbers(&config.data).into_iter().rev() {
+        directories.push(config.data.join(format!("old-{number}")).join("cluster"));
+    }
+    directories.into_iter().filter(|path| is_same_cluster(path, code))
+}
+
+/// Returns the number of each `old-N` entry in the data directory, in ascending order.
+fn old_directory_numbers(data: &Path) -> Vec<u32> {
+    let Ok(entries) = fs::read_dir(data) else { return Vec::new() };
+    let mut numbers = Vec::new();
+    for entry in entries.flatten() {
+        if let Some(name) = entry.file_name().to_str()
+            && let Some(suffix) = name.strip_prefix("old-")
+            && let Ok(number) = suffix.parse()
+        {
+            numbers.push(number);
+        }
+    }
     numbers.sort_unstable();
-    let moved = numbers.into_iter().map(|number| config.data.join(format!("old-{number}")).join("cluster"));
-    moved.chain([config.secrets_directory()]).rev().filter(|path| is_same_cluster(path, code))
+    numbers
 }
 
+/// Returns the IDs and addresses of the earlier nodes of the same cluster. Skips unreadable records.
 pub(super) fn earlier_nodes(config: &ClusterConfig, code: &JoinCode) -> Vec<ConfiguredNode> {
-    let load = |secrets| JoinedNode::load(&ClusterConfig { secrets: Some(secrets), ..config.clone() }).ok()?;
-    earlier_secrets(config, code).filter_map(load).map(|joined| joined.current().clone()).collect()
+    let mut nodes = Vec::new();
+    for secrets in earlier_secrets(config, code) {
+        let earlier_config = ClusterConfig { secrets: Some(secrets), ..config.clone() };
+        if let Ok(Some(joined)) = JoinedNode::load(&earlier_config) {
+            nodes.push(joined.current().clone());
+        }
+    }
+    nodes
 }
 
-/// Starts a new ring with the keys of the earlier nodes, which may be the only copies, and the latest one's retirements.
+/// Merges the cluster keys of the earlier nodes into the directory `new`, because they may be the only copies. The
+/// latest of those nodes determines which keys are marked as retired.
 pub(super) fn copy_earlier_keys(
     config: &ClusterConfig,
     code: &JoinCode,
     new: &SecretDirectory,
 ) -> Result<(), SecretsError> {
     let names = [CLUSTER_KEY_FILE, OLD_KEYS_FILE];
-    // A damaged ring is a reason to start over, and it is preserved.
-    let mut intact =
-        earlier_secrets(config, code).filter(|path| read_cluster_keys(&path.join(CLUSTER_KEY_FILE)).is_ok());
-    intact.try_for_each(|path| shared_files::write(new, &names, &shared_files::read(&path, &names)?))
+    for path in earlier_secrets(config, code) {
+        // Damaged keys may be why the user is starting over, so skip them. Their files are preserved in `old-N`.
+        if read_cluster_keys(&path.join(CLUSTER_KEY_FILE)).is_err() {
+            continue;
+        }
+        let contents = shared_files::read(&path, &names)?;
+        shared_files::write(new, &names, &contents)?;
+    }
+    Ok(())
 }

@@ -1,8 +1,8 @@
 //! Sets up this computer for a cluster on several computers: `cloud-node create`, `join` and `code`, and `client join`.
 //!
-//! A node joins in two steps. [`prepare_node`] checks everything that can fail for good, and then writes the secrets and
-//! the node's record at once. [`finish_joining`] adds the running node to the membership. It needs no code, so any later
-//! start can complete it.
+//! A node joins in two steps. [`prepare_node`] checks everything that can fail permanently, and then writes the secrets
+//! and the node's record together. [`finish_joining`] adds the running node to the membership. The second step does not
+//! need the join code, so it can resume whenever the node starts.
 
 mod contact;
 mod existing_data;
@@ -23,6 +23,10 @@ use crate::keystore::KeyStore;
 use crate::node_runner::{NodeRunnerError, SelectedCluster};
 use crate::{ClientCredentials, ClientError, ClientSettings, Cluster, selection};
 
+/// The deadline for requests to the cluster of this computer's node.
+const REQUEST_DEADLINE: Duration = Duration::from_secs(8);
+
+/// The failure of a command that creates or joins a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
@@ -56,7 +60,11 @@ impl From<ConfigError> for JoinError {
 
 impl JoinError {
     pub fn is_usage_error(&self) -> bool {
-        matches!(self, JoinError::Usage(_)) || matches!(self, JoinError::Local(error) if error.is_usage_error())
+        match self {
+            JoinError::Usage(_) => true,
+            JoinError::Local(error) => error.is_usage_error(),
+            _ => false,
+        }
     }
 }
 
@@ -66,13 +74,19 @@ impl JoinError {
 /// Fails if the cluster is unreachable or rejects the code.
 pub async fn join_as_administrator(code: &JoinCode, store: &KeyStore) -> Result<ClusterConnectionDetails, JoinError> {
     let (cluster, _) = contact::contact(code).await?;
-    let (response, identity) = (cluster.redeem(code, None).await?, cluster.identity().await?);
+    let response = cluster.redeem(code, None).await?;
+    let identity = cluster.identity().await?;
     store.save_admin_files(identity.cluster_id, &response.secrets)?;
     store.remember_cluster(&cluster, &identity)?;
     selection::record_join(store, identity.cluster_id)?;
-    let missing =
-        || JoinError::Network("the cluster has no TLS address; hint: check `http.tls` on its nodes".to_owned());
-    store.find_cluster(identity.cluster_id)?.ok_or_else(missing)
+
+    // The store records only clusters that use TLS.
+    match store.find_cluster(identity.cluster_id)? {
+        Some(details) => Ok(details),
+        None => {
+            Err(JoinError::Network("the cluster has no TLS address; hint: check `http.tls` on its nodes".to_owned()))
+        }
+    }
 }
 
 /// Creates a join code for the cluster whose node is on this computer. It replaces the previous code.
@@ -91,6 +105,7 @@ pub async fn revoke_code(selected: &SelectedCluster) -> Result<(), JoinError> {
     Ok(connect(selected)?.revoke_join_code().await?)
 }
 
+/// Creates a client that uses the admin token of this computer's node.
 fn connect(selected: &SelectedCluster) -> Result<Cluster, JoinError> {
     let credentials = ClientCredentials::load(&selected.config, None, None)?;
     if credentials.token.is_none() {
@@ -100,5 +115,5 @@ fn connect(selected: &SelectedCluster) -> Result<Cluster, JoinError> {
         )));
     }
     let settings = ClientSettings::new(selected.addresses()?, rand::random());
-    Ok(Cluster::new(ClientSettings { credentials, request_deadline: Duration::from_secs(8), ..settings })?)
+    Ok(Cluster::new(ClientSettings { credentials, request_deadline: REQUEST_DEADLINE, ..settings })?)
 }

@@ -1,11 +1,15 @@
 //! Prepares the data directory of a new node, and makes the node a voter.
+//!
+//! The node's record, a [`JoinedNode`], holds its addresses and the stage that its join has reached. If the directory
+//! already has a record, repeating the command resumes that node: it keeps its ID, and only its addresses are updated.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::config::secrets::shared_files::{self, NODE_FILES};
+use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinStage, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net;
@@ -26,28 +30,38 @@ use crate::{ClientSettings, Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
 /// The HTTP port of the first node on a computer.
 const FIRST_PORT: u16 = 8001;
 
+/// The backlog of the sockets that occupy a new node's ports while it is prepared.
+const LISTEN_BACKLOG: i32 = 16;
+
+/// The placeholder ID for an address from a join code. The real ID is not needed to reach the node.
+const UNKNOWN_NODE_ID: NodeId = NodeId(u16::MAX);
+
 /// Timeout for connecting to a member's port. It covers one lost packet.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Number of consecutive failed attempts after which [`finish_joining`] reports the error. The first few may precede the
-/// node's start, or collide with another join.
+/// Number of consecutive failed attempts after which [`finish_joining`] reports the error. The first few may precede
+/// the node's start, or collide with another join.
 const QUIET_ATTEMPTS: u32 = 15;
 
 /// Where a new node listens.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeLocation {
     pub host: IpAddr,
-    /// Whether the user has chosen `host`. Otherwise it is a guess, which any evidence replaces.
+    /// Whether the user has chosen `host`. Otherwise it is a guess, which a detected address replaces.
     pub is_explicit: bool,
     /// The HTTP port. `None` selects the first free one from 8001.
     pub port: Option<u16>,
 }
 
 impl NodeLocation {
-    fn corrected_by(self, evidence: Option<IpAddr>) -> NodeLocation {
-        NodeLocation { host: evidence.filter(|_| !self.is_explicit).unwrap_or(self.host), ..self }
+    /// Replaces a guessed host with `detected_host`, if there is one.
+    fn corrected_by(self, detected_host: Option<IpAddr>) -> NodeLocation {
+        match detected_host {
+            Some(host) if !self.is_explicit => NodeLocation { host, ..self },
+            _ => self,
+        }
     }
 }
 
@@ -60,7 +74,9 @@ pub fn prepare_first_node(
     location: NodeLocation,
     mut data: ExistingData<'_>,
 ) -> Result<JoinedNode, JoinError> {
-    match if data.can_move { None } else { JoinedNode::load(config)? } {
+    // Data that may be moved aside is replaced instead of resumed.
+    let existing = if data.can_move { None } else { JoinedNode::load(config)? };
+    match existing {
         Some(joined) if joined.stage == JoinStage::Create || can_repeat_create(config, &joined, location) => {
             data.require_lock()?;
             return resume(config, joined, location, None, &[]);
@@ -75,6 +91,7 @@ pub fn prepare_first_node(
         }
         None => data.require_room(config)?,
     }
+
     let (addresses, _sockets) = bind(config, location, &[])?;
     let node = configured_node(NodeId(1), addresses);
     let joined = JoinedNode {
@@ -87,16 +104,21 @@ pub fn prepare_first_node(
     Ok(joined)
 }
 
-/// Whether `create` continues the cluster: while no other node has joined, or to change node 1's `--address`.
+/// Whether `create` may resume a node that is already a voter. It may while no other node has joined, or in order to
+/// set or clear node 1's `--address`.
 fn can_repeat_create(config: &ClusterConfig, joined: &JoinedNode, location: NodeLocation) -> bool {
-    let changes_address = joined.id() == NodeId(1) && (location.is_explicit || joined.has_one_address == Some(true));
-    joined.stage == JoinStage::Done
-        && (joined.nodes.len() == 1 || changes_address)
-        && config.node_directory(joined.id()).exists()
+    if joined.stage != JoinStage::Done {
+        return false;
+    }
+    let is_only_node = joined.nodes.len() == 1;
+    let was_explicit = joined.has_one_address == Some(true);
+    let changes_address = joined.id() == NodeId(1) && (location.is_explicit || was_explicit);
+    let is_allowed = is_only_node || changes_address;
+    is_allowed && config.node_directory(joined.id()).exists()
 }
 
 /// Prepares a node for the cluster in `code`, as a new member or in place of a lost one. If the data directory already
-/// holds a node of that cluster, that node is resumed, unless it may be moved and is no longer a member.
+/// holds a node of that cluster, that node is resumed if possible.
 ///
 /// # Errors
 /// Fails if the node cannot join. Nothing is changed then.
@@ -107,40 +129,28 @@ pub async fn prepare_node(
     replaces: Option<NodeId>,
     mut data: ExistingData<'_>,
 ) -> Result<JoinedNode, JoinError> {
-    let existing = if is_same_cluster(&config.secrets_directory(), code) { JoinedNode::load(config)? } else { None };
-    let is_obsolete = match existing.as_ref().filter(|_| data.can_move) {
-        None => false,
-        Some(joined) if joined.stage == JoinStage::Done && replaces == Some(joined.id()) => true,
-        // Without a response, the node is resumed: the cluster may need it for a quorum.
-        Some(_) => list_members(code).await.is_ok_and(|members| !data.belongs_to_any(&members)),
-    };
-    let existing = existing.filter(|_| !is_obsolete);
+    let existing = load_existing_node(config, code, replaces, &data).await?;
     match &existing {
         None => data.require_room(config)?,
         Some(joined) if can_resume(config, joined, replaces)? => {
             data.require_lock()?;
-            // A voter finds its peers by itself, and they may be waiting for it.
-            let reached = if joined.stage == JoinStage::Done { None } else { contact(code).await.ok() };
-            return resume(config, joined.clone(), location, reached.and_then(|(_, host)| host), &code.nodes);
+            // A voter skips contacting the cluster: it finds its peers by itself, and they may be waiting for it.
+            let mut detected_host = None;
+            if joined.stage != JoinStage::Done
+                && let Ok((_, host)) = contact(code).await
+            {
+                detected_host = host;
+            }
+            return resume(config, joined.clone(), location, detected_host, &code.nodes);
         }
         Some(_) => data.require_lock()?,
     }
-    let (cluster, host) = contact(code).await?;
-    let location = location.corrected_by(host);
+
+    let (cluster, detected_host) = contact(code).await?;
+    let location = location.corrected_by(detected_host);
     let mut members = cluster.redeem(code, None).await?.members;
     if replaces.is_none() {
-        // A member with an earlier node's ID may also be its replacement, on another computer.
-        let earlier = if data.can_move { earlier_nodes(config, code) } else { Vec::new() };
-        let is_own = |member: &ConfiguredNode| match &existing {
-            Some(joined) => joined.id() == member.id,
-            None => earlier.contains(member) && member.http.to_socket_addr().is_some_and(|at| net::is_local(at.ip())),
-        };
-        if let Some(ConfiguredNode { id, .. }) = members.iter().filter_map(parse_member).find(is_own) {
-            let (option, data) = (if data.can_move { " --start-over" } else { "" }, config.data.display());
-            return Err(JoinError::Usage(format!(
-                "the data of node {id} is missing from {data}; hint: run `cloud-node join --replace {id}{option}`"
-            )));
-        }
+        check_not_already_member(config, code, existing.as_ref(), &data, &members)?;
     }
     members.retain(|member| Some(member.node) != replaces);
     let members: Vec<ConfiguredNode> = members.iter().filter_map(parse_member).collect();
@@ -148,11 +158,18 @@ pub async fn prepare_node(
 
     // The cluster connects to both sockets, to detect a firewall.
     let (addresses, _sockets) = bind(config, location, &members)?;
-    let (address, peer_address) = (addresses.http.clone(), addresses.peer.clone());
-    let joining = JoiningNode { release: RELEASE.to_owned(), address, peer_address, replaces };
+    let joining = JoiningNode {
+        release: RELEASE.to_owned(),
+        address: addresses.http.clone(),
+        peer_address: addresses.peer.clone(),
+        replaces,
+    };
     let response = cluster.redeem(code, Some(joining)).await?;
-    let no_id = || JoinError::Network("the cluster assigned no node ID; hint: install the same release".to_owned());
-    let node = configured_node(response.node.ok_or_else(no_id)?, addresses);
+    let Some(id) = response.node else {
+        return Err(JoinError::Network("the cluster assigned no node ID; hint: install the same release".to_owned()));
+    };
+
+    let node = configured_node(id, addresses);
     let stage = if replaces.is_some() { JoinStage::Replace } else { JoinStage::Add };
     let joined = JoinedNode {
         stage,
@@ -160,27 +177,97 @@ pub async fn prepare_node(
         preferred: node.clone(),
         nodes: [vec![node], members].concat(),
     };
-    let fill = |directory: &SecretDirectory| {
-        shared_files::write(directory, NODE_FILES, &response.secrets).and_then(|()| joined.save(directory))
-    };
-    match existing {
-        None => {
-            data.replace(config, |directory| {
-                copy_earlier_keys(config, code, directory).and_then(|()| fill(directory))
-            })?;
-        }
-        Some(_) => fill(&SecretDirectory::open(&config.secrets_directory())?)?,
+    if existing.is_some() {
+        let directory = SecretDirectory::open(&config.secrets_directory())?;
+        save_node(&directory, &response.secrets, &joined)?;
+    } else {
+        data.replace(config, |directory| {
+            copy_earlier_keys(config, code, directory)?;
+            save_node(directory, &response.secrets, &joined)
+        })?;
     }
     Ok(joined)
 }
 
-async fn list_members(code: &JoinCode) -> Result<Vec<MemberStatus>, JoinError> {
-    Ok(contact(code).await?.0.redeem(code, None).await?.members)
+/// Returns the record of the data directory's node, if that node belongs to the cluster of `code` and is to be kept.
+///
+/// If the data may be moved aside, a node is not kept when it is being replaced or is no longer a member.
+async fn load_existing_node(
+    config: &ClusterConfig,
+    code: &JoinCode,
+    replaces: Option<NodeId>,
+    data: &ExistingData<'_>,
+) -> Result<Option<JoinedNode>, JoinError> {
+    if !is_same_cluster(&config.secrets_directory(), code) {
+        return Ok(None);
+    }
+    let Some(joined) = JoinedNode::load(config)? else { return Ok(None) };
+    if !data.can_move {
+        return Ok(Some(joined));
+    }
+    if joined.stage == JoinStage::Done && replaces == Some(joined.id()) {
+        return Ok(None);
+    }
+    match list_members(code).await {
+        Ok(members) if data.belongs_to_any(&members) => Ok(Some(joined)),
+        Ok(_) => Ok(None),
+        // Without a response, the node is kept: the cluster may need it for a quorum.
+        Err(_) => Ok(Some(joined)),
+    }
 }
 
-/// Whether `joined` continues as it is. Otherwise it has lost its data, and joins again.
+async fn list_members(code: &JoinCode) -> Result<Vec<MemberStatus>, JoinError> {
+    let (cluster, _) = contact(code).await?;
+    Ok(cluster.redeem(code, None).await?.members)
+}
+
+/// Fails if one of `members` used to run in this data directory. The new node must then replace that member.
+fn check_not_already_member(
+    config: &ClusterConfig,
+    code: &JoinCode,
+    existing: Option<&JoinedNode>,
+    data: &ExistingData<'_>,
+    members: &[MemberStatus],
+) -> Result<(), JoinError> {
+    let earlier = if data.can_move { earlier_nodes(config, code) } else { Vec::new() };
+    for member in members.iter().filter_map(parse_member) {
+        let ran_here = match existing {
+            Some(joined) => joined.id() == member.id,
+            // Check the address too, because another computer may have replaced an earlier node and taken its ID.
+            None => earlier.contains(&member) && local_ip(&member.http).is_some(),
+        };
+        if ran_here {
+            let id = member.id;
+            let directory = config.data.display();
+            let option = if data.can_move { " --start-over" } else { "" };
+            return Err(JoinError::Usage(format!(
+                "the data of node {id} is missing from {directory}; hint: run `cloud-node join --replace {id}{option}`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the IP address in `address`, if it belongs to this computer.
+fn local_ip(address: &HostAndPort) -> Option<IpAddr> {
+    let ip = address.to_socket_addr()?.ip();
+    net::is_local(ip).then_some(ip)
+}
+
+/// Writes the cluster's secrets, and then the node's record.
+fn save_node(
+    directory: &SecretDirectory,
+    secrets: &BTreeMap<String, String>,
+    joined: &JoinedNode,
+) -> Result<(), SecretsError> {
+    shared_files::write(directory, NODE_FILES, secrets)?;
+    joined.save(directory)
+}
+
+/// Whether `joined` can be resumed. A voter that has lost its data or is being replaced must join again instead.
 fn can_resume(config: &ClusterConfig, joined: &JoinedNode, replaces: Option<NodeId>) -> Result<bool, JoinError> {
-    let (data, id) = (config.data.display(), joined.id());
+    let data = config.data.display();
+    let id = joined.id();
     let has_lost_data = joined.stage == JoinStage::Done && !config.node_directory(id).exists();
     match replaces {
         Some(other) if other != id => Err(JoinError::Usage(format!(
@@ -191,26 +278,32 @@ fn can_resume(config: &ClusterConfig, joined: &JoinedNode, replaces: Option<Node
     }
 }
 
-/// Applies `location` to an existing node. An unfinished join also learns `addresses`, because the cluster may have moved.
+/// Applies `location` to an existing node. If its join is unfinished, also records the addresses from the join code,
+/// because the cluster may have moved.
 fn resume(
     config: &ClusterConfig,
     mut joined: JoinedNode,
     location: NodeLocation,
-    reached_from: Option<IpAddr>,
-    addresses: &[HostAndPort],
+    detected_host: Option<IpAddr>,
+    code_addresses: &[HostAndPort],
 ) -> Result<JoinedNode, JoinError> {
-    let previous =
-        joined.preferred.http.to_socket_addr().map(|address| address.ip()).filter(|host| net::is_local(*host));
-    let location = location.corrected_by(reached_from.or(previous));
+    let previous_host = local_ip(&joined.preferred.http);
+    let mut location = location.corrected_by(detected_host.or(previous_host));
+    if location.port.is_none() {
+        location.port = Some(joined.preferred.http.port());
+    }
+    let (addresses, _) = bind(config, location, &[])?;
+
     joined.has_one_address = Some(location.is_explicit);
-    let port = location.port.or(Some(joined.preferred.http.port()));
-    joined.preferred = configured_node(joined.id(), bind(config, NodeLocation { port, ..location }, &[])?.0);
+    joined.preferred = configured_node(joined.id(), addresses);
     joined.nodes.retain(|node| node.id != joined.preferred.id);
     joined.nodes.insert(0, joined.preferred.clone());
-    for http in addresses.iter().filter(|_| joined.stage != JoinStage::Done) {
-        if joined.nodes.iter().all(|node| node.http != *http) {
-            // The ID is unknown, and is not needed to reach the node.
-            joined.nodes.push(ConfiguredNode { id: NodeId(u16::MAX), http: http.clone(), peer: None });
+    if joined.stage != JoinStage::Done {
+        for http in code_addresses {
+            let is_known = joined.nodes.iter().any(|node| node.http == *http);
+            if !is_known {
+                joined.nodes.push(ConfiguredNode { id: UNKNOWN_NODE_ID, http: http.clone(), peer: None });
+            }
         }
     }
     joined.save(&SecretDirectory::open(&config.secrets_directory())?)?;
@@ -220,9 +313,10 @@ fn resume(
 /// Listens on the new node's ports, avoiding those that are recorded for `members`.
 fn bind(
     config: &ClusterConfig,
-    NodeLocation { host, port, .. }: NodeLocation,
+    location: NodeLocation,
     members: &[ConfiguredNode],
 ) -> Result<(MemberAddresses, [TcpListener; 2]), JoinError> {
+    let host = location.host;
     if host.is_unspecified() || !net::is_local(host) {
         let text = format!("{host} is not an address of this computer; hint: correct --address, or omit it");
         return Err(JoinError::Usage(text));
@@ -231,46 +325,62 @@ fn bind(
         let text = format!("a node at {host} would not use TLS; hint: set `tls = \"always\"` in the configuration");
         return Err(JoinError::Usage(text));
     }
-    let try_port = |port: u16| {
-        let addresses =
-            MemberAddresses::from_http(&SocketAddr::new(host, port).into()).ok_or("the port is too high")?;
-        if let Some(member) = members.iter().find(|member| member.addresses().overlaps(&addresses)) {
-            return Err(format!("it is the address of node {}", member.id));
-        }
-        let listen = |port| net::listen(SocketAddr::new(host, port), 16).map_err(|error| error.to_string());
-        let sockets = [listen(port)?, listen(addresses.peer.port())?];
-        Ok((addresses, sockets))
+
+    let first_port = location.port.unwrap_or(FIRST_PORT);
+    let error = match bind_ports(host, first_port, members) {
+        Ok(bound) => return Ok(bound),
+        Err(error) => error,
     };
-    let first = port.unwrap_or(FIRST_PORT);
-    try_port(first).or_else(|error| {
-        let mut further = (FIRST_PORT + 1..).take(if port.is_some() { 0 } else { MAX_MEMBERS });
-        further.find_map(|port| try_port(port).ok()).ok_or_else(|| {
-            JoinError::Network(format!(
-                "cannot listen on {host}:{first}: {error}; hint: stop the node if it is running, or choose another port with --port"
-            ))
-        })
-    })
+    if location.port.is_none() {
+        for port in (FIRST_PORT + 1..).take(MAX_MEMBERS) {
+            if let Ok(bound) = bind_ports(host, port, members) {
+                return Ok(bound);
+            }
+        }
+    }
+    Err(JoinError::Network(format!(
+        "cannot listen on {host}:{first_port}: {error}; hint: stop the node if it is running, or choose another port \
+         with --port"
+    )))
 }
 
-async fn accepts(address: &HostAndPort) -> bool {
+/// Listens on `http_port`, and on the peer port that is derived from it.
+fn bind_ports(
+    host: IpAddr,
+    http_port: u16,
+    members: &[ConfiguredNode],
+) -> Result<(MemberAddresses, [TcpListener; 2]), String> {
+    let http_address = SocketAddr::new(host, http_port);
+    let addresses = MemberAddresses::from_http(&http_address.into()).ok_or("the port is too high")?;
+    if let Some(member) = members.iter().find(|member| member.addresses().overlaps(&addresses)) {
+        return Err(format!("it is the address of node {}", member.id));
+    }
+    let listen = |port| net::listen(SocketAddr::new(host, port), LISTEN_BACKLOG).map_err(|error| error.to_string());
+    let sockets = [listen(http_port)?, listen(addresses.peer.port())?];
+    Ok((addresses, sockets))
+}
+
+async fn accepts_connections(address: &HostAndPort) -> bool {
     timeout(PROBE_TIMEOUT, TcpStream::connect(address.to_string())).await.is_ok_and(|stream| stream.is_ok())
 }
 
 /// Fails if a member accepts clients, but its firewall drops connections from nodes.
 async fn check_peer_ports(members: &[ConfiguredNode]) -> Result<(), JoinError> {
-    let check = async |member: &ConfiguredNode| {
-        let peer = member.peer_address();
-        match tokio::join!(accepts(&member.http), accepts(&peer)) {
-            (true, false) => Err(JoinError::Network(format!(
-                "cannot connect to node {} at {peer}, although its other port responds; hint: allow incoming TCP port \
-                 {} in that computer's firewall, or restart the node if it is on standby",
-                member.id,
-                peer.port()
-            ))),
-            _ => Ok(()),
-        }
-    };
-    join_all(members.iter().map(check)).await.into_iter().collect()
+    join_all(members.iter().map(check_peer_port)).await.into_iter().collect()
+}
+
+async fn check_peer_port(member: &ConfiguredNode) -> Result<(), JoinError> {
+    let peer = member.peer_address();
+    let (accepts_clients, accepts_peers) = tokio::join!(accepts_connections(&member.http), accepts_connections(&peer));
+    if accepts_clients && !accepts_peers {
+        return Err(JoinError::Network(format!(
+            "cannot connect to node {} at {peer}, although its other port responds; hint: allow incoming TCP port \
+             {} in that computer's firewall, or restart the node if it is on standby",
+            member.id,
+            peer.port()
+        )));
+    }
+    Ok(())
 }
 
 fn parse_member(member: &MemberStatus) -> Option<ConfiguredNode> {
@@ -287,12 +397,16 @@ fn configured_node(id: NodeId, addresses: MemberAddresses) -> ConfiguredNode {
 /// # Errors
 /// Fails if the node's record is unreadable, or another member is running with its ID.
 pub async fn finish_joining(selected: &SelectedCluster, on_error: impl Fn(&str)) -> Result<usize, JoinError> {
-    let (mut failures, mut reported) = (0, String::new());
+    let mut failures = 0;
+    let mut reported = String::new();
     loop {
         let Some(joined) = JoinedNode::load(&selected.config)? else { return Err(occupied(&selected.config)) };
+        // A resumed node's record says `Done` before the node has started, so also wait until it listens.
+        if joined.stage == JoinStage::Done && accepts_connections(&joined.current().http).await {
+            return Ok(joined.nodes.len());
+        }
+
         let change = match joined.stage {
-            // A resumed node is a voter even before it listens.
-            JoinStage::Done if accepts(&joined.current().http).await => return Ok(joined.nodes.len()),
             JoinStage::Done | JoinStage::Create => None,
             JoinStage::Add => Some(MembershipChangeKind::Add),
             JoinStage::Replace => Some(MembershipChangeKind::Replace),
@@ -313,20 +427,30 @@ pub async fn finish_joining(selected: &SelectedCluster, on_error: impl Fn(&str))
     }
 }
 
+/// Asks the other members to make `node` a voter, and waits for the change to complete.
 async fn request_admission(
     selected: &SelectedCluster,
     change: MembershipChangeKind,
     node: &ConfiguredNode,
 ) -> Result<(), JoinError> {
-    let (address, peer_address) = (Some(node.http.clone()), Some(node.peer_address()));
-    let request = MembershipChangeRequest { change, node: node.id, address, peer_address, wait_ms: None };
+    let request = MembershipChangeRequest {
+        change,
+        node: node.id,
+        address: Some(node.http.clone()),
+        peer_address: Some(node.peer_address()),
+        wait_ms: None,
+    };
+    let own_url = selected.config.url(node);
     let mut settings = ClientSettings::clone(&connect(selected)?.shared.settings);
     settings.request_deadline = request.catch_up_timeout() + MEMBERSHIP_CHANGE_TIMEOUT;
-    settings.nodes.retain(|other| other.url != selected.config.url(node));
+    settings.nodes.retain(|other| other.url != own_url);
     let cluster = Cluster::new(settings)?;
-    // The lost node may have returned, or another computer may have been faster.
-    for report in cluster.status().await.iter().filter(|report| report.address != selected.config.url(node)) {
-        if report.result.as_ref().is_ok_and(|status| status.node == node.id && !status.is_outsider) {
+
+    // The node that is being replaced may have returned, or another computer may have joined with this ID first.
+    for report in cluster.status().await {
+        let Ok(status) = &report.result else { continue };
+        let is_member_with_same_id = status.node == node.id && !status.is_outsider;
+        if is_member_with_same_id && report.address != own_url {
             return Err(JoinError::Usage(format!(
                 "node {} is already running at {}; hint: run `cloud-node join --start-over`",
                 node.id, report.address

@@ -27,12 +27,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// # Errors
 /// Fails if the input is unreadable or contains no complete code.
 pub async fn read_code(file: Option<&Path>, prompt: impl Fn(&str)) -> Result<PastedCode, JoinError> {
-    let Some(path) = file.filter(|path| *path != Path::new("-")) else {
-        let text = if file.is_none() && stdin().is_terminal() { read_paste(prompt).await } else { read_piped() };
-        let text = text.map_err(|source| JoinError::Input { path: "standard input".into(), source })?;
-        return text.parse().map_err(|error: ParseCodeError| JoinError::Usage(error.to_string()));
+    let input = match file {
+        Some(path) if path == Path::new("-") => read_piped(),
+        Some(path) => return read_code_file(path),
+        None if stdin().is_terminal() => read_paste(prompt).await,
+        None => read_piped(),
     };
-    if path.to_string_lossy().parse::<PastedCode>().err() != Some(ParseCodeError::Missing) {
+    let text = input.map_err(|source| JoinError::Input { path: "standard input".into(), source })?;
+    text.parse().map_err(|error: ParseCodeError| JoinError::Usage(error.to_string()))
+}
+
+fn read_code_file(path: &Path) -> Result<PastedCode, JoinError> {
+    if contains_code(&path.to_string_lossy()) {
         let message = "a code on the command line is visible to other users and saved in your shell history; hint: run \
                        the command without it, and paste the code at the prompt";
         return Err(JoinError::Usage(message.to_owned()));
@@ -42,6 +48,14 @@ pub async fn read_code(file: Option<&Path>, prompt: impl Fn(&str)) -> Result<Pas
         return Err(JoinError::Input { path: path.to_owned(), source });
     }
     read_secret(path)?.parse().map_err(|error| JoinError::Usage(format!("{}: {error}", path.display())))
+}
+
+/// Whether `text` contains a code, even an incomplete or invalid one.
+fn contains_code(text: &str) -> bool {
+    match text.parse::<PastedCode>() {
+        Ok(_) => true,
+        Err(error) => error != ParseCodeError::Missing,
+    }
 }
 
 fn read_piped() -> io::Result<String> {
@@ -55,32 +69,35 @@ fn read_piped() -> io::Result<String> {
 async fn read_paste(prompt: impl Fn(&str)) -> io::Result<String> {
     prompt("Paste your code: ");
     let mut terminal = TerminalLineReader::default();
-    let (mut input, mut pasted) = (String::new(), None);
+    let mut input = String::new();
+    let mut line = read_line(&mut terminal).await?;
     loop {
-        let line = match pasted.take() {
-            Some(line) => line?,
-            None => read_line(&mut terminal).await?,
-        };
         input += &String::from_utf8_lossy(&line);
-        let error = input.parse::<PastedCode>().err();
-        let is_exhausted = line.is_empty() || input.len() as u64 > MAX_INPUT_BYTES;
+        let Err(error) = input.parse::<PastedCode>() else { break };
+        let is_end_of_input = line.is_empty();
+        if is_end_of_input || input.len() as u64 > MAX_INPUT_BYTES {
+            break;
+        }
+
         // Consume the rest of the paste before prompting again.
-        if error.is_some()
-            && !is_exhausted
-            && let Ok(next) = timeout(PASTE_WINDOW, read_line(&mut terminal)).await
-        {
-            pasted = Some(next);
+        if let Ok(next_line) = timeout(PASTE_WINDOW, read_line(&mut terminal)).await {
+            line = next_line?;
             continue;
         }
-        let is_last = is_exhausted || line.trim_ascii().is_empty();
+
+        let is_canceled = line.trim_ascii().is_empty();
+        if is_canceled {
+            break;
+        }
         let request = match error {
-            Some(ParseCodeError::Missing) if !is_last => "That is not a code. Paste it",
-            Some(ParseCodeError::Incomplete { .. }) if !is_last => "The code is incomplete. Paste the rest",
+            ParseCodeError::Missing => "That is not a code. Paste it",
+            ParseCodeError::Incomplete { .. } => "The code is incomplete. Paste the rest",
             _ => break,
         };
         prompt(&format!("{request}, or press Enter to cancel: "));
+        line = read_line(&mut terminal).await?;
     }
-    // Otherwise the shell would execute the rest of a pasted email.
+    // Discard the rest of a pasted email, which the shell would otherwise execute.
     terminal.discard_input();
     Ok(input)
 }

@@ -41,40 +41,43 @@ impl KeyStore {
 
     /// Returns the directory with the cluster's admin token, if this machine administers it.
     pub(crate) fn admin_directory(&self, cluster: ClusterId) -> Option<PathBuf> {
-        Some(self.0.path(&directory_name(cluster))).filter(|directory| directory.join(ADMIN_TOKEN_FILE).exists())
+        let directory = self.0.path(&directory_name(cluster));
+        directory.join(ADMIN_TOKEN_FILE).exists().then_some(directory)
     }
 
-    /// Returns the first of `clusters` that this machine administers and that responds, and updates its record. `urls`
-    /// are tried instead of the recorded addresses, unless it is empty. Blocks for up to two seconds per cluster.
+    /// Returns the first of `clusters` that this machine administers and that responds, and updates its record. If
+    /// `urls` is not empty, it replaces the recorded addresses. Blocks for up to two seconds per cluster.
     ///
-    /// If no node responds, returns the only cluster that is known to have these addresses.
+    /// If no node responds, falls back to the first cluster that the tried addresses identify unambiguously.
     pub fn find_administered(
         &self,
         clusters: &[ClusterConnectionDetails],
         urls: &[String],
     ) -> Option<AdministeredCluster> {
-        let mut silent = None;
+        let mut fallback = None;
         for joined in clusters {
             let Some(directory) = self.admin_directory(joined.cluster) else { continue };
             let urls = if urls.is_empty() { &joined.nodes } else { urls };
             if let Some(nodes) = self.refresh(joined, urls) {
                 return Some(AdministeredCluster { nodes, directory });
             }
-            let has_address = |cluster: &ClusterConnectionDetails| urls.iter().any(|url| cluster.nodes.contains(url));
-            if clusters.iter().all(|cluster| has_address(cluster) == (cluster == joined)) {
-                silent.get_or_insert(AdministeredCluster { nodes: joined.nodes.clone(), directory });
+            if fallback.is_none() && is_only_cluster_at(urls, joined, clusters) {
+                fallback = Some(AdministeredCluster { nodes: joined.nodes.clone(), directory });
             }
         }
-        silent
+        fallback
     }
 
     /// Asks the nodes at `urls` for the members' addresses, and records them.
     pub(crate) fn refresh(&self, joined: &ClusterConnectionDetails, urls: &[String]) -> Option<Vec<String>> {
-        let (responding, identity) =
-            query_identity(joined.authorities(), urls).filter(|(_, identity)| identity.cluster_id == joined.cluster)?;
+        let (responding, identity) = query_identity(joined.authorities(), urls)?;
+        if identity.cluster_id != joined.cluster {
+            return None;
+        }
+
         let mut updated = joined.clone();
         updated.nodes = identity.nodes;
-        // The membership may not have recorded a move yet, or a proxy may be in between.
+        // Keep the address that responded. The membership lacks it if the node has just moved or is behind a proxy.
         if !updated.nodes.contains(&responding) {
             updated.nodes.push(responding);
         }
@@ -90,7 +93,19 @@ impl KeyStore {
     }
 }
 
-/// Runs on a thread of its own, because the caller may be inside a runtime.
+/// Whether the record of `candidate` lists one of `urls`, and no other record in `clusters` does.
+fn is_only_cluster_at(
+    urls: &[String],
+    candidate: &ClusterConnectionDetails,
+    clusters: &[ClusterConnectionDetails],
+) -> bool {
+    let lists_any_url = |cluster: &ClusterConnectionDetails| urls.iter().any(|url| cluster.nodes.contains(url));
+    let mut others = clusters.iter().filter(|cluster| *cluster != candidate);
+    lists_any_url(candidate) && !others.any(lists_any_url)
+}
+
+/// Returns the first of `urls` that responds, and its cluster's identity. The query runs on a separate thread, because
+/// the caller may be inside a tokio runtime, where it cannot block on another one.
 pub(crate) fn query_identity(
     authorities: Vec<CertificateDer<'static>>,
     urls: &[String],
@@ -98,12 +113,12 @@ pub(crate) fn query_identity(
     let nodes = urls.iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect();
     let credentials = ClientCredentials { authorities, ..ClientCredentials::default() };
     let settings = ClientSettings { credentials, query_timeout: REFRESH_TIMEOUT, ..ClientSettings::new(nodes, 0) };
-    let query = move || {
+    let thread = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
         let response = runtime.block_on(async { Cluster::new(settings).ok()?.first_identity().await });
         // Do not wait for name lookups.
         runtime.shutdown_background();
         response
-    };
-    std::thread::spawn(query).join().ok()?
+    });
+    thread.join().ok()?
 }

@@ -1,5 +1,6 @@
-//! The local catalog of images that a user has sealed. Each entry holds the image's header, which is enough to read and
-//! change its rights if the file is moved or lost. Headers are not secret: every copy of the file contains one.
+//! The local catalog of images that a user has sealed (encrypted). Each entry holds the image's header, which is enough
+//! to read and change its permissions if the file is moved or lost. Headers are not secret: every copy of the file
+//! contains one.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -58,8 +59,11 @@ fn encode_entry(mut entry: CatalogEntry) -> String {
 
 fn decode_entry(json: &str) -> serde_json::Result<CatalogEntry> {
     let StoredEntry { mut entry, exact_file } = serde_json::from_str(json)?;
-    // Unix and Windows cannot read each other's paths. An entry that was copied between them is still valid.
-    if let Some(Ok(path)) = exact_file.map(serde_json::from_value::<OsString>) {
+    // Unix and Windows cannot decode each other's exact paths. An entry that was copied between them keeps its UTF-8
+    // path.
+    if let Some(exact_file) = exact_file
+        && let Ok(path) = serde_json::from_value::<OsString>(exact_file)
+    {
         entry.file = Some(path.into());
     }
     Ok(entry)
@@ -94,10 +98,15 @@ impl UserIdentity {
         self.directory.child(CATALOG_DIRECTORY)?.remove(&image.to_string())
     }
 
-    /// Returns any readable entry for `image`, for callers that can do without one.
+    /// Returns the current entry for `image`, or else its retired entry. An unreadable entry counts as missing.
     pub(crate) fn current_or_retired_entry(&self, image: ImageId) -> Option<CatalogEntry> {
-        let read = |directory| read_entry(&self.directory.path(directory).join(image.to_string())).ok().flatten();
-        read(CATALOG_DIRECTORY).or_else(|| read(RETIRED_DIRECTORY))
+        for directory in [CATALOG_DIRECTORY, RETIRED_DIRECTORY] {
+            let path = self.directory.path(directory).join(image.to_string());
+            if let Ok(Some(entry)) = read_entry(&path) {
+                return Some(entry);
+            }
+        }
+        None
     }
 
     pub(crate) fn save_retired_record(&self, record: &CatalogEntry) -> Result<(), SecretsError> {
@@ -110,9 +119,13 @@ impl UserIdentity {
         self.readable_catalog_entries().all()
     }
 
+    /// Returns the entries that can be read, along with the first error.
     #[doc(hidden)]
     pub fn readable_catalog_entries(&self) -> Records<CatalogEntry> {
-        read_entries_with_prefix("", &self.directory).unwrap_or_else(|error| Records::from_iter([Err(error)]))
+        match read_entries_with_prefix("", &self.directory) {
+            Ok(records) => records,
+            Err(error) => Records { readable: Vec::new(), error: Some(error) },
+        }
     }
 
     /// Returns the catalog entry for `image`, if any.
@@ -145,7 +158,7 @@ fn read_entries_with_prefix(
     user_directory: &SecretDirectory,
 ) -> Result<Records<CatalogEntry>, SecretsError> {
     if !user_directory.has(CATALOG_DIRECTORY) {
-        return Ok(Records::from_iter([]));
+        return Ok(Records { readable: Vec::new(), error: None });
     }
     let directory = user_directory.child(CATALOG_DIRECTORY)?;
     let mut names = directory.names()?;
@@ -158,7 +171,9 @@ fn read_entry(path: &Path) -> Result<Option<CatalogEntry>, SecretsError> {
     if !path.exists() {
         return Ok(None);
     }
-    decode_entry(&read_secret(path)?).map(Some).map_err(|_| damaged(path, "image record"))
+    let json = read_secret(path)?;
+    let entry = decode_entry(&json).map_err(|_| damaged(path, "image record"))?;
+    Ok(Some(entry))
 }
 
 #[cfg(test)]

@@ -18,29 +18,30 @@ use crate::api::Cluster;
 /// The suffix of cluster records, which are stored next to each cluster's key directory.
 const FILE_SUFFIX: &str = ".json";
 
-/// Checks that every record shares an address with the first, e.g. because the server was reinstalled or two networks
-/// use the same private addresses. They may still be different clusters, so trust the CA of only one record.
+/// Checks that all records point to the same servers: each must share an address with the first.
+///
+/// Several records can have the same address if a server was reinstalled, or if two networks use the same private
+/// addresses. They may thus describe different clusters, so the caller must trust the CA of only one record.
 ///
 /// # Errors
 /// Returns all records if one of them shares no address with the first.
 pub fn require_single_cluster(
     clusters: Vec<ClusterConnectionDetails>,
 ) -> Result<Vec<ClusterConnectionDetails>, Vec<ClusterConnectionDetails>> {
-    let first_addresses: BTreeSet<&String> = clusters.iter().take(1).flat_map(|cluster| &cluster.nodes).collect();
-    let is_same_cluster =
-        clusters.iter().all(|cluster| cluster.nodes.iter().any(|node| first_addresses.contains(node)));
-    if is_same_cluster { Ok(clusters) } else { Err(clusters) }
+    let Some(first) = clusters.first() else { return Ok(clusters) };
+    let first_addresses: BTreeSet<&String> = first.nodes.iter().collect();
+    let all_overlap = clusters.iter().all(|cluster| cluster.nodes.iter().any(|node| first_addresses.contains(node)));
+    if all_overlap { Ok(clusters) } else { Err(clusters) }
 }
 
 impl KeyStore {
     /// Returns the clusters that this machine has joined.
     pub fn clusters(&self) -> Result<Vec<ClusterConnectionDetails>, SecretsError> {
         let mut clusters = Vec::new();
-        // Skip files written by other programs.
-        let is_record =
-            |name: &&String| name.strip_suffix(FILE_SUFFIX).is_some_and(|id| is_hex_name(id, CLUSTER_ID_PREFIX_LEN));
-        for name in self.0.names()?.iter().filter(is_record) {
-            clusters.push(self.read_cluster(name)?);
+        for name in self.0.names()? {
+            if is_record_name(&name) {
+                clusters.push(self.read_cluster(&name)?);
+            }
         }
         clusters.retain(|cluster| !cluster.nodes.is_empty());
         Ok(clusters)
@@ -49,31 +50,48 @@ impl KeyStore {
     /// Returns the connection details for `cluster`, if this machine has joined it.
     pub fn find_cluster(&self, cluster: ClusterId) -> Result<Option<ClusterConnectionDetails>, SecretsError> {
         let name = record_name(cluster);
-        let joined = self.0.names()?.contains(&name).then(|| self.read_cluster(&name)).transpose()?;
-        Ok(joined.filter(|joined| joined.cluster == cluster && !joined.nodes.is_empty()))
+        if !self.0.names()?.contains(&name) {
+            return Ok(None);
+        }
+        let joined = self.read_cluster(&name)?;
+        // The file name holds only a prefix of the cluster ID, so compare the whole ID.
+        if joined.cluster != cluster || joined.nodes.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(joined))
     }
 
     /// Returns when `cluster` was last joined with an invitation, in Unix milliseconds. Earlier releases did not record
-    /// that, so the time at which its last user directory was created stands in.
+    /// that time, so this falls back to when the last user was added, or else to 0.
     pub(crate) fn invited_at(&self, cluster: ClusterId) -> u64 {
-        let users = self.0.path(&KeyStore::cluster_dir_name(cluster));
-        let created_at = || users.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok();
         let text = std::fs::read_to_string(self.0.path(&invited_at_name(cluster))).unwrap_or_default();
-        text.trim().parse().unwrap_or_else(|_| created_at().map_or(0, |time| time.as_millis() as u64))
+        match text.trim().parse() {
+            Ok(unix_ms) => unix_ms,
+            Err(_) => self.last_user_added_at(cluster).unwrap_or(0),
+        }
     }
 
-    /// Makes `cluster` the latest invitation, even if the clock has been set back.
+    /// Returns the modification time of the directory that holds the cluster's users, in Unix milliseconds.
+    fn last_user_added_at(&self, cluster: ClusterId) -> Option<u64> {
+        let directory = self.0.path(&KeyStore::cluster_dir_name(cluster));
+        let modified = directory.metadata().ok()?.modified().ok()?;
+        let since_epoch = modified.duration_since(UNIX_EPOCH).ok()?;
+        Some(since_epoch.as_millis() as u64)
+    }
+
+    /// Records `cluster` as the one most recently joined with an invitation, even if the clock has been set back.
     pub(crate) fn record_invitation(&self, cluster: ClusterId) -> Result<(), SecretsError> {
         let _lock = self.0.lock()?;
         let mut latest = 0;
         for other in self.clusters().unwrap_or_default().iter().map(|joined| joined.cluster) {
-            // A time that only stands in would move with the next user.
+            // Save the fallback time of a cluster without a recorded time. Adding a user would otherwise advance it.
             if other != cluster && !self.0.has(&invited_at_name(other)) {
                 self.0.write(&invited_at_name(other), &self.invited_at(other).to_string())?;
             }
             latest = latest.max(self.invited_at(other));
         }
-        self.0.write(&invited_at_name(cluster), &unix_millis().max(latest.saturating_add(1)).to_string())
+        let invited_at = unix_millis().max(latest.saturating_add(1));
+        self.0.write(&invited_at_name(cluster), &invited_at.to_string())
     }
 
     fn read_cluster(&self, name: &str) -> Result<ClusterConnectionDetails, SecretsError> {
@@ -88,18 +106,20 @@ impl KeyStore {
         let Some(responding_url) = cluster.leader_hint().filter(has_tls) else { return Ok(()) };
         let mut nodes: Vec<String> = identity.nodes.iter().filter(|url| has_tls(url)).cloned().collect();
         // A client that connects indirectly, e.g. through a proxy, cannot reach the members at their advertised
-        // addresses.
+        // addresses. Record the addresses that it was configured with instead.
         if !nodes.contains(&responding_url) {
             nodes = settings.nodes.iter().map(|node| node.url.clone()).filter(has_tls).collect();
         }
+
         let saved = self.find_cluster(identity.cluster_id)?;
         let mut ca_certs = settings.credentials.authorities.clone();
-        // The request may also have trusted the CAs of other clusters.
+        // The settings may include the CAs of other clusters. If they include a saved CA, keep only the saved CAs.
         if let Some(saved_cas) = saved.as_ref().map(ClusterConnectionDetails::authorities)
             && saved_cas.iter().any(|ca_cert| ca_certs.contains(ca_cert))
         {
             ca_certs = saved_cas;
         }
+
         let updated = ClusterConnectionDetails::new(identity.cluster_id, nodes, &ca_certs);
         if saved.as_ref() == Some(&updated) { Ok(()) } else { self.save_cluster(&updated) }
     }
@@ -118,6 +138,11 @@ fn invited_at_name(cluster: ClusterId) -> String {
 
 fn record_name(cluster: ClusterId) -> String {
     format!("{}{FILE_SUFFIX}", KeyStore::cluster_dir_name(cluster))
+}
+
+/// Whether a file is a cluster record, as opposed to a file written by another program.
+fn is_record_name(name: &str) -> bool {
+    name.strip_suffix(FILE_SUFFIX).is_some_and(|id| is_hex_name(id, CLUSTER_ID_PREFIX_LEN))
 }
 
 #[cfg(test)]

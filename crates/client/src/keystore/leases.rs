@@ -1,6 +1,6 @@
-//! Local storage for leases: views reserved for offline use. Each image's leases are stored in one file, sealed to the
-//! user's keys. This protects against accidents and theft, but not against the user, who can double-spend a view by
-//! restoring the file and turning back the clock.
+//! Local storage for leases: views reserved for offline use. Each image's leases are stored in one file, sealed
+//! (encrypted) to the user's keys. This protects against accidents and theft, but not against the user, who can
+//! double-spend a view by restoring the file and turning back the clock.
 
 use std::fs::File;
 
@@ -148,11 +148,12 @@ impl<'a> ViewLeaseStore<'a> {
     ) -> Result<(OfflineViewLease, RequestId, u64), ViewLeaseError> {
         let _lock = self.directory.lock()?;
         let mut stored = self.read(image)?.ok_or(ViewLeaseError::None)?;
-        if let Some(lease) = stored.leases.iter().find(|lease| lease.returning.is_some())
-            && let Some((id, views)) = lease.returning
-        {
-            return Ok((lease.clone(), id, views));
+        for lease in &stored.leases {
+            if let Some((pending_id, pending_views)) = lease.returning {
+                return Ok((lease.clone(), pending_id, pending_views));
+            }
         }
+
         let index = lease_to_spend(&stored.leases, now)?;
         let lease = &mut stored.leases[index];
         if views == 0 || views > lease.left {
@@ -165,16 +166,18 @@ impl<'a> ViewLeaseStore<'a> {
         Ok((lease, new_id, views))
     }
 
-    /// Completes a return. Unless `accepted` is set, the cluster rejected the return and the views are restored to the
-    /// lease.
+    /// Completes a return. If the cluster has not `accepted` it, the views are restored to the lease.
     pub fn finish_return(&self, image: ImageId, request: RequestId, accepted: bool) -> Result<(), ViewLeaseError> {
         let _lock = self.directory.lock()?;
         let Some(mut stored) = self.read(image)? else { return Ok(()) };
         for lease in &mut stored.leases {
-            if let Some((_, views)) = lease.returning.take_if(|(id, _)| *id == request)
-                && !accepted
+            if let Some((id, views)) = lease.returning
+                && id == request
             {
-                lease.left += views;
+                lease.returning = None;
+                if !accepted {
+                    lease.left += views;
+                }
             }
         }
         self.write(image, &stored)
@@ -207,11 +210,14 @@ impl<'a> ViewLeaseStore<'a> {
             return Ok(None);
         }
         let text = read_secret(&self.directory.path(&name))?;
+        let unreadable = || ViewLeaseError::Unreadable { image };
         let sealed = BASE64_STANDARD.decode(text.trim()).ok();
         let try_unseal = |secret: &UserPrivateKeys| open(sealed.as_deref()?, secret, &self.seal_context(image));
-        let plaintext = self.identity.secrets().find_map(try_unseal).map(zeroize::Zeroizing::new);
-        let stored = plaintext.and_then(|plaintext| codec::decode(&plaintext).ok());
-        stored.map(Some).ok_or(ViewLeaseError::Unreadable { image })
+        // The file may be sealed to the user's current, pending or replaced keys.
+        let plaintext = self.identity.secrets().find_map(try_unseal).ok_or_else(unreadable)?;
+        let plaintext = zeroize::Zeroizing::new(plaintext);
+        let stored = codec::decode(&plaintext).map_err(|_| unreadable())?;
+        Ok(Some(stored))
     }
 
     /// Fails if another process has replaced the user's keys.

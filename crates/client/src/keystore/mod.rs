@@ -1,6 +1,6 @@
 //! The local key store. Each user has a directory `CLUSTER/NAME/` that holds the keys (`identity.toml`), the journal of
-//! pending requests, interrupted batches, leases, the catalog of sealed images, permission notes, albums and previews. For a remote cluster, `CLUSTER.json`
-//! holds the connection details.
+//! pending requests, interrupted batches, leases, the catalog of sealed (encrypted) images, permission notes, albums
+//! and previews. For a remote cluster, `CLUSTER.json` holds the connection details.
 //!
 //! New keys are written under a temporary name (`registering.toml`, `rotating.toml`) before they are sent to the
 //! cluster, and renamed once the cluster has accepted them. A crash therefore never leaves a user without keys. If two
@@ -43,8 +43,9 @@ use crate::api::UserRequestSigner;
 const IDENTITY_FILE: &str = "identity.toml";
 const REGISTERING_FILE: &str = "registering.toml";
 const ROTATING_FILE: &str = "rotating.toml";
-/// The file name prefix of replaced keys, and the maximum number that are loaded.
+/// The file name prefix of replaced keys.
 const REPLACED_KEY_PREFIX: &str = "replaced-";
+/// The maximum number of replaced keys that are loaded.
 const MAX_REPLACED_KEYS: usize = 8;
 
 /// The number of cluster ID digits in a directory name.
@@ -64,6 +65,7 @@ pub struct UserIdentity {
     file: UserIdentityFile,
     signer: UserRequestSigner,
     passphrase: Option<Passphrase>,
+    /// The new keys of a pending rotation.
     next: Option<UserPrivateKeys>,
     /// Replaced keys, newest first. They unseal older data, and become current again if the cluster is restored from an
     /// older backup. Loaded lazily because passphrase key derivation is slow.
@@ -97,14 +99,11 @@ impl KeyStore {
         if safe_stem(name) == name {
             return parent.child(name);
         }
-        // Names such as `..`, `bob.` and `aux` are not usable file names on every system. Earlier releases escaped
-        // fewer names, and their directories remain valid.
-        let is_dots = name.chars().all(|c| c == '.');
-        let earlier_name = if is_dots { format!("dots-{}", name.len()) } else { name.replace('/', "_") };
-        let has_keys =
-            || [IDENTITY_FILE, REGISTERING_FILE].iter().any(|file| parent.path(&earlier_name).join(file).exists());
-        if parent.names()?.contains(&earlier_name) && has_keys() {
-            return parent.child(&earlier_name);
+        // Names such as `..`, `bob.` and `aux` are not usable file names on every system, so they are escaped. Earlier
+        // releases escaped them differently, and their directories remain valid.
+        let legacy_name = legacy_directory_name(name);
+        if parent.names()?.contains(&legacy_name) && has_keys(&parent.path(&legacy_name)) {
+            return parent.child(&legacy_name);
         }
         parent.child(&format!("%{}", utf8_percent_encode(name, NON_ALPHANUMERIC)))
     }
@@ -166,7 +165,9 @@ impl KeyStore {
         }
         if directory.has(REGISTERING_FILE) {
             let mut file = read_identity_file(&directory.path(REGISTERING_FILE))?;
-            if let (Some(passphrase), false) = (passphrase, file.is_encrypted()) {
+            if let Some(passphrase) = passphrase
+                && !file.is_encrypted()
+            {
                 // The first attempt had no passphrase, so encrypt its keys now.
                 file = UserIdentityFile::new(cluster, file.user, name, &*file.secret(None)?, Some(passphrase))?;
                 directory.write(REGISTERING_FILE, &file.text())?;
@@ -179,8 +180,14 @@ impl KeyStore {
         let file = UserIdentityFile::new(cluster, user, name, &bytes, passphrase)?;
         directory.write(REGISTERING_FILE, &file.text())?;
         let signer = UserRequestSigner::new(cluster, user, secret);
-        let (passphrase, replaced) = (passphrase.cloned(), OnceLock::new());
-        Ok(UserIdentity { directory, file, signer, passphrase, next: None, replaced })
+        Ok(UserIdentity {
+            directory,
+            file,
+            signer,
+            passphrase: passphrase.cloned(),
+            next: None,
+            replaced: OnceLock::new(),
+        })
     }
 
     /// Imports an exported key file.
@@ -206,18 +213,20 @@ impl KeyStore {
 }
 
 impl UserIdentity {
+    /// Decrypts the keys in `file` and those of a pending rotation. Prompts for the passphrase if one is needed.
     fn unlock(
         directory: SecretDirectory,
         file: UserIdentityFile,
         prompt: PassphrasePrompt<'_>,
     ) -> Result<UserIdentity, SecretsError> {
-        let passphrase = file.is_encrypted().then(|| prompt(&file.name)).transpose()?;
-        let decrypt = |file: &UserIdentityFile| Ok(UserPrivateKeys::from_bytes(&*file.secret(passphrase.as_ref())?));
-        let next = match directory.has(ROTATING_FILE) {
-            true => Some(decrypt(&read_identity_file(&directory.path(ROTATING_FILE))?)?),
-            false => None,
+        let passphrase = if file.is_encrypted() { Some(prompt(&file.name)?) } else { None };
+        let next = if directory.has(ROTATING_FILE) {
+            Some(read_keys(&directory.path(ROTATING_FILE), passphrase.as_ref())?)
+        } else {
+            None
         };
-        let signer = UserRequestSigner::new(file.cluster, file.user, decrypt(&file)?);
+        let current = decrypt_keys(&file, passphrase.as_ref())?;
+        let signer = UserRequestSigner::new(file.cluster, file.user, current);
         Ok(UserIdentity { directory, file, signer, passphrase, next, replaced: OnceLock::new() })
     }
 
@@ -261,6 +270,7 @@ impl UserIdentity {
 
     /// Returns every key that the user's data may be sealed to: current, pending and replaced.
     pub fn secrets(&self) -> impl Iterator<Item = &UserPrivateKeys> {
+        // The replaced keys are slow to load, so load them only if the iteration reaches them.
         let previous = iter::once_with(|| self.replaced()).flatten();
         iter::once(self.signer.secret()).chain(&self.next).chain(previous)
     }
@@ -282,10 +292,7 @@ impl UserIdentity {
     pub fn replaced(&self) -> &[UserPrivateKeys] {
         self.replaced.get_or_init(|| {
             let names = self.replaced_files();
-            let read_key = |name: &String| {
-                let file = read_identity_file(&self.directory.path(name)).ok()?;
-                Some(UserPrivateKeys::from_bytes(&*file.secret(self.passphrase.as_ref()).ok()?))
-            };
+            let read_key = |name: &String| read_keys(&self.directory.path(name), self.passphrase.as_ref()).ok();
             names.iter().take(MAX_REPLACED_KEYS).filter_map(read_key).collect()
         })
     }
@@ -306,7 +313,8 @@ impl UserIdentity {
         }
         if user != self.user() {
             // New keys for an existing name keep the original user ID.
-            let (cluster, secret) = (self.signer.cluster, self.signer.secret().clone());
+            let cluster = self.signer.cluster;
+            let secret = self.signer.secret().clone();
             let bytes = zeroize::Zeroizing::new(secret.to_bytes());
             self.file = UserIdentityFile::new(cluster, user, &self.file.name, &bytes, self.passphrase.as_ref())?;
             self.directory.write(REGISTERING_FILE, &self.file.text())?;
@@ -354,17 +362,40 @@ impl UserIdentity {
             return Err(replaced_error());
         }
         let file = read_identity_file(&self.directory.path(ROTATING_FILE))?;
-        if UserPrivateKeys::from_bytes(&*file.secret(self.passphrase.as_ref())?) != next {
+        if decrypt_keys(&file, self.passphrase.as_ref())? != next {
             return Err(replaced_error());
         }
+
         let _lease_lock = ViewLeaseStore::open(self)?.reseal(&next.public().agreement)?;
         // Retain the old keys, since existing data may be sealed to them. The file names sort chronologically.
-        self.directory.write(&format!("{REPLACED_KEY_PREFIX}{:015}.toml", unix_millis()), &self.file.text())?;
+        let replaced_name = format!("{REPLACED_KEY_PREFIX}{:015}.toml", unix_millis());
+        self.directory.write(&replaced_name, &self.file.text())?;
         self.directory.rename(ROTATING_FILE, IDENTITY_FILE)?;
         self.signer = UserRequestSigner::new(file.cluster, file.user, next);
-        (self.file, self.next, self.replaced) = (file, None, OnceLock::new());
+        self.file = file;
+        self.next = None;
+        self.replaced = OnceLock::new();
         Ok(())
     }
+}
+
+/// Returns the name that earlier releases gave to a user's directory.
+fn legacy_directory_name(user_name: &str) -> String {
+    let is_only_dots = user_name.chars().all(|c| c == '.');
+    if is_only_dots { format!("dots-{}", user_name.len()) } else { user_name.replace('/', "_") }
+}
+
+fn has_keys(user_directory: &Path) -> bool {
+    user_directory.join(IDENTITY_FILE).exists() || user_directory.join(REGISTERING_FILE).exists()
+}
+
+fn read_keys(path: &Path, passphrase: Option<&Passphrase>) -> Result<UserPrivateKeys, SecretsError> {
+    decrypt_keys(&read_identity_file(path)?, passphrase)
+}
+
+fn decrypt_keys(file: &UserIdentityFile, passphrase: Option<&Passphrase>) -> Result<UserPrivateKeys, SecretsError> {
+    let bytes = file.secret(passphrase)?;
+    Ok(UserPrivateKeys::from_bytes(&bytes))
 }
 
 fn read_identity_file(path: &Path) -> Result<UserIdentityFile, SecretsError> {

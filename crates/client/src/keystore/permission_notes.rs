@@ -10,7 +10,8 @@ use image_cloud_base::protocol::rights::ViewBalance;
 use super::UserIdentity;
 use super::records::{Records, read_record};
 
-/// Holds `IMAGE-HOLDER` for each permission, and `LINK` for each withdrawn share link.
+/// The subdirectory for notes. A permission's file is named `IMAGE-HOLDER`, where the holder is the ID of a user or a
+/// share link. A withdrawn share link has an empty file that is named after its ID.
 const NOTES_DIRECTORY: &str = "permissions";
 
 impl UserIdentity {
@@ -35,15 +36,19 @@ impl UserIdentity {
         &self,
         is_wanted: impl Fn(ImageId) -> bool,
     ) -> Records<(ImageId, UserId, ViewBalance)> {
-        let parse = |name: &String| {
-            let (image, holder) = name.split_once('-')?;
-            Some((image.parse().ok().filter(|image| is_wanted(*image))?, holder.parse().ok()?))
+        let names = match self.record_names(NOTES_DIRECTORY) {
+            Ok(names) => names,
+            Err(error) => return Records { readable: Vec::new(), error: Some(error) },
         };
-        let read = |(image, holder)| Ok(self.permission_note(image, holder)?.map(|balance| (image, holder, balance)));
-        match self.record_names(NOTES_DIRECTORY) {
-            Ok(names) => names.iter().filter_map(parse).map(read).collect(),
-            Err(error) => Records::from_iter([Err(error)]),
-        }
+        names
+            .iter()
+            .filter_map(|name| parse_note_name(name))
+            .filter(|(image, _)| is_wanted(*image))
+            .map(|(image, holder)| {
+                let note = self.permission_note(image, holder)?;
+                Ok(note.map(|balance| (image, holder, balance)))
+            })
+            .collect()
     }
 
     pub(crate) fn note_withdrawn_link(&self, link: UserId) -> Result<(), SecretsError> {
@@ -53,4 +58,10 @@ impl UserIdentity {
     pub(crate) fn has_withdrawn_link(&self, link: UserId) -> bool {
         self.directory.path(NOTES_DIRECTORY).join(link.to_string()).exists()
     }
+}
+
+/// Parses a file name of the form `IMAGE-HOLDER`.
+fn parse_note_name(name: &str) -> Option<(ImageId, UserId)> {
+    let (image, holder) = name.split_once('-')?;
+    Some((image.parse().ok()?, holder.parse().ok()?))
 }

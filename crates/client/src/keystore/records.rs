@@ -6,7 +6,8 @@ use std::path::Path;
 
 use image_cloud_base::config::secrets::SecretsError;
 
-/// The records of a directory. Revocation works with the readable ones, and reports the error afterwards.
+/// The readable records of a directory, and the first error. With both, a command can revoke the permissions in the
+/// readable records before it reports a damaged one.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Records<T> {
@@ -18,7 +19,10 @@ pub struct Records<T> {
 impl<T> Records<T> {
     /// Returns the records, unless one is unreadable.
     pub fn all(self) -> Result<Vec<T>, SecretsError> {
-        self.error.map_or(Ok(self.readable), Err)
+        match self.error {
+            Some(error) => Err(error),
+            None => Ok(self.readable),
+        }
     }
 }
 
@@ -27,8 +31,13 @@ impl<T> FromIterator<Result<Option<T>, SecretsError>> for Records<T> {
         let mut records = Records { readable: Vec::new(), error: None };
         for result in results {
             match result {
-                Ok(record) => records.readable.extend(record),
-                Err(error) => _ = records.error.get_or_insert(error),
+                Ok(Some(record)) => records.readable.push(record),
+                Ok(None) => {}
+                Err(error) => {
+                    if records.error.is_none() {
+                        records.error = Some(error);
+                    }
+                }
             }
         }
         records
@@ -41,11 +50,14 @@ pub(crate) fn read_record<T>(
     kind: &str,
     parse: impl FnOnce(&str) -> Option<T>,
 ) -> Result<Option<T>, SecretsError> {
-    match fs::read(path) {
-        Ok(bytes) => str::from_utf8(&bytes).ok().and_then(parse).map(Some).ok_or_else(|| damaged(path, kind)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(SecretsError::Unusable { path: path.to_owned(), source }),
-    }
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(source) => return Err(SecretsError::Unusable { path: path.to_owned(), source }),
+    };
+    let text = str::from_utf8(&bytes).map_err(|_| damaged(path, kind))?;
+    let record = parse(text).ok_or_else(|| damaged(path, kind))?;
+    Ok(Some(record))
 }
 
 pub(super) fn damaged(path: &Path, kind: &str) -> SecretsError {

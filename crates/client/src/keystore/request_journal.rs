@@ -2,9 +2,10 @@
 //! only once the image is on disk. After a crash or a lost response, the client resends the same ID, so the view is not
 //! charged twice.
 //!
-//! A denied view keeps its entry too. The ledger does not remember the denial, so a late copy of the request can spend a
-//! view that is granted afterwards, and only the same ID opens that view. An empty file beside the entry marks the
-//! denial, because rewriting the entry could lose the ID in a crash.
+//! A denied view keeps its entry too, because the ledger (the cluster's replicated state) does not record denials. If
+//! the owner grants a view later, a delayed duplicate of the request can still spend it, and the client then needs the
+//! same ID to open the image. An empty file beside the entry marks the denial, because rewriting the entry could lose
+//! the ID in a crash.
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
@@ -62,16 +63,7 @@ impl RequestJournalEntry {
         if let Some(RequestJournalRecord { id, action }) = read_record(&mut file).map_err(io_error)? {
             return Ok(RequestJournalEntry { directory, name, id, action, is_repeated: true, file });
         }
-        let mut line = serde_json::to_vec(&RequestJournalRecord { id: new_id, action })
-            .expect("journal record should serialize to JSON");
-        line.push(b'\n');
-        let write = |file: &mut File| {
-            file.set_len(0)?;
-            file.rewind()?;
-            file.write_all(&line)?;
-            sync_file(file)
-        };
-        write(&mut file).map_err(io_error)?;
+        write_record(&mut file, &RequestJournalRecord { id: new_id, action }).map_err(io_error)?;
         Ok(RequestJournalEntry { directory, name, id: new_id, action, is_repeated: false, file })
     }
 
@@ -113,6 +105,7 @@ impl RequestJournalEntry {
     /// Removes the entry. Call this once the request has completed, or no copy of it can succeed.
     pub fn close(self) -> Result<(), SecretsError> {
         // On some file systems, a removed file remains visible to the processes that are waiting for its lock.
+        // Empty the file first, so that they do not repeat the request.
         let _ = self.file.set_len(0);
         self.directory.remove(&self.name)
     }
@@ -129,6 +122,17 @@ fn denial_marker(entry_name: &str) -> String {
     format!("{entry_name}.denied")
 }
 
+/// Durably replaces the contents of `file`. The final newline marks the record as complete.
+fn write_record(file: &mut File, record: &RequestJournalRecord) -> std::io::Result<()> {
+    let mut line = serde_json::to_vec(record).expect("journal record should serialize to JSON");
+    line.push(b'\n');
+    file.set_len(0)?;
+    file.rewind()?;
+    file.write_all(&line)?;
+    sync_file(file)
+}
+
+/// Returns `None` if the file is empty or the record is torn.
 fn read_record(file: &mut File) -> std::io::Result<Option<RequestJournalRecord>> {
     let mut bytes = Vec::new();
     file.take(MAX_ENTRY_BYTES).read_to_end(&mut bytes)?;

@@ -48,14 +48,19 @@ pub fn update_caddyfile(config: &ClusterConfig, address: &LinkAddress) -> Result
     if existing.as_ref().is_some_and(|existing| existing.contains(&header)) {
         return Ok(CaddyfileUpdate::Unchanged);
     }
-    if !path.is_symlink() && existing.as_deref().is_none_or(is_unedited) {
-        return write_file(&path, &text).map(|()| CaddyfileUpdate::Written);
+
+    let may_overwrite = !path.is_symlink() && existing.as_deref().is_none_or(is_unedited);
+    if may_overwrite {
+        write_file(&path, &text)?;
+        return Ok(CaddyfileUpdate::Written);
     }
+
     let beside = path.with_extension("new");
     if fs::read_to_string(&beside).is_ok_and(|existing| existing.contains(&header)) {
         return Ok(CaddyfileUpdate::Unchanged);
     }
-    write_file(&beside, &text).map(|()| CaddyfileUpdate::WrittenBeside(beside))
+    write_file(&beside, &text)?;
+    Ok(CaddyfileUpdate::WrittenBeside(beside))
 }
 
 fn header(body: &str) -> String {
@@ -68,14 +73,7 @@ fn is_unedited(text: &str) -> bool {
 }
 
 fn render(config: &ClusterConfig, address: &LinkAddress) -> String {
-    let upstream = |node: &ConfiguredNode| {
-        let port = node.http.port().checked_add(SHARE_LINK_PORT_OFFSET)?;
-        Some(match node.http.is_loopback() || config.links.listen.is_none() {
-            true => SocketAddr::new(config.links.local_ip(), port).to_string(),
-            false => node.http.with_port(port).to_string(),
-        })
-    };
-    let upstreams: Vec<String> = config.nodes.iter().filter_map(upstream).collect();
+    let upstreams: Vec<String> = config.nodes.iter().filter_map(|node| upstream_address(config, node)).collect();
     // The page uses relative URLs, so its own URL must end with a slash.
     let handle = match address.path() {
         "" => "handle".to_owned(),
@@ -86,6 +84,16 @@ fn render(config: &ClusterConfig, address: &LinkAddress) -> String {
         .replace("@ORIGIN@", &address.origin())
         .replace("@HANDLE@", &handle)
         .replace("@UPSTREAMS@", &upstreams.join(" "))
+}
+
+/// Returns the address at which `node` serves share links, or `None` if that port would be out of range.
+fn upstream_address(config: &ClusterConfig, node: &ConfiguredNode) -> Option<String> {
+    let port = node.http.port().checked_add(SHARE_LINK_PORT_OFFSET)?;
+    if node.http.is_loopback() || config.links.listen.is_none() {
+        Some(SocketAddr::new(config.links.local_ip(), port).to_string())
+    } else {
+        Some(node.http.with_port(port).to_string())
+    }
 }
 
 #[cfg(test)]

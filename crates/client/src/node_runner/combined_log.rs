@@ -45,7 +45,10 @@ impl CombinedNodeLog {
         thread::Builder::new().name(format!("log-{node}")).spawn(move || {
             let mut output = BufReader::new(output);
             let mut line = Vec::new();
-            while (&mut output).take(MAX_LINE_BYTES).read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
+            while let Ok(bytes_read) = output.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) {
+                if bytes_read == 0 {
+                    break;
+                }
                 if let Some(file) = &mut node_file {
                     let _ = file.write_all(&line);
                 }
@@ -81,7 +84,8 @@ impl CombinedNodeLog {
     /// Returns a node's most recent lines.
     pub fn last_lines(&self, node: NodeId) -> String {
         let tails = self.tails.lock();
-        tails.get(&node).map_or_else(String::new, |lines| lines.iter().cloned().collect::<Vec<_>>().join("\n"))
+        let Some(lines) = tails.get(&node) else { return String::new() };
+        lines.iter().cloned().collect::<Vec<_>>().join("\n")
     }
 }
 
@@ -109,7 +113,8 @@ impl Write for RotatingLogFile {
         if self.bytes > RotatingLogFile::MAX_BYTES {
             // On Windows, a program that follows the log prevents the rename. The next write tries again.
             let old = self.path.with_added_extension("old");
-            if let Err(error) = std::fs::rename(&self.path, &old)
+            let renamed = std::fs::rename(&self.path, &old);
+            if let Err(error) = renamed
                 && self.bytes > 2 * RotatingLogFile::MAX_BYTES
             {
                 let notice = format!("runner | log truncated: cannot rename it to {}: {error}\n", old.display());

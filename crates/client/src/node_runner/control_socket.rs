@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
 use image_cloud_base::cli::format_error;
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::NodeId;
@@ -31,6 +30,10 @@ const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum length of a request or response line.
 const MAX_LINE_BYTES: usize = 64 << 10;
+
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A request to a runner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +70,7 @@ pub struct ControlServer {
 impl ControlServer {
     /// Locks the directory and binds the socket. Returns `None` if another runner holds the lock.
     pub fn open(directory: &Path) -> io::Result<Option<ControlServer>> {
-        // Only the directory protects the socket, and a copy may have lost its permissions.
+        // Only the directory's permissions protect the socket. Set them each time: a copied directory may lack them.
         create_private_directory(directory)?;
         let lock = File::options().create(true).truncate(false).write(true).open(directory.join(LOCK_FILE))?;
         match lock.try_lock() {
@@ -103,6 +106,8 @@ impl ControlServer {
         runner.stop_with_error(&error).await;
     }
 
+    /// Whether the lock file was deleted or moved.
+    ///
     /// Checks on another thread, because this task also handles signals, and a network share can hang.
     async fn is_lock_displaced(&self) -> bool {
         let lock = self.lock.clone();
@@ -113,10 +118,15 @@ impl ControlServer {
     async fn accept_connections(&self, runner: &Arc<NodeRunner>) {
         loop {
             match self.listener.accept().await {
-                Ok(stream) => drop(spawn(handle_connection(stream, runner.clone()).map(drop))),
+                Ok(stream) => {
+                    let runner = runner.clone();
+                    spawn(async move {
+                        let _ = handle_connection(stream, runner).await;
+                    });
+                }
                 Err(error) => {
                     log::warn!("cannot accept a connection on the control socket: {error}");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -127,20 +137,21 @@ async fn handle_connection(stream: impl AsyncRead + AsyncWrite, runner: Arc<Node
     let (reader, mut writer) = tokio::io::split(stream);
     let Some(line) = next_line(&mut BufReader::new(reader)).await? else { return Ok(()) };
     let (progress, mut lines) = channel::<String>(64);
-    // The runner does not exit while this function holds a reference, so keep it until the response is written.
+    // The runner does not exit while this function holds the `Arc`. `execute` only borrows it, so that it lives until
+    // the response is written.
     let runner = &runner;
     let execute = async move {
         let success = match serde_json::from_str(&line) {
             Ok(request) => dispatch(runner, &request, &progress).await,
             Err(error) => {
-                let _ = progress
-                    .send(format_error(format!(
-                        "the runner cannot parse the request ({error}); hint: use the release that started the runner"
-                    )))
-                    .await;
+                let message = format!(
+                    "the runner cannot parse the request ({error}); hint: use the release that started the runner"
+                );
+                let _ = progress.send(format_error(message)).await;
                 false
             }
         };
+        // Closing the channel ends `forward`.
         drop(progress);
         success
     };
@@ -179,7 +190,8 @@ async fn write_response(writer: &mut (impl AsyncWriteExt + Unpin), response: &Ru
 async fn next_line(reader: &mut (impl AsyncBufReadExt + Unpin)) -> io::Result<Option<String>> {
     let mut line = String::new();
     let mut bounded = tokio::io::AsyncReadExt::take(reader, MAX_LINE_BYTES as u64);
-    Ok((bounded.read_line(&mut line).await? > 0).then_some(line))
+    let bytes_read = bounded.read_line(&mut line).await?;
+    if bytes_read == 0 { Ok(None) } else { Ok(Some(line)) }
 }
 
 /// Sends a request to the runner of `directory`. Returns whether it succeeded, or `None` if there is no runner.
@@ -211,10 +223,13 @@ pub async fn send_request(
 
 /// Waits up to two seconds for the runner of `directory` to exit, which it does once its last node has stopped.
 pub async fn wait_for_exit(directory: &Path) {
-    let deadline = now() + Duration::from_secs(2);
-    while now() < deadline
-        && matches!(send_request(directory, &RunnerControlRequest::Status, |_| {}).await, Ok(Some(_)))
-    {
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    let deadline = now() + EXIT_TIMEOUT;
+    while now() < deadline {
+        let response = send_request(directory, &RunnerControlRequest::Status, |_| {}).await;
+        let is_running = matches!(response, Ok(Some(_)));
+        if !is_running {
+            return;
+        }
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
 }

@@ -17,33 +17,10 @@ const HTTP_PORTS: Range<u16> = 10_000..20_000;
 const PEER_PORT_OFFSET: u16 = 11_000;
 /// Maximum number of nodes with reserved ports. The oldest reservation is released first.
 const MAX_RESERVATIONS: usize = 64;
+/// The distance between the first candidates of two processes with consecutive IDs.
+const PROCESS_STRIDE: u32 = 37;
 
 static PORT_SEARCH: Mutex<PortSearch> = Mutex::new(PortSearch { tried: 0, reservations: VecDeque::new() });
-
-struct PortSearch {
-    /// Number of candidates tried so far. The search continues after them, so a released port is not reused soon.
-    tried: u32,
-    /// Each node's HTTP, peer and share link ports.
-    reservations: VecDeque<[UdpSocket; 3]>,
-}
-
-impl PortSearch {
-    fn find(&mut self, peer_offset: u16) -> Option<MemberAddresses> {
-        // Processes start at different ports, so that they rarely probe the same ones.
-        let start = std::process::id().wrapping_mul(37);
-        let (http, peer, reservation) = HTTP_PORTS.into_iter().find_map(|_| {
-            self.tried = self.tried.wrapping_add(1);
-            let http = HTTP_PORTS.start + (start.wrapping_add(self.tried) % HTTP_PORTS.len() as u32) as u16;
-            let peer = http.checked_add(peer_offset)?;
-            Some((http, peer, [reserve(http)?, reserve(peer)?, reserve(http + SHARE_LINK_PORT_OFFSET)?]))
-        })?;
-        if self.reservations.len() == MAX_RESERVATIONS {
-            self.reservations.pop_front();
-        }
-        self.reservations.push_back(reservation);
-        Some(MemberAddresses::new(loopback(http), loopback(peer)))
-    }
-}
 
 /// Finds and reserves free loopback ports for a node.
 pub fn find_free_addresses() -> Option<MemberAddresses> {
@@ -55,11 +32,46 @@ pub fn find_free_addresses_with_offset(peer_offset: u16) -> Option<MemberAddress
     PORT_SEARCH.lock().find(peer_offset)
 }
 
+struct PortSearch {
+    /// Number of candidates tried so far. The search continues after them, so a released port is not reused soon.
+    tried: u32,
+    /// Each node's HTTP, peer and share link ports.
+    reservations: VecDeque<[UdpSocket; 3]>,
+}
+
+impl PortSearch {
+    fn find(&mut self, peer_offset: u16) -> Option<MemberAddresses> {
+        // Processes start at different ports, so that they rarely probe the same ones.
+        let start = std::process::id().wrapping_mul(PROCESS_STRIDE);
+        let candidate_count = HTTP_PORTS.len() as u32;
+        for _ in 0..candidate_count {
+            self.tried = self.tried.wrapping_add(1);
+            let index = start.wrapping_add(self.tried) % candidate_count;
+            let http = HTTP_PORTS.start + index as u16;
+            let Some(peer) = http.checked_add(peer_offset) else { continue };
+            let Some(reservation) = reserve_node_ports(http, peer) else { continue };
+
+            if self.reservations.len() == MAX_RESERVATIONS {
+                self.reservations.pop_front();
+            }
+            self.reservations.push_back(reservation);
+            return Some(MemberAddresses::new(loopback(http), loopback(peer)));
+        }
+        None
+    }
+}
+
+/// Reserves a node's HTTP, peer and share link ports, if all three are free.
+fn reserve_node_ports(http: u16, peer: u16) -> Option<[UdpSocket; 3]> {
+    Some([reserve(http)?, reserve(peer)?, reserve(http + SHARE_LINK_PORT_OFFSET)?])
+}
+
 /// Reserves a port if it is free. The reservation comes first, because probing a port that is reserved for a starting
 /// node could make that node's bind fail.
 fn reserve(port: u16) -> Option<UdpSocket> {
     let reservation = UdpSocket::bind(loopback(port)).ok()?;
-    TcpListener::bind(loopback(port)).ok().map(|_| reservation)
+    let is_free = TcpListener::bind(loopback(port)).is_ok();
+    is_free.then_some(reservation)
 }
 
 fn loopback(port: u16) -> SocketAddr {

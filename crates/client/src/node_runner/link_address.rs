@@ -11,6 +11,11 @@ use super::NodeRunnerError;
 
 const ADDRESS_FILE: &str = "link-address";
 
+/// The maximum length of a DNS name.
+const MAX_HOST_LEN: usize = 253;
+/// The maximum length of each dot-separated part of a DNS name.
+const MAX_LABEL_LEN: usize = 63;
+
 /// An HTTPS URL that contains only characters that are safe in a proxy's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkAddress {
@@ -26,24 +31,22 @@ impl FromStr for LinkAddress {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = |reason: &str| format!("{reason}; hint: use a URL such as https://photos.example.org");
-        let rest = text.strip_prefix("https://");
-        let rest =
-            rest.ok_or_else(|| invalid("the address must start with https://, which browsers need to decrypt"))?;
+        let Some(rest) = text.strip_prefix("https://") else {
+            return Err(invalid("the address must start with https://, which browsers need to decrypt"));
+        };
         let rest = rest.trim_end_matches('/');
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let (host, port) = authority.split_once(':').unwrap_or((authority, "443"));
-        let consists_of = |text: &str, punctuation: &str| {
-            !text.is_empty()
-                && text.chars().all(|letter| letter.is_ascii_alphanumeric() || punctuation.contains(letter))
-        };
-        let is_label = |label: &str| consists_of(label, "-") && label.len() <= 63 && label.trim_matches('-') == label;
-        if host.len() > 253 || !host.split('.').all(is_label) {
+
+        if host.len() > MAX_HOST_LEN || !host.split('.').all(is_dns_label) {
             return Err(invalid("the host is not a DNS name of ASCII letters, digits and hyphens"));
         }
         // Caddy reserves port 80 for plain HTTP.
-        let port = port.parse().ok().filter(|port| ![0, 80].contains(port));
-        let port = port.ok_or_else(|| invalid("the port must be a number from 1 to 65535 other than 80"))?;
-        if !path.split('/').skip(1).all(|segment| consists_of(segment, "-._~") && !matches!(segment, "." | "..")) {
+        let port = match port.parse::<u16>() {
+            Ok(port) if port != 0 && port != 80 => port,
+            _ => return Err(invalid("the port must be a number from 1 to 65535 other than 80")),
+        };
+        if !path.split('/').skip(1).all(is_path_segment) {
             return Err(invalid("each part of the path must be a name of ASCII letters, digits and -._~"));
         }
         Ok(LinkAddress { host: host.to_ascii_lowercase(), port, path: path.to_owned() })
@@ -102,8 +105,11 @@ impl LinkAddress {
     /// # Errors
     /// Fails if the saved address is unreadable or invalid.
     pub fn for_proxy(config: &ClusterConfig) -> Result<Option<LinkAddress>, ConfigError> {
-        let configured = config.links.address.as_deref();
-        Ok(Self::saved(config)?.and_then(|saved| configured.map_or(Some(saved), |address| address.parse().ok())))
+        let Some(saved) = Self::saved(config)? else { return Ok(None) };
+        match &config.links.address {
+            Some(configured) => Ok(configured.parse().ok()),
+            None => Ok(Some(saved)),
+        }
     }
 
     /// Uses the saved address as `links.address`, unless that is set.
@@ -127,9 +133,26 @@ impl LinkAddress {
         if !path.exists() {
             return Ok(None);
         }
-        let text = fs::read_to_string(&path).map_err(|error| format!("{error}; hint: fix or delete the file"));
-        text.and_then(|text| text.trim().parse()).map(Some).map_err(|reason| ConfigError::Invalid { path, reason })
+        let parsed = match fs::read_to_string(&path) {
+            Ok(text) => text.trim().parse(),
+            Err(error) => Err(format!("{error}; hint: fix or delete the file")),
+        };
+        let address = parsed.map_err(|reason| ConfigError::Invalid { path, reason })?;
+        Ok(Some(address))
     }
+}
+
+fn is_dns_label(label: &str) -> bool {
+    is_name(label, "-") && label.len() <= MAX_LABEL_LEN && !label.starts_with('-') && !label.ends_with('-')
+}
+
+fn is_path_segment(segment: &str) -> bool {
+    is_name(segment, "-._~") && !matches!(segment, "." | "..")
+}
+
+/// Whether `text` consists of one or more ASCII letters, digits and characters from `punctuation`.
+fn is_name(text: &str, punctuation: &str) -> bool {
+    !text.is_empty() && text.chars().all(|letter| letter.is_ascii_alphanumeric() || punctuation.contains(letter))
 }
 
 fn address_path(config: &ClusterConfig) -> PathBuf {
@@ -138,10 +161,12 @@ fn address_path(config: &ClusterConfig) -> PathBuf {
 
 /// Creates or replaces a file atomically and durably.
 pub(super) fn write_file(path: &Path, text: &str) -> Result<(), NodeRunnerError> {
-    // The temporary name must differ from `Caddyfile.new`, which is for the user.
-    let write = |()| replace_file(path, Staging::Shared, text.as_bytes());
-    let result = path.parent().map_or(Ok(()), create_directory).and_then(write);
-    result.map_err(|source| NodeRunnerError::File { path: path.to_owned(), source })
+    let file_error = |source| NodeRunnerError::File { path: path.to_owned(), source };
+    if let Some(directory) = path.parent() {
+        create_directory(directory).map_err(file_error)?;
+    }
+    // `Staging::Shared` keeps the temporary file from being named `Caddyfile.new`, which is a file for the user.
+    replace_file(path, Staging::Shared, text.as_bytes()).map_err(file_error)
 }
 
 #[cfg(test)]

@@ -66,7 +66,10 @@ fn ownership_hint(path: &Path, source: &io::Error) -> String {
     if source.kind() != io::ErrorKind::PermissionDenied {
         return String::new();
     }
-    path.ancestors().find_map(platform::fs::ownership_hint).map_or_else(String::new, |hint| format!("; hint: {hint}"))
+    match path.ancestors().find_map(platform::fs::ownership_hint) {
+        Some(hint) => format!("; hint: {hint}"),
+        None => String::new(),
+    }
 }
 
 impl NodeRunnerError {

@@ -85,7 +85,8 @@ impl NodeProcesses {
     /// Fails if the node is not running.
     pub fn request_stop(&self, node: NodeId) -> io::Result<()> {
         // A child's PID is not reused until it is reaped, so the signal cannot reach another process.
-        match terminate(self.children.get(&node).ok_or(ErrorKind::NotFound)?) {
+        let child = self.children.get(&node).ok_or(ErrorKind::NotFound)?;
+        match terminate(child) {
             Err(error) if error.kind() == ErrorKind::Unsupported => self.inputs.stop(node),
             result => result,
         }
@@ -112,12 +113,19 @@ impl NodeProcesses {
 
     /// Reaps the nodes that have exited since the last call and returns their exit statuses.
     pub fn reap(&mut self) -> Vec<(NodeId, ExitStatus)> {
-        self.running().into_iter().filter_map(|node| Some((node, self.reap_node(node)?))).collect()
+        let mut exited = Vec::new();
+        for node in self.running() {
+            if let Some(status) = self.reap_node(node) {
+                exited.push((node, status));
+            }
+        }
+        exited
     }
 
     /// Reaps `node` and returns its exit status, if it has exited.
     pub fn reap_node(&mut self, node: NodeId) -> Option<ExitStatus> {
-        let status = self.children.get_mut(&node)?.try_wait().ok()??;
+        let child = self.children.get_mut(&node)?;
+        let Ok(Some(status)) = child.try_wait() else { return None };
         self.children.remove(&node);
         self.inputs.0.lock().remove(&node);
         Some(status)

@@ -9,6 +9,12 @@ const MAX_FAILED_STARTS: u32 = 5;
 /// The delay after the first failed start. It doubles with each further failure.
 const INITIAL_RESTART_DELAY: Duration = Duration::from_millis(100);
 
+/// The exit code of a node that was stopped.
+const STOPPED_EXIT_CODE: i32 = 0;
+
+/// The exit code of a node with invalid arguments or an invalid configuration.
+const USAGE_EXIT_CODE: i32 = 2;
+
 /// The exit code of a node that was removed from the cluster or replaced.
 pub const REMOVED_EXIT_CODE: i32 = 5;
 
@@ -38,14 +44,15 @@ impl RestartPolicy {
     /// Records an exit and decides whether to restart. `code` is `None` if the node was killed by a signal.
     pub fn on_exit(&mut self, code: Option<i32>) -> RestartDecision {
         // `cloud-node --help` lists these exit codes.
-        if matches!(code, Some(0 | 2 | REMOVED_EXIT_CODE)) {
+        if matches!(code, Some(STOPPED_EXIT_CODE | USAGE_EXIT_CODE | REMOVED_EXIT_CODE)) {
             return RestartDecision::StayDown;
         }
         self.failed_starts += 1;
-        match self.failed_starts {
-            MAX_FAILED_STARTS.. => RestartDecision::GiveUp,
-            failed_starts => RestartDecision::RestartAfter(INITIAL_RESTART_DELAY * (1 << (failed_starts - 1))),
+        if self.failed_starts >= MAX_FAILED_STARTS {
+            return RestartDecision::GiveUp;
         }
+        let backoff_factor = 2_u32.pow(self.failed_starts - 1);
+        RestartDecision::RestartAfter(INITIAL_RESTART_DELAY * backoff_factor)
     }
 }
 

@@ -26,19 +26,23 @@ impl SelectedCluster {
     /// Loads the configuration at `config_path`. If it is `None`, prefers a cluster created by
     /// [`with_nodes`](Self::with_nodes) that has data, and falls back to the default configuration.
     pub fn load(config_path: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
-        let load_from = |file: Option<&Path>| -> Result<SelectedCluster, NodeRunnerError> {
-            let mut config = ClusterConfig::load(file)?;
-            config.data = data.map_or(config.data, Path::to_owned);
-            JoinedNode::apply(&mut config)?;
-            Ok(SelectedCluster { config, file: file.map(Path::to_owned) })
-        };
-        let selected = load_from(config_path)?;
+        let selected = Self::load_file(config_path, data)?;
         let generated = selected.directory().join(GENERATED_CONFIG_FILE);
         if config_path.is_none() && generated.exists() && selected.count_nodes_with_data()? > 0 {
-            load_from(Some(&generated))
+            Self::load_file(Some(&generated), data)
         } else {
             Ok(selected)
         }
+    }
+
+    /// Loads `file`, or the default configuration. `data` overrides the configured data directory.
+    fn load_file(file: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
+        let mut config = ClusterConfig::load(file)?;
+        if let Some(data) = data {
+            config.data = data.to_owned();
+        }
+        JoinedNode::apply(&mut config)?;
+        Ok(SelectedCluster { config, file: file.map(Path::to_owned) })
     }
 
     /// Selects a local cluster of `count` nodes: either a new one, or the first `count` nodes of the existing one.
@@ -60,10 +64,13 @@ impl SelectedCluster {
         if !has_data && usize::from(count) != configured {
             let text = ClusterConfig::text_with_nodes(config_path, count)?;
             let file = selected.directory().join(GENERATED_CONFIG_FILE);
-            let write = || create_directory(&selected.directory()).and_then(|()| fs::write(&file, text));
-            write().map_err(|source| NodeRunnerError::File { path: file.clone(), source })?;
+            let file_error = |source| NodeRunnerError::File { path: file.clone(), source };
+            create_directory(&selected.directory()).map_err(file_error)?;
+            fs::write(&file, text).map_err(file_error)?;
             selected = SelectedCluster { config: ClusterConfig::load(Some(&file))?, file: Some(file) };
-            selected.config.data = data.map_or(selected.config.data, Path::to_owned);
+            if let Some(data) = data {
+                selected.config.data = data.to_owned();
+            }
         }
         selected.config.nodes.truncate(usize::from(count));
         Ok(selected)

@@ -1,5 +1,8 @@
 //! The supervisor behind `cloud-node up`. It starts nodes, restarts crashed ones, and executes requests from
 //! [`control_socket`](super::control_socket).
+//!
+//! Each node is in a [`NodeProcessPhase`]. [`NodeRunner::supervise`] polls the processes and advances their phases. A
+//! request spawns or signals a process, and then waits for its phase to change.
 
 use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs};
@@ -72,6 +75,50 @@ struct NodeRunnerState {
 }
 
 impl NodeRunnerState {
+    /// Whether a runner that started at `start` has nothing left to supervise.
+    fn is_finished(&self, start: MonotonicTime) -> bool {
+        let has_idled_out = self.nodes.is_empty() && now().since(start) > IDLE_TIMEOUT;
+        let may_exit = self.exits_with_last_node || self.is_shutting_down || has_idled_out;
+        may_exit && self.nodes.values().all(|supervised| supervised.phase == NodeProcessPhase::Down)
+    }
+
+    fn has_any_failure(&self) -> bool {
+        self.has_failed || self.nodes.values().any(|supervised| supervised.has_failed) || self.are_all_removed()
+    }
+
+    fn starting_nodes(&self) -> Vec<NodeId> {
+        let starting = self.nodes.iter().filter(|(_, supervised)| supervised.phase == NodeProcessPhase::Starting);
+        starting.map(|(node, _)| *node).collect()
+    }
+
+    fn nodes_due_for_restart(&self) -> Vec<NodeId> {
+        let mut due = Vec::new();
+        for (node, supervised) in &self.nodes {
+            if let NodeProcessPhase::Backoff(until) = supervised.phase
+                && until <= now()
+            {
+                due.push(*node);
+            }
+        }
+        due
+    }
+
+    /// Asks a running node to stop, or cancels the restart of a crashed one.
+    fn begin_stop(&mut self, node: NodeId) {
+        let Some(supervised) = self.nodes.get_mut(&node) else { return };
+        let previous = supervised.phase;
+        supervised.phase = match previous {
+            NodeProcessPhase::Backoff(_) => NodeProcessPhase::Down,
+            _ => NodeProcessPhase::Stopping,
+        };
+        supervised.has_failed = false;
+        // Do not signal a stopping node again, since a second signal aborts its jobs. Ignore errors: the node may
+        // already have exited.
+        if previous != NodeProcessPhase::Stopping {
+            let _ = self.processes.request_stop(node);
+        }
+    }
+
     fn is_removed(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|supervised| supervised.is_removed)
     }
@@ -103,6 +150,19 @@ enum NodeProcessPhase {
     Stopping,
     /// The node is stopped and will not be restarted.
     Down,
+}
+
+/// The result of a successful request to start a node.
+enum NodeStart {
+    Spawned,
+    AlreadyRunning { message: String },
+}
+
+/// How far a spawned node has got. The strings are messages for the user.
+enum StartupOutcome {
+    Pending,
+    Succeeded(String),
+    Failed(String),
 }
 
 impl NodeRunner {
@@ -139,38 +199,40 @@ impl NodeRunner {
         let mut interval = Ticker::new(PROCESS_POLL_INTERVAL);
         loop {
             self.check_processes();
-            let starting: Vec<NodeId> = {
+            let starting = {
                 let state = self.state();
-                let has_idled_out = state.nodes.is_empty() && now().since(start) > IDLE_TIMEOUT;
-                if (state.exits_with_last_node || state.is_shutting_down || has_idled_out)
-                    && state.nodes.values().all(|supervised| supervised.phase == NodeProcessPhase::Down)
-                {
+                if state.is_finished(start) {
                     self.options.log.flush();
-                    return !state.has_failed
-                        && !state.nodes.values().any(|supervised| supervised.has_failed)
-                        && !state.are_all_removed();
+                    return !state.has_any_failure();
                 }
-                let is_starting =
-                    |(_, supervised): &(&NodeId, &SupervisedNode)| supervised.phase == NodeProcessPhase::Starting;
-                state.nodes.iter().filter(is_starting).map(|(node, _)| *node).collect()
+                state.starting_nodes()
             };
             if now().since(last_probe) >= READY_POLL_INTERVAL {
                 last_probe = now();
-                let ready = starting.into_iter().map(async |node| (node, self.client.ready(node).await.is_ok()));
-                for (node, _) in futures::future::join_all(ready).await.into_iter().filter(|(_, ready)| *ready) {
-                    if let Some(supervised) = self.state().nodes.get_mut(&node)
-                        && supervised.phase == NodeProcessPhase::Starting
-                    {
-                        supervised.phase = NodeProcessPhase::Ready;
-                        supervised.restarts.on_ready();
-                        supervised.had_data = self.has_data(node);
-                        if std::mem::take(&mut supervised.has_failed) {
-                            self.options.log.write_runner_line(&format!("node {node} is ready again"));
-                        }
+                let probes = starting.into_iter().map(async |node| (node, self.client.ready(node).await.is_ok()));
+                for (node, is_ready) in futures::future::join_all(probes).await {
+                    if is_ready {
+                        self.mark_ready(node);
                     }
                 }
             }
             interval.tick().await;
+        }
+    }
+
+    /// Records a successful readiness probe, unless the node's phase changed during the probe.
+    fn mark_ready(&self, node: NodeId) {
+        let mut state = self.state();
+        let Some(supervised) = state.nodes.get_mut(&node) else { return };
+        if supervised.phase != NodeProcessPhase::Starting {
+            return;
+        }
+        supervised.phase = NodeProcessPhase::Ready;
+        supervised.restarts.on_ready();
+        supervised.had_data = self.has_data(node);
+        if supervised.has_failed {
+            supervised.has_failed = false;
+            self.options.log.write_runner_line(&format!("node {node} is ready again"));
         }
     }
 
@@ -185,10 +247,8 @@ impl NodeRunner {
                 self.phase_after_exit(node, status, supervised)
             };
         }
-        let is_due = |supervised: &SupervisedNode| matches!(supervised.phase, NodeProcessPhase::Backoff(until) if until <= now());
-        let due: Vec<NodeId> =
-            state.nodes.iter().filter(|(_, supervised)| is_due(supervised)).map(|(node, _)| *node).collect();
-        for node in due {
+
+        for node in state.nodes_due_for_restart() {
             // Only the user may decide that a node starts empty.
             if let Some(supervised) = state.nodes.get_mut(&node)
                 && supervised.had_data
@@ -236,7 +296,11 @@ impl NodeRunner {
         // The command holds the pipe's write end. Drop it, or the log reader would never see EOF.
         drop(command);
         let supervised = state.nodes.entry(node).or_default();
-        result.inspect_err(|_| (supervised.phase, supervised.has_failed) = (NodeProcessPhase::Down, true))?;
+        if let Err(error) = result {
+            supervised.phase = NodeProcessPhase::Down;
+            supervised.has_failed = true;
+            return Err(error);
+        }
         supervised.phase = NodeProcessPhase::Starting;
         self.options.log.follow(node, reader, None)
     }
@@ -249,11 +313,11 @@ impl NodeRunner {
         let mut success = true;
         for &node in nodes {
             let line = match self.start_node(node).await {
-                Ok(None) => {
+                Ok(NodeStart::Spawned) => {
                     pending.push(node);
                     continue;
                 }
-                Ok(Some(line)) => line,
+                Ok(NodeStart::AlreadyRunning { message }) => message,
                 Err(line) => {
                     success = false;
                     format_error(line)
@@ -262,12 +326,15 @@ impl NodeRunner {
             let _ = progress.send(line).await;
         }
         self.state().exits_with_last_node = true;
-        success &= self.wait_until_ready(pending, progress).await;
+        let are_all_ready = self.wait_until_ready(pending, progress).await;
+
         let state = self.state();
-        success && (nodes.is_empty() || !nodes.iter().all(|node| state.is_removed(*node)))
+        let are_all_removed = !nodes.is_empty() && nodes.iter().all(|node| state.is_removed(*node));
+        success && are_all_ready && !are_all_removed
     }
 
-    /// Gives the nodes of a data directory that was just deleted time to exit.
+    /// Waits briefly until the addresses of nodes without data are free. If the data directory was just deleted, the
+    /// previous runner's nodes may still be listening on them.
     async fn wait_for_addresses(&self, nodes: &[NodeId]) {
         let deadline = now() + ADDRESS_RELEASE_TIMEOUT;
         for node in &self.options.config.nodes {
@@ -280,8 +347,8 @@ impl NodeRunner {
         }
     }
 
-    /// Starts one node. Returns `None` if it was spawned, or a message if it was already running.
-    async fn start_node(&self, node: NodeId) -> Result<Option<String>, String> {
+    /// Starts one node, unless it is already running. An error is a message for the user.
+    async fn start_node(&self, node: NodeId) -> Result<NodeStart, String> {
         let node_config = self.options.config.node(node).map_err(|error| error.to_string())?;
         let shutdown_message =
             || format!("cannot start node {node}: all nodes are shutting down; hint: try again in a moment");
@@ -291,21 +358,27 @@ impl NodeRunner {
         if self.phase(node) == NodeProcessPhase::Stopping {
             return Err(format!("node {node} is shutting down; hint: try again in a moment"));
         }
+
         let pid = self.state().processes.pid(node);
         if let Some(pid) = pid {
             let reports = self.client.status().await;
             let mut statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
-            let standby_note = match statuses.any(|status| status.node == node && status.stands_by) {
-                true => format!(" but is on standby; hint: run `client restart {node}` to reactivate it"),
-                false => String::new(),
+            let is_on_standby = statuses.any(|status| status.node == node && status.stands_by);
+            let standby_note = if is_on_standby {
+                format!(" but is on standby; hint: run `client restart {node}` to reactivate it")
+            } else {
+                String::new()
             };
-            return Ok(Some(format!("node {node} is already running (pid {pid}){standby_note}")));
+            let message = format!("node {node} is already running (pid {pid}){standby_note}");
+            return Ok(NodeStart::AlreadyRunning { message });
         }
+
         if is_listening(&node_config.http) {
             let address = &node_config.http;
             let reports = self.client.status().await;
             if reports.iter().any(|report| report.node == Some(node) && report.result.is_ok()) {
-                return Ok(Some(format!("node {node} is already running on {address} (not started by this runner)")));
+                let message = format!("node {node} is already running on {address} (not started by this runner)");
+                return Ok(NodeStart::AlreadyRunning { message });
             }
             if let Some(error) = self.client.non_retryable_error() {
                 return Err(format!("cannot start node {node}: {error}"));
@@ -317,13 +390,15 @@ impl NodeRunner {
                 "cannot start node {node}: address {address} is in use; hint: free it, then run `cloud-node up` again"
             ));
         }
+
+        // Check again under the lock, because a shutdown may have started in the meantime.
         let mut state = self.state();
         if state.is_shutting_down {
             return Err(shutdown_message());
         }
         state.nodes.insert(node, SupervisedNode::default());
         self.spawn(&mut state, node).map_err(|error| format!("cannot start node {node}: {error}"))?;
-        Ok(None)
+        Ok(NodeStart::Spawned)
     }
 
     /// Waits for each node's startup outcome and reports it to `progress`. Returns whether all succeeded.
@@ -336,16 +411,20 @@ impl NodeRunner {
             let reports = if elapsed > JOIN_GRACE_WINDOW { Some(self.client.status().await) } else { None };
             let overview = reports.as_ref().map(|reports| ClusterOverview::from_reports(reports));
             let mut lines = Vec::new();
-            pending.retain(|&node| {
+            let mut still_pending = Vec::new();
+            for node in pending {
                 let mut statuses = reports.iter().flatten().filter_map(|report| report.result.as_ref().ok());
                 let is_unformed = statuses.any(|status| status.node == node && status.cluster_id.is_none());
-                let outcome = self.startup_outcome(node, overview.as_ref(), is_unformed, elapsed);
-                if let Some((line, ready)) = &outcome {
-                    lines.push(if *ready { split_hints(line) } else { format_error(line) });
-                    success &= ready;
+                match self.startup_outcome(node, overview.as_ref(), is_unformed, elapsed) {
+                    StartupOutcome::Pending => still_pending.push(node),
+                    StartupOutcome::Succeeded(line) => lines.push(split_hints(&line)),
+                    StartupOutcome::Failed(line) => {
+                        lines.push(format_error(line));
+                        success = false;
+                    }
                 }
-                outcome.is_none()
-            });
+            }
+            pending = still_pending;
             for line in lines {
                 let _ = progress.send(line).await;
             }
@@ -353,82 +432,91 @@ impl NodeRunner {
         success
     }
 
-    /// Returns a status line and a success flag, or `None` while the node is still starting.
+    /// Judges a node that was spawned `elapsed` ago. `is_unformed` means that the node reports no cluster ID yet.
     fn startup_outcome(
         &self,
         node: NodeId,
         overview: Option<&ClusterOverview>,
         is_unformed: bool,
         elapsed: Duration,
-    ) -> Option<(String, bool)> {
+    ) -> StartupOutcome {
         match self.phase(node) {
             NodeProcessPhase::Ready => {
-                let url = self
-                    .options
-                    .config
-                    .node(node)
-                    .map(|node_config| self.options.config.url(node_config))
-                    .unwrap_or_default();
+                let config = &self.options.config;
+                let url = config.node(node).map(|node_config| config.url(node_config)).unwrap_or_default();
                 let pid = self.state().processes.pid(node).unwrap_or_default();
-                return Some((format!("node {node} ready on {url} (pid {pid})"), true));
+                StartupOutcome::Succeeded(format!("node {node} ready on {url} (pid {pid})"))
             }
             NodeProcessPhase::Down if self.state().is_removed(node) => {
                 let line = format!(
                     "node {node} was not started because it was removed from the cluster or replaced; hint: delete it \
                      from the configuration, or run `cloud-node reset {node}` to prepare it for joining again"
                 );
-                return Some((line, true));
+                StartupOutcome::Succeeded(line)
             }
             NodeProcessPhase::Down | NodeProcessPhase::Stopping if self.state().is_shutting_down => {
-                return Some((format!("node {node} was stopped before it became ready"), false));
+                StartupOutcome::Failed(format!("node {node} was stopped before it became ready"))
             }
             NodeProcessPhase::Down | NodeProcessPhase::Stopping => {
                 let tail = self.options.log.last_lines(node);
-                return Some((format!("node {node} failed to start; last log lines:\n{tail}"), false));
+                StartupOutcome::Failed(format!("node {node} failed to start; last log lines:\n{tail}"))
             }
-            NodeProcessPhase::Starting | NodeProcessPhase::Backoff(_) => {}
+            NodeProcessPhase::Starting | NodeProcessPhase::Backoff(_) => {
+                self.outcome_while_not_ready(node, overview, is_unformed, elapsed)
+            }
         }
+    }
+
+    /// Decides whether to keep waiting for a node that is not ready yet.
+    fn outcome_while_not_ready(
+        &self,
+        node: NodeId,
+        overview: Option<&ClusterOverview>,
+        is_unformed: bool,
+        elapsed: Duration,
+    ) -> StartupOutcome {
         // A new cluster needs all of its nodes, and the user may start the others next.
-        let is_partial = self.options.config.nodes.len() > self.state().nodes.len();
-        if is_partial && is_unformed && overview.is_some_and(|overview| overview.coordinator.is_none()) {
-            return Some((
-                format!("node {node} has started, and is waiting for the other nodes of the new cluster"),
-                true,
-            ));
+        let has_unstarted_nodes = self.options.config.nodes.len() > self.state().nodes.len();
+        let lacks_coordinator = overview.is_some_and(|overview| overview.coordinator.is_none());
+        if has_unstarted_nodes && is_unformed && lacks_coordinator {
+            let line = format!("node {node} has started, and is waiting for the other nodes of the new cluster");
+            return StartupOutcome::Succeeded(line);
         }
-        // Without a coordinator, the cluster may not have formed yet, so no node can be considered an outsider.
+
+        // Without a coordinator, the cluster may not have formed yet, so advice on how to join it would be premature.
         let overview = overview.filter(|overview| overview.coordinator.is_some());
         if let Some(overview) = overview
             && let Some(line) = overview.advice_for(node)
         {
             // A new node that is waiting to be added has not failed.
-            return Some((line, overview.is_new(node)));
+            return if overview.is_new(node) { StartupOutcome::Succeeded(line) } else { StartupOutcome::Failed(line) };
         }
+
         if elapsed < READY_TIMEOUT {
-            return None;
+            return StartupOutcome::Pending;
         }
         let coordinator_note = overview.map_or_else(String::new, |overview| format!(" ({})", overview.heading()));
         let tail = self.options.log.last_lines(node);
         let seconds = READY_TIMEOUT.as_secs();
-        Some((
-            format!(
-                "node {node} is running but not ready after {seconds} s{coordinator_note}; last log lines:\n{tail}"
-            ),
-            false,
+        StartupOutcome::Failed(format!(
+            "node {node} is running but not ready after {seconds} s{coordinator_note}; last log lines:\n{tail}"
         ))
     }
 
     /// Gracefully stops the given nodes, or all nodes. Each node first transfers leadership and drains its jobs.
     pub async fn stop(&self, nodes: Option<&[NodeId]>, progress: &ProgressSender) -> bool {
+        let stop_all = nodes.is_none();
         let mut stopping = Vec::new();
         let mut lines = Vec::new();
         let mut success = true;
         {
             let mut state = self.state();
-            state.is_shutting_down |= nodes.is_none();
+            if stop_all {
+                state.is_shutting_down = true;
+            }
             let all_nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
             for &node in nodes.unwrap_or(&all_nodes) {
-                let Some(supervised) = state.nodes.get_mut(&node) else {
+                let Some(supervised) = state.nodes.get(&node) else {
                     success = false;
                     lines.push(format_error(format!(
                         "node {node} is not managed by this runner; hint: stop it from the terminal or service that \
@@ -437,28 +525,22 @@ impl NodeRunner {
                     continue;
                 };
                 if supervised.phase == NodeProcessPhase::Down {
-                    lines.extend(nodes.map(|_| format!("node {node} is already stopped")));
+                    if !stop_all {
+                        lines.push(format!("node {node} is already stopped"));
+                    }
                     continue;
                 }
                 stopping.push(node);
-                let previous = supervised.phase;
-                supervised.phase = if matches!(previous, NodeProcessPhase::Backoff(_)) {
-                    NodeProcessPhase::Down
-                } else {
-                    NodeProcessPhase::Stopping
-                };
-                supervised.has_failed = false;
-                // Do not signal a stopping node again, since a second signal aborts its jobs. Ignore errors: the node
-                // may already have exited.
-                if previous != NodeProcessPhase::Stopping {
-                    let _ = state.processes.request_stop(node);
-                }
+                state.begin_stop(node);
             }
         }
+
         let stop_timeout = Duration::from_secs_f64(self.options.config.jobs.finish_s) + SHUTDOWN_GRACE_TIMEOUT;
         let deadline = now() + stop_timeout;
         for node in stopping {
-            if timeout(deadline.since(now()), self.wait_until_stopped(node)).await.is_err() {
+            let time_left = deadline.since(now());
+            let stopped = timeout(time_left, self.wait_until_stopped(node)).await;
+            if stopped.is_err() {
                 self.options.log.write_runner_line(&format!(
                     "node {node} did not stop within {} s, killing it",
                     stop_timeout.as_secs()
@@ -485,6 +567,7 @@ impl NodeRunner {
                 let _ = self.state().processes.start_kill(node);
             }
         }
+        // No client is waiting for this stop, so its progress lines are discarded.
         let (progress, _) = channel(1);
         self.stop(None, &progress).await;
     }
@@ -499,9 +582,10 @@ impl NodeRunner {
     pub async fn kill(&self, node: NodeId, progress: &ProgressSender) -> bool {
         let killed = self.state().processes.start_kill(node).is_ok();
         let action = if self.options.restarts { "will be restarted" } else { "will not be restarted" };
-        let line = match killed {
-            true => format!("node {node} was killed and {action}"),
-            false => format!("node {node} is not running under this runner"),
+        let line = if killed {
+            format!("node {node} was killed and {action}")
+        } else {
+            format!("node {node} is not running under this runner")
         };
         let _ = progress.send(line).await;
         killed
@@ -510,8 +594,12 @@ impl NodeRunner {
     /// Performs a rolling restart, waiting for each node to become ready. The coordinator goes last, so that leadership
     /// is transferred only once.
     pub async fn restart(&self, nodes: Option<&[NodeId]>, progress: &ProgressSender) -> bool {
-        let (running, restart_all) = (self.state().processes.running(), nodes.is_none());
-        let mut nodes = nodes.map_or(running, <[NodeId]>::to_vec);
+        let running = self.state().processes.running();
+        let restart_all = nodes.is_none();
+        let mut nodes = match nodes {
+            Some(nodes) => nodes.to_vec(),
+            None => running,
+        };
         let coordinator = self.client.coordinator().await.ok().map(|leadership| leadership.node);
         nodes.sort_by_key(|node| Some(*node) == coordinator);
         for node in nodes {
@@ -525,8 +613,9 @@ impl NodeRunner {
                 self.state().exits_with_last_node = false;
                 self.stop(Some(&[node]), progress).await;
             }
-            // A node that this runner did not start cannot be restarted and keeps running.
-            if !self.start(&[node], progress).await || self.state().processes.pid(node).is_none() {
+            let has_started = self.start(&[node], progress).await;
+            // `start` also succeeds for a node that runs outside this runner. It has no PID here and was not restarted.
+            if !has_started || self.state().processes.pid(node).is_none() {
                 return false;
             }
         }
@@ -536,7 +625,8 @@ impl NodeRunner {
     /// Returns the state and process ID of each node.
     pub fn status(&self) -> Vec<(NodeId, String)> {
         let state = self.state();
-        let describe = |(node, supervised): (&NodeId, &SupervisedNode)| {
+        let mut descriptions = Vec::new();
+        for (node, supervised) in &state.nodes {
             let pid = state.processes.pid(*node).map_or_else(String::new, |pid| format!(" (pid {pid})"));
             let phase = match supervised.phase {
                 NodeProcessPhase::Ready => "ready",
@@ -546,16 +636,14 @@ impl NodeRunner {
                 NodeProcessPhase::Down if supervised.is_removed => "removed from the cluster",
                 NodeProcessPhase::Down => "down",
             };
-            (*node, format!("{phase}{pid}"))
-        };
-        state.nodes.iter().map(describe).collect()
+            descriptions.push((*node, format!("{phase}{pid}")));
+        }
+        descriptions
     }
 }
 
 /// Whether any process is listening on `address`.
 pub fn is_listening(address: &HostAndPort) -> bool {
-    let resolved = address.to_string().to_socket_addrs();
-    resolved.is_ok_and(|mut addresses| {
-        addresses.any(|address| TcpStream::connect_timeout(&address, READY_POLL_INTERVAL).is_ok())
-    })
+    let Ok(mut resolved) = address.to_string().to_socket_addrs() else { return false };
+    resolved.any(|address| TcpStream::connect_timeout(&address, READY_POLL_INTERVAL).is_ok())
 }

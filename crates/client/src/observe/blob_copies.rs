@@ -1,5 +1,8 @@
 //! Waits for copies of the stored images, so that a membership change neither discards the only copy of an image nor
 //! finishes with a node that lacks some.
+//!
+//! Each stored image is a blob. A blob is *missing* on a node that has yet to copy it, and *lost* if no member has an
+//! intact copy.
 
 use std::time::Duration;
 
@@ -59,23 +62,31 @@ pub async fn wait_for_other_copies(
     mut on_progress: impl FnMut(&str),
 ) -> Result<(), BlobWaitError> {
     let members = cluster.members().await?.members;
-    if members.iter().all(|member| member.node == leaving) || members.iter().all(|member| member.node != leaving) {
-        // The leader rejects the change, or it only moves the single member.
+    let is_member = members.iter().any(|member| member.node == leaving);
+    let has_other_members = members.iter().any(|member| member.node != leaving);
+    if !is_member || !has_other_members {
+        // There is nothing to wait for: either the leader rejects the change, or the change moves the only member.
         return Ok(());
     }
-    let (mut timer, mut coordinator_seen_at) = (StallTimer::new(now(), stall_timeout), now());
+
+    let mut timer = StallTimer::new(now(), stall_timeout);
+    let mut coordinator_seen_at = now();
     loop {
         let overview = ClusterOverview::from_reports(&cluster.status().await);
-        let members = overview.nodes.iter().filter_map(|row| {
-            let status = row.status.as_ref()?;
-            (!status.is_outsider && !status.stands_by).then_some(status.node)
-        });
-        let query = async |node| Some((node, cluster.blob_status(node).await.ok()?));
-        let (own, statuses): (Vec<_>, Vec<_>) =
-            join_all(members.map(query)).await.into_iter().flatten().partition(|(node, _)| *node == leaving);
-        let own = own.iter().find_map(|(_, status)| status.as_ref());
+        let queries = active_members(&overview).into_iter().map(async |node| (node, cluster.blob_status(node).await));
+        let mut own = None;
+        let mut others = Vec::new();
+        for (node, response) in join_all(queries).await {
+            let Ok(status) = response else { continue };
+            if node != leaving {
+                others.push((node, status));
+            } else if own.is_none() {
+                own = status;
+            }
+        }
+
         let has_coordinator = overview.coordinator.is_some();
-        if is_safe_to_leave(own, &statuses, has_coordinator) {
+        if is_safe_to_leave(own.as_ref(), &others, has_coordinator) {
             return Ok(());
         }
         if has_coordinator {
@@ -83,13 +94,12 @@ pub async fn wait_for_other_copies(
         } else if now().since(coordinator_seen_at) >= OUTAGE_TIMEOUT {
             return Err(ClientError::NoCoordinator.into());
         }
-        let known = statuses.iter().filter_map(|(node, status)| Some((node, status.as_ref()?)));
-        let best = known.min_by_key(|(_, status)| (!status.is_current, status.missing));
-        let state = best.map_or_else(
-            || "no other member is reachable".to_owned(),
-            |(node, status)| format!("node {node} is {}", describe_blob_progress(status)),
-        );
-        if timer.has_stalled(now(), best.map_or(0, |(_, status)| status.stored)) {
+
+        let (state, stored) = match closest_to_complete(&others) {
+            Some((node, status)) => (format!("node {node} is {}", describe_blob_progress(status)), status.stored),
+            None => ("no other member is reachable".to_owned(), 0),
+        };
+        if timer.has_stalled(now(), stored) {
             return Err(BlobWaitError::Stalled(state));
         }
         on_progress(&state);
@@ -97,21 +107,47 @@ pub async fn wait_for_other_copies(
     }
 }
 
+/// Returns the reachable members that are not on standby.
+fn active_members(overview: &ClusterOverview) -> Vec<NodeId> {
+    let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
+    statuses.filter(|status| !status.is_outsider && !status.stands_by).map(|status| status.node).collect()
+}
+
+/// Returns the member with the best progress: current statuses rank first, then those with the fewest missing blobs.
+fn closest_to_complete(members: &[(NodeId, Option<BlobStatus>)]) -> Option<(NodeId, &BlobStatus)> {
+    let known = members.iter().filter_map(|(node, status)| status.as_ref().map(|status| (*node, status)));
+    known.min_by_key(|(_, status)| (!status.is_current, status.missing))
+}
+
 /// Decides whether a member can leave, given its `own` status and those of the other reachable members. A status is
 /// `None` if the node does not report it.
 fn is_safe_to_leave(own: Option<&BlobStatus>, others: &[(NodeId, Option<BlobStatus>)], has_coordinator: bool) -> bool {
-    let known = || others.iter().filter_map(|(_, status)| status.as_ref());
-    let is_older_release = !others.is_empty() && known().next().is_none();
-    // Without a quorum no status is current, and the cluster's own rejection of the change explains more.
-    let has_no_images = !has_coordinator && known().all(|status| status.referenced == 0);
-    // The others take a few seconds to notice that lost images were recovered on the leaving member.
-    let lacks_recovered = |other: &BlobStatus| {
-        own.filter(|own| own.is_current).is_some_and(|own| {
-            let has_lost_others = own.lost_checksum.zip(other.lost_checksum).is_some_and(|(own, other)| own != other);
-            other.lost > own.lost + own.missing || (other.lost == own.lost && other.lost > 0 && has_lost_others)
-        })
-    };
-    known().any(|status| status.is_complete() && !lacks_recovered(status)) || is_older_release || has_no_images
+    let reported: Vec<&BlobStatus> = others.iter().filter_map(|(_, status)| status.as_ref()).collect();
+    if !others.is_empty() && reported.is_empty() {
+        // The other members run an older release, so their copies cannot be checked.
+        return true;
+    }
+    if !has_coordinator && reported.iter().all(|status| status.referenced == 0) {
+        // No status becomes current without a quorum. As there are no images to lose, proceed and let the cluster
+        // reject the change, which gives a clearer error than a timeout.
+        return true;
+    }
+    reported.iter().any(|other| other.is_complete() && !lacks_recovered_blobs(other, own))
+}
+
+/// Whether `other` still counts blobs as lost that the leaving member has recovered. It takes a few seconds to notice
+/// a recovery, and reports itself as complete until then.
+fn lacks_recovered_blobs(other: &BlobStatus, leaving: Option<&BlobStatus>) -> bool {
+    let Some(leaving) = leaving.filter(|status| status.is_current) else { return false };
+    let absent_on_leaving = leaving.lost + leaving.missing;
+    if other.lost > absent_on_leaving {
+        return true;
+    }
+
+    // Equal counts can hide different sets of lost blobs, which the checksums reveal.
+    let Some(leaving_checksum) = leaving.lost_checksum else { return false };
+    let Some(other_checksum) = other.lost_checksum else { return false };
+    other.lost > 0 && other.lost == leaving.lost && other_checksum != leaving_checksum
 }
 
 /// Waits until `node`, whose URL is `url`, stores every image, like [`wait_for_other_copies`]. Returns its status, or
@@ -126,7 +162,8 @@ pub async fn wait_for_own_copies(
     stall_timeout: Duration,
     mut on_progress: impl FnMut(&str),
 ) -> Result<Option<BlobStatus>, BlobWaitError> {
-    let (mut timer, mut seen_at) = (StallTimer::new(now(), stall_timeout), now());
+    let mut timer = StallTimer::new(now(), stall_timeout);
+    let mut seen_at = now();
     loop {
         match cluster.blob_status_at(url).await {
             Ok(Some(status)) if !status.is_complete() => {
@@ -157,9 +194,11 @@ impl StallTimer {
         StallTimer { stall_timeout, max_stored: 0, progressed_at: now }
     }
 
+    /// Records the number of `stored` blobs, and returns whether the timeout has passed since it last grew.
     fn has_stalled(&mut self, now: MonotonicTime, stored: u64) -> bool {
         if stored > self.max_stored {
-            (self.max_stored, self.progressed_at) = (stored, now);
+            self.max_stored = stored;
+            self.progressed_at = now;
         }
         now.since(self.progressed_at) >= self.stall_timeout
     }

@@ -18,22 +18,28 @@ pub fn describe_coordinator(result: &ElectionResult) -> String {
 /// coordinator in term 4".
 pub fn describe_election_reason(result: &ElectionResult) -> String {
     let ElectionResult { coordinator, vacancy, cause, .. } = result;
-    if !cause.is_leadership_transfer() && vacancy.is_some_and(|vacancy| vacancy.node == coordinator.node) {
+    // `vacancy` is the previous coordinator.
+    let is_same_node = vacancy.is_some_and(|previous| previous.node == coordinator.node);
+    if is_same_node && !cause.is_leadership_transfer() {
         return ": it was briefly unreachable and was re-elected".to_owned();
     }
-    let win_reason =
-        describe_win(result).map_or_else(String::new, |win_reason| format!("; node {} {win_reason}", coordinator.node));
-    let previous =
-        vacancy.map_or_else(|| "the previous coordinator".to_owned(), |vacancy| format!("node {}", vacancy.node));
+    let win_reason = match describe_win(result) {
+        Some(reason) => format!("; node {} {reason}", coordinator.node),
+        None => String::new(),
+    };
+    let previous = match vacancy {
+        Some(previous) => format!("node {}", previous.node),
+        None => "the previous coordinator".to_owned(),
+    };
     format!(" because {}{win_reason}", describe_cause(*cause, &previous))
 }
 
 /// Describes the election's initiator, vote count and duration.
 pub fn describe_election(result: &ElectionResult) -> String {
-    let initiator = match (result.caller, result.cause.is_leadership_transfer()) {
-        (Some(caller), false) => format!("Node {caller} started the election"),
-        (Some(caller), true) => format!("Node {caller} requested the transfer"),
-        (None, _) => "Raft started the election".to_owned(),
+    let initiator = match result.caller {
+        Some(caller) if result.cause.is_leadership_transfer() => format!("Node {caller} requested the transfer"),
+        Some(caller) => format!("Node {caller} started the election"),
+        None => "Raft started the election".to_owned(),
     };
     let votes = match result.votes.len() {
         0 => String::new(),
@@ -90,8 +96,10 @@ pub fn describe_event(event: &NodeEvent) -> Option<String> {
         NodeEventKind::LinkFaults { faults } => {
             let local_faults: Vec<NetworkLinkFault> =
                 faults.iter().filter(|fault| fault.peer > node).copied().collect();
-            (!local_faults.is_empty())
-                .then(|| format!("Node {node}: {}.", network_faults::format_faults(&local_faults)))
+            if local_faults.is_empty() {
+                return None;
+            }
+            Some(format!("Node {node}: {}.", network_faults::format_faults(&local_faults)))
         }
         NodeEventKind::CampaignRefused { .. }
         | NodeEventKind::HandOverRefused { .. }

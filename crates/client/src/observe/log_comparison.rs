@@ -6,6 +6,12 @@ use image_cloud_base::id::{NodeId, Term};
 use image_cloud_base::protocol::log_tail::LogTail;
 use serde::Serialize;
 
+/// The width of the entry and term columns, plus the gaps between all columns.
+const FIXED_COLUMNS_WIDTH: usize = 15;
+
+/// Operations are not truncated below this width, even if the table then does not fit.
+const MIN_OPERATION_WIDTH: usize = 12;
+
 /// The log tails of several nodes, merged into one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RaftLogComparison {
@@ -20,6 +26,7 @@ pub struct RaftLogComparisonRow {
     /// The 1-based log index. Conflicting entries share an index but differ in term; only one of them can be committed.
     pub entry: u64,
     pub term: Term,
+    /// A description of the operation. An entry with several operations has one row for each.
     pub does: String,
     pub nodes: BTreeMap<NodeId, EntryReplicationStatus>,
 }
@@ -46,36 +53,40 @@ impl EntryReplicationStatus {
 }
 
 impl RaftLogComparison {
-    /// Merges the log tails in order and retains the last entries.
+    /// Merges the log tails in order and retains the last `limit` rows.
     pub fn from_tails(tails: &[LogTail], limit: usize) -> RaftLogComparison {
         let ids: BTreeSet<(u64, Term)> =
             tails.iter().flat_map(|tail| &tail.entries).map(|item| (item.entry, item.term)).collect();
         let mut rows = Vec::new();
         for (entry, term) in ids {
-            // Index and term identify an entry. Releases word its operations differently, so one node describes it.
+            // Releases describe the same operation in different words. To avoid duplicate rows, use only the
+            // descriptions of the node that lists the most operations.
             let descriptions = tails.iter().map(|tail| operations(tail, entry, term));
             let operations = descriptions.max_by_key(BTreeSet::len).unwrap_or_default();
             rows.extend(operations.into_iter().map(|operation| (entry, term, operation)));
         }
+
         let skipped = rows.len().saturating_sub(limit);
-        let row = |(entry, term, operation): (u64, Term, &str)| {
+        let mut entries = Vec::new();
+        for (entry, term, operation) in rows.into_iter().skip(skipped) {
             let nodes = tails.iter().map(|tail| (tail.node, entry_status(tail, entry, term))).collect();
-            RaftLogComparisonRow { entry, term, does: operation.to_owned(), nodes }
-        };
-        let nodes: BTreeSet<NodeId> = tails.iter().map(|tail| tail.node).collect();
-        RaftLogComparison {
-            nodes: nodes.into_iter().collect(),
-            entries: rows.into_iter().skip(skipped).map(row).collect(),
+            entries.push(RaftLogComparisonRow { entry, term, does: operation.to_owned(), nodes });
         }
+        let nodes: BTreeSet<NodeId> = tails.iter().map(|tail| tail.node).collect();
+        RaftLogComparison { nodes: nodes.into_iter().collect(), entries }
     }
 
     /// Renders the table, truncating the operation column to fit `width`.
     pub fn lines(&self, width: Option<usize>) -> Vec<String> {
         let node_labels: Vec<String> = self.nodes.iter().map(NodeId::to_string).collect();
         let node_header = format!("NODE {}", node_labels.join("  "));
-        let column_width = width.map_or(usize::MAX, |width| width.saturating_sub(15 + node_header.len()).max(12));
+        let available_width = match width {
+            Some(width) => width.saturating_sub(FIXED_COLUMNS_WIDTH + node_header.len()).max(MIN_OPERATION_WIDTH),
+            None => usize::MAX,
+        };
         let max_len = self.entries.iter().map(|row| row.does.chars().count()).max().unwrap_or_default();
-        let column_width = column_width.min(max_len).max("OPERATION".len());
+        let column_width = available_width.min(max_len).max("OPERATION".len());
+
         let mut lines = vec![format!("{:>5} {:>5}  {:<column_width$}  {node_header}", "ENTRY", "TERM", "OPERATION")];
         for RaftLogComparisonRow { entry, term, does: operation, nodes } in &self.entries {
             let operation = if operation.chars().count() > column_width {
@@ -83,9 +94,11 @@ impl RaftLogComparison {
             } else {
                 operation.clone()
             };
-            let symbols = node_labels.iter().zip(nodes.values());
-            let symbols: Vec<String> =
-                symbols.map(|(label, status)| format!("{:>1$}", status.symbol(), label.len())).collect();
+            let mut symbols = Vec::new();
+            for (label, status) in node_labels.iter().zip(nodes.values()) {
+                let label_width = label.len();
+                symbols.push(format!("{:>label_width$}", status.symbol()));
+            }
             lines.push(format!("{entry:>5} {:>5}  {operation:<column_width$}       {}", term.0, symbols.join("  ")));
         }
         lines.push("✓ committed  ? not known to be committed  – missing".to_owned());
@@ -95,17 +108,19 @@ impl RaftLogComparison {
 
 /// Returns the node's descriptions of the operations in one entry.
 fn operations(tail: &LogTail, entry: u64, term: Term) -> BTreeSet<&str> {
-    tail.entries.iter().filter(|item| (item.entry, item.term) == (entry, term)).map(|item| &*item.does).collect()
+    tail.entries.iter().filter(|item| item.entry == entry && item.term == term).map(|item| item.does.as_str()).collect()
 }
 
 fn entry_status(tail: &LogTail, entry: u64, term: Term) -> EntryReplicationStatus {
     let has_entry = !operations(tail, entry, term).is_empty();
     // Entries before the reported tail are old enough to be identical on all nodes.
     let precedes_tail = entry < tail.from;
-    match (has_entry || precedes_tail, entry <= tail.commit) {
-        (true, true) => EntryReplicationStatus::Committed,
-        (true, false) => EntryReplicationStatus::Written,
-        (false, _) => EntryReplicationStatus::Missing,
+    if !has_entry && !precedes_tail {
+        EntryReplicationStatus::Missing
+    } else if entry <= tail.commit {
+        EntryReplicationStatus::Committed
+    } else {
+        EntryReplicationStatus::Written
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::status::{NodeStatus, PeerStatus};
@@ -16,46 +17,78 @@ const CONNECT_ERRORS: [&str; 3] = ["did not respond within", "connection refused
 
 /// Returns one line per problem, with its remedy.
 pub(super) fn network_advice(statuses: &[&NodeStatus], has_coordinator: bool) -> Vec<String> {
+    // Injected link faults would be mistaken for real network problems.
     if statuses.iter().any(|status| !status.faults.is_empty()) {
         return Vec::new();
     }
-    let members = || statuses.iter().copied().filter(|status| !status.stands_by && !status.is_outsider);
-    let moved = members().filter(|_| !has_coordinator).find_map(moved_peers);
-    members().filter_map(|status| blocked_port(status, statuses)).chain(moved).collect()
+    let members: Vec<&NodeStatus> =
+        statuses.iter().copied().filter(|status| !status.stands_by && !status.is_outsider).collect();
+    let mut advice: Vec<String> = members.iter().filter_map(|member| blocked_port(member, statuses)).collect();
+    if !has_coordinator && let Some(line) = members.into_iter().find_map(moved_peers) {
+        advice.push(line);
+    }
+    advice
 }
 
+/// Returns the peer's recorded address, unless it is a loopback address.
 fn network_address(peer: &PeerStatus) -> Option<HostAndPort> {
-    peer.address.as_ref()?.parse().ok().filter(|address: &HostAndPort| !address.is_loopback())
+    let address: HostAndPort = peer.address.as_ref()?.parse().ok()?;
+    if address.is_loopback() { None } else { Some(address) }
 }
 
 /// Describes a node that responds to this client, but to none of its peers, although they have its address.
 fn blocked_port(node: &NodeStatus, statuses: &[&NodeStatus]) -> Option<String> {
     let listening: SocketAddr = node.address.parse().ok()?;
-    let connect_error = |peer: &PeerStatus| {
-        let has_moved = network_address(peer)?.to_socket_addr().is_some_and(|recorded| recorded != listening);
-        let is_connect_error = |problem: &String| CONNECT_ERRORS.iter().any(|text| problem.contains(text));
-        peer.problem.clone().filter(is_connect_error).filter(|_| !has_moved || listening.ip().is_unspecified())
-    };
     let reports = statuses.iter().flat_map(|status| &status.peers).filter(|peer| peer.node == node.node);
-    let error = reports.map(connect_error).collect::<Option<Vec<_>>>()?.pop()?;
+    let mut last_error = None;
+    for report in reports {
+        // A single peer without such an error rules out a blocked port.
+        let error = connect_error(report, listening)?;
+        last_error = Some(error);
+    }
+    let error = last_error?;
     Some(format!(
         "the other nodes cannot connect to node {}: {error}; hint: allow that port in the node's firewall",
         node.node
     ))
 }
 
+/// Returns the error in a peer's `report` about the node at `listening`, if the peer has the right address but cannot
+/// open a connection.
+fn connect_error(report: &PeerStatus, listening: SocketAddr) -> Option<&str> {
+    let recorded = network_address(report)?.to_socket_addr();
+    // A wildcard address cannot be compared with the recorded one.
+    let has_moved = !listening.ip().is_unspecified() && recorded.is_some_and(|recorded| recorded != listening);
+    if has_moved {
+        return None;
+    }
+    let problem = report.problem.as_deref()?;
+    let is_connect_error = CONNECT_ERRORS.iter().any(|text| problem.contains(text));
+    is_connect_error.then_some(problem)
+}
+
 /// Describes how to reconnect a member that has lost contact with a majority, which may have moved.
 fn moved_peers(node: &NodeStatus) -> Option<String> {
     let is_silent = |peer: &&PeerStatus| peer.last_seen_ms.is_none_or(|age| age >= RECENT_CONTACT_WINDOW_MS);
-    let (silent, size): (Vec<_>, _) = (node.peers.iter().filter(is_silent).collect(), node.peers.len() + 1);
+    let silent: Vec<&PeerStatus> = node.peers.iter().filter(is_silent).collect();
+    let cluster_size = node.peers.len() + 1;
+    let reaches_majority = cluster_size - silent.len() >= majority(cluster_size);
+    let is_before_first_election = node.term.0 == 0;
+    if reaches_majority || is_before_first_election {
+        return None;
+    }
+
+    // The hint's example needs a peer that is recorded by its IP address, and this node's own IP address.
     let example = silent.iter().find(|peer| matches!(network_address(peer), Some(HostAndPort::Ip(_))))?.node;
     let host = node.address.parse::<SocketAddr>().ok()?.ip();
-    (node.term.0 > 0 && size - silent.len() < majority(size) && !host.is_unspecified()).then(|| {
-        format!(
-            "node {} has no contact with {}; hint: start any that are down; if all addresses have changed, restart \
-             them with --via, e.g. `cloud-node {example} --via {host}`",
-            node.node,
-            format_nodes(&silent.iter().map(|peer| peer.node).collect::<Vec<_>>())
-        )
-    })
+    if host.is_unspecified() {
+        return None;
+    }
+    let silent_ids: Vec<NodeId> = silent.iter().map(|peer| peer.node).collect();
+    Some(format!(
+        "node {} has no contact with {}; hint: start any that are down; if all addresses have changed, restart \
+         them with --via, e.g. `cloud-node {example} --via {host}`",
+        node.node,
+        format_nodes(&silent_ids)
+    ))
 }

@@ -56,6 +56,7 @@ impl ClusterObserver {
             }
             events.extend(new_events);
         }
+        // Oldest first. The node and its sequence number break ties.
         events.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
         ClusterPollResult { overview: ClusterOverview::from_reports(&reports), reports, events }
     }

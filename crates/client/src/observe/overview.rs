@@ -1,4 +1,8 @@
 //! Pure aggregation of the nodes' status reports into a cluster overview.
+//!
+//! The overview has one row per node. A reachable node describes itself, and an unreachable one is described by its
+//! peers. An *incarnation* is one lifetime of a node's data directory. An *outsider* is a running node whose current
+//! incarnation is not a voting member, e.g. because the node is new or has lost its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -59,62 +63,80 @@ impl ClusterOverview {
         let commit = statuses.iter().map(|status| status.commit).max().unwrap_or_default();
         let mut nodes: Vec<NodeOverview> =
             reports.iter().map(|report| NodeOverview::from_report(report, &statuses, commit)).collect();
+
         // Add nodes that are known only through their peers, e.g. because --nodes listed a subset.
         let queried: BTreeSet<NodeId> = nodes.iter().filter_map(|row| row.node).collect();
         let peer_ids: BTreeSet<NodeId> =
             statuses.iter().flat_map(|status| &status.peers).map(|peer| peer.node).collect();
         nodes.extend(peer_ids.difference(&queried).map(|&node| NodeOverview::from_peers(Some(node), None, &statuses)));
+        // Sort by ID, with unidentified nodes last.
         nodes.sort_by_key(|row| (row.node.is_none(), row.node));
+
         let coordinator = confirmed_coordinator(&statuses);
-        let agreeing = statuses.iter().filter(|status| coordinator.is_some() && status.coordinator == coordinator);
-        ClusterOverview { coordinator, cause: agreeing.filter_map(|status| status.cause).next(), nodes }
+        let mut agreeing = statuses.iter().filter(|status| status.coordinator == coordinator);
+        let cause = if coordinator.is_some() { agreeing.find_map(|status| status.cause) } else { None };
+        ClusterOverview { coordinator, cause, nodes }
+    }
+
+    /// Returns the status reports of the reachable nodes.
+    fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.nodes.iter().filter_map(|row| row.status.as_ref())
     }
 
     /// Returns one line per problem, with its remedy. Data loss on a majority suppresses all other lines.
     pub fn advice(&self) -> Vec<String> {
-        let statuses = || self.nodes.iter().filter_map(|row| row.status.as_ref());
-        let outsider_advice = self.nodes.iter().filter_map(|row| self.outsider_advice_for(row));
-        if let Some(status) = statuses().find(|status| !status.lost_majority.is_empty()) {
+        let statuses: Vec<&NodeStatus> = self.statuses().collect();
+        if let Some(status) = statuses.iter().find(|status| !status.lost_majority.is_empty()) {
             return vec![format_quorum_loss(&status.lost_majority, status.node)];
         }
-        let standby_advice = statuses().filter(|status| status.stands_by && self.coordinator.is_none());
-        let standby_advice = standby_advice.map(|NodeStatus { node, .. }| {
-            format!("node {node} is on standby; hint: run `client restart {node}` to reactivate it")
-        });
-        let clock_warnings = statuses().flat_map(|status| &status.wrong_clocks).map(ToString::to_string);
+
+        let mut lines: Vec<String> = self.nodes.iter().filter_map(|row| self.outsider_advice_for(row)).collect();
+        lines.extend(self.bootstrap_advice());
+        lines.extend(network_advice(&statuses, self.coordinator.is_some()));
+        lines.extend(self.partition_warnings());
+        lines.extend(self.link_warnings());
+        if self.coordinator.is_none() {
+            for NodeStatus { node, .. } in self.statuses().filter(|status| status.stands_by) {
+                lines.push(format!("node {node} is on standby; hint: run `client restart {node}` to reactivate it"));
+            }
+        }
+        lines.extend(self.non_member_warnings());
+        lines.extend(self.statuses().flat_map(|status| &status.wrong_clocks).map(ToString::to_string));
+        lines.extend(self.warnings());
         // A new cluster reports the oldest cluster version until its first election, which is not an upgrade.
-        let upgrade =
-            self.upgrade().filter(|_| !self.is_before_first_election()).and_then(|upgrade| upgrade.describe());
-        outsider_advice
-            .chain(self.bootstrap_advice())
-            .chain(network_advice(&statuses().collect::<Vec<_>>(), self.coordinator.is_some()))
-            .chain(self.partition_warnings())
-            .chain(self.link_warnings())
-            .chain(standby_advice)
-            .chain(self.non_member_warnings())
-            .chain(clock_warnings)
-            .chain(self.warnings())
-            .chain(upgrade)
-            .collect()
+        if !self.is_before_first_election()
+            && let Some(upgrade) = self.upgrade()
+        {
+            lines.extend(upgrade.describe());
+        }
+        lines
     }
 
-    /// Returns one line with the parts of each load that does not consist of jobs alone, and one with the countdown to
-    /// a leadership transfer.
+    /// Returns a breakdown for each node whose load includes more than its jobs, followed by the countdown to a planned
+    /// leadership transfer.
     pub fn load_notes(&self) -> Vec<String> {
-        let statuses = || self.nodes.iter().filter_map(|row| row.status.as_ref());
-        let seconds = |milliseconds: u64| milliseconds.div_ceil(1000);
-        let parts = statuses().filter_map(|status| {
-            let parts = status.load_parts.filter(|parts| parts.jobs != parts.total())?;
-            let expiry = status.added_load.map(|added| format!(" (expires in {} s)", seconds(added.remaining_ms)));
-            Some(format!("node {}: load {} = {parts}{}", status.node, status.load, expiry.unwrap_or_default()))
-        });
-        parts.chain(self.transfer_countdown().map(|countdown| format!("node {countdown}"))).collect()
+        let mut notes = Vec::new();
+        for status in self.statuses() {
+            let Some(parts) = status.load_parts else { continue };
+            if parts.jobs == parts.total() {
+                continue;
+            }
+            let expiry = match status.added_load {
+                Some(added) => format!(" (expires in {} s)", added.remaining_ms.div_ceil(1000)),
+                None => String::new(),
+            };
+            notes.push(format!("node {}: load {} = {parts}{expiry}", status.node, status.load));
+        }
+        if let Some(countdown) = self.transfer_countdown() {
+            notes.push(format!("node {countdown}"));
+        }
+        notes
     }
 
     /// Describes the coordinator's planned leadership transfer, starting with its ID, e.g. `1 transfers leadership…`.
     pub(crate) fn transfer_countdown(&self) -> Option<String> {
         let node = self.coordinator?.node;
-        let status = self.nodes.iter().filter_map(|row| row.status.as_ref()).find(|status| status.node == node)?;
+        let status = self.statuses().find(|status| status.node == node)?;
         let PlannedTransfer { to, remaining_ms } = status.planned_transfer?;
         let seconds = remaining_ms.div_ceil(1000);
         Some(if status.added_load.is_some_and(|added| added.remaining_ms < remaining_ms) {
@@ -126,49 +148,52 @@ impl ClusterOverview {
 
     /// Whether nodes are reachable, and none of them has seen an election.
     fn is_before_first_election(&self) -> bool {
-        let mut statuses = self.nodes.iter().filter_map(|row| row.status.as_ref()).peekable();
-        statuses.peek().is_some() && statuses.all(|status| status.term.0 == 0)
+        let has_reachable_node = self.statuses().next().is_some();
+        has_reachable_node && self.statuses().all(|status| status.term.0 == 0)
     }
 
     /// Whether the reachable nodes are waiting to form a new cluster, rather than to join an existing one.
     fn is_bootstrapping(&self) -> bool {
-        self.is_before_first_election()
-            && self.nodes.iter().filter_map(|row| row.status.as_ref()).any(|status| !status.is_outsider)
+        self.is_before_first_election() && self.statuses().any(|status| !status.is_outsider)
     }
 
     /// Returns the nodes that neither this client nor a peer can reach.
     fn missing_nodes(&self) -> Vec<NodeId> {
-        let is_missing =
-            |row: &&NodeOverview| !row.answers && row.last_seen_ms.is_none_or(|age| age >= RECENT_CONTACT_WINDOW_MS);
-        self.nodes.iter().filter(is_missing).filter_map(|row| row.node).collect()
+        self.nodes.iter().filter(|row| row.is_missing()).filter_map(|row| row.node).collect()
     }
 
     /// Explains why a new cluster has not started yet.
     fn bootstrap_advice(&self) -> Option<String> {
-        let missing = self.missing_nodes();
-        // A node of another cluster is running already, and its error has the right hint.
+        if !self.is_bootstrapping() {
+            return None;
+        }
+        let hint = self.bootstrap_hint().unwrap_or_default();
+        Some(format!("a new cluster starts once all configured nodes can reach each other{hint}"))
+    }
+
+    /// Suggests starting the nodes that a new cluster is waiting for.
+    fn bootstrap_hint(&self) -> Option<String> {
+        // If a node of another cluster occupies an address, the error in its row already has the right hint.
         let mut problems = self.nodes.iter().filter_map(|row| row.problem.as_deref());
         let has_foreign_node = problems.any(|problem| problem.contains("belongs to a different cluster"));
-        let hint = missing.first().filter(|_| !has_foreign_node).map_or_else(String::new, |node| {
-            let can_bootstrap = self.nodes.len() - missing.len() >= majority(self.nodes.len());
-            let bootstrap = if can_bootstrap {
-                ", or restart a running node with --bootstrap to start with a majority"
-            } else {
-                ""
-            };
-            format!(
-                "; hint: start {}, e.g. with `cloud-node {node}`{bootstrap}",
-                describe_events::format_nodes(&missing)
-            )
-        });
-        self.is_bootstrapping()
-            .then(|| format!("a new cluster starts once all configured nodes can reach each other{hint}"))
+        if has_foreign_node {
+            return None;
+        }
+
+        let missing = self.missing_nodes();
+        let example = missing.first()?;
+        let can_bootstrap = self.nodes.len() - missing.len() >= majority(self.nodes.len());
+        let bootstrap =
+            if can_bootstrap { ", or restart a running node with --bootstrap to start with a majority" } else { "" };
+        let names = describe_events::format_nodes(&missing);
+        Some(format!("; hint: start {names}, e.g. with `cloud-node {example}`{bootstrap}"))
     }
 
     /// Formats the nodes' health warnings with their start times, merging identical warnings.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
+        // Maps each text to the nodes that report it and the earliest start time.
         let mut nodes_by_warning: BTreeMap<&str, (Vec<NodeId>, u64)> = BTreeMap::new();
-        for status in self.nodes.iter().filter_map(|row| row.status.as_ref()) {
+        for status in self.statuses() {
             for NodeHealthWarning { text, since_unix_ms, .. } in &status.warnings {
                 let (nodes, since) = nodes_by_warning.entry(text).or_insert((Vec::new(), *since_unix_ms));
                 nodes.push(status.node);
@@ -183,25 +208,27 @@ impl ClusterOverview {
 
     /// Returns one line, with duration and cause, for each node that has no coordinator while others do.
     pub fn partition_warnings(&self) -> impl Iterator<Item = String> {
-        let is_participating = |status: &&NodeStatus| !status.is_outsider && !status.stands_by;
-        let statuses = self.nodes.iter().filter_map(|row| row.status.as_ref()).filter(is_participating);
-        statuses.filter_map(|status| {
-            let (coordinator, no_quorum_ms) = (self.coordinator?.node, status.without_quorum_ms?);
-            let problem = status.peers.iter().find(|peer| peer.node == coordinator)?.problem.as_ref();
-            let reason = problem.map(|problem| format!("it cannot reach node {coordinator}: {problem}"));
-            let reason = reason
-                .unwrap_or_else(|| format!("it is not receiving heartbeats from the coordinator, node {coordinator}"));
-            (status.node != coordinator).then(|| {
-                format!("node {} has had no coordinator for {} s because {reason}", status.node, no_quorum_ms / 1000)
-            })
-        })
+        self.statuses().filter_map(|status| self.partition_warning_for(status))
+    }
+
+    fn partition_warning_for(&self, status: &NodeStatus) -> Option<String> {
+        let coordinator = self.coordinator?.node;
+        if status.is_outsider || status.stands_by || status.node == coordinator {
+            return None;
+        }
+        let no_quorum_ms = status.without_quorum_ms?;
+        let peer = status.peers.iter().find(|peer| peer.node == coordinator)?;
+        let reason = match &peer.problem {
+            Some(problem) => format!("it cannot reach node {coordinator}: {problem}"),
+            None => format!("it is not receiving heartbeats from the coordinator, node {coordinator}"),
+        };
+        Some(format!("node {} has had no coordinator for {} s because {reason}", status.node, no_quorum_ms / 1000))
     }
 
     /// Whether `row` is only a leftover in the configuration: its node is unreachable, and no member lists it as a peer.
     pub fn is_former_member(&self, row: &NodeOverview) -> bool {
         let has_same_coordinator = |status: &NodeStatus| !status.is_outsider && status.coordinator == self.coordinator;
-        let is_membership_known = self.coordinator.is_some()
-            && self.nodes.iter().filter_map(|row| row.status.as_ref()).any(has_same_coordinator);
+        let is_membership_known = self.coordinator.is_some() && self.statuses().any(has_same_coordinator);
         is_membership_known && !row.answers && row.node.is_some_and(|node| !self.is_member(node))
     }
 
@@ -228,12 +255,14 @@ impl ClusterOverview {
     /// Returns one line for each network link that reports a problem but still delivers heartbeats.
     fn link_warnings(&self) -> Vec<String> {
         let mut links = BTreeMap::new();
-        for status in self.nodes.iter().filter_map(|row| row.status.as_ref()) {
-            let live_peers =
-                status.peers.iter().filter(|peer| peer.last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS));
-            for (peer, problem) in live_peers.filter_map(|peer| Some((peer.node, peer.problem.as_ref()?))) {
-                let endpoints = (status.node.min(peer), status.node.max(peer));
-                links.entry(endpoints).or_insert_with(|| format!("node {} to node {peer}: {problem}", status.node));
+        for status in self.statuses() {
+            for PeerStatus { node: peer, last_seen_ms, problem, .. } in &status.peers {
+                let is_live = last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS);
+                if is_live && let Some(problem) = problem {
+                    // Both ends may report the same link. Ordering the IDs gives their reports the same key.
+                    let endpoints = (status.node.min(*peer), status.node.max(*peer));
+                    links.entry(endpoints).or_insert_with(|| format!("node {} to node {peer}: {problem}", status.node));
+                }
             }
         }
         links.into_values().collect()
@@ -241,7 +270,7 @@ impl ClusterOverview {
 
     /// Returns the cluster version and each node's release, or `None` if no node is reachable.
     pub fn upgrade(&self) -> Option<ClusterUpgradeStatus> {
-        let members = self.nodes.iter().filter_map(|row| row.status.as_ref()).filter(|status| !status.is_outsider);
+        let members: Vec<&NodeStatus> = self.statuses().filter(|status| !status.is_outsider).collect();
         let is_unavailable = |row: &&NodeOverview| row.status.as_ref().is_none_or(|status| status.stands_by);
         let unavailable = self
             .nodes
@@ -250,17 +279,15 @@ impl ClusterOverview {
             .filter(|row| !self.is_former_member(row))
             .filter_map(|row| row.node)
             .collect();
-        ClusterUpgradeStatus::from_statuses(
-            &members.collect::<Vec<_>>(),
-            self.coordinator.map(|coordinator| coordinator.node),
-            unavailable,
-        )
+        let coordinator = self.coordinator.map(|coordinator| coordinator.node);
+        ClusterUpgradeStatus::from_statuses(&members, coordinator, unavailable)
     }
 
     /// Whether the reported coordinator is unreachable from this client.
     pub fn is_coordinator_unreachable(&self) -> bool {
-        let is_coordinator = |row: &&NodeOverview| self.coordinator.is_some_and(|leader| row.node == Some(leader.node));
-        self.nodes.iter().find(is_coordinator).is_some_and(|row| !row.answers)
+        let Some(coordinator) = self.coordinator else { return false };
+        let row = self.nodes.iter().find(|row| row.node == Some(coordinator.node));
+        row.is_some_and(|row| !row.answers)
     }
 
     /// Explains why `node` has not joined the cluster and how to fix it. Returns `None` if it has joined.
@@ -270,16 +297,14 @@ impl ClusterOverview {
 
     /// Whether `node` is waiting to join and none of its incarnations is a member.
     pub fn is_new(&self, node: NodeId) -> bool {
-        let statuses = || self.nodes.iter().filter_map(|row| row.status.as_ref());
         let is_outsider =
-            statuses().any(|status| status.node == node && status.is_outsider && status.old_copy.is_none());
+            self.statuses().any(|status| status.node == node && status.is_outsider && status.old_copy.is_none());
         is_outsider && self.coordinator.is_some() && !self.is_member(node)
     }
 
     /// Whether any incarnation of `node` is a member, i.e. other members list it as a peer.
     fn is_member(&self, node: NodeId) -> bool {
-        let statuses = self.nodes.iter().filter_map(|row| row.status.as_ref());
-        let mut members = statuses.filter(|status| !status.is_outsider);
+        let mut members = self.statuses().filter(|status| !status.is_outsider);
         members.any(|status| status.peers.iter().any(|peer| peer.node == node))
     }
 
@@ -289,8 +314,11 @@ impl ClusterOverview {
         // A node bound to a wildcard address cannot report the address at which peers reach it.
         let is_unspecified_address = address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
         let queried_address = row.address.as_ref().and_then(|url| url.split("://").last());
-        let address = queried_address.filter(|_| is_unspecified_address).unwrap_or(address);
-        let all_outsiders = self.nodes.iter().filter_map(|row| row.status.as_ref()).all(|status| status.is_outsider);
+        let address = match queried_address {
+            Some(queried) if is_unspecified_address => queried,
+            _ => address,
+        };
+        let all_outsiders = self.statuses().all(|status| status.is_outsider);
         Some(match stale_data {
             Some(stale_data) => stale_data.recovery_message(*node, address),
             None if *role == RaftRole::Learner => {
@@ -314,9 +342,10 @@ impl ClusterOverview {
     pub fn heading(&self) -> String {
         match self.coordinator {
             Some(ElectedCoordinator { term, node }) => {
-                let reason = self.cause.map_or_else(String::new, |cause| {
-                    format!(" ({})", describe_cause(cause, "the previous coordinator"))
-                });
+                let reason = match self.cause {
+                    Some(cause) => format!(" ({})", describe_cause(cause, "the previous coordinator")),
+                    None => String::new(),
+                };
                 format!("coordinator: node {node} since term {term}{reason}")
             }
             None => format!("coordinator: none{}", self.no_coordinator_reason()),
@@ -325,15 +354,16 @@ impl ClusterOverview {
 
     /// Returns the text that follows "coordinator: none".
     fn no_coordinator_reason(&self) -> String {
-        let statuses: Vec<&NodeStatus> = self.nodes.iter().filter_map(|row| row.status.as_ref()).collect();
-        if self.is_before_first_election() {
-            return match &self.missing_nodes()[..] {
-                _ if !self.is_bootstrapping() => " known to the reachable nodes".to_owned(),
+        if self.is_bootstrapping() {
+            return match self.missing_nodes().as_slice() {
                 [] => " elected yet".to_owned(),
                 missing => format!(" elected yet. Waiting for {}", describe_events::format_nodes(missing)),
             };
         }
-        match statuses.iter().filter_map(|status| status.without_quorum_ms).min() {
+        if self.is_before_first_election() {
+            return " known to the reachable nodes".to_owned();
+        }
+        match self.statuses().filter_map(|status| status.without_quorum_ms).min() {
             Some(no_quorum_ms) => format!(" confirmed, no quorum for {:.1} s", no_quorum_ms as f64 / 1000.0),
             None => " confirmed".to_owned(),
         }
@@ -380,11 +410,15 @@ impl NodeOverview {
         }
     }
 
+    /// Whether neither this client nor a peer can reach the node.
+    fn is_missing(&self) -> bool {
+        !self.answers && self.last_seen_ms.is_none_or(|age| age >= RECENT_CONTACT_WINDOW_MS)
+    }
+
     /// Whether the node still acts as leader despite having lost quorum or been superseded in a later term.
     pub fn is_stale_leader(&self, coordinator: Option<ElectedCoordinator>) -> bool {
-        self.status.as_ref().is_some_and(|status| {
-            let is_superseded = coordinator.is_some_and(|coordinator| coordinator.term > status.term);
-            status.role == RaftRole::Leader && (is_superseded || status.without_quorum_ms.is_some())
-        })
+        let Some(status) = &self.status else { return false };
+        let is_superseded = coordinator.is_some_and(|coordinator| coordinator.term > status.term);
+        status.role == RaftRole::Leader && (is_superseded || status.without_quorum_ms.is_some())
     }
 }

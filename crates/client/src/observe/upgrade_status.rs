@@ -1,4 +1,7 @@
 //! Pure computation of rolling upgrade progress from the releases that the nodes report.
+//!
+//! A *release* is the version of one node's binary. The *cluster version* (`level` in field names) is the version that
+//! all nodes operate at. An upgrade first restarts each node with the new release, and then raises the cluster version.
 
 use std::collections::BTreeMap;
 
@@ -46,20 +49,21 @@ impl ClusterUpgradeStatus {
         // The coordinator's cluster version is authoritative. After a restore from an old backup, a node that was not
         // restored may still report a later version.
         let coordinator_status = statuses.iter().find(|status| Some(status.node) == coordinator);
-        let version = coordinator_status.or(statuses.iter().max_by_key(|status| status.level))?.level;
-        let newest = statuses.iter().map(|status| status.newest_level).max()?;
-        let to_release = |status: &&NodeStatus| NodeSoftwareVersion {
-            node: status.node,
-            release: status.version.clone(),
-            max_cluster_version: status.newest_level,
-            is_coordinator: Some(status.node) == coordinator,
+        let version = match coordinator_status {
+            Some(status) => status.level,
+            None => statuses.iter().map(|status| status.level).max()?,
         };
-        Some(ClusterUpgradeStatus {
-            level: version,
-            newest,
-            node_versions: statuses.iter().map(to_release).collect(),
-            unreachable: unavailable,
-        })
+        let newest = statuses.iter().map(|status| status.newest_level).max()?;
+        let node_versions = statuses
+            .iter()
+            .map(|status| NodeSoftwareVersion {
+                node: status.node,
+                release: status.version.clone(),
+                max_cluster_version: status.newest_level,
+                is_coordinator: Some(status.node) == coordinator,
+            })
+            .collect();
+        Some(ClusterUpgradeStatus { level: version, newest, node_versions, unreachable: unavailable })
     }
 
     /// Whether the upgrade is complete.
@@ -73,20 +77,21 @@ impl ClusterUpgradeStatus {
         for node_release in &self.node_versions {
             releases.entry(&node_release.release).or_default().push(node_release.node);
         }
-        if let (1, true, Some(release)) = (releases.len(), self.unreachable.is_empty(), releases.keys().next()) {
+        let all_run_same_release = releases.len() == 1 && self.unreachable.is_empty();
+        if all_run_same_release && let Some(release) = releases.keys().next() {
             return format!("all nodes run release {release}");
         }
-        let format_group = |(release, ids): (&&str, &Vec<NodeId>)| {
-            format!("{} {} release {release}", format_nodes(ids), if ids.len() == 1 { "runs" } else { "run" })
-        };
-        let unavailable = (!self.unreachable.is_empty()).then(|| {
-            format!(
-                "{} {} unavailable",
-                format_nodes(&self.unreachable),
-                if self.unreachable.len() == 1 { "is" } else { "are" }
-            )
-        });
-        releases.iter().rev().map(format_group).chain(unavailable).collect::<Vec<_>>().join(", ")
+
+        let mut groups = Vec::new();
+        for (release, ids) in releases.iter().rev() {
+            let verb = if ids.len() == 1 { "runs" } else { "run" };
+            groups.push(format!("{} {verb} release {release}", format_nodes(ids)));
+        }
+        if !self.unreachable.is_empty() {
+            let verb = if self.unreachable.len() == 1 { "is" } else { "are" };
+            groups.push(format!("{} {verb} unavailable", format_nodes(&self.unreachable)));
+        }
+        groups.join(", ")
     }
 
     /// Returns the nodes whose release does not support the given cluster version, with the coordinator last.
@@ -109,7 +114,10 @@ impl ClusterUpgradeStatus {
                 self.newest
             ));
         }
-        let node = self.unreachable.first().filter(|_| self.level < self.newest)?;
+        if self.level >= self.newest {
+            return None;
+        }
+        let node = self.unreachable.first()?;
         Some(format!(
             "cannot finish the upgrade: node {node} is unavailable; hint: start the node, or run `client members \
              remove {node}` if it is permanently lost"
@@ -119,7 +127,9 @@ impl ClusterUpgradeStatus {
     /// Describes the upgrade's progress and next step. Returns `None` if there is nothing to report.
     pub fn describe(&self) -> Option<String> {
         let ClusterUpgradeStatus { level: version, newest, .. } = self;
-        let (incompatible, outdated, releases) = (self.older_than(*version), self.older_than(*newest), self.releases());
+        let incompatible = self.older_than(*version);
+        let outdated = self.older_than(*newest);
+        let releases = self.releases();
         if let Some(node) = incompatible.first() {
             return Some(format!(
                 "node {node} is incompatible: {releases}, and the cluster version is {version}; hint: install \
@@ -131,10 +141,12 @@ impl ClusterUpgradeStatus {
                 self.node_versions.iter().any(|node_release| node_release.release != self.node_versions[0].release);
             return has_mixed_releases.then_some(releases);
         }
-        let next_step = match (self.unreachable.first(), outdated.first()) {
-            (Some(node), _) => format!("start node {node}, and do not stop another node until it is ready"),
-            (None, Some(outdated)) => format!("restart node {outdated} with release {newest}"),
-            (None, None) => "verify the cluster, then run `client upgrade finish`".to_owned(),
+        let next_step = if let Some(node) = self.unreachable.first() {
+            format!("start node {node}, and do not stop another node until it is ready")
+        } else if let Some(node) = outdated.first() {
+            format!("restart node {node} with release {newest}")
+        } else {
+            "verify the cluster, then run `client upgrade finish`".to_owned()
         };
         Some(format!(
             "{releases}; the cluster version is {version}, so every node can still be rolled back. Next: {next_step}"

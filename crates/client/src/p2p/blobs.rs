@@ -1,4 +1,6 @@
 //! Downloads an offered image from the cluster's blob store, which works while the owner is offline.
+//!
+//! A blob holds the offered file, encrypted with the blob key, followed by the encrypted preview metadata.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -15,31 +17,8 @@ use crate::sharing::{PreviewMetadata, UserSession, metadata_offset};
 /// The maximum number of times a download fails without progress. Each attempt may use a different node.
 const MAX_ATTEMPTS: usize = 6;
 
-/// How long after the last progress a silent node does not count as a failure.
-const SILENCE_PATIENCE: Duration = Duration::from_secs(90);
-
-/// Decides whether to resume a download.
-#[derive(Default)]
-struct ResumeLimit {
-    /// Only exceeding this counts as progress, so a corrupt blob is not downloaded forever.
-    most_received: u64,
-    progress_at: MonotonicTime,
-    failures: usize,
-}
-
-impl ResumeLimit {
-    fn record_attempt(&mut self, now: MonotonicTime, received: u64, was_silent: bool) {
-        if received > self.most_received {
-            *self = ResumeLimit { most_received: received, progress_at: now, failures: 0 };
-        } else if !was_silent || now.since(self.progress_at) >= SILENCE_PATIENCE {
-            self.failures += 1;
-        }
-    }
-
-    fn allows_attempt(&self) -> bool {
-        self.failures < MAX_ATTEMPTS
-    }
-}
+/// For this long after the last progress, a timeout does not count as a failure.
+const TIMEOUT_GRACE_PERIOD: Duration = Duration::from_secs(90);
 
 /// An error from downloading a blob.
 pub enum BlobFetchError {
@@ -62,10 +41,10 @@ pub async fn fetch_from_cluster(
     path: &Path,
     progress: &DownloadProgressFn<'_>,
 ) -> Result<PathBuf, BlobFetchError> {
-    let unavailable = |unavailable: &str| BlobFetchError::Unavailable(unavailable.to_owned());
     let blob = offer.blob.as_ref().ok_or_else(|| unavailable("the image is not stored in the cluster"))?;
     let key = session.unseal_blob_key(offer.image, blob);
     let key = key.ok_or_else(|| unavailable("it is encrypted for keys that are not on this machine"))?;
+
     let mut last_error = unavailable("no node can serve it");
     let mut limit = ResumeLimit { progress_at: now(), ..ResumeLimit::default() };
     while limit.allows_attempt() {
@@ -74,8 +53,8 @@ pub async fn fetch_from_cluster(
         if let Err(BlobFetchError::Fatal(error)) = result {
             return Err(error.into());
         }
-        let was_silent = matches!(result, Ok(Some(NodeRequestError::Timeout(_))));
-        limit.record_attempt(now(), partial.received(), was_silent);
+        let timed_out = matches!(result, Ok(DownloadEnd::Interrupted(NodeRequestError::Timeout(_))));
+        limit.record_attempt(now(), partial.received(), timed_out);
         if partial.remaining() > 0 {
             let is_empty = partial.received() == 0;
             if is_empty {
@@ -85,52 +64,108 @@ pub async fn fetch_from_cluster(
                 // Every node has been tried, and none has the blob.
                 Err(error) if is_empty => return Err(error),
                 Err(error) => last_error = error,
-                Ok(Some(cause)) => last_error = unavailable(&format!("the download was interrupted: {cause}")),
-                Ok(None) => {}
+                Ok(DownloadEnd::Interrupted(cause)) => {
+                    last_error = unavailable(&format!("the download was interrupted: {cause}"));
+                }
+                Ok(DownloadEnd::Finished) => {}
             }
             continue;
         }
+
+        // A blob with the wrong hash is treated as empty, which fails to decrypt below.
         let mut content = if partial.has_hash(blob.file.hash) { partial.read_contents()? } else { Vec::new() };
         partial.delete();
-        let metadata_start = usize::try_from(metadata_offset(offer.bytes)).unwrap_or(usize::MAX).min(content.len());
-        let metadata = PreviewMetadata::open(&content.split_off(metadata_start), &key);
+        let metadata_start = usize::try_from(metadata_offset(offer.bytes)).unwrap_or(usize::MAX);
+        let encrypted_metadata = content.split_off(metadata_start.min(content.len()));
+        let metadata = PreviewMetadata::open(&encrypted_metadata, &key);
         let Some(image) = key.open(content) else {
             last_error = unavailable("it is corrupt");
             continue;
         };
-        let mut output = PartialDownload::open(path, offer.hash, offer.bytes)?;
-        output.reset()?;
-        output.append(&image)?;
-        if output.has_hash(offer.hash) {
-            // Failing to cache the preview does not fail the download.
-            let _ = metadata.map(|metadata| session.identity.save_preview_metadata(offer.image, &metadata));
-            return Ok(output.finish(path)?);
-        }
-        output.delete();
-        return Err(unavailable("it does not match the offer"));
+        return save_image(session, offer, path, &image, metadata);
     }
     Err(last_error)
 }
 
-/// Downloads the remaining bytes until the end of the blob. Returns the cause if the download was interrupted.
+/// Saves the file from a blob if it matches the offer, and caches its preview. Returns the file's final path.
+fn save_image(
+    session: &UserSession,
+    offer: &IncomingOffer,
+    path: &Path,
+    image: &[u8],
+    metadata: Option<PreviewMetadata>,
+) -> Result<PathBuf, BlobFetchError> {
+    let mut output = PartialDownload::open(path, offer.hash, offer.bytes)?;
+    output.reset()?;
+    output.append(image)?;
+    if !output.has_hash(offer.hash) {
+        output.delete();
+        return Err(unavailable("it does not match the offer"));
+    }
+    if let Some(metadata) = metadata {
+        // Failing to cache the preview does not fail the download.
+        let _ = session.identity.save_preview_metadata(offer.image, &metadata);
+    }
+    Ok(output.finish(path)?)
+}
+
+fn unavailable(reason: &str) -> BlobFetchError {
+    BlobFetchError::Unavailable(reason.to_owned())
+}
+
+/// Decides whether to resume a download.
+#[derive(Default)]
+struct ResumeLimit {
+    /// The most bytes that any attempt has reached. Only exceeding this counts as progress, so a corrupt blob is not
+    /// downloaded again and again.
+    most_received: u64,
+    progress_at: MonotonicTime,
+    failures: usize,
+}
+
+impl ResumeLimit {
+    fn record_attempt(&mut self, now: MonotonicTime, received: u64, timed_out: bool) {
+        if received > self.most_received {
+            *self = ResumeLimit { most_received: received, progress_at: now, failures: 0 };
+            return;
+        }
+        let is_tolerated = timed_out && now.since(self.progress_at) < TIMEOUT_GRACE_PERIOD;
+        if !is_tolerated {
+            self.failures += 1;
+        }
+    }
+
+    fn allows_attempt(&self) -> bool {
+        self.failures < MAX_ATTEMPTS
+    }
+}
+
+/// How a node's response ended.
+enum DownloadEnd {
+    Finished,
+    Interrupted(NodeRequestError),
+}
+
+/// Downloads the rest of the blob of offer `number`.
 async fn download_remaining(
     session: &UserSession,
     number: u64,
     partial: &mut PartialDownload,
     progress: &DownloadProgressFn<'_>,
-) -> Result<Option<NodeRequestError>, BlobFetchError> {
+) -> Result<DownloadEnd, BlobFetchError> {
     if partial.remaining() == 0 {
-        return Ok(None);
+        return Ok(DownloadEnd::Finished);
     }
     let response = session.cluster.download_blob(session.signer(), number, partial.received()).await;
     let mut response = response.map_err(|error| BlobFetchError::Unavailable(error.reason()))?;
     if response.content_length() != Some(partial.remaining()) {
-        return Err(BlobFetchError::Unavailable("its size does not match the offer".to_owned()));
+        return Err(unavailable("its size does not match the offer"));
     }
     loop {
         let chunk = match session.cluster.read_blob_chunk(&mut response).await {
             Ok(Some(chunk)) => chunk,
-            end => return Ok(end.err()),
+            Ok(None) => return Ok(DownloadEnd::Finished),
+            Err(cause) => return Ok(DownloadEnd::Interrupted(cause)),
         };
         partial.append(&chunk)?;
         if progress(partial.received()) == ControlFlow::Break(()) {

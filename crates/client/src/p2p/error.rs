@@ -12,8 +12,10 @@ use crate::sharing::output_file::OutputWriteError;
 /// An error from serving or fetching an offered image.
 #[derive(Debug, Error)]
 pub enum P2pTransferError {
+    /// An error from the user's session with the cluster.
     #[error(transparent)]
     People(#[from] SharingError),
+    /// The downloaded file could not be moved to its destination.
     #[error(transparent)]
     Sink(#[from] OutputWriteError),
     #[error("inbox item {number} is not an offer addressed to you; hint: run `client inbox` to list your offers")]
@@ -27,6 +29,7 @@ pub enum P2pTransferError {
          valid until {until})"
     )]
     NoCopy { owner: String, why: String, until: String },
+    /// `kept` is a clause that says where the download will resume. It is empty if nothing was received.
     #[error("cannot reach {owner} ({why}); hint: try again later (the offer is valid until {until}{kept})")]
     NotReached { owner: String, why: String, until: String, kept: String },
     #[error(
@@ -44,10 +47,12 @@ pub enum P2pTransferError {
          {owner}'s other computers are online, or ask {owner} to share it again"
     )]
     Gone { owner: String },
+    /// The owner's server misbehaved. `what` continues the sentence, e.g. "sent data too slowly".
     #[error("{owner} {what}, so the download was discarded; hint: ask {owner} to share it again")]
     Wrong { owner: String, what: String },
     #[error("cannot write {}: {source} ({missing} remaining); hint: {}, then run the command again to resume", .path.display(), remedy(.source))]
     Disk { path: PathBuf, source: io::Error, missing: String },
+    /// The caller canceled the download after `have` bytes.
     #[error("download interrupted after {}; hint: run the command again to resume", format::format_size(*.have))]
     Stopped { have: u64 },
     #[error("another process is downloading this image to {}; hint: wait for it to finish, or stop it", .path.display())]

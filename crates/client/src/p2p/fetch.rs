@@ -29,8 +29,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum time without data from the owner.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The minimum accepted throughput, as a window and the bytes required in each window.
-const MIN_THROUGHPUT: (Duration, u64) = (Duration::from_secs(10), 16 << 10);
+/// A download is abandoned if it receives fewer than [`MIN_BYTES_PER_WINDOW`] in a window of this length.
+const THROUGHPUT_WINDOW: Duration = Duration::from_secs(10);
+const MIN_BYTES_PER_WINDOW: u64 = 16 << 10;
 
 /// A route is retried if it delivered at least this many bytes before the connection failed.
 const MIN_BYTES_FOR_RETRY: u64 = 64 << 10;
@@ -62,8 +63,8 @@ pub async fn fetch(
 ) -> Result<PathBuf, P2pTransferError> {
     let path = directory.join(&offer.name);
     // The file may have a numeric suffix if another image had the same name.
-    let candidates = (1..).map(|number| numbered_path(&path, number)).take_while(|name| name.exists());
-    let existing = candidates.into_iter().find(|name| offer.matches_file(name));
+    let mut candidates = (1..).map(|number| numbered_path(&path, number)).take_while(|name| name.exists());
+    let existing = candidates.find(|name| offer.matches_file(name));
     let path = if let Some(path) = existing {
         // An earlier call downloaded the image but failed to notify the cluster.
         path
@@ -97,11 +98,11 @@ async fn fetch_from_owner(
     progress: &DownloadProgressFn<'_>,
 ) -> Result<PathBuf, P2pTransferError> {
     let mut partial = PartialDownload::open(path, offer.hash, offer.bytes)?;
-    let result = download_remaining(session, clients, offer, &mut partial, progress).await;
-    let verify_hash = || partial.has_hash(offer.hash).then_some(());
-    let verified = result
-        .and_then(|()| verify_hash().ok_or_else(|| offer.bad_response("sent a file that does not match the offer")));
-    if let Err(error) = verified {
+    let mut result = download_remaining(session, clients, offer, &mut partial, progress).await;
+    if result.is_ok() && !partial.has_hash(offer.hash) {
+        result = Err(offer.bad_response("sent a file that does not match the offer"));
+    }
+    if let Err(error) = result {
         if partial.received() == 0 || matches!(error, P2pTransferError::Wrong { .. }) {
             partial.delete();
         }
@@ -134,19 +135,24 @@ impl From<reqwest::Error> for P2pDownloadAttemptError {
     fn from(error: reqwest::Error) -> Self {
         // reqwest wraps TLS errors in connection errors and exposes them only in the `Debug` output.
         let details = format!("{error:?}");
-        match error.is_connect() {
-            true if details.contains("InvalidCertificate") || details.contains("InvalidMessage") => {
-                P2pDownloadAttemptError::KeyMismatch
+        if error.is_connect() {
+            if details.contains("InvalidCertificate") || details.contains("InvalidMessage") {
+                return P2pDownloadAttemptError::KeyMismatch;
             }
-            false if error.is_timeout() => P2pDownloadAttemptError::BadResponse("stopped sending data"),
-            false if details.contains("Parse(") => P2pDownloadAttemptError::BadResponse("sent an invalid response"),
-            _ => P2pDownloadAttemptError::Connection(root_cause(&error)),
+        } else if error.is_timeout() {
+            return P2pDownloadAttemptError::BadResponse("stopped sending data");
+        } else if details.contains("Parse(") {
+            return P2pDownloadAttemptError::BadResponse("sent an invalid response");
         }
+        P2pDownloadAttemptError::Connection(root_cause(&error))
     }
 }
 
 fn root_cause(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), root_cause)
+    match error.source() {
+        Some(source) => root_cause(source),
+        None => error.to_string(),
+    }
 }
 
 /// Downloads the rest of the file. Tries each route in turn, and retries a route that made enough progress before
@@ -162,50 +168,65 @@ async fn download_remaining(
         // An earlier process was killed after downloading the last byte.
         return Ok(());
     }
-    let owner = || offer.owner.name.clone();
-    let presence = offer.presence.as_ref();
-    let presence = presence.ok_or_else(|| P2pTransferError::Away { owner: owner(), until: offer.until.clone() })?;
+    let Some(presence) = &offer.presence else {
+        return Err(P2pTransferError::Away { owner: offer.owner.name.clone(), until: offer.until.clone() });
+    };
     let http = clients.client_for(&offer.owner.keys.signing, session)?;
-    let (mut reason, mut is_key_mismatch, mut is_file_missing, mut bad_response) =
-        ("no route to the owner".to_owned(), false, false, None);
+
+    let mut failures = RouteFailures::default();
     for route in find_routes(session, presence).await {
         while partial.remaining() > 0 {
             let received_before = partial.received();
-            match download_via(&http, &route, session, offer, partial, progress).await {
-                Ok(()) => {}
-                Err(failure)
-                    if !matches!(failure, P2pDownloadAttemptError::Fatal(_))
-                        && partial.received() >= received_before + MIN_BYTES_FOR_RETRY => {}
-                Err(failure) => {
-                    match failure {
-                        P2pDownloadAttemptError::Connection(cause) => reason = format!("{route}: {cause}"),
-                        P2pDownloadAttemptError::KeyMismatch => is_key_mismatch = true,
-                        P2pDownloadAttemptError::BadResponse(description) => bad_response = Some(description),
-                        P2pDownloadAttemptError::FileMissing => is_file_missing = true,
-                        P2pDownloadAttemptError::Fatal(error) => return Err(error),
-                    }
-                    break;
-                }
+            let result = download_via(&http, &route, session, offer, partial, progress).await;
+            let Err(failure) = result else { continue };
+            let made_progress = partial.received() >= received_before + MIN_BYTES_FOR_RETRY;
+            match failure {
+                P2pDownloadAttemptError::Fatal(error) => return Err(error),
+                _ if made_progress => continue,
+                P2pDownloadAttemptError::Connection(cause) => failures.connection = Some(format!("{route}: {cause}")),
+                P2pDownloadAttemptError::KeyMismatch => failures.is_key_mismatch = true,
+                P2pDownloadAttemptError::BadResponse(description) => failures.bad_response = Some(description),
+                P2pDownloadAttemptError::FileMissing => failures.is_file_missing = true,
             }
+            // Give up on this route.
+            break;
         }
         if partial.remaining() == 0 {
             return Ok(());
         }
     }
-    if let Some(description) = bad_response {
-        return Err(offer.bad_response(description));
+    Err(failures.into_error(offer, partial.received()))
+}
+
+/// The latest failure of each kind on the routes that were tried.
+#[derive(Default)]
+struct RouteFailures {
+    bad_response: Option<&'static str>,
+    is_file_missing: bool,
+    is_key_mismatch: bool,
+    connection: Option<String>,
+}
+
+impl RouteFailures {
+    /// Returns the most specific failure of a download that stopped after `received` bytes.
+    fn into_error(self, offer: &IncomingOffer, received: u64) -> P2pTransferError {
+        if let Some(description) = self.bad_response {
+            return offer.bad_response(description);
+        }
+        let owner = offer.owner.name.clone();
+        if self.is_file_missing {
+            return P2pTransferError::Gone { owner };
+        }
+        if self.is_key_mismatch {
+            return P2pTransferError::SomebodyElse { owner };
+        }
+        let reason = self.connection.unwrap_or_else(|| "no route to the owner".to_owned());
+        let resume_note = match received {
+            0 => String::new(),
+            _ => format!(", and the download will resume from {}", format::format_size(received)),
+        };
+        P2pTransferError::NotReached { owner, why: reason, until: offer.until.clone(), kept: resume_note }
     }
-    if is_file_missing {
-        return Err(P2pTransferError::Gone { owner: owner() });
-    }
-    if is_key_mismatch {
-        return Err(P2pTransferError::SomebodyElse { owner: owner() });
-    }
-    let resume_note = match partial.received() {
-        0 => String::new(),
-        received => format!(", and the download will resume from {}", format::format_size(received)),
-    };
-    Err(P2pTransferError::NotReached { owner: owner(), why: reason, until: offer.until.clone(), kept: resume_note })
 }
 
 /// A route to the owner.
@@ -257,7 +278,6 @@ async fn download_via(
     partial: &mut PartialDownload,
     progress: &DownloadProgressFn<'_>,
 ) -> Result<(), P2pDownloadAttemptError> {
-    let owner = || offer.owner.name.clone();
     let url = |address: &HostAndPort| format!("https://{address}{}", offer_path(offer.number, partial.received()));
     let request = match route {
         P2pRoute::Direct(address) => http.get(url(address)),
@@ -268,10 +288,11 @@ async fn download_via(
             http.get(url(&relay_address.into())).header(CONNECTION, "close")
         }
     };
+
     let mut response = request.send().await?;
     match response.status() {
         StatusCode::OK => {}
-        StatusCode::FORBIDDEN => return Err(P2pTransferError::Denied { owner: owner() }.into()),
+        StatusCode::FORBIDDEN => return Err(P2pTransferError::Denied { owner: offer.owner.name.clone() }.into()),
         StatusCode::GONE => return Err(P2pDownloadAttemptError::FileMissing),
         StatusCode::SERVICE_UNAVAILABLE => {
             return Err(P2pDownloadAttemptError::Connection("the owner's client cannot reach the cluster".to_owned()));
@@ -281,18 +302,20 @@ async fn download_via(
     if response.content_length() != Some(partial.remaining()) {
         return Err(offer.bad_response("sent a file whose size does not match the offer").into());
     }
-    let (mut window_start, mut window_start_bytes) = (now(), partial.received());
+
+    let mut window_start = now();
+    let mut window_start_bytes = partial.received();
     while let Some(chunk) = response.chunk().await? {
         partial.append(&chunk)?;
         if progress(partial.received()).is_break() {
             return Err(P2pTransferError::Stopped { have: partial.received() }.into());
         }
-        let (window, min_bytes) = MIN_THROUGHPUT;
-        if now().since(window_start) >= window {
-            if partial.received() - window_start_bytes < min_bytes {
+        if now().since(window_start) >= THROUGHPUT_WINDOW {
+            if partial.received() - window_start_bytes < MIN_BYTES_PER_WINDOW {
                 return Err(offer.bad_response("sent data too slowly").into());
             }
-            (window_start, window_start_bytes) = (now(), partial.received());
+            window_start = now();
+            window_start_bytes = partial.received();
         }
     }
     Ok(())

@@ -15,6 +15,9 @@ use super::error::P2pTransferError;
 use crate::sharing::DecryptedInboxItem;
 use crate::sharing::output_file::default_sealed_name;
 
+/// An image without a name is named after this many digits of its ID.
+const ID_PREFIX_LEN: usize = 12;
+
 /// A callback that receives the number of bytes downloaded so far. Returning `Break` cancels the download.
 pub type DownloadProgressFn<'a> = dyn Fn(u64) -> ControlFlow<()> + Sync + 'a;
 
@@ -29,7 +32,9 @@ pub struct IncomingOffer {
     /// The local file name for the sealed file.
     pub name: String,
     pub(super) hash: FileHash,
+    /// The offer's expiry, formatted for messages.
     pub(super) until: String,
+    /// Where the owner can be reached, or `None` if the owner is offline.
     pub(super) presence: Option<UserPresence>,
     pub(super) image: ImageId,
     /// The blob, if the cluster stores the image.
@@ -54,7 +59,7 @@ impl IncomingOffer {
             InboxItemState::Refused => return closed("you declined it"),
             _ => return closed(&format!("{} withdrew it", from.name)),
         }
-        let original = item.picture.clone().unwrap_or_else(|| image.to_string()[..12].to_owned());
+        let original = item.picture.clone().unwrap_or_else(|| image.to_string()[..ID_PREFIX_LEN].to_owned());
         let stem = Path::new(&original).file_stem().unwrap_or_default().to_string_lossy();
         let name = default_sealed_name(Path::new(&format!("{}.png", safe_stem(&stem))));
         Ok(IncomingOffer {
@@ -74,15 +79,16 @@ impl IncomingOffer {
     pub(super) fn matches_file(&self, path: &Path) -> bool {
         let has_expected_size =
             path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == self.bytes);
-        let hash = || -> std::io::Result<blake3::Hash> {
-            let mut hasher = blake3::Hasher::new();
-            hasher.update_reader(File::open(path)?)?;
-            Ok(hasher.finalize())
-        };
-        has_expected_size && hash().is_ok_and(|hash| hash == self.hash.0)
+        has_expected_size && hash_file(path).is_ok_and(|hash| hash == self.hash.0)
     }
 
     pub(super) fn bad_response(&self, description: impl Into<String>) -> P2pTransferError {
         P2pTransferError::Wrong { owner: self.owner.name.clone(), what: description.into() }
     }
+}
+
+fn hash_file(path: &Path) -> std::io::Result<blake3::Hash> {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_reader(File::open(path)?)?;
+    Ok(hasher.finalize())
 }

@@ -34,7 +34,7 @@ impl PartialDownload {
         name.push(format!(".{}.part", &hash.to_string()[..HASH_PREFIX_LEN]));
         let path = destination.with_file_name(name);
         let io_error = |source| disk_error(&path, total_bytes, source);
-        // Not in append mode, in which Windows cannot truncate.
+        // Avoid append mode, because Windows cannot truncate a file that was opened for appending.
         let mut file =
             OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path).map_err(io_error)?;
         match file.try_lock() {
@@ -42,22 +42,25 @@ impl PartialDownload {
             Err(TryLockError::WouldBlock) => return Err(P2pTransferError::Twice { path }),
             Err(TryLockError::Error(error)) => return Err(io_error(error)),
         }
+
+        // Hash what earlier attempts have downloaded. This also moves the file position to the end.
         let mut hasher = blake3::Hasher::new();
         let mut received = 0;
         let mut chunk = vec![0; BUFFER_BYTES];
         loop {
-            match file.read(&mut chunk).map_err(io_error)? {
-                0 => break,
-                len => {
-                    hasher.update(&chunk[..len]);
-                    received += len as u64;
-                }
+            let len = file.read(&mut chunk).map_err(io_error)?;
+            if len == 0 {
+                break;
             }
+            hasher.update(&chunk[..len]);
+            received += len as u64;
         }
         if received > total_bytes {
             // The partial file is larger than expected, so it is invalid. Start over.
-            file.rewind().and_then(|()| file.set_len(0)).map_err(io_error)?;
-            (hasher, received) = (blake3::Hasher::new(), 0);
+            file.rewind().map_err(io_error)?;
+            file.set_len(0).map_err(io_error)?;
+            hasher = blake3::Hasher::new();
+            received = 0;
         }
         Ok(PartialDownload { file: BufWriter::with_capacity(BUFFER_BYTES, file), path, hasher, received, total_bytes })
     }
@@ -80,9 +83,11 @@ impl PartialDownload {
 
     /// Discards the received data.
     pub fn reset(&mut self) -> Result<(), P2pTransferError> {
-        (self.hasher, self.received) = (blake3::Hasher::new(), 0);
-        let result = self.file.rewind().and_then(|()| self.file.get_ref().set_len(0));
-        result.map_err(|source| disk_error(&self.path, self.total_bytes, source))
+        self.hasher = blake3::Hasher::new();
+        self.received = 0;
+        let io_error = |source| disk_error(&self.path, self.total_bytes, source);
+        self.file.rewind().map_err(io_error)?;
+        self.file.get_ref().set_len(0).map_err(io_error)
     }
 
     /// Whether the received data matches `hash`.
@@ -94,8 +99,10 @@ impl PartialDownload {
     pub fn read_contents(&mut self) -> Result<Vec<u8>, P2pTransferError> {
         // On Windows, only the handle that holds the lock can read the file.
         let mut contents = Vec::new();
-        let result = self.file.rewind().and_then(|()| self.file.get_mut().read_to_end(&mut contents));
-        result.map(|_| contents).map_err(|source| disk_error(&self.path, self.total_bytes, source))
+        let io_error = |source| disk_error(&self.path, self.total_bytes, source);
+        self.file.rewind().map_err(io_error)?;
+        self.file.get_mut().read_to_end(&mut contents).map_err(io_error)?;
+        Ok(contents)
     }
 
     /// Moves the completed file to `destination`, adding a numeric suffix if that name is taken.
@@ -111,7 +118,8 @@ impl PartialDownload {
 }
 
 impl Drop for PartialDownload {
-    /// Closing the file is not enough: a child process that another thread is starting briefly shares the lock.
+    /// Releases the lock explicitly. Closing the file is not enough: if another thread is spawning a child process, the
+    /// child briefly inherits the file and its lock.
     fn drop(&mut self) {
         let _ = self.file.flush();
         let _ = self.file.get_ref().unlock();

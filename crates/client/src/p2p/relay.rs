@@ -31,11 +31,12 @@ pub async fn accept_relayed(node: Option<NodeId>, session: &UserSession, server_
         let mut initial_bytes = vec![0; BUFFER_BYTES];
         match timeout(Duration::from_millis(RELAY_WAIT_TIMEOUT_MS), relay.read(&mut initial_bytes)).await {
             // No peer connected. Reconnect, because an idle connection can be dropped without either side noticing.
-            Err(_) => {}
+            Err(_timed_out) => {}
             Ok(Ok(len)) if len > 0 => {
                 initial_bytes.truncate(len);
                 spawn(async move { _ = connect_to_server(&initial_bytes, relay, server_address).await });
             }
+            // The node closed the relay, or the connection failed.
             Ok(_) => sleep(RECONNECT_DELAY).await,
         }
     }

@@ -35,8 +35,10 @@ use super::relay::accept_relayed;
 use super::tls;
 use crate::sharing::{SharingError, UserSession};
 
-/// The delay before the next presence announcement, after a success and after a failure.
+/// The delay before the next presence announcement after a successful one.
 const PRESENCE_INTERVAL: Duration = Duration::from_millis(PRESENCE_TTL_MS / 3);
+
+/// The delay after a failed announcement or a lost relay.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The concurrent connection limit. Further connections wait.
@@ -106,7 +108,9 @@ impl P2pServer {
             accept_relayed(current, &self.session, self.local_address).await;
             tokio::time::sleep(RETRY_DELAY).await;
             let next = self.session.cluster.pick_relay_node(self.session.signer()).await;
-            node_tx.send_if_modified(|node| std::mem::replace(node, next) != next);
+            if next != current {
+                node_tx.send_replace(next);
+            }
         }
     }
 
@@ -127,7 +131,9 @@ impl P2pServer {
     /// Clears the user's presence and stops the server. Presence is left unchanged if another of the user's processes
     /// has announced itself since.
     pub async fn close(self) {
-        let (user, addresses) = (self.session.identity.user(), self.addresses().await);
+        let user = self.session.identity.user();
+        let addresses = self.addresses().await;
+        // Each inbox item that this user has sent shows the presence that the cluster currently has for them.
         let items = self.session.inbox().await.unwrap_or_default();
         let mut presences =
             items.into_iter().filter(|item| item.letter.from.id == user).filter_map(|item| item.letter.presence);
@@ -139,7 +145,8 @@ impl P2pServer {
     }
 }
 
-/// Not part of the async [`P2pServer::open`], which is compiled into each crate that calls it.
+/// Starts serving offers on `listener`. This is a separate function to save compile time: the body of the async
+/// [`P2pServer::open`] is compiled again in each crate that calls it.
 fn start_http_server(owner: Arc<UserSession>, listener: TcpListener, tls: ServerConfig) -> io::Result<Server> {
     let owner = web::Data::from(owner);
     let app = move || App::new().app_data(owner.clone()).route("/offers/{letter}", web::get().to(serve_offer));
@@ -181,8 +188,9 @@ fn bind_address(local_ip: Option<IpAddr>) -> IpAddr {
 struct PeerPublicKey(Vec<u8>);
 
 fn record_peer_key(connection: &dyn Any, data: &mut Extensions) {
-    let tls = connection.downcast_ref::<TlsStream<TcpStream>>();
-    if let Some([key, ..]) = tls.and_then(|tls| tls.get_ref().1.peer_certificates()) {
+    let Some(stream) = connection.downcast_ref::<TlsStream<TcpStream>>() else { return };
+    let (_socket, tls) = stream.get_ref();
+    if let Some([key, ..]) = tls.peer_certificates() {
         data.insert(PeerPublicKey(key.to_vec()));
     }
 }
@@ -217,21 +225,20 @@ async fn open_offered_file(
     let inbox_item =
         owner.cluster.inbox_item(owner.signer(), number).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
     let peer_key = request.conn_data::<PeerPublicKey>().ok_or(StatusCode::FORBIDDEN)?;
-    let (image, bytes) =
-        inbox_item.and_then(|item| authorize_offer(peer_key, owner, &item)).ok_or(StatusCode::FORBIDDEN)?;
-    let catalog_path = owner.identity.catalog_entry(image).ok().flatten().and_then(|catalog_path| catalog_path.file);
-    let open = |path| -> io::Result<File> {
-        let mut file = File::open(path)?;
-        file.seek(SeekFrom::Start(offset))?;
-        Ok(file)
-    };
-    let file = catalog_path.and_then(|path| open(path).ok()).ok_or(StatusCode::GONE)?;
+    let item = inbox_item.ok_or(StatusCode::FORBIDDEN)?;
+    let (image, bytes) = authorize_offer(peer_key, owner, &item).ok_or(StatusCode::FORBIDDEN)?;
+
+    let Ok(Some(entry)) = owner.identity.catalog_entry(image) else { return Err(StatusCode::GONE) };
+    let path = entry.file.ok_or(StatusCode::GONE)?;
+    let mut file = File::open(path).map_err(|_| StatusCode::GONE)?;
+    file.seek(SeekFrom::Start(offset)).map_err(|_| StatusCode::GONE)?;
     // A different size means that the file has changed since it was offered.
     let has_expected_size = file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == bytes);
     if !has_expected_size {
         return Err(StatusCode::GONE);
     }
-    Ok((file, bytes.checked_sub(offset).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?))
+    let remaining = bytes.checked_sub(offset).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?;
+    Ok((file, remaining))
 }
 
 /// Returns the image ID and file size if `item` is an open offer from `owner` to the user whose current key the peer
@@ -241,7 +248,8 @@ fn authorize_offer(peer_key: &PeerPublicKey, owner: &UserSession, item: &InboxIt
     let InboxItemKind::Offer { bytes, .. } = item.matter else { return None };
     let is_open = matches!(item.state, InboxItemState::Open | InboxItemState::Fetched);
     let is_recipient = !recipient.is_expelled && recipient.keys.signing.to_spki().as_ref() == peer_key.0;
-    (is_open && is_recipient && item.from.id == owner.identity.user()).then_some((item.image, bytes))
+    let is_from_owner = item.from.id == owner.identity.user();
+    if is_open && is_recipient && is_from_owner { Some((item.image, bytes)) } else { None }
 }
 
 /// Streams a file in chunks. Reads block the current thread: using the blocking pool took twice as long for 200 files
@@ -250,7 +258,10 @@ fn stream_chunks(file: File) -> impl Stream<Item = io::Result<Bytes>> {
     stream::try_unfold(file, |mut file| async move {
         let mut chunk = vec![0; CHUNK_BYTES];
         let len = file.read(&mut chunk)?;
+        if len == 0 {
+            return Ok(None);
+        }
         chunk.truncate(len);
-        Ok((len > 0).then(|| (Bytes::from(chunk), file)))
+        Ok(Some((Bytes::from(chunk), file)))
     })
 }

@@ -6,9 +6,12 @@
 //! 4. The cluster that was joined with an invitation. Among invitations that share addresses, the latest join wins.
 //! 5. The configured nodes on this computer.
 //!
-//! Only records decide. If a response did, a write would go to another cluster whenever the intended one is down.
-//! The exception is an address that is in no record: its certificate identifies the cluster. A command trusts exactly
-//! one cluster.
+//! Starting or joining a cluster leaves a *record* of its addresses and CA on this computer. A start or join code also
+//! leaves the admin token, so this computer *administers* that cluster. An invitation does not.
+//!
+//! The selection depends on these records, not on which cluster responds. Otherwise, a write would go to another
+//! cluster whenever the intended one is down. The exception is an address that is in no record: its certificate
+//! identifies the cluster. A command trusts exactly one cluster.
 
 mod recency;
 #[cfg(test)]
@@ -32,7 +35,7 @@ use crate::keystore::{KeyStore, query_identity, require_single_cluster};
 use crate::node_runner::{NodeRunnerError, SelectedCluster};
 use crate::{ClientCredentials, NodeAddress};
 
-/// The timestamp of configured remote nodes, which outrank all records.
+/// The `selected_at` of a cluster whose remote nodes are in the configuration. It sorts as newer than any record.
 const CONFIGURED: u64 = u64::MAX;
 
 /// The number of digits with which messages show a cluster ID.
@@ -70,10 +73,7 @@ pub enum SelectionError {
     SeveralOwners(Vec<String>),
     #[error("the cluster ID {prefix} is ambiguous; hint: select one with {}", .choices.join(" or "))]
     AmbiguousId { prefix: String, choices: Vec<String> },
-    #[error("no known cluster has the ID {prefix}; hint: {}", match .choices.is_empty() {
-        true => "run `client join`, or omit --cluster".to_owned(),
-        false => format!("select one with {}", .choices.join(" or ")),
-    })]
+    #[error("no known cluster has the ID {prefix}; hint: {}", unknown_id_hint(.choices))]
     UnknownId { prefix: String, choices: Vec<String> },
     #[error(
         "cannot identify the CA of cluster {0} because the cluster is unreachable; hint: start its nodes, or pass its \
@@ -86,6 +86,14 @@ pub enum SelectionError {
     TooManyAddresses(usize),
 }
 
+fn unknown_id_hint(choices: &[String]) -> String {
+    if choices.is_empty() {
+        "run `client join`, or omit --cluster".to_owned()
+    } else {
+        format!("select one with {}", choices.join(" or "))
+    }
+}
+
 /// A cluster that this computer has a record of.
 #[derive(Clone, Debug, Default)]
 struct KnownCluster {
@@ -93,86 +101,14 @@ struct KnownCluster {
     authorities: Vec<CertificateDer<'static>>,
     /// The directory with its admin token. `None` after an invitation.
     secrets: Option<PathBuf>,
-    /// `None` for the cluster of this directory.
+    /// The record in the key store. `None` for the cluster of this directory.
     joined: Option<ClusterConnectionDetails>,
+    /// When it was last started here or joined with a join code, in Unix milliseconds, or [`CONFIGURED`].
     selected_at: Option<u64>,
     /// When it was last joined with an invitation.
     invited_at: Option<u64>,
-    /// The ID of its ledger, if a record has it.
+    /// The cluster ID in its ledger (the replicated state), if a record has it.
     ledger: Option<ClusterId>,
-}
-
-impl KnownCluster {
-    /// Returns the IDs that select it. A cluster that was only started here is known by the name in its CA.
-    fn ids(&self) -> impl Iterator<Item = String> {
-        self.ledger.map(|id| id.to_string()).into_iter().chain(self.ca_name())
-    }
-
-    fn ca_name(&self) -> Option<String> {
-        if let [ca] = &self.authorities[..] { cluster_name_from_ca(ca) } else { None }
-    }
-
-    fn short_id(&self) -> String {
-        self.ids().next().map_or_else(|| "local".to_owned(), |id| id.chars().take(SHORT_ID_LEN).collect())
-    }
-
-    /// Returns the option that selects it, and what a user may recognize it by.
-    fn choice(&self, store: Option<&KeyStore>) -> String {
-        let users = store.zip(self.ledger).and_then(|(store, id)| store.names(id).ok()).unwrap_or_default();
-        let users = if users.is_empty() { String::new() } else { format!(", users: {}", users.join(", ")) };
-        format!("--cluster {} ({}{users})", self.short_id(), self.address())
-    }
-
-    /// Whether one of `nodes` proves that it belongs to this cluster. The request carries no credentials.
-    fn responds_at(&self, nodes: &[NodeAddress]) -> bool {
-        query_identity(self.authorities.clone(), &to_urls(nodes)).is_some_and(|(_, identity)| {
-            self.joined.as_ref().is_none_or(|joined| joined.cluster == identity.cluster_id)
-        })
-    }
-
-    fn description(&self) -> &'static str {
-        match (&self.joined, &self.secrets) {
-            (None, _) => "the cluster started here",
-            (Some(_), Some(_)) => "the joined cluster",
-            (Some(_), None) => "the cluster that invited you",
-        }
-    }
-
-    fn address(&self) -> &str {
-        self.nodes.first().map_or("", |node| &node.url)
-    }
-
-    fn has_any_ca(&self, authorities: &[CertificateDer<'_>]) -> bool {
-        self.authorities.iter().any(|ca| authorities.contains(ca))
-    }
-
-    fn has_token(&self, token: &AdminToken) -> bool {
-        let stored = self.secrets.as_ref().and_then(|secrets| AdminToken::read(&secrets.join(ADMIN_TOKEN_FILE)).ok());
-        stored.is_some_and(|stored| stored.matches(token.secret()) || stored.to_read_only().matches(token.secret()))
-    }
-
-    fn has_any_node(&self, nodes: &[NodeAddress]) -> bool {
-        self.nodes.iter().any(|own| nodes.iter().any(|node| node.url == own.url))
-    }
-
-    /// Asks `nodes` for the members' addresses. Returns whether they belong to this cluster, if it was joined.
-    fn refresh(&mut self, store: Option<&KeyStore>, nodes: &[NodeAddress]) -> bool {
-        let urls = to_urls(nodes);
-        let current = store.zip(self.joined.as_ref()).and_then(|(store, joined)| store.refresh(joined, &urls));
-        current.map(|urls| self.nodes = to_addresses(&urls)).is_some()
-    }
-}
-
-fn to_urls(nodes: &[NodeAddress]) -> Vec<String> {
-    nodes.iter().map(|node| node.url.clone()).collect()
-}
-
-fn choices(clusters: &[KnownCluster], store: Option<&KeyStore>) -> Vec<String> {
-    clusters.iter().map(|cluster| cluster.choice(store)).collect()
-}
-
-fn to_addresses(urls: &[String]) -> Vec<NodeAddress> {
-    urls.iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect()
 }
 
 /// The selected cluster.
@@ -188,17 +124,18 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Returns the hints to append to an error if the cluster is down. They select each other cluster.
+    /// Returns the hints to append to an error if the cluster is down. Each says how to select another cluster.
     pub fn hints(&self) -> String {
-        let hint = |other: &KnownCluster| {
-            format!(
+        let mut hints = String::new();
+        for other in &self.others {
+            hints += &format!(
                 "; hint: to use {} at {}, pass --cluster {}",
                 other.description(),
                 other.address(),
                 other.short_id()
-            )
-        };
-        self.others.iter().map(hint).collect()
+            );
+        }
+        hints
     }
 }
 
@@ -225,94 +162,108 @@ impl ClusterOptions {
         SelectedCluster::load(self.config.as_deref(), self.data.as_deref())
     }
 
-    /// Applies the [rule](self). May block for seconds, to learn the current addresses of a joined cluster.
+    /// Selects a cluster by the [module's rules](self). May block for seconds, to learn the current addresses of a
+    /// joined cluster.
     ///
     /// # Errors
     /// Fails if an option or a record is invalid, or if the options and records do not identify one cluster.
     pub fn select(&self) -> Result<Selection, SelectionError> {
-        let given = self.nodes.iter().filter(|text| !text.trim().is_empty()).map(|text| text.parse());
-        let given: Vec<NodeAddress> = given.collect::<Result<_, _>>().map_err(NodeRunnerError::Client)?;
-        if given.len() > MAX_ADDRESSES {
-            return Err(SelectionError::TooManyAddresses(given.len()));
-        }
+        let given = self.given_addresses()?;
         let selected = match self.load_local() {
             // Addresses need no configuration.
             Err(_) if !given.is_empty() => SelectedCluster { config: ClusterConfig::default(), file: None },
             selected => selected?,
         };
-        let (config, secrets) = (&selected.config, credentials_directory(&selected.config));
-        let local = KnownCluster {
-            nodes: selected.addresses().or_else(|error| if given.is_empty() { Err(error) } else { Ok(Vec::new()) })?,
-            authorities: read_certificates(&secrets.join(CA_CERT_FILE)).unwrap_or_default(),
-            selected_at: secrets.exists().then(|| recency::selected_at(&secrets)),
-            secrets: Some(secrets),
-            ..KnownCluster::default()
-        };
+        let config = &selected.config;
+        let local = local_cluster(&selected, &given)?;
+
         let is_remote = !JoinedNode::exists(config) && config.nodes.iter().any(|node| !node.http.is_loopback());
-        let (mut cluster, others) = match () {
-            () if self.cluster.is_some() => (self.find_by_id(&local, &given)?, Vec::new()),
-            () if !given.is_empty() => self.find_owner(local, &given)?,
-            () if self.config.is_some() => (local, Vec::new()),
-            () if is_remote => self.choose(KnownCluster { selected_at: Some(CONFIGURED), ..local })?,
-            () => self.choose(local)?,
+        let (mut cluster, others) = if self.cluster.is_some() {
+            (self.find_by_id(&local, &given)?, Vec::new())
+        } else if !given.is_empty() {
+            self.find_owner(local, &given)?
+        } else if self.config.is_some() {
+            (local, Vec::new())
+        } else if is_remote {
+            self.choose(KnownCluster { selected_at: Some(CONFIGURED), ..local })?
+        } else {
+            self.choose(local)?
         };
         self.remove_foreign_cas(&mut cluster)?;
+
         let mut credentials = self.credentials(config, &cluster)?;
         if !given.is_empty() {
             credentials.cluster = None;
-            if !credentials.authorities.is_empty() && !self.nodes.iter().any(|text| text.contains("://")) {
+            let has_ca = !credentials.authorities.is_empty();
+            let has_explicit_scheme = self.nodes.iter().any(|text| text.contains("://"));
+            if has_ca && !has_explicit_scheme {
                 find_scheme(&mut cluster.nodes);
             }
         }
         if self.cluster.is_some() {
-            // Plaintext nodes present no certificate, but they check the name.
+            // Plaintext nodes present no certificate, but they check the cluster name in each request.
             credentials.cluster = cluster.ca_name();
         }
+
         let description =
             if is_remote && cluster.joined.is_none() { "the configured cluster" } else { cluster.description() };
-        let note = (!others.is_empty())
-            .then(|| format!("using {description}, at {} (ID {})", cluster.address(), cluster.short_id()));
+        let note = if others.is_empty() {
+            None
+        } else {
+            Some(format!("using {description}, at {} (ID {})", cluster.address(), cluster.short_id()))
+        };
         Ok(Selection { nodes: cluster.nodes, credentials, secrets: cluster.secrets, note, others })
     }
 
-    /// Returns the cluster to use without addresses, and the alternatives.
+    /// Parses the addresses of `--nodes`, ignoring blank ones.
+    fn given_addresses(&self) -> Result<Vec<NodeAddress>, SelectionError> {
+        let mut given = Vec::new();
+        for text in self.nodes.iter().filter(|text| !text.trim().is_empty()) {
+            given.push(text.parse().map_err(NodeRunnerError::Client)?);
+        }
+        if given.len() > MAX_ADDRESSES {
+            return Err(SelectionError::TooManyAddresses(given.len()));
+        }
+        Ok(given)
+    }
+
+    /// Returns the cluster to use if the user has given neither an ID nor addresses, and the alternatives.
     fn choose(&self, local: KnownCluster) -> Result<(KnownCluster, Vec<KnownCluster>), SelectionError> {
         let (store, mut known) = match self.known_clusters(&local) {
             // Configured nodes outrank whatever the damaged records say.
-            Err(_) if local.selected_at == Some(CONFIGURED) => return Ok((local, Vec::new())),
+            Err(_) if local.is_configured() => return Ok((local, Vec::new())),
             known => known?,
         };
         self.retain_specified_ca(&mut known);
         if let Some(token) = self.specified_token() {
-            known.sort_by_key(|cluster| (cluster.selected_at != Some(CONFIGURED), !cluster.has_token(&token)));
+            // The configured cluster stays first, followed by the clusters that the token belongs to.
+            known.sort_by_key(|cluster| Reverse((cluster.is_configured(), cluster.has_token(&token))));
         }
         if known.is_empty() {
-            return Ok((local, known));
+            return Ok((local, Vec::new()));
         }
-        if known[0].secrets.is_some() {
+        if known[0].is_administered() {
             let mut cluster = known.remove(0);
             cluster.refresh(store.as_ref(), &cluster.nodes.clone());
-            // A cluster whose addresses a later one has taken over is no alternative.
-            let mut taken = cluster.nodes.clone();
-            known.retain(|other| {
-                let is_distinct = other.nodes.iter().any(|node| taken.iter().all(|used| used.url != node.url));
-                taken.extend(other.nodes.clone());
-                is_distinct || (other.secrets.is_none() && other.invited_at > cluster.selected_at)
-            });
-            return Ok((cluster, known));
+            let alternatives = alternatives_to(&cluster, known);
+            return Ok((cluster, alternatives));
         }
-        require_single_cluster(known.iter().filter_map(|cluster| cluster.joined.clone()).collect())
-            .map_err(|_| SelectionError::SeveralInvitations(choices(&known, store.as_ref())))?;
-        Ok((known.remove(0), known))
+
+        // Only invitations are left. The latest one wins, provided that the others share addresses with it.
+        let invitations = known.iter().filter_map(|cluster| cluster.joined.clone()).collect();
+        if require_single_cluster(invitations).is_err() {
+            return Err(SelectionError::SeveralInvitations(choices(&known, store.as_ref())));
+        }
+        let latest = known.remove(0);
+        Ok((latest, known))
     }
 
-    /// Returns the cluster that `--cluster` names, at `given` unless that is empty.
+    /// Returns the cluster that `--cluster` names. Any `given` addresses replace the recorded ones.
     fn find_by_id(&self, local: &KnownCluster, given: &[NodeAddress]) -> Result<KnownCluster, SelectionError> {
         let prefix = self.cluster.as_deref().unwrap_or_default().to_ascii_lowercase();
         let (store, known) = self.known_clusters(local)?;
-        let (mut matches, others): (Vec<_>, Vec<_>) = known.into_iter().partition(|cluster| {
-            !prefix.is_empty() && cluster.ids().chain([cluster.short_id()]).any(|id| id.starts_with(&prefix))
-        });
+        let (mut matches, others): (Vec<_>, Vec<_>) =
+            known.into_iter().partition(|cluster| cluster.has_id_prefix(&prefix));
         let mut cluster = match matches.len() {
             0 => return Err(SelectionError::UnknownId { prefix, choices: choices(&others, store.as_ref()) }),
             1 => matches.remove(0),
@@ -325,167 +276,365 @@ impl ClusterOptions {
             return Err(SelectionError::ForeignCa { id: cluster.short_id(), ca: ca.clone() });
         }
         let nodes = if given.is_empty() { cluster.nodes.clone() } else { given.to_vec() };
-        if cluster.secrets.is_some() {
+        if cluster.is_administered() {
             cluster.refresh(store.as_ref(), &nodes);
         }
-        Ok(if given.is_empty() { cluster } else { KnownCluster { nodes, ..cluster } })
+        Ok(if given.is_empty() { cluster } else { cluster.with_nodes(given) })
     }
 
-    /// Returns the cluster at `given`, with its other nodes if those are down, and the earlier owners of the addresses.
-    /// An address belongs to the latest record that has it, or else to the cluster whose certificate it presents.
+    /// Returns the cluster that owns the `given` addresses, and the other clusters whose records have one of them.
     fn find_owner(
         &self,
         local: KnownCluster,
         given: &[NodeAddress],
     ) -> Result<(KnownCluster, Vec<KnownCluster>), SelectionError> {
-        let at_given = |cluster| KnownCluster { nodes: given.to_vec(), ..cluster };
-        if !given.iter().any(|node| node.url.starts_with("https:")) {
-            return Ok((at_given(local), Vec::new()));
+        let uses_tls = given.iter().any(|node| node.url.starts_with("https:"));
+        if !uses_tls {
+            return Ok((local.with_nodes(given), Vec::new()));
         }
         let (store, mut known) = self.known_clusters(&local)?;
         self.retain_specified_ca(&mut known);
         let token = self.specified_token();
+        // The clusters that the token belongs to come first, then the most recent ones.
         known.sort_by_cached_key(|cluster| {
             let has_token = token.as_ref().is_some_and(|token| cluster.has_token(token));
             Reverse((has_token, cluster.selected_at.or(cluster.invited_at)))
         });
-        let (mut owners, mut unrecorded) = (Vec::new(), given.to_vec());
-        for (index, cluster) in known.iter().enumerate() {
-            if cluster.has_any_node(&unrecorded) {
-                unrecorded.retain(|node| cluster.nodes.iter().all(|own| own.url != node.url));
-                owners.push(index);
-            }
+        if known.is_empty() {
+            return Ok((local.with_nodes(given), Vec::new()));
         }
-        if known.len() > 1 && !unrecorded.is_empty() {
-            let is_new_owner = |index: &usize| !owners.contains(index) && known[*index].responds_at(&unrecorded);
-            let responding: Vec<usize> = (0..known.len()).filter(is_new_owner).collect();
-            owners.extend(responding);
-        }
+
+        let owners = owner_indices(&known, given);
+        // If no cluster owns the addresses, assume that they belong to the preferred one.
         let first = owners.first().copied().unwrap_or(0);
         if owners.iter().any(|&index| known[index].authorities != known[first].authorities) {
             let choices = owners.iter().map(|&index| known[index].choice(store.as_ref()));
             return Err(SelectionError::SeveralOwners(choices.collect()));
         }
-        if known.is_empty() {
-            return Ok((at_given(local), known));
-        }
         let mut owner = known.remove(first);
         known.retain(|other| other.has_any_node(given));
-        let is_administered = owner.secrets.is_some() && self.ca.is_none() && self.admin_token_file.is_none();
-        let keeps_given = is_administered && owner.refresh(store.as_ref(), given)
-            || !owner.has_any_node(given)
-            || local.has_any_node(given)
-            || given.iter().any(|node| is_reachable(&node.url));
-        Ok((if keeps_given { at_given(owner) } else { owner }, known))
+
+        let uses_stored_secrets = owner.is_administered() && self.ca.is_none() && self.admin_token_file.is_none();
+        if uses_stored_secrets {
+            let has_responded = owner.refresh(store.as_ref(), given);
+            if has_responded {
+                return Ok((owner.with_nodes(given), known));
+            }
+        }
+        // If the given nodes of a joined cluster are all down, fall back to all of its recorded addresses.
+        let are_joined_nodes = owner.has_any_node(given) && !local.has_any_node(given);
+        if are_joined_nodes && given.iter().all(|node| !is_reachable(&node.url)) {
+            return Ok((owner, known));
+        }
+        Ok((owner.with_nodes(given), known))
     }
 
     /// Drops the clusters that the specified CA certificate rules out.
     fn retain_specified_ca(&self, known: &mut Vec<KnownCluster>) {
         let beside_token = self.admin_token_file.as_ref().map(|token| token.with_file_name(CA_CERT_FILE));
-        if let Some(authorities) = self.ca.clone().or(beside_token).and_then(|path| read_certificates(&path).ok()) {
-            known.retain(|cluster| cluster.has_any_ca(&authorities) || cluster.selected_at == Some(CONFIGURED));
-        }
+        let Some(ca_path) = self.ca.clone().or(beside_token) else { return };
+        let Ok(authorities) = read_certificates(&ca_path) else { return };
+        known.retain(|cluster| cluster.has_any_ca(&authorities) || cluster.is_configured());
     }
 
     fn specified_token(&self) -> Option<AdminToken> {
-        self.admin_token_file.as_deref().filter(|path| path.is_file()).and_then(|path| AdminToken::read(path).ok())
+        let path = self.admin_token_file.as_deref().filter(|path| path.is_file())?;
+        AdminToken::read(path).ok()
     }
 
     /// Repairs a record in which an earlier release has also stored the CAs of other clusters. The right CA is the one
     /// under which a node reports the recorded cluster ID.
     fn remove_foreign_cas(&self, cluster: &mut KnownCluster) -> Result<(), SelectionError> {
-        let needs_check = cluster.authorities.len() > 1 && self.ca.is_none();
-        let Some(joined) = cluster.joined.clone().filter(|_| needs_check) else { return Ok(()) };
-        let Some(store) = self.key_store()? else { return Ok(()) };
-        let is_foreign = |other: &ClusterConnectionDetails| {
-            other.cluster != joined.cluster && cluster.has_any_ca(&other.authorities())
-        };
-        if !store.clusters()?.iter().any(is_foreign) {
+        if cluster.authorities.len() <= 1 || self.ca.is_some() {
             return Ok(());
         }
+        let Some(joined) = cluster.joined.clone() else { return Ok(()) };
+        let Some(store) = self.key_store()? else { return Ok(()) };
+        let records = store.clusters()?;
+        let has_foreign_ca =
+            records.iter().any(|other| other.cluster != joined.cluster && cluster.has_any_ca(&other.authorities()));
+        if !has_foreign_ca {
+            return Ok(());
+        }
+
         let with_ca = |ca: &CertificateDer<'static>| KnownCluster { authorities: vec![ca.clone()], ..cluster.clone() };
         let own = cluster.authorities.iter().map(with_ca).find(|candidate| candidate.responds_at(&cluster.nodes));
         *cluster = own.ok_or_else(|| SelectionError::UnknownCa(cluster.short_id()))?;
-        if let Err(error) =
-            store.save_cluster(&ClusterConnectionDetails::new(joined.cluster, joined.nodes, &cluster.authorities))
-        {
+        let repaired = ClusterConnectionDetails::new(joined.cluster, joined.nodes, &cluster.authorities);
+        if let Err(error) = store.save_cluster(&repaired) {
             log::warn!("cannot save the cluster's CA certificate: {error}");
         }
         Ok(())
     }
 
-    /// Returns each known cluster once, most recent first, and invitations last.
+    /// Returns the key store and each known cluster once, most recent first, and invitations last.
     fn known_clusters(&self, local: &KnownCluster) -> Result<(Option<KeyStore>, Vec<KnownCluster>), SecretsError> {
-        let mut known = Vec::from_iter(local.selected_at.map(|_| local.clone()));
-        let Some(store) = self.key_store()? else { return Ok((None, known)) };
-        for joined in store.clusters()? {
-            let (authorities, mut secrets) = (joined.authorities(), store.admin_directory(joined.cluster));
-            let selected_at = secrets.as_deref().map(recency::selected_at);
-            let mut nodes = to_addresses(&joined.nodes);
-            if local.has_any_ca(&authorities) {
-                if selected_at <= local.selected_at {
-                    for own in known.iter_mut().filter(|cluster| cluster.joined.is_none()) {
-                        own.ledger = Some(joined.cluster);
-                    }
-                    continue;
-                }
-                // Either record may have the current addresses and token, but only a server's directory has the cluster key.
-                if local
-                    .secrets
-                    .as_deref()
-                    .zip(secrets.as_deref())
-                    .is_some_and(|(own, joined)| has_current_token(own, joined))
-                {
-                    secrets.clone_from(&local.secrets);
-                }
-                known.retain(|cluster| cluster.joined.is_some());
-                nodes.extend(
-                    local
-                        .nodes
-                        .iter()
-                        .filter(|node| node.url.starts_with("https:") && !joined.nodes.contains(&node.url))
-                        .cloned(),
-                );
-            }
-            let (invited_at, ledger) = (Some(store.invited_at(joined.cluster)), Some(joined.cluster));
-            known.push(KnownCluster {
-                nodes,
-                authorities,
-                secrets,
-                joined: Some(joined),
-                selected_at,
-                invited_at,
-                ledger,
-            });
+        let mut known = Vec::new();
+        if local.selected_at.is_some() {
+            known.push(local.clone());
         }
+        let Some(store) = self.key_store()? else { return Ok((None, known)) };
+        for record in store.clusters()? {
+            let mut joined = joined_cluster(&store, record);
+            let is_local_cluster = local.has_any_ca(&joined.authorities);
+            if !is_local_cluster {
+                known.push(joined);
+            } else if is_later(joined.selected_at, local.selected_at) {
+                // The join is more recent, so its record replaces the local one.
+                joined.merge_local(local);
+                known.retain(|cluster| cluster.joined.is_some());
+                known.push(joined);
+            } else if let Some(local_entry) = known.iter_mut().find(|cluster| cluster.joined.is_none()) {
+                // The local record stays, and only gains the cluster ID.
+                local_entry.ledger = joined.ledger;
+            }
+        }
+        // Invitations have no `selected_at`, which puts them last. The ID breaks ties.
         known.sort_by_key(|cluster| (Reverse((cluster.selected_at, cluster.invited_at)), cluster.short_id()));
         Ok((Some(store), known))
     }
 
     /// Loads the credentials for `cluster`. The token of another cluster is sent only if the user has specified it.
     fn credentials(&self, config: &ClusterConfig, cluster: &KnownCluster) -> Result<ClientCredentials, SecretsError> {
-        let (token, ca) = (self.admin_token_file.as_deref(), self.ca.as_deref());
         if cluster.joined.is_none() {
-            return ClientCredentials::load(config, token, ca);
+            return ClientCredentials::load(config, self.admin_token_file.as_deref(), self.ca.as_deref());
         }
-        let stored = cluster.secrets.as_ref().filter(|_| ca.is_none()).map(|secrets| secrets.join(ADMIN_TOKEN_FILE));
-        Ok(ClientCredentials {
-            authorities: ca.map_or_else(|| Ok(cluster.authorities.clone()), read_certificates)?,
-            token: token.or(stored.as_deref()).map(AdminToken::read).transpose()?,
-            cluster: None,
-        })
+        let authorities = match &self.ca {
+            Some(path) => read_certificates(path)?,
+            None => cluster.authorities.clone(),
+        };
+        let token = if let Some(path) = &self.admin_token_file {
+            Some(AdminToken::read(path)?)
+        } else if self.ca.is_none()
+            && let Some(secrets) = &cluster.secrets
+        {
+            Some(AdminToken::read(&secrets.join(ADMIN_TOKEN_FILE))?)
+        } else {
+            None
+        };
+        Ok(ClientCredentials { authorities, token, cluster: None })
     }
 
     fn key_store(&self) -> Result<Option<KeyStore>, SecretsError> {
-        self.keys.as_deref().filter(|directory| directory.exists()).map(KeyStore::open).transpose()
+        match &self.keys {
+            Some(directory) if directory.exists() => Ok(Some(KeyStore::open(directory)?)),
+            _ => Ok(None),
+        }
     }
+}
+
+impl KnownCluster {
+    fn is_configured(&self) -> bool {
+        self.selected_at == Some(CONFIGURED)
+    }
+
+    fn is_administered(&self) -> bool {
+        self.secrets.is_some()
+    }
+
+    fn with_nodes(self, nodes: &[NodeAddress]) -> KnownCluster {
+        KnownCluster { nodes: nodes.to_vec(), ..self }
+    }
+
+    /// Returns the IDs that select it. A cluster that was only started here is known by the name in its CA.
+    fn ids(&self) -> impl Iterator<Item = String> {
+        self.ledger.map(|id| id.to_string()).into_iter().chain(self.ca_name())
+    }
+
+    fn ca_name(&self) -> Option<String> {
+        if let [ca] = &self.authorities[..] { cluster_name_from_ca(ca) } else { None }
+    }
+
+    fn short_id(&self) -> String {
+        match self.ids().next() {
+            Some(id) => id.chars().take(SHORT_ID_LEN).collect(),
+            None => "local".to_owned(),
+        }
+    }
+
+    fn has_id_prefix(&self, prefix: &str) -> bool {
+        if prefix.is_empty() {
+            return false;
+        }
+        self.ids().any(|id| id.starts_with(prefix)) || self.short_id().starts_with(prefix)
+    }
+
+    /// Formats the `--cluster` option that selects this cluster, followed by its address and its local users.
+    fn choice(&self, store: Option<&KeyStore>) -> String {
+        let mut users = String::new();
+        if let Some(store) = store
+            && let Some(id) = self.ledger
+            && let Ok(names) = store.names(id)
+            && !names.is_empty()
+        {
+            users = format!(", users: {}", names.join(", "));
+        }
+        format!("--cluster {} ({}{users})", self.short_id(), self.address())
+    }
+
+    /// Whether one of `nodes` proves that it belongs to this cluster. The request carries no credentials.
+    fn responds_at(&self, nodes: &[NodeAddress]) -> bool {
+        let Some((_, identity)) = query_identity(self.authorities.clone(), &to_urls(nodes)) else { return false };
+        self.joined.as_ref().is_none_or(|joined| joined.cluster == identity.cluster_id)
+    }
+
+    fn description(&self) -> &'static str {
+        if self.joined.is_none() {
+            "the cluster started here"
+        } else if self.is_administered() {
+            "the joined cluster"
+        } else {
+            "the cluster that invited you"
+        }
+    }
+
+    fn address(&self) -> &str {
+        self.nodes.first().map_or("", |node| &node.url)
+    }
+
+    fn has_any_ca(&self, authorities: &[CertificateDer<'_>]) -> bool {
+        self.authorities.iter().any(|ca| authorities.contains(ca))
+    }
+
+    fn has_token(&self, token: &AdminToken) -> bool {
+        let Some(secrets) = &self.secrets else { return false };
+        let Ok(stored) = AdminToken::read(&secrets.join(ADMIN_TOKEN_FILE)) else { return false };
+        stored.matches(token.secret()) || stored.to_read_only().matches(token.secret())
+    }
+
+    fn has_any_node(&self, nodes: &[NodeAddress]) -> bool {
+        self.nodes.iter().any(|own| contains_url(nodes, &own.url))
+    }
+
+    /// Updates the addresses of a joined cluster by asking `nodes` for its members. Returns whether one of `nodes`
+    /// responded as a member of this cluster.
+    fn refresh(&mut self, store: Option<&KeyStore>, nodes: &[NodeAddress]) -> bool {
+        let Some(store) = store else { return false };
+        let Some(joined) = &self.joined else { return false };
+        let Some(urls) = store.refresh(joined, &to_urls(nodes)) else { return false };
+        self.nodes = to_addresses(&urls);
+        true
+    }
+
+    /// Adds what this directory knows about the same cluster. Either record may have the current addresses and token.
+    fn merge_local(&mut self, local: &KnownCluster) {
+        // Prefer the local secrets unless their token is outdated, because only they include the cluster key.
+        if let Some(local_secrets) = &local.secrets
+            && let Some(joined_secrets) = &self.secrets
+            && has_current_token(local_secrets, joined_secrets)
+        {
+            self.secrets = Some(local_secrets.clone());
+        }
+        let recorded_urls = to_urls(&self.nodes);
+        for node in &local.nodes {
+            if node.url.starts_with("https:") && !recorded_urls.contains(&node.url) {
+                self.nodes.push(node.clone());
+            }
+        }
+    }
+}
+
+/// Describes the cluster of this directory. Its node records may be damaged if the user has `given` addresses.
+fn local_cluster(selected: &SelectedCluster, given: &[NodeAddress]) -> Result<KnownCluster, NodeRunnerError> {
+    let secrets = credentials_directory(&selected.config);
+    let nodes = match selected.addresses() {
+        Ok(nodes) => nodes,
+        Err(error) if given.is_empty() => return Err(error),
+        Err(_) => Vec::new(),
+    };
+    Ok(KnownCluster {
+        nodes,
+        authorities: read_certificates(&secrets.join(CA_CERT_FILE)).unwrap_or_default(),
+        selected_at: secrets.exists().then(|| recency::selected_at(&secrets)),
+        secrets: Some(secrets),
+        ..KnownCluster::default()
+    })
+}
+
+/// Describes a cluster from its record in the key store.
+fn joined_cluster(store: &KeyStore, joined: ClusterConnectionDetails) -> KnownCluster {
+    let secrets = store.admin_directory(joined.cluster);
+    KnownCluster {
+        nodes: to_addresses(&joined.nodes),
+        authorities: joined.authorities(),
+        selected_at: secrets.as_deref().map(recency::selected_at),
+        secrets,
+        invited_at: Some(store.invited_at(joined.cluster)),
+        ledger: Some(joined.cluster),
+        joined: Some(joined),
+    }
+}
+
+/// Returns the clusters that are worth suggesting instead of `chosen`. `others` is in order of preference. A cluster is
+/// omitted if preferred clusters have taken over all of its addresses, unless its invitation is newer than `chosen`.
+fn alternatives_to(chosen: &KnownCluster, others: Vec<KnownCluster>) -> Vec<KnownCluster> {
+    let mut taken = chosen.nodes.clone();
+    let mut alternatives = Vec::new();
+    for other in others {
+        let has_own_address = other.nodes.iter().any(|node| !contains_url(&taken, &node.url));
+        let is_newer_invitation = !other.is_administered() && is_later(other.invited_at, chosen.selected_at);
+        taken.extend_from_slice(&other.nodes);
+        if has_own_address || is_newer_invitation {
+            alternatives.push(other);
+        }
+    }
+    alternatives
+}
+
+/// Returns the indices of the `known` clusters that own one of the `given` addresses. An address belongs to the first
+/// cluster whose record has it, or else to the cluster whose certificate it presents.
+fn owner_indices(known: &[KnownCluster], given: &[NodeAddress]) -> Vec<usize> {
+    let mut owners = Vec::new();
+    let mut unrecorded = given.to_vec();
+    for (index, cluster) in known.iter().enumerate() {
+        if cluster.has_any_node(&unrecorded) {
+            unrecorded.retain(|node| !contains_url(&cluster.nodes, &node.url));
+            owners.push(index);
+        }
+    }
+    // Probing is only needed if there is more than one cluster to choose from.
+    if known.len() > 1 && !unrecorded.is_empty() {
+        for (index, cluster) in known.iter().enumerate() {
+            if !owners.contains(&index) && cluster.responds_at(&unrecorded) {
+                owners.push(index);
+            }
+        }
+    }
+    owners
+}
+
+/// Compares two timestamps. A missing timestamp counts as the earliest.
+fn is_later(timestamp: Option<u64>, other: Option<u64>) -> bool {
+    timestamp > other
+}
+
+fn contains_url(nodes: &[NodeAddress], url: &str) -> bool {
+    nodes.iter().any(|node| node.url == url)
+}
+
+fn to_urls(nodes: &[NodeAddress]) -> Vec<String> {
+    nodes.iter().map(|node| node.url.clone()).collect()
+}
+
+fn choices(clusters: &[KnownCluster], store: Option<&KeyStore>) -> Vec<String> {
+    clusters.iter().map(|cluster| cluster.choice(store)).collect()
+}
+
+fn to_addresses(urls: &[String]) -> Vec<NodeAddress> {
+    urls.iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect()
 }
 
 /// Whether the token in `directory` is the same as that in `other`, or was stored later.
 fn has_current_token(directory: &Path, other: &Path) -> bool {
-    let [own, other] = [directory, other].map(|directory| directory.join(ADMIN_TOKEN_FILE));
-    let stored_at = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
-    std::fs::read(&own).ok() == std::fs::read(&other).ok() || stored_at(&own) > stored_at(&other)
+    let own_file = directory.join(ADMIN_TOKEN_FILE);
+    let other_file = other.join(ADMIN_TOKEN_FILE);
+    if std::fs::read(&own_file).ok() == std::fs::read(&other_file).ok() {
+        return true;
+    }
+    let stored_at = |path: &Path| path.metadata().and_then(|file| file.modified());
+    let Ok(own_time) = stored_at(&own_file) else { return false };
+    let Ok(other_time) = stored_at(&other_file) else { return true };
+    own_time > other_time
 }
 
 /// Records that the user is starting nodes with `config`. A failure must not keep them from starting.

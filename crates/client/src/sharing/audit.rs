@@ -1,5 +1,8 @@
-//! Verifies an image's audit chain by replay. Starting from the rights in the wrap, applying every entry must yield the
-//! rights that the cluster reports.
+//! Verifies an image's audit chain by replay.
+//!
+//! The chain has one entry for each action on the image's rights. Each entry has a hash, called its `link`, that also
+//! covers the previous entry's hash. The initial rights are in the *wrap*, the encrypted part of the image's header.
+//! Applying every entry to them must yield the rights that the cluster reports.
 //!
 //! The ledger's rules are deliberately reimplemented here, so that verification does not share the ledger's bugs.
 
@@ -60,7 +63,7 @@ pub enum AuditError {
 pub fn verify(report: &ImageAuditReport) -> Result<(), AuditError> {
     let mut replay = AuditedImageRights::new(&report.terms);
     let mut link = genesis_hash(report.image, &report.terms);
-    let mut commit = 0;
+    let mut previous_log_index = 0;
     for (index, entry) in report.audit.iter().enumerate() {
         let number = index as u64 + 1;
         if entry.number != number {
@@ -70,18 +73,19 @@ pub fn verify(report: &ImageAuditReport) -> Result<(), AuditError> {
             return Err(AuditError::Broken { number });
         }
         link = entry.link;
-        if entry.commit < commit {
+        if entry.commit < previous_log_index {
             return Err(AuditError::NotAllowed {
                 number,
                 why: "its log index is lower than that of the previous entry",
             });
         }
-        commit = entry.commit;
+        previous_log_index = entry.commit;
         let right = replay.apply(entry).map_err(|reason| AuditError::NotAllowed { number, why: reason })?;
         if right != entry.right {
             return Err(AuditError::WrongRight { number });
         }
     }
+
     let entry_count = report.audit.len() as u64;
     if entry_count != report.entries {
         return Err(AuditError::Entries { found: entry_count, told: report.entries });
@@ -89,15 +93,21 @@ pub fn verify(report: &ImageAuditReport) -> Result<(), AuditError> {
     if link != report.link {
         return Err(AuditError::WrongLink);
     }
+    verify_final_rights(&replay, report)
+}
+
+/// Checks that all view counters add up, and that the replay ended in the state that the cluster reports.
+fn verify_final_rights(replay: &AuditedImageRights, report: &ImageAuditReport) -> Result<(), AuditError> {
     let unbalanced = replay.rights.iter().chain(&report.rights).find(|(_, right)| !right.is_conserved());
     if let Some((user, _)) = unbalanced {
         return Err(AuditError::NotConserved { user: *user });
     }
-    let users = replay.rights.keys().chain(report.rights.keys());
-    if let Some(user) = users.into_iter().find(|user| replay.rights.get(user) != report.rights.get(user)) {
-        return Err(AuditError::WrongEnd { user: Some(*user) });
+    for user in replay.rights.keys().chain(report.rights.keys()) {
+        if replay.rights.get(user) != report.rights.get(user) {
+            return Err(AuditError::WrongEnd { user: Some(*user) });
+        }
     }
-    if (replay.expires, replay.leases_returnable) != (report.expires, report.leases_returnable) {
+    if replay.expires != report.expires || replay.leases_returnable != report.leases_returnable {
         return Err(AuditError::WrongEnd { user: None });
     }
     Ok(())
@@ -119,6 +129,7 @@ struct AuditedLease {
     outstanding: u64,
 }
 
+/// The balance that an entry changed (`None` if it changed only the image's terms), or why the entry is invalid.
 type AuditStepResult = Result<Option<ViewBalance>, &'static str>;
 
 impl AuditedImageRights {
@@ -149,18 +160,21 @@ impl AuditedImageRights {
             }
             ImageRightsAction::Burn => {
                 let right = self.right_mut(actor)?;
-                right.burnt += std::mem::take(&mut right.left);
+                right.burnt += right.left;
+                right.left = 0;
                 *right
             }
             ImageRightsAction::Return { lease, views } => self.return_views(entry, lease, views)?,
             ImageRightsAction::Grant { user, views } => {
                 let left = self.rights.get(&user).map_or(0, |right| right.left);
-                self.set_left(user, left.checked_add(views).ok_or("the view count overflows")?)?
+                let new_left = left.checked_add(views).ok_or("the view count overflows")?;
+                self.set_left(user, new_left)?
             }
             ImageRightsAction::SetQuota { user, left } => self.set_left(user, left)?,
             ImageRightsAction::Revoke { user } => {
                 let right = self.right_mut(user)?;
-                right.revoked += std::mem::take(&mut right.left);
+                right.revoked += right.left;
+                right.left = 0;
                 right.is_revoked = true;
                 *right
             }
@@ -180,6 +194,8 @@ impl AuditedImageRights {
         self.rights.get_mut(&user).ok_or("the user has no permissions for this image")
     }
 
+    /// Takes `views` from the acting user's remaining views. `charge` adds them to the counter of spent or leased
+    /// views.
     fn spend(
         &mut self,
         entry: &ImageAuditEntry,
@@ -207,10 +223,10 @@ impl AuditedImageRights {
         if !self.leases_returnable {
             return Err("returning leased views was not allowed");
         }
-        let expires = self.expires;
         let record = self.leases.get_mut(&(entry.by, lease)).ok_or("the lease does not exist")?;
-        let expires_at = UnixMillis(record.created_at.0.saturating_add(record.duration_ms));
-        if expires.map_or(expires_at, |expires| expires.min(expires_at)) <= entry.at {
+        let lease_end = UnixMillis(record.created_at.0.saturating_add(record.duration_ms));
+        let has_image_expired = self.expires.is_some_and(|expires| expires <= entry.at);
+        if lease_end <= entry.at || has_image_expired {
             return Err("the lease had expired");
         }
         if views == 0 || views > record.outstanding {
@@ -219,18 +235,24 @@ impl AuditedImageRights {
         record.outstanding -= views;
         let right = self.right_mut(entry.by)?;
         right.leased = right.leased.checked_sub(views).ok_or("not enough views were leased")?;
-        let counter = if right.is_revoked { &mut right.revoked } else { &mut right.left };
-        *counter = counter.saturating_add(views);
+        if right.is_revoked {
+            right.revoked = right.revoked.saturating_add(views);
+        } else {
+            right.left = right.left.saturating_add(views);
+        }
         Ok(*right)
     }
 
     fn set_left(&mut self, user: UserId, left: u64) -> Result<ViewBalance, &'static str> {
         let right = self.rights.entry(user).or_default();
         let added = left.saturating_sub(right.left);
+        let removed = right.left.saturating_sub(left);
         right.granted = right.granted.checked_add(added).ok_or("the view count overflows")?;
-        right.revoked = right.revoked.saturating_add(right.left.saturating_sub(left));
+        right.revoked = right.revoked.saturating_add(removed);
         right.left = left;
-        right.is_revoked = right.is_revoked && added == 0;
+        if added > 0 {
+            right.is_revoked = false;
+        }
         Ok(*right)
     }
 }

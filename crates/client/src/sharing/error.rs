@@ -28,6 +28,7 @@ pub enum SharingError {
     Lease(#[from] ViewLeaseError),
     #[error(transparent)]
     Image(#[from] ImageError),
+    /// The output could not be written.
     #[error(transparent)]
     Sink(#[from] OutputWriteError),
     /// The image was unsealed but could not be saved. Retrying the same request does not spend another view.
@@ -88,6 +89,7 @@ pub enum SharingError {
          another view)"
     )]
     NoKeyInAnswer,
+    /// The inbox has no item with this number.
     #[error(
         "request or offer {number} is closed or is not in your inbox; hint: run `client inbox --all` to list \
          requests and offers"
@@ -101,6 +103,7 @@ pub enum SharingError {
         format::format_duration(*.time)
     )]
     UnfinishedLease { views: u64, time: Duration },
+    /// The cluster does not store images.
     #[error(
         "share links require a cluster that stores images; hint: run `client upgrade finish`, or set \
          limits.kept_user_mib"
@@ -119,24 +122,6 @@ pub enum SharingError {
     NoList { number: u64 },
     #[error("the cluster's public key is invalid; hint: check that the address belongs to an Image Cloud cluster")]
     NoClusterKey,
-}
-
-fn format_link_limit(image_count: usize) -> String {
-    if image_count > MAX_IMAGES_PER_EDITABLE_LINK {
-        return format!("(maximum {MAX_IMAGES_PER_EDITABLE_LINK}); hint: split them across several links");
-    }
-    format!(
-        "(maximum {MAX_IMAGES_PER_LINK} until the cluster's upgrade is finished); hint: ask an administrator to run \
-         `client upgrade finish`, which allows {MAX_IMAGES_PER_EDITABLE_LINK}, or split them across several links"
-    )
-}
-
-fn format_cover_suffix(cover: &Result<Option<String>, OutputWriteError>) -> String {
-    match cover {
-        Ok(Some(path)) => format!("; saved the Access Denied image as {path}"),
-        Ok(None) => String::new(),
-        Err(error) => format!("; {error}"),
-    }
 }
 
 impl SharingError {
@@ -158,5 +143,24 @@ impl SharingError {
             SharingError::Job(JobError { last: NodeRequestError::Refused(problem), .. }) => Some(problem.code),
             _ => None,
         }
+    }
+}
+
+/// Describes the limit that `image_count` exceeds. A cluster has a lower limit until its upgrade is finished.
+fn format_link_limit(image_count: usize) -> String {
+    if image_count > MAX_IMAGES_PER_EDITABLE_LINK {
+        return format!("(maximum {MAX_IMAGES_PER_EDITABLE_LINK}); hint: split them across several links");
+    }
+    format!(
+        "(maximum {MAX_IMAGES_PER_LINK} until the cluster's upgrade is finished); hint: ask an administrator to run \
+         `client upgrade finish`, which allows {MAX_IMAGES_PER_EDITABLE_LINK}, or split them across several links"
+    )
+}
+
+fn format_cover_suffix(cover: &Result<Option<String>, OutputWriteError>) -> String {
+    match cover {
+        Ok(Some(path)) => format!("; saved the Access Denied image as {path}"),
+        Ok(None) => String::new(),
+        Err(error) => format!("; {error}"),
     }
 }

@@ -24,6 +24,8 @@ const DIRECTORY_ID_BYTES: usize = 12;
 const INPUT_FILE: &str = "input.heic";
 const LOCK_FILE: &str = "lock";
 
+const JPEG_QUALITY: &str = "95";
+
 const MAX_OUTPUT_BYTES: u64 = 1 << 30;
 const MAX_LOG_BYTES: u64 = 4 << 10;
 const MAX_REASON_CHARS: usize = 160;
@@ -47,7 +49,7 @@ impl From<io::Error> for ConversionError {
 pub(super) fn convert(heif: &HeifFile<'_>) -> Result<Vec<u8>, ConversionError> {
     let (format, output) = if heif.has_alpha() { ("png", "output.png") } else { ("jpeg", "output.jpg") };
     // libheif 1.18 renamed `heif-convert` to `heif-dec`.
-    let arguments = ["-q", "95", INPUT_FILE, output];
+    let arguments = ["-q", JPEG_QUALITY, INPUT_FILE, output];
     match run(&["heif-dec", "heif-convert"], &arguments, &heif.isolate_primary_image(), output, CONVERSION_TIMEOUT) {
         // macOS includes `sips`.
         Err(ConversionError::NotInstalled) => {
@@ -72,20 +74,23 @@ fn run(
     for program in programs {
         let mut command = Command::new(program);
         command.args(arguments).current_dir(&directory.path);
-        let child = match command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?).spawn() {
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
+        let child = match command.spawn() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            child => child?,
+            Err(error) => return Err(error.into()),
+            Ok(child) => child,
         };
         let Some(status) = wait_or_kill(child, timeout)? else {
             return Err(ConversionError::Failed(format!("{program} timed out after {} s", timeout.as_secs())));
         };
-        return match read_prefix(&directory.path.join(output), MAX_OUTPUT_BYTES) {
-            Ok(converted) if status.success() => Ok(converted),
-            _ => {
-                let reason = last_line(&read_prefix(&log, MAX_LOG_BYTES)?).unwrap_or_else(|| status.to_string());
-                Err(ConversionError::Failed(format!("{program} reported \"{reason}\"")))
-            }
-        };
+        if let Ok(converted) = read_prefix(&directory.path.join(output), MAX_OUTPUT_BYTES)
+            && status.success()
+        {
+            return Ok(converted);
+        }
+        let stderr = read_prefix(&log, MAX_LOG_BYTES)?;
+        let reason = last_line(&stderr).unwrap_or_else(|| status.to_string());
+        return Err(ConversionError::Failed(format!("{program} reported \"{reason}\"")));
     }
     Err(ConversionError::NotInstalled)
 }
@@ -114,10 +119,12 @@ fn read_prefix(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
 fn last_line(log: &[u8]) -> Option<String> {
     let log = String::from_utf8_lossy(log);
     let line = log.lines().map(str::trim).rfind(|line| !line.is_empty())?;
-    Some(line.chars().filter(|character| matches!(character, ' '..='~')).take(MAX_REASON_CHARS).collect())
+    let printable_ascii = line.chars().filter(|character| matches!(character, ' '..='~'));
+    Some(printable_ascii.take(MAX_REASON_CHARS).collect())
 }
 
-/// A directory that only this user can access. Deleted on drop or, if the process is killed, by the next one.
+/// A directory that only this user can access. It is deleted on drop. If the process is killed, the next process that
+/// converts a file deletes it.
 struct TemporaryDirectory {
     path: PathBuf,
     /// Marks the directory as in use.
@@ -128,14 +135,26 @@ impl TemporaryDirectory {
     fn create() -> io::Result<TemporaryDirectory> {
         static CLEANUP: Once = Once::new();
         CLEANUP.call_once(|| remove_abandoned_directories(&env::temp_dir()));
-        let suffix = HEXLOWER.encode(&random_bytes::<DIRECTORY_ID_BYTES>().map_err(io::Error::other)?);
+
+        let id = random_bytes::<DIRECTORY_ID_BYTES>().map_err(io::Error::other)?;
+        let suffix = HEXLOWER.encode(&id);
         let path = env::temp_dir().join(format!("{DIRECTORY_PREFIX}{suffix}"));
         let describe = |error: io::Error| io::Error::other(format!("cannot create {}: {error}", path.display()));
         create_new_private_directory(&path).map_err(describe)?;
-        let lock =
-            File::create_new(path.join(LOCK_FILE)).inspect_err(|_| _ = fs::remove_dir(&path)).map_err(describe)?;
-        // Where locks are unsupported, no other process can lock and delete the directory either.
-        Ok(TemporaryDirectory { path, lock: lock.lock().is_ok().then_some(lock) })
+
+        let lock_file = match File::create_new(path.join(LOCK_FILE)) {
+            Ok(file) => file,
+            Err(error) => {
+                let _ = fs::remove_dir(&path);
+                return Err(describe(error));
+            }
+        };
+        let lock = match lock_file.lock() {
+            Ok(()) => Some(lock_file),
+            // Where locks are unsupported, no other process can lock and delete the directory either.
+            Err(_) => None,
+        };
+        Ok(TemporaryDirectory { path, lock })
     }
 }
 
@@ -148,10 +167,9 @@ impl Drop for TemporaryDirectory {
 
 /// Deletes the photos that killed processes left in `parent`.
 fn remove_abandoned_directories(parent: &Path) {
-    for entry in parent.read_dir().into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let id = name.strip_prefix(DIRECTORY_PREFIX).and_then(|id| HEXLOWER.decode(id.as_bytes()).ok());
-        if id.is_some_and(|id| id.len() == DIRECTORY_ID_BYTES)
+    let Ok(entries) = parent.read_dir() else { return };
+    for entry in entries.flatten() {
+        if is_temporary_directory_name(&entry.file_name().to_string_lossy())
             && entry.file_type().is_ok_and(|kind| kind.is_dir())
             && is_abandoned(&entry.path())
         {
@@ -160,11 +178,26 @@ fn remove_abandoned_directories(parent: &Path) {
     }
 }
 
-/// A directory is locked before any other file is written, so files without a lock file remain from a partial deletion.
+fn is_temporary_directory_name(name: &str) -> bool {
+    let Some(suffix) = name.strip_prefix(DIRECTORY_PREFIX) else { return false };
+    HEXLOWER.decode(suffix.as_bytes()).is_ok_and(|id| id.len() == DIRECTORY_ID_BYTES)
+}
+
+/// Whether a temporary directory holds files that no running process uses.
 fn is_abandoned(directory: &Path) -> bool {
     let lock = directory.join(LOCK_FILE);
-    let has_other_files = directory.read_dir().into_iter().flatten().flatten().any(|entry| entry.path() != lock);
-    has_other_files && (!lock.exists() || lock.is_file() && File::open(&lock).is_ok_and(|file| file.try_lock().is_ok()))
+    let Ok(entries) = directory.read_dir() else { return false };
+    let has_other_files = entries.flatten().any(|entry| entry.path() != lock);
+    if !has_other_files {
+        // Another process may have just created the directory, and be about to lock it.
+        return false;
+    }
+    if !lock.exists() {
+        // The lock file is created first, so the other files remain from a partial deletion.
+        return true;
+    }
+    // If the lock is free, the process that held it is done with the directory.
+    lock.is_file() && File::open(&lock).is_ok_and(|file| file.try_lock().is_ok())
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use crate::api::new_request_id;
 /// An inbox item with its image name decrypted.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct DecryptedInboxItem {
+    /// The item as the cluster reports it.
     #[serde(flatten)]
     pub letter: InboxItem,
     /// The image name, or `None` if it was sealed to another user or to keys that have since been replaced.
@@ -27,10 +28,6 @@ pub struct DecryptedInboxItem {
 pub struct UploadedBlob {
     blob_ref: BlobRef,
     key: BlobKey,
-}
-
-fn file_hash(file: &SealedImageFile) -> FileHash {
-    FileHash(*blake3::hash(&file.bytes).as_bytes())
 }
 
 impl UserSession {
@@ -70,14 +67,16 @@ impl UserSession {
         recipient: &User,
         blob: Option<&UploadedBlob>,
     ) -> Result<InboxResponse, SharingError> {
-        let offer_blob = blob.and_then(|UploadedBlob { blob_ref: offer_blob, key }| {
-            let context =
-                HpkeBinding::SecondKey { cluster: self.about.cluster_id, image: file.image, user: recipient.id };
-            // Sealing cannot fail here, because nodes reject invalid public keys at registration.
-            let sealed = seal(&key.0, &recipient.keys.agreement, &context)?;
-            Some(OfferBlob { file: *offer_blob, key: BASE64_STANDARD.encode(sealed) })
-        });
+        let offer_blob = blob.and_then(|blob| self.seal_blob_key(file.image, blob, recipient));
         self.send_offer(file, recipient.id, offer_blob).await
+    }
+
+    /// Returns the blob's reference together with its key, encrypted so that only `recipient` can read the key.
+    fn seal_blob_key(&self, image: ImageId, blob: &UploadedBlob, recipient: &User) -> Option<OfferBlob> {
+        let context = HpkeBinding::SecondKey { cluster: self.about.cluster_id, image, user: recipient.id };
+        // Sealing cannot fail here, because nodes reject invalid public keys at registration.
+        let sealed = seal(&blob.key.0, &recipient.keys.agreement, &context)?;
+        Some(OfferBlob { file: blob.blob_ref, key: BASE64_STANDARD.encode(sealed) })
     }
 
     async fn send_offer(
@@ -86,15 +85,14 @@ impl UserSession {
         recipient: UserId,
         offer_blob: Option<OfferBlob>,
     ) -> Result<InboxResponse, SharingError> {
-        let (bytes, hash) = (file.bytes.len() as u64, file_hash(file));
-        self.send_inbox_request(&InboxRequest::Offer {
+        let request = InboxRequest::Offer {
             header: file.header_base64(),
             to: recipient,
-            bytes,
-            hash,
+            bytes: file.bytes.len() as u64,
+            hash: file_hash(file),
             kept: offer_blob,
-        })
-        .await
+        };
+        self.send_inbox_request(&request).await
     }
 
     /// Unseals the blob key in an offer. Returns `None` if it was not sealed to any of the user's local keys.
@@ -113,7 +111,7 @@ impl UserSession {
     /// Returns all inbox items that the user has sent or received, oldest first.
     pub async fn inbox(&self) -> Result<Vec<DecryptedInboxItem>, SharingError> {
         let items = self.cluster.list_inbox(self.signer()).await?;
-        self.decrypt_items(items)
+        Ok(items.into_iter().map(|item| self.decrypt_item(item)).collect())
     }
 
     /// Returns the inbox item with the given number.
@@ -122,23 +120,31 @@ impl UserSession {
     /// Returns [`SharingError::NoSuchLetter`] if it does not exist.
     pub async fn inbox_item(&self, number: u64) -> Result<DecryptedInboxItem, SharingError> {
         let item = self.cluster.inbox_item(self.signer(), number).await?;
-        self.decrypt_items(item.into_iter().collect())?.pop().ok_or(SharingError::NoSuchLetter { number })
+        let item = item.ok_or(SharingError::NoSuchLetter { number })?;
+        Ok(self.decrypt_item(item))
     }
 
-    fn decrypt_items(&self, items: Vec<InboxItem>) -> Result<Vec<DecryptedInboxItem>, SharingError> {
-        let catalog_name = |image: ImageId| Some(self.identity.catalog_entry(image).ok()??.name);
-        let decrypted = items.into_iter().map(|item| {
-            let image_name = self.decrypt_name(&item).or_else(|| catalog_name(item.image));
-            DecryptedInboxItem { letter: item, picture: image_name }
-        });
-        Ok(decrypted.collect())
+    fn decrypt_item(&self, item: InboxItem) -> DecryptedInboxItem {
+        let image_name = self.decrypt_name(&item).or_else(|| self.name_in_catalog(item.image));
+        DecryptedInboxItem { letter: item, picture: image_name }
+    }
+
+    /// Returns the name of an image that the user sealed on this machine.
+    fn name_in_catalog(&self, image: ImageId) -> Option<String> {
+        let Ok(Some(entry)) = self.identity.catalog_entry(image) else { return None };
+        Some(entry.name)
     }
 
     fn decrypt_name(&self, item: &InboxItem) -> Option<String> {
         let context =
             HpkeBinding::Letter { cluster: self.about.cluster_id, image: item.image, user: self.signer().user };
         let sealed = BASE64_STANDARD.decode(&item.name).ok()?;
-        let name = String::from_utf8(self.identity.secrets().find_map(|secret| open(&sealed, secret, &context))?);
-        Some(sanitize_name(&name.ok()?))
+        let plaintext = self.identity.secrets().find_map(|secret| open(&sealed, secret, &context))?;
+        let name = String::from_utf8(plaintext).ok()?;
+        Some(sanitize_name(&name))
     }
+}
+
+fn file_hash(file: &SealedImageFile) -> FileHash {
+    FileHash(*blake3::hash(&file.bytes).as_bytes())
 }

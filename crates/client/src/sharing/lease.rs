@@ -1,4 +1,8 @@
 //! Leases: reserving views for offline use and returning unused ones.
+//!
+//! The cluster charges for a lease once per request ID. The client saves that ID in its request journal before sending
+//! the request, and closes the journal entry once the lease is stored. A request whose entry is still open is
+//! *pending*, and a retry reuses its ID.
 
 use std::time::Duration;
 
@@ -52,11 +56,15 @@ impl UserSession {
         let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let action = ImageRightsAction::Lease { views, for_ms };
         let entry = RequestJournalEntry::acquire(&self.identity, file.image, action, new_request_id())?;
-        if let ImageRightsAction::Lease { views, for_ms } = entry.action
-            && entry.action != action
+        if entry.action != action
+            && let ImageRightsAction::Lease { views: pending_views, for_ms: pending_ms } = entry.action
         {
-            return Err(SharingError::UnfinishedLease { views, time: Duration::from_millis(for_ms) });
+            return Err(SharingError::UnfinishedLease {
+                views: pending_views,
+                time: Duration::from_millis(pending_ms),
+            });
         }
+
         let response = match self.cluster.apply_rights_action(self.signer(), entry.id, &file.request(action)).await {
             Ok(response) => response,
             Err(error) => {
@@ -66,14 +74,12 @@ impl UserSession {
                 return Err(error.into());
             }
         };
+
         let view_key = file.unseal_view_key(self.signer(), self.identity.secrets(), entry.id, &response);
         let view_key = view_key.ok_or(SharingError::NoKeyInAnswer)?;
         let until = response.until.unwrap_or_else(|| UnixMillis(unix_millis().saturating_add(for_ms)));
-        store.add(
-            file.image,
-            view_key,
-            OfflineViewLease { id: entry.id, views, left: views, until, returning: None },
-        )?;
+        let lease = OfflineViewLease { id: entry.id, views, left: views, until, returning: None };
+        store.add(file.image, view_key, lease)?;
         Ok((ViewLeaseReceipt { until, answer: response }, entry))
     }
 
@@ -91,13 +97,16 @@ impl UserSession {
         let action = ImageRightsAction::Return { lease: lease.id, views: returned };
         match self.cluster.apply_rights_action(self.signer(), id, &file.request(action)).await {
             Ok(response) => {
-                store.finish_return(file.image, id, true)?;
+                let is_accepted = true;
+                store.finish_return(file.image, id, is_accepted)?;
                 Ok((returned, response))
             }
             Err(error) => {
-                // Only a conflict proves that no earlier attempt returned the views.
+                // Only a conflict proves that no earlier attempt returned the views, so that the lease can have them
+                // back. After any other error, the return stays pending.
                 if error.problem_code() == Some(ProblemCode::Conflict) {
-                    store.finish_return(file.image, id, false)?;
+                    let is_accepted = false;
+                    store.finish_return(file.image, id, is_accepted)?;
                 }
                 Err(error.into())
             }
@@ -114,6 +123,7 @@ pub struct LeaseBatch<'a> {
     record: BatchRecord<RecordedLease>,
 }
 
+/// What a batch remembers about a finished lease. The response is stored without the image's key.
 #[derive(Serialize, Deserialize)]
 struct RecordedLease {
     id: RequestId,
@@ -147,6 +157,7 @@ impl<'a> LeaseBatch<'a> {
         let file = self.inputs.header(image)?;
         let key = file.image.to_string();
         if let Some(earlier) = self.record.earlier_result(&key) {
+            // The earlier run may have stopped between recording the lease and closing its journal entry.
             RequestJournalEntry::close_if_pending(&self.session.identity, file.image, earlier.action, earlier.id)?;
             if earlier.until.0 > unix_millis() {
                 return Ok(ViewLeaseReceipt { until: earlier.until, answer: earlier.response.clone() });
@@ -160,13 +171,15 @@ impl<'a> LeaseBatch<'a> {
         Ok(receipt)
     }
 
-    /// A request that an earlier run left pending may yield a lease that has already expired.
+    /// Requests and stores a lease. If that resumes a pending request whose lease has already expired, requests a new
+    /// one.
     async fn store_usable_lease(
         &self,
         file: &SealedImageFile,
     ) -> Result<(ViewLeaseReceipt, RequestJournalEntry), SharingError> {
         let (receipt, entry) = self.session.store_lease(file, self.views, self.duration).await?;
-        if !entry.is_repeated || receipt.until.0 > unix_millis() {
+        let is_stale = entry.is_repeated && receipt.until.0 <= unix_millis();
+        if !is_stale {
             return Ok((receipt, entry));
         }
         entry.close()?;

@@ -1,4 +1,11 @@
 //! Publishes share links: uploads images one at a time, then commits all changes to a link together.
+//!
+//! A link has two parts. The ledger (the cluster's replicated state) holds its expiry and its views of each image. The
+//! *manifest*, which the protocol calls the `list`, is an encrypted blob with the images' names and keys
+//! (`link_manifest.rs`).
+//!
+//! From cluster version 9, links are *editable*: one write can remove images and change the link's *terms*, which are
+//! its expiry and views. Before that version, a removed image is revoked, and its manifest entry is *erased* (blanked).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,6 +39,40 @@ use crate::keystore::CatalogEntry;
 /// Retry policy for fetching a share link's manifest.
 const MAX_MANIFEST_ATTEMPTS: u32 = 10;
 const MANIFEST_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Pending changes to a new or existing share link. The recipient sees none of them before [`commit`](Self::commit).
+pub struct ShareLinkEditor<'a> {
+    session: &'a UserSession,
+    limits: ShareLinkLimits,
+    secret: ShareLinkSecret,
+    thumbnail_seed: ThumbnailSeed,
+    /// The link before the edit, or `None` for a new link.
+    published: Option<PublishedLink>,
+    /// The edited manifest, without the added images. Removed images are erased.
+    manifest: ShareLinkManifest,
+    added: Mutex<Vec<AddedImage>>,
+    until: UnixMillis,
+    /// The view quota of the added images.
+    views: Option<u64>,
+    /// Whether `views` also applies to the other images.
+    resets_views: bool,
+}
+
+struct PublishedLink {
+    link: DecryptedShareLink,
+    /// `None` if the edit replaces the manifest without reading it.
+    manifest: Option<ShareLinkManifest>,
+    manifest_hash: FileHash,
+    base_url: String,
+}
+
+/// An uploaded image, as the commit adds it to the manifest (`entry`), the ledger (`upload`) and the catalog
+/// (`record`).
+struct AddedImage {
+    entry: ManifestImageEntry,
+    upload: ShareLinkImage,
+    record: CatalogEntry,
+}
 
 /// What the cluster's version allows share links to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,42 +118,11 @@ pub struct CommittedShareLink {
     pub is_list_outdated: bool,
 }
 
-/// Pending changes to a new or existing share link. The recipient sees none of them before [`commit`](Self::commit).
-pub struct ShareLinkEditor<'a> {
-    session: &'a UserSession,
-    limits: ShareLinkLimits,
-    secret: ShareLinkSecret,
-    thumbnail_seed: ThumbnailSeed,
-    /// The link before the edit, or `None` for a new link.
-    published: Option<PublishedLink>,
-    /// The edited manifest, without the added images. Removed images are erased.
-    manifest: ShareLinkManifest,
-    added: Mutex<Vec<AddedImage>>,
-    until: UnixMillis,
-    /// The view quota of the added images.
-    views: Option<u64>,
-    /// Whether `views` also applies to the other images.
-    resets_views: bool,
-}
-
-struct PublishedLink {
-    link: DecryptedShareLink,
-    /// `None` if it was not read.
-    manifest: Option<ShareLinkManifest>,
-    manifest_hash: FileHash,
-    base_url: String,
-}
-
-struct AddedImage {
-    entry: ManifestImageEntry,
-    upload: ShareLinkImage,
-    record: CatalogEntry,
-}
-
 impl UserSession {
     /// Returns what the cluster's version allows share links to do.
     pub async fn share_link_limits(&self) -> Result<ShareLinkLimits, SharingError> {
-        Ok(ShareLinkLimits::new(self.cluster.describe_share_links(self.signer()).await?.is_editable))
+        let listing = self.cluster.describe_share_links(self.signer()).await?;
+        Ok(ShareLinkLimits::new(listing.is_editable))
     }
 
     /// Starts a new share link, which needs at least one image.
@@ -121,14 +131,13 @@ impl UserSession {
             return Err(SharingError::KeepsNone);
         }
         self.check_link_expiry(options.until)?;
-        let (sender, recipient) = (self.identity.name().to_owned(), options.name.clone());
         Ok(ShareLinkEditor {
             session: self,
             limits: self.share_link_limits().await?,
             secret: ShareLinkSecret(random_bytes()?),
             thumbnail_seed: ThumbnailSeed(Zeroizing::new(random_bytes()?)),
             published: None,
-            manifest: ShareLinkManifest { sender, recipient, ..ShareLinkManifest::default() },
+            manifest: self.empty_manifest(options.name.clone()),
             added: Mutex::default(),
             until: options.until,
             views: options.views,
@@ -142,10 +151,12 @@ impl UserSession {
         link: &DecryptedShareLink,
         views: Option<u64>,
     ) -> Result<ShareLinkEditor<'_>, SharingError> {
-        self.open_share_link(link, views, false).await
+        let replaces_list = false;
+        self.open_share_link(link, views, replaces_list).await
     }
 
-    /// With `replaces_list`, the edit removes all images and does not read the link's manifest, which may be lost.
+    /// Like [`edit_share_link`](Self::edit_share_link). With `replaces_list`, the edit removes all images, and avoids
+    /// reading the link's manifest, which may be lost.
     pub(super) async fn open_share_link(
         &self,
         link: &DecryptedShareLink,
@@ -158,32 +169,38 @@ impl UserSession {
         let current = listing.links.into_iter().find(|current| current.id == link.id);
         let current = current.ok_or(SharingError::NoList { number: link.number })?;
         let link = DecryptedShareLink { until: current.until, rights: current.pictures, ..link.clone() };
+
         let current_hash = listing.lists.get(&link.number).copied();
-        let (published, manifest_hash) = match current_hash.filter(|_| replaces_list && listing.is_editable) {
-            Some(hash) => (None, hash),
-            None => self.fetch_manifest(&link, &secret, current_hash).await.map(|(list, hash)| (Some(list), hash))?,
-        };
-        let (sender, recipient) = (self.identity.name().to_owned(), link.name.clone().unwrap_or_default());
-        let mut manifest = published.clone().unwrap_or(ShareLinkManifest { sender, recipient, ..Default::default() });
-        if replaces_list {
-            manifest.images.iter_mut().for_each(ManifestImageEntry::erase);
-        }
-        let thumbnail_seed = manifest.thumbnail_seed.as_deref().and_then(|sealed| self.open_own_secret(sealed));
-        let thumbnail_seed = match thumbnail_seed.and_then(|secret| <[u8; 32]>::try_from(secret).ok()) {
-            Some(secret) => secret,
-            None => {
-                // Without the secret, no thumbnail's key can be derived.
-                manifest.images.iter_mut().for_each(|entry| entry.thumbnails.clear());
-                random_bytes()?
+        let (published_manifest, manifest_hash) = match current_hash {
+            Some(hash) if replaces_list && listing.is_editable => (None, hash),
+            _ => {
+                let (manifest, hash) = self.fetch_manifest(&link, &secret, current_hash).await?;
+                (Some(manifest), hash)
             }
         };
+        let mut manifest = match &published_manifest {
+            Some(manifest) => manifest.clone(),
+            None => self.empty_manifest(link.name.clone().unwrap_or_default()),
+        };
+        if replaces_list {
+            for entry in &mut manifest.images {
+                entry.erase();
+            }
+        }
+        let thumbnail_seed = self.recover_or_replace_thumbnail_seed(&mut manifest)?;
+
         Ok(ShareLinkEditor {
             session: self,
             limits: ShareLinkLimits::new(listing.is_editable),
             secret,
-            thumbnail_seed: ThumbnailSeed(Zeroizing::new(thumbnail_seed)),
+            thumbnail_seed,
             until: link.until,
-            published: Some(PublishedLink { link, manifest: published, manifest_hash, base_url: listing.address }),
+            published: Some(PublishedLink {
+                link,
+                manifest: published_manifest,
+                manifest_hash,
+                base_url: listing.address,
+            }),
             manifest,
             added: Mutex::default(),
             views,
@@ -191,8 +208,31 @@ impl UserSession {
         })
     }
 
+    fn empty_manifest(&self, recipient: String) -> ShareLinkManifest {
+        ShareLinkManifest { sender: self.identity.name().to_owned(), recipient, ..ShareLinkManifest::default() }
+    }
+
+    /// Decrypts the manifest's thumbnail seed. If that fails, returns a new seed and drops the manifest's thumbnails,
+    /// because their keys can no longer be derived.
+    fn recover_or_replace_thumbnail_seed(
+        &self,
+        manifest: &mut ShareLinkManifest,
+    ) -> Result<ThumbnailSeed, SharingError> {
+        if let Some(sealed) = &manifest.thumbnail_seed
+            && let Some(bytes) = self.open_own_secret(sealed)
+            && let Ok(seed) = <[u8; 32]>::try_from(bytes)
+        {
+            return Ok(ThumbnailSeed(Zeroizing::new(seed)));
+        }
+        for entry in &mut manifest.images {
+            entry.thumbnails.clear();
+        }
+        Ok(ThumbnailSeed(Zeroizing::new(random_bytes()?)))
+    }
+
     fn check_link_expiry(&self, until: UnixMillis) -> Result<(), SharingError> {
-        if until.0 > self.about.now.0.saturating_add(MAX_LINK_TTL_MS) { Err(SharingError::LongLink) } else { Ok(()) }
+        let latest_expiry = UnixMillis(self.about.now.0.saturating_add(MAX_LINK_TTL_MS));
+        if until > latest_expiry { Err(SharingError::LongLink) } else { Ok(()) }
     }
 
     /// Fetches a share link's current manifest and its hash, retrying because a lagging node may serve a stale one.
@@ -207,14 +247,16 @@ impl UserSession {
             let response = self.cluster.download_blob(self.signer(), link.number, 0).await?;
             let sealed = self.cluster.read_blob(response).await.unwrap_or_default();
             let hash = FileHash(*blake3::hash(&sealed).as_bytes());
-            let json = secret.list_key().open_with_nonce(&sealed);
-            let manifest: Option<ShareLinkManifest> = json.and_then(|manifest| serde_json::from_slice(&manifest).ok());
-            let is_current = |manifest: &ShareLinkManifest| match current_hash {
-                Some(current_hash) => hash == current_hash,
-                None => link.rights.keys().all(|image| manifest.images.iter().any(|entry| entry.image == *image)),
-            };
-            if let Some(manifest) = manifest.filter(is_current) {
-                return Ok((manifest, hash));
+            if let Some(json) = secret.list_key().open_with_nonce(&sealed)
+                && let Ok(manifest) = serde_json::from_slice::<ShareLinkManifest>(&json)
+            {
+                let is_current = match current_hash {
+                    Some(current_hash) => hash == current_hash,
+                    None => lists_all_images(&manifest, link),
+                };
+                if is_current {
+                    return Ok((manifest, hash));
+                }
             }
             sleep(MANIFEST_RETRY_DELAY).await;
         }
@@ -245,8 +287,12 @@ impl ShareLinkEditor<'_> {
 
     /// Checks that the link has room for more images. Before cluster version 9, removed images still count.
     pub fn check_room(&self, additional: usize) -> Result<(), SharingError> {
-        let counts = |entry: &&ManifestImageEntry| !(self.limits.can_change_terms && entry.is_erased());
-        let count = self.manifest.images.iter().filter(counts).count() + self.added.lock().len();
+        let existing = if self.limits.can_change_terms {
+            self.manifest.listed_images().count()
+        } else {
+            self.manifest.images.len()
+        };
+        let count = existing + self.added.lock().len();
         self.limits.check_image_count(count.saturating_add(additional))
     }
 
@@ -273,12 +319,17 @@ impl ShareLinkEditor<'_> {
 
     /// Sets the remaining views of every image that is not revoked. `None` means unlimited.
     pub fn set_views(&mut self, views: Option<u64>) -> Result<(), SharingError> {
-        if self.manifest.listed_images().any(|entry| entry.is_counted != views.is_some()) {
+        let is_limited = views.is_some();
+        if self.manifest.listed_images().any(|entry| entry.is_counted != is_limited) {
             self.limits.check_can_switch_views()?;
         }
-        let listed = self.manifest.images.iter_mut().filter(|entry| !entry.is_erased());
-        listed.for_each(|entry| entry.is_counted = views.is_some());
-        (self.views, self.resets_views) = (views, true);
+        for entry in &mut self.manifest.images {
+            if !entry.is_erased() {
+                entry.is_counted = is_limited;
+            }
+        }
+        self.views = views;
+        self.resets_views = true;
         Ok(())
     }
 
@@ -288,7 +339,11 @@ impl ShareLinkEditor<'_> {
 
     /// Removes every image for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(ImageId) -> bool) {
-        self.manifest.images.iter_mut().filter(|entry| !keep(entry.image)).for_each(ManifestImageEntry::erase);
+        for entry in &mut self.manifest.images {
+            if !keep(entry.image) {
+                entry.erase();
+            }
+        }
         self.added.get_mut().retain(|added| keep(added.entry.image));
     }
 
@@ -302,15 +357,23 @@ impl ShareLinkEditor<'_> {
         let (header, data_key) = session.request_header("", copy.bytes(), &BTreeMap::new(), &terms, limits).await?;
         let image = header.image_id();
         let mut contents = image_cloud_image::seal::seal_without_cover(copy.bytes(), &header, &data_key);
-        let append = |kind| Some(self.thumbnail_seed.append(&mut contents, image, kind, copy.thumbnail(kind)?));
-        let thumbnails = [PreviewKind::Sharp, PreviewKind::Blurred].into_iter().filter_map(append).collect();
-        let key = BlobKey::derive(session.signer().secret(), &FileHash(*blake3::hash(&contents).as_bytes()));
+        let mut thumbnails = Vec::new();
+        for kind in [PreviewKind::Sharp, PreviewKind::Blurred] {
+            if let Some(jpeg) = copy.thumbnail(kind) {
+                let thumbnail = self.thumbnail_seed.append(&mut contents, image, kind, jpeg);
+                thumbnails.push(thumbnail);
+            }
+        }
+
+        let contents_hash = FileHash(*blake3::hash(&contents).as_bytes());
+        let key = BlobKey::derive(session.signer().secret(), &contents_hash);
         let blob = session.cluster.upload_blob(session.signer(), key.seal(contents).into()).await?;
         // There is no local sealed file from which the gallery could generate a preview later.
         let preview = PreviewMetadata::default().with_thumbnail(copy.thumbnail(PreviewKind::Sharp));
         session.identity.save_owner_preview(image, &preview)?;
 
-        let (name, header) = (copy.name().to_owned(), BASE64_STANDARD.encode(header.as_bytes()));
+        let name = copy.name().to_owned();
+        let header_base64 = BASE64_STANDARD.encode(header.as_bytes());
         let entry = ManifestImageEntry {
             image,
             file: blob.hash,
@@ -322,9 +385,15 @@ impl ShareLinkEditor<'_> {
             dimensions: copy.dimensions(),
             thumbnails,
         };
-        let upload = ShareLinkImage { file: blob, header: header.clone() };
-        let (original, link) = (Some(copy.original.clone()), Some((self.id(), self.manifest.recipient.clone())));
-        let record = CatalogEntry { image, name, file: None, header, original, link };
+        let upload = ShareLinkImage { file: blob, header: header_base64.clone() };
+        let record = CatalogEntry {
+            image,
+            name,
+            file: None,
+            header: header_base64,
+            original: Some(copy.original.clone()),
+            link: Some((self.id(), self.manifest.recipient.clone())),
+        };
         self.added.lock().push(AddedImage { entry, upload, record });
         Ok(image)
     }
@@ -337,44 +406,70 @@ impl ShareLinkEditor<'_> {
         self.check_room(0)?;
         self.prepare_reset().await?;
         let removed = self.removed_images();
+        let (uploads, records) = self.finish_manifest();
+
+        if let Some(published) = &self.published {
+            if !self.differs_from(published) {
+                return Ok(self.unchanged(published));
+            }
+            // Retired records are hidden from commands. If this call is interrupted right after publishing, they still
+            // allow the added images to be revoked.
+            for record in &records {
+                identity.save_retired_record(record)?;
+            }
+        }
+        for image in &removed {
+            identity.retire_record(*image)?;
+        }
+
+        let response = match self.publish(uploads, removed).await {
+            Ok(response) => response,
+            Err(error) => {
+                // Release 0.2.0 rejects a request that adds no images.
+                let may_be_unsupported = records.is_empty() && !self.limits.can_change_terms;
+                if may_be_unsupported
+                    && error.problem_code() == Some(ProblemCode::BadRequest)
+                    && let Some(published) = &self.published
+                {
+                    return Ok(CommittedShareLink { is_list_outdated: true, ..self.unchanged(published) });
+                }
+                return Err(error);
+            }
+        };
+        // Catalog entries let commands look up images by their original file names.
+        for record in &records {
+            identity.save_catalog_entry(record)?;
+        }
+        Ok(self.committed(response))
+    }
+
+    /// Brings the manifest into the form to publish. Returns what the ledger and the catalog need of the added images.
+    fn finish_manifest(&mut self) -> (Vec<ShareLinkImage>, Vec<CatalogEntry>) {
         if self.limits.can_change_terms {
             self.manifest.images.retain(|entry| !entry.is_erased());
         }
-        let (mut uploads, mut records) = (Vec::new(), Vec::new());
+        let mut added = std::mem::take(self.added.get_mut());
         // Concurrent uploads finish in any order.
-        self.added.get_mut().sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
-        for AddedImage { entry, upload, record } in std::mem::take(self.added.get_mut()) {
+        added.sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
+
+        let mut uploads = Vec::new();
+        let mut records = Vec::new();
+        for AddedImage { entry, upload, record } in added {
             self.manifest.images.push(ManifestImageEntry { is_counted: self.views.is_some(), ..entry });
             uploads.push(upload);
             records.push(record);
         }
         self.manifest.disclose_thumbnails(&self.thumbnail_seed);
+        (uploads, records)
+    }
 
-        if let Some(published) = &self.published {
-            let has_new_terms =
-                self.until != published.link.until || (self.resets_views && self.limits.can_change_terms);
-            if published.manifest.as_ref() == Some(&self.manifest) && !has_new_terms {
-                return Ok(self.unchanged(published, false));
-            }
-            // If this call is interrupted after the commit, these records still allow the images to be revoked.
-            records.iter().try_for_each(|record| identity.save_retired_record(record))?;
-        }
-        for image in &removed {
-            identity.retire_record(*image)?;
-        }
-        let result = self.publish(uploads, removed).await;
-        // Release 0.2.0 rejects a request without images.
-        if let (Err(error), Some(published)) = (&result, &self.published)
-            && records.is_empty()
-            && !self.limits.can_change_terms
-            && error.problem_code() == Some(ProblemCode::BadRequest)
-        {
-            return Ok(self.unchanged(published, true));
-        }
-        let response = result?;
-        // Catalog entries let commands look up images by their original file names.
-        records.iter().try_for_each(|record| identity.save_catalog_entry(record))?;
-        Ok(self.committed(response, false))
+    /// Whether the edit has anything to publish.
+    fn differs_from(&self, published: &PublishedLink) -> bool {
+        let has_new_manifest = published.manifest.as_ref() != Some(&self.manifest);
+        let has_new_expiry = self.until != published.link.until;
+        // Before cluster version 9, `prepare_reset` has already set the views.
+        let has_new_views = self.resets_views && self.limits.can_change_terms;
+        has_new_manifest || has_new_expiry || has_new_views
     }
 
     /// Uploads the manifest and submits the link to the ledger.
@@ -383,14 +478,18 @@ impl ShareLinkEditor<'_> {
         added: Vec<ShareLinkImage>,
         removed: Vec<ImageId>,
     ) -> Result<CreateShareLinkResponse, SharingError> {
-        let (session, signer) = (self.session, self.session.signer());
+        let session = self.session;
+        let signer = session.signer();
         let thumbnail_seed = Some(session.seal_own_secret(&self.thumbnail_seed.0[..])?);
         let manifest = ShareLinkManifest { thumbnail_seed, ..self.manifest.clone() };
         let json = serde_json::to_vec(&manifest).expect("manifest should serialize to JSON");
+        let sealed_manifest = self.secret.list_key().seal_with_nonce(&json);
+        let manifest_blob = session.cluster.upload_blob(signer, sealed_manifest.into()).await?;
+
         let link = CreateShareLinkRequest {
             id: self.id(),
             until: self.until,
-            list: session.cluster.upload_blob(signer, self.secret.list_key().seal_with_nonce(&json).into()).await?,
+            list: manifest_blob,
             pictures: added,
             views: self.views.unwrap_or(MAX_VIEWS),
             note: session.seal_note(&self.secret, &manifest)?,
@@ -406,15 +505,19 @@ impl ShareLinkEditor<'_> {
     /// Returns the images that the link has in the ledger, but not after the commit.
     fn removed_images(&self) -> Vec<ImageId> {
         let retained: BTreeSet<ImageId> = self.manifest.listed_images().map(|entry| entry.image).collect();
-        let published = self.published.iter().flat_map(|published| published.link.rights.keys().copied());
-        let all: BTreeSet<ImageId> = self.manifest.images.iter().map(|entry| entry.image).chain(published).collect();
+        let mut all: BTreeSet<ImageId> = self.manifest.images.iter().map(|entry| entry.image).collect();
+        if let Some(published) = &self.published {
+            all.extend(published.link.rights.keys());
+        }
         all.difference(&retained).copied().collect()
     }
 
-    /// Publishing uploads a manifest, which can fail for lack of space. A revocation must not depend on that.
+    /// Revokes each removed image with a request of its own. A revocation must not depend on publishing, which uploads
+    /// a manifest and can fail for lack of disk space.
     async fn revoke_removed_images(&self) -> Result<(), SharingError> {
         let Some(PublishedLink { link, .. }) = &self.published else { return Ok(()) };
-        let (revoke, limits) = (ImageRightsAction::Revoke { user: link.id }, ImageSizeLimits::default());
+        let revoke = ImageRightsAction::Revoke { user: link.id };
+        let limits = ImageSizeLimits::default();
         for image in self.removed_images() {
             if link.rights.get(&image).is_some_and(|right| !right.is_revoked) {
                 self.session.act_by_id(image, revoke, new_request_id(), &limits).await?;
@@ -423,43 +526,72 @@ impl ShareLinkEditor<'_> {
         Ok(())
     }
 
-    /// Keeps a reset of the views from reopening revoked images. The ledger resets every image that stays in the link,
-    /// so these are removed. Before cluster version 9, resets the other images one at a time instead.
+    /// Prepares the reset that [`set_views`](Self::set_views) asked for, or cancels it if no image's views would
+    /// change.
+    ///
+    /// The ledger resets every image in the link, which would reopen revoked images, so this removes them from the
+    /// link. Before cluster version 9, the ledger cannot reset a link, so this sets the views of each unrevoked image
+    /// instead.
     async fn prepare_reset(&mut self) -> Result<(), SharingError> {
-        let (session, id) = (self.session, self.id());
+        let session = self.session;
+        let id = self.id();
         if !self.resets_views || self.is_new() {
             return Ok(());
         }
-        // An image may have been revoked during the uploads.
+
+        // Fetch the rights again, because an image may have been revoked during the uploads.
         let links = session.cluster.list_share_links(session.signer()).await?.links;
-        let mut rights = links.into_iter().find(|link| link.id == id).map(|link| link.pictures).unwrap_or_default();
+        let rights = links.into_iter().find(|link| link.id == id).map(|link| link.pictures).unwrap_or_default();
         let retained: BTreeSet<ImageId> = self.manifest.listed_images().map(|entry| entry.image).collect();
-        rights.retain(|image, right| retained.contains(image) && right.left != self.views.unwrap_or(MAX_VIEWS));
-        let (revoked, changed): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            rights.into_iter().partition(|(_, right)| right.is_revoked);
+        let target_views = self.views.unwrap_or(MAX_VIEWS);
+        let mut revoked = BTreeMap::new();
+        let mut changed = Vec::new();
+        for (image, right) in rights {
+            if !retained.contains(&image) || right.left == target_views {
+                continue;
+            }
+            if right.is_revoked {
+                revoked.insert(image, right);
+            } else {
+                changed.push(image);
+            }
+        }
+
         self.resets_views = !changed.is_empty();
         if self.limits.can_change_terms && self.resets_views {
-            revoked.iter().try_for_each(|(image, right)| session.identity.note_permission(*image, id, *right))?;
+            for (image, right) in &revoked {
+                session.identity.note_permission(*image, id, *right)?;
+            }
             self.retain(|image| !revoked.contains_key(&image));
         } else if let Some(left) = self.views {
-            let (action, limits) = (ImageRightsAction::SetQuota { user: id, left }, ImageSizeLimits::default());
-            for image in changed.into_keys() {
+            let action = ImageRightsAction::SetQuota { user: id, left };
+            let limits = ImageSizeLimits::default();
+            for image in changed {
                 session.act_by_id(image, action, new_request_id(), &limits).await?;
             }
         }
         Ok(())
     }
 
-    fn unchanged(&self, published: &PublishedLink, is_list_outdated: bool) -> CommittedShareLink {
+    /// Returns the result of a commit that published nothing.
+    fn unchanged(&self, published: &PublishedLink) -> CommittedShareLink {
         // The listing does not say whether the address is configured, but the default one is always on loopback.
         let is_public = !published.base_url.starts_with("http://127.0.0.1:");
-        let (number, address) = (published.link.number, published.base_url.clone());
-        self.committed(CreateShareLinkResponse { number, address, is_public }, is_list_outdated)
+        self.committed(CreateShareLinkResponse {
+            number: published.link.number,
+            address: published.base_url.clone(),
+            is_public,
+        })
     }
 
-    fn committed(&self, response: CreateShareLinkResponse, is_list_outdated: bool) -> CommittedShareLink {
+    fn committed(&self, response: CreateShareLinkResponse) -> CommittedShareLink {
         let url = format!("{}#{}", response.address, self.secret.encode());
         let link = CreatedShareLink { number: response.number, url, is_public: response.is_public };
-        CommittedShareLink { link, id: self.id(), is_list_outdated }
+        CommittedShareLink { link, id: self.id(), is_list_outdated: false }
     }
+}
+
+/// Whether the manifest has an entry for every image that the link has in the ledger.
+fn lists_all_images(manifest: &ShareLinkManifest, link: &DecryptedShareLink) -> bool {
+    link.rights.keys().all(|image| manifest.images.iter().any(|entry| entry.image == *image))
 }

@@ -1,5 +1,6 @@
 //! Prepares an image for a share link: a screen-sized JPEG where possible, and otherwise the file without its metadata.
-//! A location remains only if the sender asked for the original, or gets a warning.
+//! The photo's GPS location remains only if the sender asked for the original, or if the metadata cannot be stripped.
+//! In the second case, the sender gets a warning.
 
 use std::fmt;
 use std::path::Path;
@@ -57,8 +58,10 @@ impl ShareLinkImageCopy {
     ) -> Result<ShareLinkImageCopy, ImageError> {
         let format = ImageFileFormat::detect(&original).ok_or_else(|| ImageError::unrecognized_format(&original))?;
         let decoded = match decode_photo(&original, limits, convert) {
+            Ok(decoded) => decoded,
+            // An original can be shared without decoding it. It then has no thumbnails.
             Err(_) if keep_original => DecodedPhoto::Unsupported,
-            decoded => decoded?,
+            Err(error) => return Err(error),
         };
         let mut copy = ShareLinkImageCopy {
             name: sanitize_name(name),
@@ -70,46 +73,59 @@ impl ShareLinkImageCopy {
             blurred_thumbnail: decoded.image().map(|image| image.preview(PreviewKind::Blurred).into()),
             warnings: Vec::new(),
         };
-        match decoded {
-            _ if keep_original => {}
-            DecodedPhoto::Still(image) => {
-                if has_color_code_points(&copy.bytes) {
-                    copy.warnings.push(LinkImageWarning { name: copy.name.clone(), kind: WarningKind::ColorLost });
-                }
-                copy.name = format!("{}.jpg", Path::new(&copy.name).file_stem().unwrap_or_default().display());
-                (copy.bytes, copy.dimensions) = (image.to_jpeg().into(), Some(image.dimensions()));
-                copy.is_smaller = true;
+        if !keep_original {
+            match decoded {
+                DecodedPhoto::Still(image) => copy.convert_to_jpeg(&image),
+                other => copy.remove_location(format, other)?,
             }
-            decoded => copy.remove_location(format, decoded)?,
         }
         limits.check_original(copy.size())?;
         Ok(copy)
     }
 
+    /// Replaces the file with a screen-sized JPEG, which has no metadata.
+    fn convert_to_jpeg(&mut self, image: &DownscaledImage) {
+        // Color code points mark HDR or wide-gamut color, which the JPEG does not preserve.
+        if has_color_code_points(&self.bytes) {
+            self.warn(WarningKind::ColorLost);
+        }
+        let stem = Path::new(&self.name).file_stem().unwrap_or_default();
+        self.name = format!("{}.jpg", stem.display());
+        self.bytes = image.to_jpeg().into();
+        self.dimensions = Some(image.dimensions());
+        self.is_smaller = true;
+    }
+
     /// Strips the metadata of a file that keeps its format, and records what the sender needs to know.
     fn remove_location(&mut self, format: ImageFileFormat, decoded: DecodedPhoto) -> Result<(), ImageError> {
-        // Some raw formats differ from TIFF only in their extension and in the metadata, which holds the sensor data.
+        // Some camera raw formats are TIFF files with another extension. Their sensor data is in the metadata, so they
+        // cannot be stripped.
         let is_raw = format == ImageFileFormat::Tiff && !format.extension(&self.name).starts_with("tif");
         let stripped = if is_raw { None } else { strip_metadata(&self.bytes) };
-        if stripped.is_none()
-            && let Some(corruption) = detect_corruption(&self.bytes)
-        {
-            return Err(corruption);
-        }
-        let location_warning = stripped.is_none().then_some(WarningKind::LocationRetained);
-        let format_warning = match (format, decoded) {
-            (ImageFileFormat::Heic, DecodedPhoto::Unconverted(error)) => Some(WarningKind::Unconverted(error)),
-            (ImageFileFormat::Heic | ImageFileFormat::Tiff | ImageFileFormat::Jpeg, _) if stripped.is_some() => {
-                Some(WarningKind::MayNotDisplay)
-            }
-            _ => None,
-        };
-        let kinds = location_warning.into_iter().chain(format_warning);
-        self.warnings = kinds.map(|kind| LinkImageWarning { name: self.name.clone(), kind }).collect();
+        let is_stripped = stripped.is_some();
         if let Some(stripped) = stripped {
             self.bytes = stripped.into();
+        } else if let Some(corruption) = detect_corruption(&self.bytes) {
+            return Err(corruption);
+        } else {
+            self.warn(WarningKind::LocationRetained);
+        }
+
+        // A JPEG keeps its format only if it is an unusual variant that could not be decoded.
+        let may_not_display = matches!(format, ImageFileFormat::Heic | ImageFileFormat::Tiff | ImageFileFormat::Jpeg);
+        if format == ImageFileFormat::Heic
+            && let DecodedPhoto::Unconverted(error) = decoded
+        {
+            self.warn(WarningKind::Unconverted(error));
+        } else if is_stripped && may_not_display {
+            // For a file that is not stripped, the location warning already says this.
+            self.warn(WarningKind::MayNotDisplay);
         }
         Ok(())
+    }
+
+    fn warn(&mut self, kind: WarningKind) {
+        self.warnings.push(LinkImageWarning { name: self.name.clone(), kind });
     }
 
     /// The size in bytes.

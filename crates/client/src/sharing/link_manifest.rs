@@ -43,7 +43,9 @@ pub(super) struct ShareLinkManifest {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ManifestImageEntry {
     pub image: ImageId,
+    /// The hash of the image's blob.
     pub file: FileHash,
+    /// The base64-encoded blob key. It is empty if the entry is erased.
     pub key: String,
     pub name: String,
     #[serde(rename = "type")]
@@ -81,7 +83,10 @@ impl ThumbnailSeed {
             PreviewKind::Blurred => "image-cloud 2026 blurred link thumbnail v1",
             PreviewKind::Sharp => "image-cloud 2026 sharp link thumbnail v1",
         };
-        BlobKey(*blake3::Hasher::new_derive_key(context).update(&self.0[..]).update(&image.0).finalize().as_bytes())
+        let mut hasher = blake3::Hasher::new_derive_key(context);
+        hasher.update(self.0.as_slice());
+        hasher.update(&image.0);
+        BlobKey(*hasher.finalize().as_bytes())
     }
 
     /// Encrypts a thumbnail and appends it to the contents of its image's blob.
@@ -104,8 +109,12 @@ impl ShareLinkManifest {
         for entry in &mut self.images {
             let allowed = if entry.is_counted { self.preview } else { Some(PreviewKind::Sharp) };
             for thumbnail in &mut entry.thumbnails {
-                let key = (allowed == Some(thumbnail.kind)).then(|| secret.key(entry.image, thumbnail.kind));
-                thumbnail.key = key.map(|key| BASE64_STANDARD.encode(key.0));
+                thumbnail.key = if allowed == Some(thumbnail.kind) {
+                    let key = secret.key(entry.image, thumbnail.kind);
+                    Some(BASE64_STANDARD.encode(key.0))
+                } else {
+                    None
+                };
             }
         }
     }
@@ -115,7 +124,12 @@ impl ManifestImageEntry {
     /// Erases everything that describes or decrypts the image. Before cluster version 9, the entry must remain, because
     /// the ledger still lists the image and clients expect the two to match.
     pub fn erase(&mut self) {
-        (self.key, self.name, self.media_type, self.size, self.dimensions, self.thumbnails) = Default::default();
+        self.key = String::new();
+        self.name = String::new();
+        self.media_type = String::new();
+        self.size = None;
+        self.dimensions = None;
+        self.thumbnails = Vec::new();
     }
 
     pub fn is_erased(&self) -> bool {

@@ -1,13 +1,15 @@
 //! User operations on images: register, seal, view, grant and lease. Keys are stored locally, and every request is
 //! signed.
 //!
-//! A [`UserSession`] is a user whose keys are on this machine. Code that has only a [`UserRequestSigner`], such as the demo's
-//! recipients, uses [`seal_on_node`], [`request_view`] and the methods of [`Cluster`].
+//! A [`UserSession`] is a user whose keys are on this machine. Code that has only a [`UserRequestSigner`], such as the
+//! demo's recipients, uses [`seal_on_node`], [`request_view`] and the methods of [`Cluster`].
 //!
 //! # Life cycle of a view
 //!
 //! A view is one opening of a sealed image. All views except the owner's are counted. Leased views are spent without
-//! contacting a node. See `crates/image/src/lib.rs` for the header and the wrap.
+//! contacting a node. A sealed (encrypted) image starts with a header. The header's *wrap* holds the image key and the
+//! initial rights, encrypted with the cluster's key (`crates/image/src/lib.rs`). The *ledger* is the cluster's
+//! replicated state.
 //!
 //! ```text
 //! client (bob)                  node 2 (receiver)                 node 1 (leader)           quorum
@@ -161,8 +163,8 @@ impl UserSession {
         if let Ok(user) = name_or_id.parse() {
             return Ok(user);
         }
-        let no_such_user = || SharingError::NoSuchUser { name: name_or_id.to_owned() };
-        self.find_user(name_or_id).await?.map(|user| user.id).ok_or_else(no_such_user)
+        let user = self.get_user(name_or_id).await?;
+        Ok(user.id)
     }
 
     /// Like [`resolve_user`](Self::resolve_user), but also rejects the name of an expelled user.
@@ -196,9 +198,11 @@ impl UserSession {
     pub async fn resolve_recipients(&self, quotas: &[(String, u64)]) -> Result<BTreeMap<UserId, u64>, SharingError> {
         let mut recipients = BTreeMap::new();
         for (name, views) in quotas {
-            if recipients.insert(self.resolve_recipient(name).await?, *views).is_some() {
+            let user = self.resolve_recipient(name).await?;
+            if recipients.contains_key(&user) {
                 return Err(SharingError::NamedTwice { name: name.clone() });
             }
+            recipients.insert(user, *views);
         }
         Ok(recipients)
     }
@@ -207,22 +211,35 @@ impl UserSession {
     pub async fn names(&self, users: impl IntoIterator<Item = UserId>) -> Result<UserNames, SharingError> {
         let mut names = BTreeMap::new();
         let mut unknown = BTreeSet::new();
-        for user in users.into_iter().collect::<BTreeSet<_>>() {
-            match self.find_user(&user.to_string()).await? {
-                Some(record) => _ = names.insert(user, record.name),
-                None => _ = unknown.insert(user),
+        let distinct_users: BTreeSet<UserId> = users.into_iter().collect();
+        for user in distinct_users {
+            if let Some(record) = self.find_user(&user.to_string()).await? {
+                names.insert(user, record.name);
+            } else {
+                unknown.insert(user);
             }
         }
-        // Share links appear in rights like users do. Expired links are recorded only in the local catalog.
+
+        // An ID that is not a user's may be a share link's. Look in the local catalog, which also has expired links, and
+        // then ask the cluster.
         if !unknown.is_empty() {
-            let links = self.identity.readable_catalog_entries().readable.into_iter().filter_map(|entry| entry.link);
-            let links = links.filter(|(id, _)| unknown.contains(id));
-            names.extend(links);
+            for entry in self.identity.readable_catalog_entries().readable {
+                if let Some((id, name)) = entry.link
+                    && unknown.contains(&id)
+                {
+                    names.insert(id, name);
+                }
+            }
             unknown.retain(|id| !names.contains_key(id));
         }
         if !unknown.is_empty() && self.about.keeps_pictures {
-            let links = self.share_links().await?.into_iter().filter(|link| unknown.contains(&link.id));
-            names.extend(links.filter_map(|link| Some((link.id, link.name?))));
+            for link in self.share_links().await? {
+                if unknown.contains(&link.id)
+                    && let Some(name) = link.name
+                {
+                    names.insert(link.id, name);
+                }
+            }
         }
         Ok(UserNames(names))
     }

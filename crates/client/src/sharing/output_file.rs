@@ -1,6 +1,9 @@
 //! Safe output to files, pipes and stdout. Files are overwritten only on request and keep their type and mode. No
 //! partial file is left behind, except for a hidden temporary file after `kill -9`, which the next write to that
 //! directory deletes.
+//!
+//! [`OutputDestination::check`] validates a path, and [`OutputDestination::open`] creates a temporary file next to it.
+//! [`PendingOutputWriter::publish`] gives the complete file its final name. Pipes and stdout are written directly.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -18,10 +21,13 @@ use thiserror::Error;
 
 const TEMP_FILE_PREFIX: &str = ".image-cloud-";
 const TEMP_FILE_SUFFIX: &str = ".part";
+/// Between its prefix and suffix, a temporary file's name has a random `u64` in hexadecimal.
+const TEMP_FILE_ID_DIGITS: usize = 16;
 
 /// An error from writing to a destination.
 #[derive(Debug, Error)]
 pub enum OutputWriteError {
+    /// `what` is the verb that failed, and `instead` is "file" or "directory".
     #[error("cannot {what} {}: {source}; hint: choose another {instead}", .path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error, instead: &'static str },
     #[error("{} already exists; hint: choose another file, or pass --force to overwrite it", .path.display())]
@@ -61,6 +67,13 @@ enum OutputFilePermissions {
     Private,
 }
 
+/// Whether a file and its name are flushed to disk, so that they survive a power loss.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Durability {
+    Buffered,
+    Synced,
+}
+
 /// Whether to overwrite existing files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OverwritePolicy {
@@ -73,7 +86,7 @@ pub enum OverwritePolicy {
 impl OutputDestination {
     /// Validates the destination before any work is done.
     pub fn check(path: &Path, overwrite: OverwritePolicy) -> Result<OutputDestination, OutputWriteError> {
-        if ["-", STDOUT_PATH].iter().any(|stdout| path == Path::new(stdout)) {
+        if path == Path::new("-") || path == Path::new(STDOUT_PATH) {
             return Ok(OutputDestination::Stdout);
         }
         // Writing to a pipe or terminal is harmless. Writing to a block device destroys its contents, so it requires
@@ -87,7 +100,7 @@ impl OutputDestination {
                 return Err(OutputWriteError::Directory { path: path.to_owned() });
             }
             Err(error) if error.kind() == ErrorKind::NotFound && !has_parent_directory(path) => {
-                return Err(write_error(path)(error));
+                return Err(write_error(path, error));
             }
             Ok(file_type) if !file_type.is_file() && overwrite == OverwritePolicy::Replace => {
                 return Ok(OutputDestination::Stream(path.to_owned()));
@@ -103,14 +116,14 @@ impl OutputDestination {
 
     /// Like [`check`](Self::check), but rejects a terminal. Use it for binary output such as images.
     pub fn check_binary(path: &Path, overwrite: OverwritePolicy) -> Result<OutputDestination, OutputWriteError> {
-        let sink = OutputDestination::check(path, overwrite)?;
-        if sink == OutputDestination::Stdout && io::stdout().is_terminal() {
+        let destination = OutputDestination::check(path, overwrite)?;
+        if destination == OutputDestination::Stdout && io::stdout().is_terminal() {
             return Err(OutputWriteError::Terminal);
         }
-        Ok(sink)
+        Ok(destination)
     }
 
-    /// Creates a sink for a default file name, which gets a numeric suffix if it is taken and overwriting is off.
+    /// Returns the destination for a default file name. The name gets a number if it is taken and overwriting is off.
     pub fn for_default_name(path: PathBuf, overwrite: OverwritePolicy) -> OutputDestination {
         match overwrite {
             OverwritePolicy::Refuse => OutputDestination::Numbered(path),
@@ -120,33 +133,36 @@ impl OutputDestination {
 
     /// Opens the destination. Call this before costly work, such as spending a view.
     pub fn open(&self) -> Result<PendingOutputWriter, OutputWriteError> {
-        self.open_with_access(OutputFilePermissions::Umask)
+        self.open_with_permissions(OutputFilePermissions::Umask)
     }
 
     /// Like [`open`](Self::open), but the file is readable only by its owner.
     pub fn open_private(&self) -> Result<PendingOutputWriter, OutputWriteError> {
-        self.open_with_access(OutputFilePermissions::Private)
+        self.open_with_permissions(OutputFilePermissions::Private)
     }
 
-    fn open_with_access(&self, access: OutputFilePermissions) -> Result<PendingOutputWriter, OutputWriteError> {
+    fn open_with_permissions(
+        &self,
+        permissions: OutputFilePermissions,
+    ) -> Result<PendingOutputWriter, OutputWriteError> {
         match self {
             OutputDestination::Stdout => Ok(PendingOutputWriter::Stdout),
             OutputDestination::Stream(path) => {
-                let file = OpenOptions::new().write(true).open(path).map_err(write_error(path))?;
+                let file = OpenOptions::new().write(true).open(path).map_err(|error| write_error(path, error))?;
                 Ok(PendingOutputWriter::Stream(file))
             }
             OutputDestination::New(path) | OutputDestination::Numbered(path) => {
-                Ok(PendingOutputWriter::File(TempFile::create_next_to(path, access)?))
+                Ok(PendingOutputWriter::File(TempFile::create_next_to(path, permissions)?))
             }
             OutputDestination::Replace(path) => {
-                Ok(PendingOutputWriter::File(TempFile::create_next_to(&resolve_symlinks(path), access)?))
+                Ok(PendingOutputWriter::File(TempFile::create_next_to(&resolve_symlinks(path), permissions)?))
             }
         }
     }
 
     /// Writes `bytes` atomically and returns the final destination.
     pub fn write(&self, bytes: &[u8]) -> Result<OutputDestination, OutputWriteError> {
-        self.open()?.finish(bytes, self, false)
+        self.open()?.finish(bytes, self, Durability::Buffered)
     }
 
     /// Deletes a newly created file. A file that replaced another is left in place, since the old contents cannot be
@@ -194,12 +210,12 @@ pub enum PendingOutputWriter {
 pub struct TempFile {
     path: PathBuf,
     file: File,
-    access: OutputFilePermissions,
+    permissions: OutputFilePermissions,
 }
 
 impl PendingOutputWriter {
     /// Appends a chunk of streamed output. Call [`publish`](Self::publish) to finish.
-    pub fn write_chunk(&mut self, bytes: &[u8], sink: &OutputDestination) -> Result<(), OutputWriteError> {
+    pub fn write_chunk(&mut self, bytes: &[u8], destination: &OutputDestination) -> Result<(), OutputWriteError> {
         let result = match self {
             PendingOutputWriter::Stdout => match write_result(bytes) {
                 Ok(()) => Ok(()),
@@ -210,49 +226,53 @@ impl PendingOutputWriter {
                 file.write_all(bytes)
             }
         };
-        result.map_err(pipe_or_write_error(Path::new(&sink.name())))
+        result.map_err(|error| match error.kind() {
+            ErrorKind::BrokenPipe => OutputWriteError::Closed,
+            _ => write_error(Path::new(&destination.name()), error),
+        })
     }
 
     /// Writes the remaining bytes and moves the file to its final name. Both steps are fsynced.
-    pub fn publish(self, bytes: &[u8], sink: &OutputDestination) -> Result<OutputDestination, OutputWriteError> {
-        self.finish(bytes, sink, true)
+    pub fn publish(self, bytes: &[u8], destination: &OutputDestination) -> Result<OutputDestination, OutputWriteError> {
+        self.finish(bytes, destination, Durability::Synced)
     }
 
     fn finish(
-        self,
+        mut self,
         bytes: &[u8],
-        sink: &OutputDestination,
-        is_durable: bool,
+        destination: &OutputDestination,
+        durability: Durability,
     ) -> Result<OutputDestination, OutputWriteError> {
-        match (self, sink) {
-            (
-                PendingOutputWriter::File(temp_file),
-                OutputDestination::New(path) | OutputDestination::Numbered(path) | OutputDestination::Replace(path),
-            ) => temp_file.finish(bytes, sink, path, is_durable),
+        let PendingOutputWriter::File(temp_file) = self else {
+            self.write_chunk(bytes, destination)?;
+            return Ok(destination.clone());
+        };
+        match destination.file() {
+            Some(path) => temp_file.finish(bytes, destination, path, durability),
             // The destination changed from a file to a pipe after it was opened.
-            (PendingOutputWriter::File(_), OutputDestination::Stdout | OutputDestination::Stream(_)) => {
-                sink.write(bytes)
-            }
-            (mut output, _) => output.write_chunk(bytes, sink).map(|()| sink.clone()),
+            None => destination.write(bytes),
         }
     }
 }
 
 impl TempFile {
-    fn create_next_to(path: &Path, access: OutputFilePermissions) -> Result<TempFile, OutputWriteError> {
+    fn create_next_to(path: &Path, permissions: OutputFilePermissions) -> Result<TempFile, OutputWriteError> {
         remove_abandoned_temp_files(path);
         loop {
             // The name omits the final name, which may already be at the length limit.
             let name = format!("{TEMP_FILE_PREFIX}{:016x}{TEMP_FILE_SUFFIX}", rand::random::<u64>());
             let temp_path = path.with_file_name(name);
-            let file = match access {
+            let file = match permissions {
                 OutputFilePermissions::Umask => File::create_new(&temp_path),
                 OutputFilePermissions::Private => create_private_file(&temp_path),
             };
-            let file = file.map_err(write_error(path))?;
-            // The lock marks the file as in use. Another process may have deleted the file just before it was locked.
-            if file.lock().is_err() || temp_path.exists() {
-                return Ok(TempFile { path: temp_path, file, access });
+            let file = file.map_err(|error| write_error(path, error))?;
+            // The lock marks the file as in use. Just before it was locked, another process may have deleted the file
+            // as abandoned. In that case, try again with a new file.
+            let is_locked = file.lock().is_ok();
+            let was_deleted = is_locked && !temp_path.exists();
+            if !was_deleted {
+                return Ok(TempFile { path: temp_path, file, permissions });
             }
         }
     }
@@ -260,63 +280,62 @@ impl TempFile {
     fn finish(
         mut self,
         bytes: &[u8],
-        sink: &OutputDestination,
+        destination: &OutputDestination,
         requested: &Path,
-        is_durable: bool,
+        durability: Durability,
     ) -> Result<OutputDestination, OutputWriteError> {
-        let target =
-            if let OutputDestination::Replace(_) = sink { resolve_symlinks(requested) } else { requested.to_owned() };
+        let target = match destination {
+            OutputDestination::Replace(_) => resolve_symlinks(requested),
+            _ => requested.to_owned(),
+        };
         if target.parent() != self.path.parent() {
             // The default name is a symlink into another directory, so copy the partial contents to a temporary file
             // there.
-            let mut relocated = TempFile::create_next_to(&target, self.access)?;
-            let result = self.file.rewind().and_then(|()| io::copy(&mut self.file, &mut relocated.file));
-            result.map_err(write_error(requested))?;
+            let mut relocated = TempFile::create_next_to(&target, self.permissions)?;
+            self.file.rewind().map_err(|error| write_error(requested, error))?;
+            io::copy(&mut self.file, &mut relocated.file).map_err(|error| write_error(requested, error))?;
             self = relocated;
         }
-        let mut commit = || {
-            if let (OutputDestination::Replace(_), OutputFilePermissions::Umask) = (sink, self.access) {
-                copy_permissions(&target, &self.file, &self.path)?;
-            }
-            self.file.write_all(bytes)?;
-            if is_durable {
-                sync_file(&self.file)?;
-            }
-            let destination = match sink {
-                OutputDestination::Replace(_) => rename(&self.path, &target).map(|()| sink.clone())?,
-                OutputDestination::Numbered(_) => OutputDestination::New(claim_numbered_name(&self.path, &target)?),
-                _ => claim_name(&self.path, &target).map(|()| sink.clone())?,
-            };
-            if is_durable {
-                sync_parent_of_user_output(&target)?;
-            }
-            Ok(destination)
-        };
-        commit().map_err(|error: io::Error| match error.kind() {
+        self.write_and_rename(bytes, destination, &target, durability).map_err(|error| match error.kind() {
             ErrorKind::AlreadyExists => exists_error(requested),
-            _ => write_error(requested)(error),
+            _ => write_error(requested, error),
         })
     }
-}
 
-/// Deletes the temporary files of killed processes from the directory of `path`. Each process scans a directory once.
-fn remove_abandoned_temp_files(path: &Path) {
-    static SCANNED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if !SCANNED.lock().insert(directory.to_owned()) {
-        return;
-    }
-    for entry in directory.read_dir().into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let id = name.strip_prefix(TEMP_FILE_PREFIX).and_then(|rest| rest.strip_suffix(TEMP_FILE_SUFFIX));
-        if id.is_some_and(|id| id.len() == 16 && u64::from_str_radix(id, 16).is_ok())
-            && entry.file_type().is_ok_and(|kind| kind.is_file())
-            && let Ok(file) = File::open(entry.path())
-            && file.try_lock().is_ok()
-        {
-            // Best effort: the file may belong to another user.
-            let _ = fs::remove_file(entry.path());
+    /// Appends `bytes` and gives the file its final name. `target` must be in the same directory as the file.
+    fn write_and_rename(
+        &mut self,
+        bytes: &[u8],
+        destination: &OutputDestination,
+        target: &Path,
+        durability: Durability,
+    ) -> io::Result<OutputDestination> {
+        if matches!(destination, OutputDestination::Replace(_)) && self.permissions == OutputFilePermissions::Umask {
+            copy_permissions(target, &self.file, &self.path)?;
         }
+        self.file.write_all(bytes)?;
+        if durability == Durability::Synced {
+            sync_file(&self.file)?;
+        }
+
+        let final_destination = match destination {
+            OutputDestination::Replace(_) => {
+                rename(&self.path, target)?;
+                destination.clone()
+            }
+            OutputDestination::Numbered(_) => {
+                let path = claim_numbered_name(&self.path, target)?;
+                OutputDestination::New(path)
+            }
+            _ => {
+                claim_name(&self.path, target)?;
+                destination.clone()
+            }
+        };
+        if durability == Durability::Synced {
+            sync_parent_of_user_output(target)?;
+        }
+        Ok(final_destination)
     }
 }
 
@@ -327,13 +346,41 @@ impl Drop for TempFile {
     }
 }
 
+/// Deletes the temporary files of killed processes from the directory of `path`. Each process scans a directory once.
+fn remove_abandoned_temp_files(path: &Path) {
+    static SCANNED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let is_first_scan = SCANNED.lock().insert(directory.to_owned());
+    if !is_first_scan {
+        return;
+    }
+    let Ok(entries) = directory.read_dir() else { return };
+    for entry in entries.flatten() {
+        // A temporary file that can be locked is not in use.
+        if is_temp_file_name(&entry.file_name().to_string_lossy())
+            && entry.file_type().is_ok_and(|kind| kind.is_file())
+            && let Ok(file) = File::open(entry.path())
+            && file.try_lock().is_ok()
+        {
+            // Best effort: the file may belong to another user.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+fn is_temp_file_name(name: &str) -> bool {
+    let Some(rest) = name.strip_prefix(TEMP_FILE_PREFIX) else { return false };
+    let Some(id) = rest.strip_suffix(TEMP_FILE_SUFFIX) else { return false };
+    id.len() == TEMP_FILE_ID_DIGITS && u64::from_str_radix(id, 16).is_ok()
+}
+
 /// Moves a completed file to the first unused name among `a.png`, `a-2.png`, etc.
 ///
 /// # Errors
 /// On failure, the file keeps its old name.
 pub fn persist_numbered(file: &Path, target: &Path) -> Result<PathBuf, OutputWriteError> {
-    let name = claim_numbered_name(file, target).map_err(write_error(target))?;
-    // After a rename there is nothing to remove.
+    let name = claim_numbered_name(file, target).map_err(|error| write_error(target, error))?;
+    // The old name remains if the new one is a hard link. After a rename, there is nothing to remove.
     let _ = remove_file(file);
     Ok(name)
 }
@@ -344,8 +391,9 @@ fn claim_numbered_name(file: &Path, target: &Path) -> io::Result<PathBuf> {
     loop {
         let name = numbered_path(target, number);
         match claim_name(file, &name) {
+            Ok(()) => return Ok(name),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
-            result => return result.map(|()| name),
+            Err(error) => return Err(error),
         }
     }
 }
@@ -354,16 +402,26 @@ fn claim_numbered_name(file: &Path, target: &Path) -> io::Result<PathBuf> {
 /// remain as a hard link.
 fn claim_name(file: &Path, name: &Path) -> io::Result<()> {
     match fs::hard_link(file, name) {
-        // File systems without hard links report various errors. Reserve the name with an empty file instead.
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => drop(File::create_new(name)?),
-        result => return result,
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(error),
+        // File systems without hard links report various errors.
+        Err(_) => claim_name_by_rename(file, name),
     }
-    rename(file, name).inspect_err(|_| _ = remove_file(name))
+}
+
+/// Reserves the name with an empty file, and then replaces that file.
+fn claim_name_by_rename(file: &Path, name: &Path) -> io::Result<()> {
+    File::create_new(name)?;
+    let result = rename(file, name);
+    if result.is_err() {
+        let _ = remove_file(name);
+    }
+    result
 }
 
 /// Returns the default file name for the sealed version of `original`.
 pub fn default_sealed_name(original: &Path) -> String {
-    let stem = original.file_stem().map_or_else(String::new, |stem| stem.to_string_lossy().into_owned());
+    let stem = original.file_stem().unwrap_or_default().to_string_lossy();
     truncate_file_name(&format!("locked_{stem}.png"))
 }
 
@@ -393,13 +451,16 @@ pub fn truncate_file_name(name: &str) -> String {
         Some(dot) if name.len() - dot <= MAX_EXTENSION_BYTES => name.split_at(dot),
         _ => (name, ""),
     };
-    format!("{}{extension}", &stem[..stem.floor_char_boundary(MAX_NAME_BYTES - extension.len())])
+    let stem_end = stem.floor_char_boundary(MAX_NAME_BYTES - extension.len());
+    format!("{}{extension}", &stem[..stem_end])
 }
 
 /// Returns whether `path` denotes an output directory: either an existing directory, or a path with a trailing slash,
 /// which is created.
 pub fn ensure_output_directory(path: &Path) -> Result<bool, OutputWriteError> {
-    if !path.as_os_str().as_encoded_bytes().last().is_some_and(|byte| is_separator(char::from(*byte))) {
+    let last_byte = path.as_os_str().as_encoded_bytes().last();
+    let has_trailing_slash = last_byte.is_some_and(|byte| is_separator(char::from(*byte)));
+    if !has_trailing_slash {
         return Ok(path.is_dir());
     }
     let create_error =
@@ -425,14 +486,8 @@ fn has_parent_directory(path: &Path) -> bool {
     path.parent().is_none_or(|parent| parent.as_os_str().is_empty() || parent.is_dir())
 }
 
-fn write_error(path: &Path) -> impl FnOnce(io::Error) -> OutputWriteError {
-    let path = path.to_owned();
-    move |source| OutputWriteError::Io { what: "write", path, source, instead: "file" }
-}
-
-fn pipe_or_write_error(path: &Path) -> impl FnOnce(io::Error) -> OutputWriteError {
-    let fallback = write_error(path);
-    move |error| if error.kind() == ErrorKind::BrokenPipe { OutputWriteError::Closed } else { fallback(error) }
+fn write_error(path: &Path, source: io::Error) -> OutputWriteError {
+    OutputWriteError::Io { what: "write", path: path.to_owned(), source, instead: "file" }
 }
 
 fn exists_error(path: &Path) -> OutputWriteError {

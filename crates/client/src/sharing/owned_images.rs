@@ -14,37 +14,48 @@ use crate::keystore::CatalogEntry;
 /// The maximum number of concurrent rights queries.
 const MAX_CONCURRENT_QUERIES: usize = 16;
 
+/// A rights query returns the audit entries after a given number, so this number asks for none.
+const NO_AUDIT_ENTRIES: u64 = u64::MAX;
+
 impl UserSession {
     /// Returns the images that the user sealed on this machine, plus those sealed elsewhere that have been opened.
     pub async fn images(&self, limits: &ImageSizeLimits) -> Result<Vec<OwnedImage>, SharingError> {
         let mut images = self.cluster.images(self.signer(), new_request_id()).await?;
         let in_ledger: BTreeSet<ImageId> = images.iter().map(|image| image.image).collect();
         let catalog = self.identity.catalog_entries()?;
-        images.extend(
-            self.unopened_images(catalog.iter().filter(|entry| !in_ledger.contains(&entry.image)), limits).await?,
-        );
-        self.revoke_closed_links(&mut images, &catalog).await?;
+        let only_in_catalog = catalog.iter().filter(|entry| !in_ledger.contains(&entry.image));
+        let unopened = self.unopened_images(only_in_catalog, limits).await?;
+        images.extend(unopened);
+        self.show_closed_links_as_revoked(&mut images, &catalog).await?;
         images.sort_by_key(|image| image.image);
         Ok(images)
     }
 
-    /// Counts the views of links that have expired or were revoked as revoked. The ledger leaves their counters as is.
-    async fn revoke_closed_links(
+    /// Marks the rights of expired and withdrawn share links as revoked in `images`. The ledger does not update a
+    /// link's counters when the link closes, so its views would otherwise appear to be available.
+    async fn show_closed_links_as_revoked(
         &self,
         images: &mut [OwnedImage],
         catalog: &[CatalogEntry],
     ) -> Result<(), SharingError> {
-        let mut closed: BTreeSet<UserId> = catalog.iter().filter_map(|entry| Some(entry.link.as_ref()?.0)).collect();
+        // Start with every link in the local catalog, then remove those that the cluster still has.
+        let catalog_links = catalog.iter().filter_map(|entry| entry.link.as_ref());
+        let mut closed: BTreeSet<UserId> = catalog_links.map(|(id, _name)| *id).collect();
         if closed.is_empty() || !self.about.keeps_pictures {
             return Ok(());
         }
         for link in self.cluster.list_share_links(self.signer()).await?.links {
             closed.remove(&link.id);
         }
-        let rights = images.iter_mut().flat_map(|image| &mut image.rights);
-        for (_, right) in rights.filter(|(user, _)| closed.contains(*user)) {
-            right.revoked += std::mem::take(&mut right.left);
-            right.is_revoked = true;
+
+        for image in images {
+            for (holder, right) in &mut image.rights {
+                if closed.contains(holder) {
+                    right.revoked += right.left;
+                    right.left = 0;
+                    right.is_revoked = true;
+                }
+            }
         }
         Ok(())
     }
@@ -55,13 +66,9 @@ impl UserSession {
     /// Returns [`SharingError::NotTheOwner`], without spending a view, if the user is not the owner. See also
     /// [`open_image`](Self::open_image).
     pub async fn open_as_owner(&self, file: &SealedImageFile) -> Result<Vec<u8>, SharingError> {
-        if self
-            .cluster
-            .query_rights(self.signer(), new_request_id(), &file.rights_query(u64::MAX))
-            .await?
-            .owned
-            .is_none()
-        {
+        let query = file.rights_query(NO_AUDIT_ENTRIES);
+        let rights = self.cluster.query_rights(self.signer(), new_request_id(), &query).await?;
+        if rights.owned.is_none() {
             return Err(SharingError::NotTheOwner);
         }
         let mut opened = self.open_image(file).await?;
@@ -78,17 +85,18 @@ impl UserSession {
     ) -> Result<Vec<OwnedImage>, SharingError> {
         let files = catalog.filter_map(|entry| SealedImageFile::from_catalog_entry(entry, limits.clone()));
         let queries = files.map(async |file| {
-            self.cluster.query_rights(self.signer(), new_request_id(), &file.rights_query(u64::MAX)).await
+            self.cluster.query_rights(self.signer(), new_request_id(), &file.rights_query(NO_AUDIT_ENTRIES)).await
         });
-        let mut queries = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
+        let mut responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
         let mut images = Vec::new();
-        while let Some(result) = queries.next().await {
+        while let Some(result) = responses.next().await {
             match result {
                 Ok(RightsInfo { image, expires, owned: Some(OwnerDetails { rights, entries, .. }), .. }) => {
                     images.push(OwnedImage { image, expires, rights, entries });
                 }
-                // The image can no longer be opened, e.g. because its key was retired.
+                // The user does not own the image.
                 Ok(_) => {}
+                // The image can no longer be opened, e.g. because its key was retired.
                 Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => {}
                 Err(error) => return Err(error.into()),
             }

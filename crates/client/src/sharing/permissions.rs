@@ -1,5 +1,7 @@
-//! Changes permissions, and then notes the changes that must outlast a restore (`keystore/permission_notes.rs`). The
-//! change comes first, so no local record can prevent a revocation.
+//! Changes permissions in the cluster, and keeps local notes of the changes (`keystore/permission_notes.rs`).
+//!
+//! A cluster that is restored from a backup forgets later changes, and albums use the notes to repeat them. A note is
+//! written after its change, so that a failure to write it cannot prevent a revocation.
 
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::{ImageId, RequestId};
@@ -39,8 +41,9 @@ impl UserSession {
         id: RequestId,
         limits: &ImageSizeLimits,
     ) -> ActionResult {
-        let entry = self.identity.current_or_retired_entry(image);
-        if let Some(file) = entry.and_then(|entry| SealedImageFile::from_catalog_entry(&entry, limits.clone())) {
+        if let Some(entry) = self.identity.current_or_retired_entry(image)
+            && let Some(file) = SealedImageFile::from_catalog_entry(&entry, limits.clone())
+        {
             return self.act(&file, action, id).await;
         }
         let result = self.cluster.apply_owner_action(self.signer(), id, image, action).await;
@@ -52,35 +55,45 @@ impl UserSession {
     #[doc(hidden)]
     pub async fn withdraw_share_link(&self, link: &DecryptedShareLink) -> Result<InboxResponse, ClientError> {
         let response = self.cluster.revoke_share_link(self.signer(), link.number).await?;
-        self.identity.note_withdrawn_link(link.id).unwrap_or_else(warn_not_noted);
+        if let Err(error) = self.identity.note_withdrawn_link(link.id) {
+            warn_not_noted(error);
+        }
         Ok(response)
     }
 
+    /// Notes a user's new balance after an action of the owner has changed it.
     fn note_action(&self, image: ImageId, action: ImageRightsAction, result: &ActionResult) {
-        let (ImageRightsAction::Grant { user, .. }
-        | ImageRightsAction::SetQuota { user, .. }
-        | ImageRightsAction::Revoke { user }) = action
-        else {
-            return;
+        let user = match action {
+            ImageRightsAction::Grant { user, .. }
+            | ImageRightsAction::SetQuota { user, .. }
+            | ImageRightsAction::Revoke { user } => user,
+            _ => return,
         };
-        let noted = self.identity.permission_note(image, user);
+        let previous_note = self.identity.permission_note(image, user);
         let is_revocation = matches!(action, ImageRightsAction::Revoke { .. });
-        let balance = match (result, &noted) {
-            (Ok(response), _) => response.right,
-            // The permission may have been lost in a restore, and an album must not grant it again.
-            (Err(error), Ok(noted)) if is_revocation && error.problem_code() == Some(ProblemCode::NotFound) => {
-                Some(ViewBalance { left: 0, is_revoked: true, ..noted.unwrap_or_default() })
+        let balance = match result {
+            Ok(ImageRightsActionResponse { right: Some(balance), .. }) => *balance,
+            // The permission may have been lost in a restore. Note the revocation anyway, so that no album grants the
+            // permission again.
+            Err(error) if is_revocation && error.problem_code() == Some(ProblemCode::NotFound) => {
+                let Ok(noted) = &previous_note else { return };
+                ViewBalance { left: 0, is_revoked: true, ..noted.unwrap_or_default() }
             }
-            (Err(_), _) => None,
+            _ => return,
         };
-        let is_news = |balance: &ViewBalance| match noted {
-            // Sharing new images writes no notes.
+
+        let needs_note = match previous_note {
+            // A permission gets its first note when access is taken away, so sharing new images writes no notes.
             Ok(None) => balance.is_revoked || balance.revoked > 0,
-            Ok(Some(noted)) => noted != *balance,
+            Ok(Some(noted)) => noted != balance,
+            // Replace an unreadable note.
             Err(_) => true,
         };
-        if let Some(balance) = balance.filter(is_news) {
-            self.identity.note_permission(image, user, balance).unwrap_or_else(warn_not_noted);
+        if !needs_note {
+            return;
+        }
+        if let Err(error) = self.identity.note_permission(image, user, balance) {
+            warn_not_noted(error);
         }
     }
 }

@@ -47,11 +47,13 @@ pub(super) fn decode_photo(
             return decode_heif(file, format, &limits, convert);
         }
         Err(ImageError::NotDecoded { .. } | ImageError::UnusualJpeg) => return Ok(DecodedPhoto::Unsupported),
-        photo => photo?,
+        Err(error) => return Err(error),
+        Ok(photo) => photo,
     };
     let info = *photo.info();
     let _reservation = PixelReservation::acquire(info.width, info.height);
-    photo.decode().map(if info.animated { DecodedPhoto::Frame } else { DecodedPhoto::Still })
+    let image = photo.decode()?;
+    if info.animated { Ok(DecodedPhoto::Frame(image)) } else { Ok(DecodedPhoto::Still(image)) }
 }
 
 fn decode_heif(
@@ -64,37 +66,42 @@ fn decode_heif(
     let (width, height) = heif.max_dimensions();
     limits.check_pixels(width, height)?;
     let _reservation = PixelReservation::acquire(width, height);
-    let image = convert(&heif).and_then(|converted| {
-        let image = EncodedPhoto::parse(&converted, limits).and_then(EncodedPhoto::decode);
-        image.map_err(|_| ConversionError::Failed("the converter's output is not a valid image".to_owned()))
-    });
-    Ok(match image {
-        // Browsers play AVIF sequences. A HEIC sequence is usually a burst, which its primary image represents.
-        Ok(image) if format == ImageFileFormat::Avif && heif.has_sequence() => DecodedPhoto::Frame(image),
-        Ok(image) => DecodedPhoto::Still(image),
-        Err(error) => DecodedPhoto::Unconverted(error),
-    })
+
+    let converted = match convert(&heif) {
+        Ok(converted) => converted,
+        Err(error) => return Ok(DecodedPhoto::Unconverted(error)),
+    };
+    let Ok(image) = EncodedPhoto::parse(&converted, limits).and_then(EncodedPhoto::decode) else {
+        let error = ConversionError::Failed("the converter's output is not a valid image".to_owned());
+        return Ok(DecodedPhoto::Unconverted(error));
+    };
+    // Browsers play AVIF sequences. A HEIC sequence is usually a burst, which its primary image represents.
+    let is_animation = format == ImageFileFormat::Avif && heif.has_sequence();
+    if is_animation { Ok(DecodedPhoto::Frame(image)) } else { Ok(DecodedPhoto::Still(image)) }
 }
 
 static RESERVED_PIXELS: Mutex<u64> = Mutex::new(0);
 static PIXELS_RELEASED: Condvar = Condvar::new();
 
 /// A share of [`MAX_CONCURRENT_PIXELS`], released on drop.
-struct PixelReservation(u64);
+struct PixelReservation {
+    pixels: u64,
+}
 
 impl PixelReservation {
+    /// Blocks until an image of this size fits within the limit.
     fn acquire(width: u32, height: u32) -> PixelReservation {
         let pixels = (u64::from(width) * u64::from(height)).min(MAX_CONCURRENT_PIXELS);
         let mut reserved = RESERVED_PIXELS.lock();
         PIXELS_RELEASED.wait_while(&mut reserved, |reserved| *reserved + pixels > MAX_CONCURRENT_PIXELS);
         *reserved += pixels;
-        PixelReservation(pixels)
+        PixelReservation { pixels }
     }
 }
 
 impl Drop for PixelReservation {
     fn drop(&mut self) {
-        *RESERVED_PIXELS.lock() -= self.0;
+        *RESERVED_PIXELS.lock() -= self.pixels;
         PIXELS_RELEASED.notify_all();
     }
 }

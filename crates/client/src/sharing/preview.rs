@@ -25,9 +25,9 @@ use crate::keystore::UserIdentity;
 const METADATA_DIRECTORY: &str = "glimpses";
 const OWNER_PREVIEWS_DIRECTORY: &str = "previews";
 
-/// Limits on received metadata: total size, and the thumbnail's longer side in pixels. A sharp thumbnail is about 40
-/// KB.
+/// The size limit for received metadata. A sharp thumbnail is about 40 KB.
 const MAX_METADATA_BYTES: u64 = 256 << 10;
+/// The limit for the longer side of a received thumbnail, in pixels.
 const MAX_PREVIEW_DIMENSION: u32 = 1_024;
 
 /// Timeout for reading the metadata from a node.
@@ -54,7 +54,9 @@ impl PreviewMetadata {
     #[must_use]
     pub fn with_preview(self, original: &[u8], kind: PreviewKind, limits: &ImageSizeLimits) -> PreviewMetadata {
         let decoded = decode_photo(original, limits, heif_converter::convert).ok();
-        self.with_thumbnail(decoded.as_ref().and_then(DecodedPhoto::image).map(|image| image.preview(kind)))
+        let image = decoded.as_ref().and_then(DecodedPhoto::image);
+        let thumbnail = image.map(|image| image.preview(kind));
+        self.with_thumbnail(thumbnail)
     }
 
     /// Adds an existing JPEG thumbnail.
@@ -74,22 +76,21 @@ impl PreviewMetadata {
         if sealed.len() as u64 > MAX_METADATA_BYTES {
             return None;
         }
-        let metadata: PreviewMetadata =
-            serde_json::from_slice(&image_key.metadata_key().open_with_nonce(sealed)?).ok()?;
-        let is_within_limit = |preview: &String| {
-            let info = probe(&BASE64_STANDARD.decode(preview).unwrap_or_default(), &ImageSizeLimits::default());
-            info.is_ok_and(|info| info.width.max(info.height) <= MAX_PREVIEW_DIMENSION)
-        };
-        let truncate_text = |truncate_text: Option<String>| {
-            truncate_text.map(|truncate_text| truncate_text.chars().take(MAX_NAME_CHARS).collect())
-        };
-        let PreviewMetadata { name, album, preview } = metadata;
+        let json = image_key.metadata_key().open_with_nonce(sealed)?;
+        let PreviewMetadata { name, album, preview } = serde_json::from_slice(&json).ok()?;
         Some(PreviewMetadata {
             name: name.as_deref().map(sanitize_name),
-            album: truncate_text(album),
-            preview: preview.filter(is_within_limit),
+            album: album.map(|album| album.chars().take(MAX_NAME_CHARS).collect()),
+            preview: preview.filter(|thumbnail| is_acceptable_thumbnail(thumbnail)),
         })
     }
+}
+
+/// Whether `base64` encodes an image within [`MAX_PREVIEW_DIMENSION`].
+fn is_acceptable_thumbnail(base64: &str) -> bool {
+    let bytes = BASE64_STANDARD.decode(base64).unwrap_or_default();
+    let Ok(info) = probe(&bytes, &ImageSizeLimits::default()) else { return false };
+    info.width.max(info.height) <= MAX_PREVIEW_DIMENSION
 }
 
 /// Returns the offset of the metadata in a blob, given the size of the sealed image file.
@@ -118,14 +119,18 @@ impl UserIdentity {
     }
 
     fn write_metadata(&self, directory: &str, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
-        let sealed = metadata.seal(&BlobKey::derive(self.signer().secret(), &FileHash(image.0)));
+        let key = BlobKey::derive(self.signer().secret(), &FileHash(image.0));
+        let sealed = metadata.seal(&key);
         self.directory.child(directory)?.write(&image.to_string(), &BASE64_STANDARD.encode(sealed))
     }
 
     fn read_metadata(&self, directory: &str, image: ImageId) -> Option<PreviewMetadata> {
-        let text = fs::read_to_string(self.directory.path(directory).join(image.to_string())).ok()?;
+        let path = self.directory.path(directory).join(image.to_string());
+        let text = fs::read_to_string(path).ok()?;
         let sealed = BASE64_STANDARD.decode(text.trim()).ok()?;
-        self.secrets().find_map(|secret| PreviewMetadata::open(&sealed, &BlobKey::derive(secret, &FileHash(image.0))))
+        // The user may have rotated their keys since the file was written, so try each of them.
+        let mut keys = self.secrets().map(|secret| BlobKey::derive(secret, &FileHash(image.0)));
+        keys.find_map(|key| PreviewMetadata::open(&sealed, &key))
     }
 }
 
@@ -142,12 +147,15 @@ impl UserSession {
         sealed_size: u64,
         blob: &OfferBlob,
     ) -> Result<Option<PreviewMetadata>, SharingError> {
-        let offset = metadata_offset(sealed_size);
-        let has_metadata = (1..=MAX_METADATA_BYTES).contains(&blob.file.bytes.saturating_sub(offset));
-        let cached = self.identity.preview_metadata(image);
-        if cached.is_some() || !has_metadata {
-            return Ok(cached);
+        if let Some(cached) = self.identity.preview_metadata(image) {
+            return Ok(Some(cached));
         }
+        let offset = metadata_offset(sealed_size);
+        let metadata_size = blob.file.bytes.saturating_sub(offset);
+        if metadata_size == 0 || metadata_size > MAX_METADATA_BYTES {
+            return Ok(None);
+        }
+
         let Some(key) = self.unseal_blob_key(image, blob) else { return Ok(None) };
         let response = self.cluster.download_blob(self.signer(), item_number, offset).await?;
         if response.content_length().is_none_or(|bytes| bytes > MAX_METADATA_BYTES) {

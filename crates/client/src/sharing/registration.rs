@@ -1,4 +1,6 @@
-//! User registration.
+//! User registration: generates keys on this machine, and registers the public keys with the cluster under a name.
+//!
+//! The keys are stored before the request is sent, so that an interrupted registration can be resumed.
 
 use image_cloud_base::config::secrets::Passphrase;
 use image_cloud_base::protocol::problem_details::ProblemCode;
@@ -38,16 +40,6 @@ pub async fn check_registration(
     }
 }
 
-/// Returns the registered spelling of `name` if its keys are on this machine.
-fn find_local_name(
-    cluster_identity: &ClusterIdentityResponse,
-    store: &KeyStore,
-    name: &str,
-) -> Result<Option<String>, SharingError> {
-    let mut names = store.names(cluster_identity.cluster_id)?.into_iter();
-    Ok(names.find(|local_name| local_name.to_lowercase() == name.to_lowercase()))
-}
-
 /// Like [`register`], with an invitation for this name. If local keys already exist, resumes the interrupted
 /// registration.
 ///
@@ -64,7 +56,8 @@ pub async fn join(
     let name = options.name.to_owned();
     if let Some(local_name) = find_local_name(cluster_identity, store, &name)? {
         let identity = store.load(cluster_identity.cluster_id, &local_name, prompt)?;
-        // Unlike the user list, the inbox always checks the signature, and so rejects keys that were reset.
+        // Test the keys by requesting an arbitrary inbox item. Unlike the user list, the inbox always checks the
+        // signature, so it rejects keys that were reset.
         match cluster.inbox_item(identity.signer(), 1).await {
             Ok(_) => return Ok(identity),
             // The cluster may have been restored from a backup that predates this user.
@@ -79,7 +72,7 @@ pub async fn join(
     match register(cluster, cluster_identity, store, options, prompt).await {
         Ok((identity, _)) => Ok(identity),
         Err(error) => Err(match error.problem_code() {
-            // The cluster deletes expired and used invitations.
+            // The cluster deletes both expired and used invitations, so only the expiry time tells them apart.
             Some(ProblemCode::Denied) if expires_at <= cluster_identity.now => {
                 SharingError::InvitationEnded { name, until: expires_at }
             }
@@ -106,28 +99,39 @@ pub async fn register(
         let response = cluster.register(identity.signer(), new_request_id(), &registration).await?;
         return Ok((identity, response));
     }
+
     let mut identity = store.prepare(cluster_identity.cluster_id, name, passphrase.as_ref(), prompt)?;
     let signer = identity.signer().clone();
     let registration = RegisterUserRequest { name: name.to_owned(), keys: signer.keys(), invitation };
-    match cluster.register(&signer, new_request_id(), &registration).await {
+    let error = match cluster.register(&signer, new_request_id(), &registration).await {
         Ok(response) => {
             identity.finish_registration(response.user)?;
-            Ok((identity, response))
+            return Ok((identity, response));
         }
-        Err(error) => {
-            // An earlier attempt may have succeeded, so delete the keys only if the name or invitation is taken and no
-            // user is registered with these keys.
-            if matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::Denied)) {
-                let lookup = cluster.user(Some(&signer), new_request_id(), &identity.user().to_string()).await;
-                let is_unregistered = match &lookup {
-                    Ok(user) => user.is_none(),
-                    Err(error) => error.problem_code() == Some(ProblemCode::SignatureRefused),
-                };
-                if is_unregistered {
-                    identity.abandon_registration()?;
-                }
-            }
-            Err(error.into())
+        Err(error) => error,
+    };
+
+    // An earlier attempt may have succeeded, so delete the keys only if the name or invitation is taken and no user is
+    // registered with these keys.
+    if matches!(error.problem_code(), Some(ProblemCode::Conflict | ProblemCode::Denied)) {
+        let lookup = cluster.user(Some(&signer), new_request_id(), &identity.user().to_string()).await;
+        let is_unregistered = match &lookup {
+            Ok(user) => user.is_none(),
+            Err(lookup_error) => lookup_error.problem_code() == Some(ProblemCode::SignatureRefused),
+        };
+        if is_unregistered {
+            identity.abandon_registration()?;
         }
     }
+    Err(error.into())
+}
+
+/// Returns the registered spelling of `name` if its keys are on this machine.
+fn find_local_name(
+    cluster_identity: &ClusterIdentityResponse,
+    store: &KeyStore,
+    name: &str,
+) -> Result<Option<String>, SharingError> {
+    let mut names = store.names(cluster_identity.cluster_id)?.into_iter();
+    Ok(names.find(|local_name| local_name.to_lowercase() == name.to_lowercase()))
 }

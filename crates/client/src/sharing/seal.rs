@@ -1,4 +1,7 @@
-//! Seals an image for its owner and recipients, either on a node or locally.
+//! Seals (encrypts) an image for its owner and recipients, either on a node or locally.
+//!
+//! Each image is encrypted with its own data key. The image's header holds that key wrapped, i.e. encrypted so that
+//! only the cluster can read it. Local sealing therefore still needs a node to create the header.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
@@ -26,7 +29,7 @@ use super::{SharingError, UserSession};
 use crate::api::{Cluster, NodeRequestError, UserRequestSigner, new_request_id};
 use crate::jobs::{ImageOwnershipTerms, Job, JobError, JobOutput, JobSpec};
 
-/// How long to retry while a new user replicates from the leader to a node, and the delay between retries.
+/// How long to retry while a new user replicates from the leader to a node.
 const USER_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -66,11 +69,15 @@ pub async fn seal_on_node(
     loop {
         let job = Job { id, image: original.clone(), name: name.to_owned(), work: work.clone() };
         let error = match cluster.run(job).await {
+            Ok(output) => return Ok(output),
             Err(error) => error,
-            success => return success,
         };
-        let is_unknown_user = matches!(&error.last, NodeRequestError::Refused(problem)
-            if matches!(problem.code, ProblemCode::NotFound | ProblemCode::SignatureRefused));
+        let is_unknown_user = match &error.last {
+            NodeRequestError::Refused(problem) => {
+                matches!(problem.code, ProblemCode::NotFound | ProblemCode::SignatureRefused)
+            }
+            _ => false,
+        };
         if !is_unknown_user || now().since(start) > USER_PROPAGATION_TIMEOUT {
             return Err(error);
         }
@@ -90,19 +97,14 @@ impl UserSession {
     ) -> Result<Bytes, SharingError> {
         let (header, data_key) = self.request_header(name, original, recipients, options, limits).await?;
         let seal_options = SealOptions { form: options.form, ..SealOptions::default() };
-        let (original, limits) = (original.clone(), limits.clone());
+        let original = original.clone();
+        let limits = limits.clone();
         // Use a blocking thread, so that images are sealed in parallel and overlap with uploads.
-        let seal = move || {
-            image_cloud_image::seal_with_header(
-                &original,
-                &header,
-                &data_key,
-                &seal_options,
-                &limits,
-                &mut BufferPool::new(0),
-            )
-        };
-        let sealed = spawn_blocking(seal).await.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+        let task = spawn_blocking(move || {
+            let mut buffers = BufferPool::new(0);
+            image_cloud_image::seal_with_header(&original, &header, &data_key, &seal_options, &limits, &mut buffers)
+        });
+        let sealed = task.await.unwrap_or_else(|error| resume_unwind(error.into_panic()));
         Ok(sealed?.into())
     }
 
@@ -120,11 +122,14 @@ impl UserSession {
             .ok_or_else(|| ImageError::unrecognized_format(original))?
             .media_type()
             .to_owned();
+
         let id = new_request_id();
-        let (cluster, user) = (self.about.cluster_id, self.signer().user);
+        let cluster = self.about.cluster_id;
+        let user = self.signer().user;
         let data_key = Zeroizing::new(random_bytes::<32>()?);
         let context = HpkeBinding::LocalSeal { cluster, user, id };
-        let sealed = seal(&data_key[..], &self.about.public_key, &context).ok_or(SharingError::NoClusterKey)?;
+        let sealed_key = seal(&data_key[..], &self.about.public_key, &context).ok_or(SharingError::NoClusterKey)?;
+
         let payload_bytes = original.len() as u64;
         let request = SealedImageHeaderRequest {
             payload_bytes,
@@ -133,11 +138,13 @@ impl UserSession {
             rights: recipients.clone(),
             expires: options.expires,
             leases_returnable: options.leases_returnable,
-            data_key: BASE64_STANDARD.encode(sealed),
+            data_key: BASE64_STANDARD.encode(sealed_key),
         };
         let response = self.cluster.header(self.signer(), id, &request).await?;
-        let header = BASE64_STANDARD.decode(response.header).unwrap_or_default();
-        Ok((read_header(&header, cluster, payload_bytes, limits)?, DataKey(*data_key)))
+        // Invalid base64 becomes an empty header, which `read_header` rejects.
+        let header_bytes = BASE64_STANDARD.decode(response.header).unwrap_or_default();
+        let header = read_header(&header_bytes, cluster, payload_bytes, limits)?;
+        Ok((header, DataKey(*data_key)))
     }
 }
 

@@ -1,5 +1,7 @@
-//! Seals the images of `client encrypt`, and resumes after an interruption. Sealing an image twice would give its
-//! recipients their views twice.
+//! Seals (encrypts) the images of `client encrypt`, and resumes after an interruption.
+//!
+//! Sealing an image twice would give its recipients their views twice. The batch therefore lists each result in a file,
+//! its record. When an interrupted command is run again, it reuses the recorded results that are still valid.
 
 use std::collections::BTreeMap;
 use std::path::{Path, absolute};
@@ -25,7 +27,15 @@ use crate::api::{Cluster, new_request_id};
 use crate::jobs::{Job, JobSpec};
 use crate::keystore::{CatalogEntry, KeyStore, OriginalImageHash};
 
-/// For whom images are sealed.
+/// One run of `client encrypt`.
+pub struct SealBatch<'a> {
+    sealer: Sealer<'a>,
+    inputs: &'a BatchInputs,
+    outputs: &'a BatchOutputs,
+    record: BatchRecord<(SavedFile, SealDetails)>,
+}
+
+/// Whether the sealed images have an owner, and the settings for each case.
 pub enum Sealer<'a> {
     /// Only the cluster key opens the images. `store` holds the batch's record.
     Unowned {
@@ -36,22 +46,17 @@ pub enum Sealer<'a> {
     Owned(OwnerTerms<'a>),
 }
 
+/// The owner of the images, and the access that they grant.
 pub struct OwnerTerms<'a> {
     pub session: &'a UserSession,
     pub options: ShareOptions,
     /// `options.to` by user ID.
     pub recipients: BTreeMap<UserId, u64>,
-    /// The lifetime from which `options.expires` was computed. Unlike that time, it is the same in a repeat.
+    /// The lifetime from which `options.expires` was computed. The record is identified by the lifetime, because the
+    /// expiry time changes when the command is run again.
     pub lifetime: Option<Duration>,
     /// Whether to seal on this machine, so that no node receives the plaintext.
     pub is_local: bool,
-}
-
-pub struct SealBatch<'a> {
-    sealer: Sealer<'a>,
-    inputs: &'a BatchInputs,
-    outputs: &'a BatchOutputs,
-    record: BatchRecord<(SavedFile, SealDetails)>,
 }
 
 /// An image that has been sealed and saved.
@@ -68,7 +73,7 @@ pub struct SavedSeal {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct SealDetails {
-    /// `None` for this machine.
+    /// The node that sealed the image, or `None` if it was sealed locally.
     pub node: Option<NodeId>,
     pub duration: Duration,
     pub expires: Option<UnixMillis>,
@@ -82,7 +87,8 @@ impl<'a> SealBatch<'a> {
     /// Opens the batch's record, and returns whether it resumes an earlier run. After an error, the batch still works,
     /// but cannot be resumed.
     pub async fn open_record(&mut self) -> Result<bool, SharingError> {
-        let (keys, command) = match &self.sealer {
+        // `command` lists the settings that an earlier run must share with this one to be resumed.
+        let (key_directory, command) = match &self.sealer {
             Sealer::Unowned { store: None, .. } => return Ok(false),
             Sealer::Unowned { cluster, encoding, store: Some(store) } => {
                 let cluster_id = cluster.identity().await?.cluster_id;
@@ -94,7 +100,7 @@ impl<'a> SealBatch<'a> {
                 (&session.identity.directory, command)
             }
         };
-        self.record = BatchRecord::open(keys, &command, self.inputs, Some(self.outputs))?;
+        self.record = BatchRecord::open(key_directory, &command, self.inputs, Some(self.outputs))?;
         for (file, _) in self.record.earlier_results() {
             file.protect(self.outputs);
         }
@@ -114,14 +120,15 @@ impl<'a> SealBatch<'a> {
             return Err(BatchError::AlreadySealed { path: input.to_owned() });
         }
         let hash = OriginalImageHash::from_bytes(&original);
-        // A photo that was edited since the earlier run is sealed again.
-        let key = format!("{:?} {hash:?}", canonical(input));
-        let (sealed, output, details) = match self.earlier_result(&key) {
+        // The key includes the hash, so that an image that was edited since the earlier run is sealed again.
+        let record_key = format!("{:?} {hash:?}", canonical(input));
+        let (sealed, output, details) = match self.earlier_result(&record_key) {
             Some(earlier) => earlier,
             None => {
                 let (sealed, details) = self.sealer.seal(input, original.clone(), self.inputs).await?;
+                // Save in input order, so that every run picks the same file names.
                 turn.wait().await;
-                let output = self.save(&key, name, &sealed, details)?;
+                let output = self.save(&record_key, name, &sealed, details)?;
                 (sealed, output, details)
             }
         };
@@ -130,8 +137,9 @@ impl<'a> SealBatch<'a> {
         Ok(SavedSeal { sealed, output, input_bytes: original.len(), details, damage, catalog_error })
     }
 
-    fn earlier_result(&self, key: &str) -> Option<(Bytes, OutputDestination, SealDetails)> {
-        let (file, details) = self.record.earlier_result(key)?;
+    /// Returns the sealed file of an earlier run, if it is intact and its permissions have not expired.
+    fn earlier_result(&self, record_key: &str) -> Option<(Bytes, OutputDestination, SealDetails)> {
+        let (file, details) = self.record.earlier_result(record_key)?;
         if details.expires.is_some_and(|expires| expires.0 <= unix_millis()) {
             return None;
         }
@@ -139,9 +147,10 @@ impl<'a> SealBatch<'a> {
         Some((sealed.into(), output, *details))
     }
 
+    /// Adds the result to the record, and then writes the sealed file.
     fn save(
         &self,
-        key: &str,
+        record_key: &str,
         name: &Path,
         sealed: &[u8],
         details: SealDetails,
@@ -149,12 +158,12 @@ impl<'a> SealBatch<'a> {
         let mut file = SavedFile::of(sealed);
         self.outputs.save_with(name, |destination| {
             file.set_destination(destination);
-            self.record.note(key, &(file, details))?;
+            self.record.note(record_key, &(file, details))?;
             Ok(destination.write(sealed)?)
         })
     }
 
-    /// Lets the owner's commands find the image by its ID or its original.
+    /// Adds the image to the owner's local catalog, where other commands look it up by its ID or its original.
     fn add_to_catalog(
         &self,
         input: &Path,
@@ -186,7 +195,8 @@ impl Sealer<'_> {
                 (output.image, Some(output.node))
             }
             Sealer::Owned(OwnerTerms { session, options, recipients, is_local: true, .. }) => {
-                (session.seal_locally((&name, &original), recipients, options, inputs.limits()).await?, None)
+                let sealed = session.seal_locally((&name, &original), recipients, options, inputs.limits()).await?;
+                (sealed, None)
             }
             Sealer::Owned(OwnerTerms { session, options, .. }) => {
                 let signer = Arc::new(session.signer().clone());

@@ -1,4 +1,5 @@
-//! The client-side representation of a sealed image. Rights requests send only its header.
+//! A sealed (encrypted) image as the client holds it, and the requests about its rights (who may view it how often).
+//! These requests contain only the image's header.
 
 use std::path::PathBuf;
 
@@ -44,9 +45,13 @@ impl SealedImageFile {
     /// Builds a header-only value from a catalog entry, which is enough for all rights requests. Returns `None` if the
     /// header does not match the image ID.
     pub fn from_catalog_entry(entry: &CatalogEntry, limits: ImageSizeLimits) -> Option<SealedImageFile> {
-        let header = SealedImageHeader::read(&BASE64_STANDARD.decode(&entry.header).ok()?, &limits).ok()?;
+        let header_bytes = BASE64_STANDARD.decode(&entry.header).ok()?;
+        let header = SealedImageHeader::read(&header_bytes, &limits).ok()?;
         let image = header.image_id();
-        (image == entry.image).then(|| SealedImageFile { bytes: Bytes::new(), header, image, limits })
+        if image != entry.image {
+            return None;
+        }
+        Some(SealedImageFile { bytes: Bytes::new(), header, image, limits })
     }
 
     /// Builds the catalog entry for this image from the original file name and the sealed file's path.
@@ -78,7 +83,8 @@ impl SealedImageFile {
     ) -> Option<ViewKey> {
         let context = HpkeBinding::Release { cluster: signer.cluster, image: self.image, user: signer.user, id };
         let sealed = BASE64_STANDARD.decode(response.key.as_ref()?).ok()?;
-        codec::decode(&secrets.find_map(|secret| open(&sealed, secret, &context))?).ok()
+        let encoded_key = secrets.find_map(|secret| open(&sealed, secret, &context))?;
+        codec::decode(&encoded_key).ok()
     }
 
     /// Runs the integrity checks that do not require the key.
@@ -112,7 +118,8 @@ impl Cluster {
             let after = audit.len() as u64;
             let info = self.query_rights(signer, new_request_id(), &file.rights_query(after)).await?;
             let Some(details) = info.owned else { return Ok(None) };
-            let is_last_page = details.audit.is_empty() || after + details.audit.len() as u64 >= details.entries;
+            let fetched_entries = after + details.audit.len() as u64;
+            let is_last_page = details.audit.is_empty() || fetched_entries >= details.entries;
             audit.extend(details.audit);
             if is_last_page {
                 return Ok(Some(ImageAuditReport {

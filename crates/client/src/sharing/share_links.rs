@@ -1,5 +1,8 @@
 //! Share links: browser access to images for recipients without keys. See `protocol/share_links.rs` for what the
 //! cluster stores, and `link_editor.rs` for how a link is published.
+//!
+//! With each link, the cluster stores a note that is sealed (encrypted) to the owner's keys. The note holds the link's
+//! secret and recipient name, so that only the owner can list them. A rendition is the copy of an image in a link.
 
 use std::collections::BTreeMap;
 
@@ -49,13 +52,16 @@ pub struct DecryptedShareLink {
 }
 
 impl DecryptedShareLink {
-    /// Whether an entry of [`rights`](Self::rights) stands for unlimited views. Such a right starts with [`MAX_VIEWS`].
+    /// Whether an entry of [`rights`](Self::rights) stands for unlimited views. An unlimited link starts with
+    /// [`MAX_VIEWS`] views and counts down like any other, so every balance above half of that is taken as unlimited.
     pub fn is_unlimited(right: &ViewBalance) -> bool {
         right.left > MAX_VIEWS / 2
     }
 
+    /// Extracts the link's secret from the fragment of its URL.
     pub(super) fn secret(&self) -> Result<ShareLinkSecret, SharingError> {
-        let secret = self.url.as_ref().and_then(|url| ShareLinkSecret::parse(url.split_once('#')?.1));
+        let url_parts = self.url.as_ref().and_then(|url| url.split_once('#'));
+        let secret = url_parts.and_then(|(_address, fragment)| ShareLinkSecret::parse(fragment));
         secret.ok_or(SharingError::NoList { number: self.number })
     }
 }
@@ -69,7 +75,7 @@ pub struct CreatedShareLink {
     pub is_public: bool,
 }
 
-/// A share link's private details, replicated on every node but sealed to the owner.
+/// A share link's note: its private details, replicated on every node but sealed to the owner.
 #[derive(Serialize, Deserialize)]
 struct ShareLinkSecrets {
     secret: String,
@@ -101,12 +107,13 @@ impl UserSession {
         add_and_commit(self.edit_share_link(link, views).await?, renditions, limits).await
     }
 
+    /// Builds a link's note, and seals it to the user's own keys.
     pub(super) fn seal_note(
         &self,
         secret: &ShareLinkSecret,
         manifest: &ShareLinkManifest,
     ) -> Result<String, SharingError> {
-        let names: Vec<&str> = manifest.listed_images().map(|entry| &*entry.name).collect();
+        let names: Vec<&str> = manifest.listed_images().map(|entry| entry.name.as_str()).collect();
         let summary = match &names[..] {
             [] => "no images".to_owned(),
             [only] => (*only).to_owned(),
@@ -128,6 +135,12 @@ impl UserSession {
         self.identity.secrets().find_map(|secret| open(&sealed, secret, &self.note_context()))
     }
 
+    /// Returns `None` if the note is invalid, or was sealed to keys that are not on this machine.
+    fn open_note(&self, sealed: &str) -> Option<ShareLinkSecrets> {
+        let json = self.open_own_secret(sealed)?;
+        serde_json::from_slice(&json).ok()
+    }
+
     fn note_context(&self) -> HpkeBinding {
         HpkeBinding::LinkNote { cluster: self.about.cluster_id, user: self.signer().user }
     }
@@ -135,16 +148,26 @@ impl UserSession {
     /// Returns the user's active share links, oldest first.
     pub async fn share_links(&self) -> Result<Vec<DecryptedShareLink>, SharingError> {
         let response = self.cluster.list_share_links(self.signer()).await?;
-        let links = response.links.into_iter().map(|link| {
-            let note = self.open_own_secret(&link.note);
-            let note: Option<ShareLinkSecrets> = note.and_then(|note| serde_json::from_slice(&note).ok());
-            let url = note.as_ref().map(|note| format!("{}#{}", response.address, note.secret));
-            let (name, summary) = note.map(|note| (note.name, note.description)).unzip();
-            let summary = summary.unwrap_or_else(|| pluralize(link.pictures.len() as u64, "image", "images"));
-            let (number, until, opened, id) = (link.number, link.until, link.opened, link.id);
-            DecryptedShareLink { number, name, pictures: summary, url, until, rights: link.pictures, opened, id }
-        });
-        Ok(links.collect())
+        let mut links = Vec::new();
+        for link in response.links {
+            let mut decrypted = DecryptedShareLink {
+                number: link.number,
+                name: None,
+                pictures: pluralize(link.pictures.len() as u64, "image", "images"),
+                url: None,
+                until: link.until,
+                rights: link.pictures,
+                opened: link.opened,
+                id: link.id,
+            };
+            if let Some(note) = self.open_note(&link.note) {
+                decrypted.url = Some(format!("{}#{}", response.address, note.secret));
+                decrypted.name = Some(note.name);
+                decrypted.pictures = note.description;
+            }
+            links.push(decrypted);
+        }
+        Ok(links)
     }
 }
 

@@ -1,4 +1,7 @@
-//! Opens a sealed image by spending a view, either online or from a lease.
+//! Opens a sealed (encrypted) image by spending a view, either online or from a lease (views reserved for offline use).
+//!
+//! The cluster charges each request ID only once. The request journal keeps the ID on disk until the image has been
+//! saved or displayed, so that an interrupted view can be retried for free.
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId};
 use image_cloud_base::identity::{UserPrivateKeys, ViewKey};
@@ -130,7 +133,8 @@ impl UserSession {
         Ok(RequestJournalEntry::has_pending_view(&self.identity, image)?)
     }
 
-    /// Whether the last view was denied. If so, the image may open although no views are left.
+    /// Whether the last view request was denied. A delayed copy of that request may have spent a view that was granted
+    /// later. In that case, retrying the request opens the image even if no views are left.
     pub(crate) fn has_denied_view(&self, image: ImageId) -> Result<bool, SharingError> {
         Ok(RequestJournalEntry::has_denied_view(&self.identity, image)?)
     }
@@ -138,12 +142,13 @@ impl UserSession {
     /// Records that an opened image was displayed or saved. Opening it again spends another view.
     pub fn mark_seen(&self, image: ImageId) -> Result<(), SharingError> {
         if self.has_pending_view(image)? {
-            RequestJournalEntry::acquire(&self.identity, image, ImageRightsAction::View, new_request_id())?.close()?;
+            let entry = RequestJournalEntry::acquire(&self.identity, image, ImageRightsAction::View, new_request_id())?;
+            entry.close()?;
         }
         Ok(())
     }
 
-    /// Spends a view and saves the image. If access is denied, saves the Access Denied image instead.
+    /// Spends a view and saves the image. If access is denied, saves the cover (the Access Denied image) instead.
     ///
     /// # Errors
     /// Returns [`SharingError::Denied`], with the path of the saved cover, if access is denied.
@@ -151,9 +156,11 @@ impl UserSession {
         let PreparedImageView { output, file, pending } = prepared;
         let opened = match self.open_image(file).await {
             Err(SharingError::Denied { why, .. }) => {
-                return Err(SharingError::Denied { why, cover: output.write_cover(&file.bytes) });
+                let cover = output.write_cover(&file.bytes);
+                return Err(SharingError::Denied { why, cover });
             }
-            opened => opened?,
+            Err(error) => return Err(error),
+            Ok(opened) => opened,
         };
         let written = output.write(pending, &opened.original, &opened.released, &file.bytes);
         let destination = written.map_err(SharingError::NotKept)?;
@@ -169,27 +176,26 @@ pub fn view_offline(
     prepared: PreparedImageView<'_>,
 ) -> Result<SavedOfflineView, SharingError> {
     let PreparedImageView { output, file, pending } = prepared;
-    let save = |original: &[u8], key: &ViewKey| Ok((output.write(pending, original, key, &file.bytes)?, ()));
-    let (saved, ()) = spend_leased_view(identity, file, save)?;
-    Ok(saved)
+    spend_leased_view(identity, file, |original, key| Ok(output.write(pending, original, key, &file.bytes)?))
 }
 
-/// Unseals an image with its leased key and calls `save`, which returns the destination and anything else. The view is
-/// spent afterwards, so that a full disk costs none.
-pub(super) fn spend_leased_view<T>(
+/// Unseals an image with its leased key and passes it to `save`. The view is spent only after that, so that a full disk
+/// does not cost a view. If the view cannot be spent, the saved file is rolled back.
+pub(super) fn spend_leased_view(
     identity: &UserIdentity,
     file: &SealedImageFile,
-    save: impl FnOnce(&[u8], &ViewKey) -> Result<(OutputDestination, T), SharingError>,
-) -> Result<(SavedOfflineView, T), SharingError> {
+    save: impl FnOnce(&[u8], &ViewKey) -> Result<OutputDestination, SharingError>,
+) -> Result<SavedOfflineView, SharingError> {
+    let leases = ViewLeaseStore::open(identity)?;
     let mut written = None;
-    let unseal_and_save = |key: &ViewKey| {
+    let result = leases.spend(file.image, UnixMillis(unix_millis()), |key| {
         let original = file.open(key)?;
-        let (place, extra) = save(&original, key)?;
+        let place = save(&original, key)?;
         written = Some(place.clone());
-        Ok::<_, SharingError>((place, original.len(), extra))
-    };
-    match ViewLeaseStore::open(identity)?.spend(file.image, UnixMillis(unix_millis()), unseal_and_save) {
-        Ok(((place, bytes, extra), left)) => Ok((SavedOfflineView { place, bytes, left }, extra)),
+        Ok((place, original.len()))
+    });
+    match result {
+        Ok(((place, bytes), left)) => Ok(SavedOfflineView { place, bytes, left }),
         Err(error) => {
             if let Some(place) = written {
                 place.roll_back();

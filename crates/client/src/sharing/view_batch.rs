@@ -1,8 +1,8 @@
 //! Opens several images, and resumes after an interruption.
 //!
-//! A view's request ID has one holder at a time. Until the image is saved, that is the request journal, so any command
-//! can collect a view that was paid for. Afterwards it is the batch's record, so only a repeat of this batch can save
-//! the image again for free.
+//! The cluster charges each request ID only once, so a stored ID opens its image again for free. Until the image is
+//! saved, the ID is in the request journal, where any command can use it. Then the batch *collects* the view: the ID
+//! moves to the batch's record (its progress file), where only a rerun of this batch can use it.
 
 use std::path::{Path, PathBuf};
 
@@ -74,6 +74,7 @@ pub struct ViewBatch<'a> {
     record: BatchRecord<RecordedView>,
 }
 
+/// An image's entry in the batch's record.
 #[derive(Clone, Serialize, Deserialize)]
 struct RecordedView {
     file: SavedFile,
@@ -82,6 +83,7 @@ struct RecordedView {
     is_collected: bool,
 }
 
+/// How a view was spent: by a request to the cluster, or from a lease (views reserved for offline use).
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum Payment {
     Request { id: RequestId, right: Option<ViewBalance> },
@@ -131,10 +133,14 @@ impl<'a> ViewBatch<'a> {
         {
             return self.finish_earlier(file.image, earlier.clone(), output, contents.len());
         }
-        // Both checks come before the view is spent.
+
+        // Check that the input is intact and the directory is writable before spending a view. The output name is a
+        // placeholder, because the original name is unknown until the image is decrypted.
         file.check()?;
         let writer = OutputDestination::Numbered(self.outputs.directory().join("viewable_image")).open()?;
-        if let Some(earlier) = earlier.filter(|earlier| earlier.is_collected) {
+        if let Some(earlier) = earlier
+            && earlier.is_collected
+        {
             return self.save_again(file, earlier.payment, writer, turn).await;
         }
         match self.viewer {
@@ -167,11 +173,16 @@ impl<'a> ViewBatch<'a> {
         file: &SealedImageFile,
         writer: PendingOutputWriter,
     ) -> Result<ViewedImage, SharingError> {
-        let save = |original: &[u8], key: &ViewKey| {
-            self.save(&Unsealed { image: file.image, original, key, payment: Payment::Lease }, writer)
-        };
-        let (saved, recorded) = spend_leased_view(identity, file, save)?;
-        self.collect(file.image, recorded)?;
+        let mut saved_entry = None;
+        let saved = spend_leased_view(identity, file, |original, key| {
+            let unsealed = Unsealed { image: file.image, original, key, payment: Payment::Lease };
+            let (output, recorded) = self.save(&unsealed, writer)?;
+            saved_entry = Some(recorded);
+            Ok(output)
+        })?;
+        if let Some(recorded) = saved_entry {
+            self.collect(file.image, recorded)?;
+        }
         Ok(ViewedImage { output: saved.place, bytes: saved.bytes, left: ViewsLeft::Leased(saved.left) })
     }
 
@@ -183,9 +194,13 @@ impl<'a> ViewBatch<'a> {
         writer: PendingOutputWriter,
         turn: &Turn,
     ) -> Result<ViewedImage, SharingError> {
-        let key = match (self.viewer, payment) {
-            (Viewer::Online(session), Payment::Request { id, .. }) => repeat_request(session, file, id).await?,
-            _ => ViewLeaseStore::open(self.viewer.identity())?.key(file.image, UnixMillis(unix_millis()))?,
+        let key = if let Viewer::Online(session) = self.viewer
+            && let Payment::Request { id, .. } = payment
+        {
+            repeat_request(session, file, id).await?
+        } else {
+            let leases = ViewLeaseStore::open(self.viewer.identity())?;
+            leases.key(file.image, UnixMillis(unix_millis()))?
         };
         let original = file.open(&key)?;
         turn.wait().await;
@@ -213,12 +228,14 @@ impl<'a> ViewBatch<'a> {
                 ViewsLeft::InCluster(right)
             }
             Payment::Lease => {
-                ViewsLeft::Leased(ViewLeaseStore::open(identity)?.views_left(image, UnixMillis(unix_millis()))?)
+                let leases = ViewLeaseStore::open(identity)?;
+                ViewsLeft::Leased(leases.views_left(image, UnixMillis(unix_millis()))?)
             }
         };
         Ok(ViewedImage { output, bytes, left })
     }
 
+    /// Adds the image to the batch's record, and then writes its file.
     fn save(
         &self,
         unsealed: &Unsealed<'_>,
@@ -237,6 +254,7 @@ impl<'a> ViewBatch<'a> {
         Ok((output, recorded))
     }
 
+    /// Durably records that the image was saved, so that its view now belongs to this batch.
     fn collect(&self, image: ImageId, recorded: RecordedView) -> Result<(), SharingError> {
         let recorded = RecordedView { is_collected: true, ..recorded };
         Ok(self.record.note_durably(&image.to_string(), &recorded)?)

@@ -1,4 +1,7 @@
-//! Where a single opened image is saved, or the Access Denied image in its place.
+//! Chooses the output file for a single opened image.
+//!
+//! If the view is denied, the *cover* is saved instead. The cover is a copy of the sealed (encrypted) file, which image
+//! viewers display as an Access Denied image.
 
 use std::path::{Path, PathBuf};
 
@@ -27,7 +30,7 @@ enum OutputFileNaming {
 
 /// The destination of an opened image. The original name and extension are unknown until the image is unsealed.
 pub struct ViewOutputTarget {
-    /// For [`OutputFileNaming::Original`], the default name in the target directory.
+    /// The path given by the user if naming is explicit. Otherwise, the default name in the target directory.
     base_path: PathBuf,
     naming: OutputFileNaming,
     overwrite: OverwritePolicy,
@@ -58,10 +61,14 @@ impl ViewOutputTarget {
     ) -> Result<ViewOutputTarget, OutputWriteError> {
         let (base_path, naming) = match path {
             None => (PathBuf::from(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::Default),
-            Some(directory) if ensure_output_directory(directory)? => {
-                (directory.join(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::OriginalOrCover)
+            Some(path) => {
+                let is_directory = ensure_output_directory(path)?;
+                if is_directory {
+                    (path.join(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::OriginalOrCover)
+                } else {
+                    (path.to_owned(), OutputFileNaming::Explicit)
+                }
             }
-            Some(file) => (file.to_owned(), OutputFileNaming::Explicit),
         };
         Ok(ViewOutputTarget { base_path, naming, overwrite, sealed_path: sealed_path.to_owned() })
     }
@@ -87,6 +94,7 @@ impl ViewOutputTarget {
         Ok(PreparedImageView { output: self, file, pending })
     }
 
+    /// Returns the output path with `extension`. An explicit path keeps its own extension.
     fn path(&self, extension: &str) -> PathBuf {
         if self.naming == OutputFileNaming::Explicit {
             self.base_path.clone()
@@ -95,11 +103,12 @@ impl ViewOutputTarget {
         }
     }
 
-    /// Returns the allocator for a batch of this one image.
+    /// Returns the [`BatchOutputs`] that decides whether `path` may be overwritten. It protects the sealed input.
     fn outputs(&self, path: &Path, sealed: &[u8]) -> BatchOutputs {
-        // A cover from an earlier denial is replaced, unless the input is a pipe: then it may be the only copy.
-        let is_cover = self.sealed_path.is_file() && holds(path, sealed) && !self.is_sealed_input(path);
-        let overwrite = if is_cover { OverwritePolicy::Replace } else { self.overwrite };
+        // A cover from an earlier denial may always be replaced. But if the input is a pipe, what looks like a cover
+        // may be the only copy of the sealed image.
+        let is_earlier_cover = self.sealed_path.is_file() && has_contents(path, sealed) && !self.is_sealed_input(path);
+        let overwrite = if is_earlier_cover { OverwritePolicy::Replace } else { self.overwrite };
         BatchOutputs::new(Path::new(""), overwrite, [self.sealed_path.as_path()])
     }
 
@@ -115,6 +124,7 @@ impl ViewOutputTarget {
         }
     }
 
+    /// Saves the decrypted image under its final name.
     pub(super) fn write(
         &self,
         pending: PendingOutputWriter,
@@ -124,15 +134,22 @@ impl ViewOutputTarget {
     ) -> Result<OutputDestination, OutputWriteError> {
         let publish = |destination: &OutputDestination| pending.publish(original, destination);
         match self.naming {
-            OutputFileNaming::Explicit => publish(&self.outputs(&self.base_path, sealed).check_named(&self.base_path)?),
+            OutputFileNaming::Explicit => {
+                let destination = self.outputs(&self.base_path, sealed).check_named(&self.base_path)?;
+                publish(&destination)
+            }
             OutputFileNaming::Default => {
-                let format = ImageFileFormat::detect(original);
-                let path = self.path(format.map_or("bin", |format| format.extension(&view_key.name)));
+                let extension = match ImageFileFormat::detect(original) {
+                    Some(format) => format.extension(&view_key.name),
+                    None => "bin",
+                };
+                let path = self.path(extension);
                 self.outputs(&path, sealed).save_with(&path, publish)
             }
             OutputFileNaming::Original | OutputFileNaming::OriginalOrCover => {
                 let path = self.base_path.with_file_name(safe_file_name(&view_key.name, original));
-                BatchOutputs::new(Path::new(""), self.overwrite, [self.sealed_path.as_path()]).save_with(&path, publish)
+                let outputs = BatchOutputs::new(Path::new(""), self.overwrite, [self.sealed_path.as_path()]);
+                outputs.save_with(&path, publish)
             }
         }
     }
@@ -151,20 +168,22 @@ impl ViewOutputTarget {
 /// if that file exists. Returns the name of the new file, or `None` if `requested` is a pipe or the image is already
 /// there.
 pub fn save_cover(requested: &Path, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
-    if OutputDestination::check(requested, OverwritePolicy::Replace)?.file().is_none() {
+    let is_stream = OutputDestination::check(requested, OverwritePolicy::Replace)?.file().is_none();
+    if is_stream {
         return Ok(None);
     }
     let path = requested.with_extension("png");
-    if holds(&path, sealed) {
+    if has_contents(&path, sealed) {
         // The file is a cover from an earlier denial, or the sealed input itself.
         return Ok(None);
     }
     // An existing file may be a previously opened image. `--force` allows overwriting it with the original, but not
     // with the cover.
-    Ok(Some(OutputDestination::Numbered(path).write(sealed)?.name()))
+    let written = OutputDestination::Numbered(path).write(sealed)?;
+    Ok(Some(written.name()))
 }
 
-fn holds(path: &Path, contents: &[u8]) -> bool {
+fn has_contents(path: &Path, contents: &[u8]) -> bool {
     let has_same_size = path.metadata().is_ok_and(|file| file.is_file() && file.len() == contents.len() as u64);
     has_same_size && std::fs::read(path).is_ok_and(|found| found == contents)
 }

@@ -16,12 +16,13 @@ use actix_web::body::MessageBody;
 use actix_web::dev::{ServerHandle, ServiceRequest, ServiceResponse};
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use actix_web::middleware::{DefaultHeaders, Next, from_fn};
-use actix_web::{App, Error, HttpResponse, HttpServer, web};
+use actix_web::{App, Error, HttpResponse, HttpServer, Route, web};
 use image_cloud_base::config::secrets::{SecretsError, random_bytes};
 use image_cloud_base::task::spawn;
 use parking_lot::Mutex;
 
 const ACCESS_CODE_HEADER: &str = "x-code";
+const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
 
 /// The number of subsequent ports to try if the requested one is in use.
 const MAX_PORT_FALLBACKS: u16 = 20;
@@ -78,29 +79,25 @@ impl WebPageServer {
         let bytes: [u8; 16] = random_bytes().map_err(|error: SecretsError| io::Error::other(error.to_string()))?;
         let code = data_encoding::HEXLOWER.encode(&bytes);
         let access = web::Data::new(PageAccessGuard { port: local_address.port(), code: code.clone() });
+
         let api = Arc::new(Mutex::new(api));
         let app = move || {
-            let asset_route = |body: &'static str, content_type: &'static str| {
-                web::get().to(move || async move { HttpResponse::Ok().content_type(content_type).body(body) })
-            };
-            let headers = DefaultHeaders::new()
-                .add((header::CONTENT_SECURITY_POLICY, CSP))
-                .add((header::X_CONTENT_TYPE_OPTIONS, "nosniff"))
-                .add((header::REFERRER_POLICY, "no-referrer"))
-                .add((header::CACHE_CONTROL, "no-store"));
+            let api_scope = web::scope("/api").configure(&*api.lock());
+            // Deny by default: this scope matches every request that is not for an asset, however its path is spelled.
+            let protected_scope = web::scope("").wrap(from_fn(require_code)).service(api_scope);
             App::new()
                 .app_data(access.clone())
                 .wrap(from_fn(require_same_origin))
-                .wrap(headers)
+                .wrap(security_headers())
                 .route("/", asset_route(assets.html, "text/html; charset=utf-8"))
                 .route("/style.css", asset_route(assets.style, "text/css; charset=utf-8"))
                 .configure(|config| {
-                    for &(path, source) in [("/script.js", assets.script)].iter().chain(modules) {
-                        config.route(path, asset_route(source, "text/javascript; charset=utf-8"));
+                    config.route("/script.js", asset_route(assets.script, JAVASCRIPT_TYPE));
+                    for &(path, source) in modules {
+                        config.route(path, asset_route(source, JAVASCRIPT_TYPE));
                     }
                 })
-                // Deny by default: this scope matches every other request, however its path is spelled.
-                .service(web::scope("").wrap(from_fn(require_code)).service(web::scope("/api").configure(&*api.lock())))
+                .service(protected_scope)
         };
         let server = HttpServer::new(app).workers(1).disable_signals().shutdown_timeout(1).listen(listener)?.run();
         let handle = server.handle();
@@ -116,6 +113,19 @@ impl Drop for WebPageServer {
     }
 }
 
+fn asset_route(body: &'static str, content_type: &'static str) -> Route {
+    web::get().to(move || async move { HttpResponse::Ok().content_type(content_type).body(body) })
+}
+
+fn security_headers() -> DefaultHeaders {
+    DefaultHeaders::new()
+        .add((header::CONTENT_SECURITY_POLICY, CSP))
+        .add((header::X_CONTENT_TYPE_OPTIONS, "nosniff"))
+        .add((header::REFERRER_POLICY, "no-referrer"))
+        .add((header::CACHE_CONTROL, "no-store"))
+}
+
+/// Binds the first free loopback port, starting at `port`. Port 0 lets the system choose.
 fn listen(port: u16) -> io::Result<TcpListener> {
     let ports = if port == 0 { 0..=0 } else { port..=port.saturating_add(MAX_PORT_FALLBACKS) };
     let mut error = io::Error::other("no port was tried");
@@ -143,17 +153,19 @@ impl PageAccessGuard {
             return Err("unknown host name; hint: open the URL printed in the terminal");
         }
         let is_allowed = |origin: &[u8]| allowed_hosts.iter().any(|host| origin == format!("http://{host}").as_bytes());
-        if !header_value(header::ORIGIN).is_none_or(is_allowed) {
+        if let Some(origin) = header_value(header::ORIGIN)
+            && !is_allowed(origin)
+        {
             return Err("cross-origin requests are not allowed");
         }
         Ok(())
     }
 
     fn check_code(&self, headers: &HeaderMap) -> Result<(), &'static str> {
-        // Hashes are compared in constant time.
-        if headers.get(ACCESS_CODE_HEADER).map(|code| blake3::hash(code.as_bytes()))
-            != Some(blake3::hash(self.code.as_bytes()))
-        {
+        // Compare hashes rather than the codes, because BLAKE3 hashes are compared in constant time.
+        let received = headers.get(ACCESS_CODE_HEADER).map(|code| blake3::hash(code.as_bytes()));
+        let expected = blake3::hash(self.code.as_bytes());
+        if received != Some(expected) {
             return Err("the access code is missing or outdated; hint: open the URL printed in the terminal");
         }
         Ok(())

@@ -1,8 +1,11 @@
 //! Encrypts the images that an edit adds, and finds the album's images that they replace.
+//!
+//! To *seal* an original is to encrypt it into a file with its own image ID. The *catalog* is this machine's list of
+//! sealed files. It has the hash of each original, so an unchanged original is not sealed twice.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::ImageId;
 
@@ -20,95 +23,170 @@ pub struct AddedImage<'a> {
     pub original: Option<&'a ImageSource>,
 }
 
+/// The result of sealing one input.
+struct SealOutcome<'a> {
+    image: ImageId,
+    /// `None` if the album already has the image, and its file is intact.
+    added: Option<AddedImage<'a>>,
+    replaced: Vec<ReplacedImage>,
+}
+
+struct ReplacedImage {
+    image: ImageId,
+    /// What the report calls the old image: "version" if the original was edited, or "copy" if it was sealed again.
+    noun: &'static str,
+}
+
+/// Indexes of the images that were sealed before this edit.
+struct KnownImages<'a> {
+    in_album: SealedImageIndex,
+    in_catalog: SealedImageIndex,
+    /// The album's images by normalized name.
+    by_name: BTreeMap<String, Vec<&'a CatalogEntry>>,
+}
+
 impl AlbumContext<'_> {
     /// Seals the images without granting views, so that an interruption leaves no access outside the album. Adds them
-    /// to `changes`, and the images that they replace also to `removals`.
+    /// to `changes`. Each image that they replace is recorded in both `changes` and `removals`.
     pub async fn seal_images<'s>(
         &mut self,
         sources: &'s [ImageSource],
         changes: &mut Changes,
         removals: &mut Vec<AlbumRemoval>,
     ) -> Result<BTreeMap<ImageId, AddedImage<'s>>, ShareError> {
-        let (sharer, identity) = (self.sharer, &self.sharer.session.identity);
+        let sharer = self.sharer;
         // The album's expiry applies to links only.
         let request = ShareRequest { expires_in: None, ..sharer.request.clone() };
         let sealer = Sharer::new(sharer.session, &request, &|_| ());
+        let known = self.known_images();
+        let sources = ImageSource::distinct(sources);
+        let seal = async |source: &&'s ImageSource| self.seal_image(source, &sealer, &known).await;
+        let results = sharer.for_each(&sources, seal).await?;
+        changes.add_images.extend(results.iter().flatten().map(|outcome| outcome.image));
+
+        let mut added = BTreeMap::new();
+        for (source, result) in sources.iter().zip(results) {
+            let outcome = match result {
+                Ok(outcome) => outcome,
+                Err(error) => {
+                    sharer.fail(Some(source.label()), error);
+                    continue;
+                }
+            };
+            record_replacements(source, &outcome, changes, removals);
+            if let Some(details) = outcome.added {
+                added.insert(outcome.image, details);
+            }
+            if let Some(entry) = sharer.session.identity.catalog_entry(outcome.image)? {
+                self.catalog.insert(outcome.image, entry);
+            }
+        }
+        Ok(added)
+    }
+
+    fn known_images(&self) -> KnownImages<'_> {
         let in_album = SealedImageIndex::new(self.entries().into_iter().cloned());
         let in_catalog = SealedImageIndex::new(self.catalog.values().cloned());
         let mut by_name: BTreeMap<String, Vec<&CatalogEntry>> = BTreeMap::new();
         for entry in self.entries() {
             by_name.entry(normalize_name(&entry.name)).or_default().push(entry);
         }
-        let sources = ImageSource::distinct(sources);
-        let album = &self.record.album;
-        let seal = async |source: &&'s ImageSource| {
-            let _namesakes = sealer.wait_for_namesakes(source).await;
-            let contents = source.read(&request.limits).await?;
-            let hash = OriginalImageHash::from_bytes(&contents);
-            let is_original = !image_cloud_image::has_sealed_prefix(&contents);
-            let mut replaced = Vec::new();
-            for entry in by_name.get(&normalize_name(&source.name)).into_iter().flatten() {
-                let is_edited = is_original && entry.original.as_ref().is_some_and(|original| *original != hash);
-                if is_edited && was_sealed_from(sharer, entry, source).await {
-                    replaced.push((entry.image, "version"));
+        KnownImages { in_album, in_catalog, by_name }
+    }
+
+    /// Seals one input with `sealer`, unless the album already has it.
+    async fn seal_image<'s>(
+        &self,
+        source: &'s ImageSource,
+        sealer: &Sharer<'_>,
+        known: &KnownImages<'_>,
+    ) -> Result<SealOutcome<'s>, ShareError> {
+        // Inputs with the same output name take turns, so that their files are numbered in order.
+        let _name_lock = sealer.wait_for_namesakes(source).await;
+        let contents = source.read(&sealer.request.limits).await?;
+        let hash = OriginalImageHash::from_bytes(&contents);
+        let is_original = !image_cloud_image::has_sealed_prefix(&contents);
+
+        // An edited original replaces the images that were sealed from its earlier versions.
+        let mut replaced = Vec::new();
+        if is_original && let Some(same_name) = known.by_name.get(&normalize_name(&source.name)) {
+            for entry in same_name {
+                let is_edited = entry.original.as_ref().is_some_and(|original| *original != hash);
+                if is_edited && was_sealed_from(self.sharer, entry, source).await {
+                    replaced.push(ReplacedImage { image: entry.image, noun: "version" });
                 }
-            }
-            let mut known = in_album.get(&hash).to_vec();
-            known.sort_by_key(|entry| entry.name != source.name);
-            for entry in &known {
-                if is_sealed_at(sharer, entry, entry.file.as_deref()).await {
-                    return Ok((entry.image, None, replaced));
-                }
-            }
-            let sealed = sealer.seal_or_reuse(source, contents, &BTreeMap::new(), &in_catalog).await?;
-            let image = sealed.file.image;
-            // Recipients who are added later get the same preview.
-            if sealed.metadata.preview.is_some() {
-                let metadata = PreviewMetadata { album: Some(album.name.clone()), ..sealed.metadata };
-                identity.save_preview_metadata(image, &metadata)?;
-            }
-            // A new file replaces the album's image if that image's file was deleted or overwritten.
-            replaced
-                .extend(known.first().filter(|_| !album.pictures.contains(&image)).map(|entry| (entry.image, "copy")));
-            let original = is_original.then_some(*source);
-            Ok::<_, ShareError>((image, Some(AddedImage { shared: sealed.shared, original }), replaced))
-        };
-        let results = sharer.for_each(&sources, seal).await?;
-        changes.add_images.extend(results.iter().flatten().map(|(image, ..)| *image));
-        let mut added = BTreeMap::new();
-        for (source, result) in sources.iter().zip(results) {
-            match result {
-                Ok((image, details, replaced)) => {
-                    // An image that is also added under another name was renamed, not edited.
-                    for (old, kind) in replaced.into_iter().filter(|(old, _)| !changes.add_images.contains(old)) {
-                        if let Entry::Vacant(entry) = changes.replace_images.entry(old) {
-                            entry.insert(image);
-                            let selector = format!("the previous {kind} of {}", source.name);
-                            removals.push(AlbumRemoval::Image { selector, image: old });
-                        }
-                    }
-                    added.extend(details.map(|details| (image, details)));
-                    self.catalog.extend(identity.catalog_entry(image)?.map(|entry| (image, entry)));
-                }
-                Err(error) => sharer.fail(Some(source.label()), error),
             }
         }
-        Ok(added)
+
+        // Reuse an album image with the same contents. Those that also have the same name sort first.
+        let mut same_contents = known.in_album.get(&hash).to_vec();
+        same_contents.sort_by_key(|entry| entry.name != source.name);
+        for entry in &same_contents {
+            if is_sealed_at(self.sharer, entry, entry.file.as_deref()).await {
+                return Ok(SealOutcome { image: entry.image, added: None, replaced });
+            }
+        }
+
+        let sealed = sealer.seal_or_reuse(source, contents, &BTreeMap::new(), &known.in_catalog).await?;
+        let image = sealed.file.image;
+        let album = &self.record.album;
+        // Cache the preview, so that recipients who are added later get the same one.
+        if sealed.metadata.preview.is_some() {
+            let metadata = PreviewMetadata { album: Some(album.name.clone()), ..sealed.metadata };
+            sealer.session.identity.save_preview_metadata(image, &metadata)?;
+        }
+        // A new file replaces the album's image if that image's file was deleted or overwritten.
+        if !album.pictures.contains(&image)
+            && let Some(entry) = same_contents.first()
+        {
+            replaced.push(ReplacedImage { image: entry.image, noun: "copy" });
+        }
+        let added = AddedImage { shared: sealed.shared, original: is_original.then_some(source) };
+        Ok(SealOutcome { image, added: Some(added), replaced })
     }
 }
 
-/// Whether an image with the name of `source` was sealed from that path. A sealed file is saved next to its original,
-/// and moves with the folder.
+/// Records the images that `source` replaces. If several inputs replace the same image, the first one wins.
+fn record_replacements(
+    source: &ImageSource,
+    outcome: &SealOutcome<'_>,
+    changes: &mut Changes,
+    removals: &mut Vec<AlbumRemoval>,
+) {
+    for old in &outcome.replaced {
+        // An image that is also added under another name was renamed, not edited.
+        if changes.add_images.contains(&old.image) {
+            continue;
+        }
+        if let Entry::Vacant(entry) = changes.replace_images.entry(old.image) {
+            entry.insert(outcome.image);
+            let selector = format!("the previous {} of {}", old.noun, source.name);
+            removals.push(AlbumRemoval::Image { selector, image: old.image });
+        }
+    }
+}
+
+/// Whether `entry` was sealed from `source`, and not from a file with the same name in another folder. A sealed file
+/// is saved next to its original, so this checks whether the two are in the same folder.
 async fn was_sealed_from(sharer: &Sharer<'_>, entry: &CatalogEntry, source: &ImageSource) -> bool {
-    let directory = |path: &Path| std::path::absolute(path).ok()?.parent()?.canonicalize().ok();
-    let Some((path, file)) = source.path().zip(entry.file.as_deref()) else { return false };
-    if directory(path).is_some_and(|source| Some(source) == directory(file)) {
+    let Some(source_path) = source.path() else { return false };
+    let Some(sealed_path) = &entry.file else { return false };
+    if let Some(directory) = canonical_parent(source_path)
+        && canonical_parent(sealed_path) == Some(directory)
+    {
         return true;
     }
-    let moved = file.file_name().map(|name| path.with_file_name(name));
-    !file.exists() && is_sealed_at(sharer, entry, moved.as_deref()).await
+    // If the folder was moved, the recorded path is gone, but the sealed file is still next to the original.
+    let moved_path = sealed_path.file_name().map(|name| source_path.with_file_name(name));
+    !sealed_path.exists() && is_sealed_at(sharer, entry, moved_path.as_deref()).await
 }
 
+fn canonical_parent(path: &Path) -> Option<PathBuf> {
+    let absolute = std::path::absolute(path).ok()?;
+    absolute.parent()?.canonicalize().ok()
+}
+
+/// Whether the file at `path` holds the sealed image of `entry`.
 async fn is_sealed_at(sharer: &Sharer<'_>, entry: &CatalogEntry, path: Option<&Path>) -> bool {
     let Some(path) = path else { return false };
     sharer.read_sealed(path).await.is_some_and(|file| file.image == entry.image)

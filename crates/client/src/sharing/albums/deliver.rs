@@ -1,4 +1,10 @@
-//! Executes the part of a plan that gives access: grants, offers and links. Each image fails alone.
+//! Executes the part of a plan that gives access: grants, offers and links.
+//!
+//! A user needs a *grant*, which sets their views of an image, and an *offer*, which puts the image in their inbox. A
+//! share link instead holds its own *copy* of each image, with a separate image ID.
+//!
+//! If one image fails, the others are still delivered. A plan also includes work that earlier edits left undone, and
+//! failures of that work are only warnings. A recipient or link is *named* if the current edit lists it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -13,7 +19,7 @@ use parking_lot::Mutex;
 use super::add::AddedImage;
 use super::observe::AlbumContext;
 use super::permission::Allowance;
-use super::plan::{Changes, Holder, LinkUpdate, Plan};
+use super::plan::{Changes, Holder, LinkUpdate, PermissionKey, Plan};
 use super::record::AlbumRecord;
 use crate::api::new_request_id;
 use crate::sharing::names::fold_name;
@@ -38,8 +44,24 @@ struct LinkUpload<'a> {
     update: &'a LinkUpdate,
     draft: LinkDraft<'a>,
     wanted: BTreeSet<ImageId>,
-    /// The link's copy of each uploaded image, and the warnings about it.
-    copies: Mutex<BTreeMap<ImageId, (ImageId, Vec<ShareWarning>)>>,
+    /// The link's copy of each uploaded image.
+    copies: Mutex<BTreeMap<ImageId, UploadedCopy>>,
+}
+
+struct UploadedCopy {
+    id: ImageId,
+    warnings: Vec<ShareWarning>,
+}
+
+struct PendingOffer {
+    image: ImageId,
+    recipients: Vec<String>,
+}
+
+/// The state that concurrent offers share.
+struct OfferProgress<'a> {
+    record: &'a mut AlbumRecord,
+    offered_images: usize,
 }
 
 impl AlbumDelivery<'_> {
@@ -50,7 +72,9 @@ impl AlbumDelivery<'_> {
                 self.sharer.warn(ShareWarning::LinkListNotUpdated { link: link.number, reason: error.to_string() });
             }
         }
-        self.grant_and_offer(plan, &mut record).await?;
+        let failed_grants = self.grant_views(plan).await?;
+        let offers = pending_offers(plan, &failed_grants);
+        self.send_offers(&offers, &plan.album.album.readers, &mut record).await?;
         self.update_links(&plan.update_links, &mut record).await
     }
 
@@ -62,14 +86,16 @@ impl AlbumDelivery<'_> {
         Ok(self.sharer.session.identity.save_album_record(record)?)
     }
 
-    /// Reports a failure, or a warning if only an earlier edit asked for the work.
+    /// Reports a failure if the current edit requested the work or added the image, and a warning otherwise.
     fn fail(&self, image: Option<ImageId>, error: ShareError, is_requested: bool) {
-        let is_requested = is_requested || image.is_some_and(|image| self.changes.add_images.contains(&image));
-        let image = image.map(|image| self.context.image_name(image));
-        if is_requested {
-            return self.sharer.fail(image, error);
+        let is_added = image.is_some_and(|image| self.changes.add_images.contains(&image));
+        let image_name = image.map(|image| self.context.image_name(image));
+        if is_requested || is_added {
+            self.sharer.fail(image_name, error);
+        } else {
+            let reason = ShareFailure { image: image_name, error }.to_string();
+            self.sharer.warn(ShareWarning::AlbumIncomplete { reason });
         }
-        self.sharer.warn(ShareWarning::AlbumIncomplete { reason: ShareFailure { image, error }.to_string() });
     }
 
     /// Removes the copies that are already revoked from a link's image list, which frees their storage.
@@ -78,14 +104,16 @@ impl AlbumDelivery<'_> {
         let retained: BTreeSet<&ImageId> = state.copies.values().collect();
         let mut editor = self.sharer.session.edit_share_link(link, state.views).await?;
         editor.retain(|copy| retained.contains(&copy));
-        if editor.commit().await?.is_list_outdated {
+        let committed = editor.commit().await?;
+        if committed.is_list_outdated {
             self.sharer.warn(ShareWarning::LinkListOutdated { link: link.number });
         }
         Ok(())
     }
 
     async fn set_quota(&self, image: ImageId, user: UserId, left: u64) -> Result<(), ShareError> {
-        let (action, limits) = (ImageRightsAction::SetQuota { user, left }, &self.sharer.request.limits);
+        let action = ImageRightsAction::SetQuota { user, left };
+        let limits = &self.sharer.request.limits;
         self.sharer.session.act_by_id(image, action, new_request_id(), limits).await?;
         Ok(())
     }
@@ -95,49 +123,75 @@ impl AlbumDelivery<'_> {
         user.ok_or_else(|| ShareError::RecipientGone { user: name.to_owned(), album: self.album().to_owned() })
     }
 
-    async fn grant_and_offer(&self, plan: &Plan, record: &mut AlbumRecord) -> Result<(), ShareError> {
-        let is_named = |recipient: &String| self.changes.set_recipients.contains_key(recipient);
+    fn is_named(&self, recipient: &str) -> bool {
+        self.changes.set_recipients.contains_key(recipient)
+    }
+
+    /// Grants the planned views, and returns the grants that failed.
+    async fn grant_views(&self, plan: &Plan) -> Result<BTreeSet<PermissionKey>, ShareError> {
         let results = self.sharer.for_each(&plan.grant, async |((holder, image), left)| match holder {
             Holder::User(name) => self.set_quota(*image, self.user(name)?.id, *left).await,
             Holder::Link(id) => self.set_quota(*image, *id, *left).await,
         });
-        let mut ungranted = BTreeSet::new();
-        for ((key, _), result) in plan.grant.iter().zip(results.await?) {
+        let mut failed = BTreeSet::new();
+        for ((permission, _), result) in plan.grant.iter().zip(results.await?) {
             if let Err(error) = result {
-                self.fail(Some(key.1), error, matches!(&key.0, Holder::User(name) if is_named(name)));
-                ungranted.insert(key);
+                let (holder, image) = permission;
+                let is_requested = matches!(holder, Holder::User(name) if self.is_named(name));
+                self.fail(Some(*image), error, is_requested);
+                failed.insert(permission.clone());
             }
         }
-        let granted = |(image, recipients): (&ImageId, &Vec<String>)| {
-            let granted =
-                recipients.iter().filter(|name| !ungranted.contains(&(Holder::User(name.to_string()), *image)));
-            let granted: Vec<String> = granted.cloned().collect();
-            (granted.is_empty() == recipients.is_empty()).then_some((*image, granted))
-        };
-        let offers: Vec<(ImageId, Vec<String>)> = plan.offer.iter().filter_map(granted).collect();
-        let progress = Mutex::new((record, 0_usize));
-        let offer = async |(image, recipients): &(ImageId, Vec<String>)| {
-            let shared = self.offer(*image, recipients, &plan.album.album.readers).await?;
-            let (record, offered) = &mut *progress.lock();
-            for name in recipients {
-                record.state.pending_offers.remove(&(name.clone(), *image));
-            }
-            *offered += 1;
-            if offered.is_multiple_of(CHECKPOINT_INTERVAL) {
-                self.save(record)?;
-            }
-            Ok(shared)
-        };
-        let report =
-            |(image, recipients): &(ImageId, Vec<String>), result: Result<SharedImage, ShareError>| match result {
-                Ok(shared) => self.sharer.report_image(shared),
-                Err(error) => self.fail(Some(*image), error, recipients.iter().any(is_named)),
-            };
-        let finished = self.sharer.report_each(&offers, offer, report).await;
-        self.save(progress.into_inner().0)?;
+        Ok(failed)
+    }
+
+    /// Sends the offers concurrently. Saves the progress even if an error stops them.
+    async fn send_offers(
+        &self,
+        offers: &[PendingOffer],
+        quotas: &BTreeMap<String, u64>,
+        record: &mut AlbumRecord,
+    ) -> Result<(), ShareError> {
+        let progress = Mutex::new(OfferProgress { record, offered_images: 0 });
+        let finished = self
+            .sharer
+            .report_each(
+                offers,
+                async |offer| {
+                    let shared = self.offer(offer.image, &offer.recipients, quotas).await?;
+                    self.record_offer(offer, &mut progress.lock())?;
+                    Ok(shared)
+                },
+                |offer, result| self.report_offer(offer, result),
+            )
+            .await;
+        self.save(progress.into_inner().record)?;
         finished
     }
 
+    /// Marks an offer as sent, and saves the album at each checkpoint.
+    fn record_offer(&self, offer: &PendingOffer, progress: &mut OfferProgress<'_>) -> Result<(), ShareError> {
+        for name in &offer.recipients {
+            progress.record.state.pending_offers.remove(&(name.clone(), offer.image));
+        }
+        progress.offered_images += 1;
+        if progress.offered_images.is_multiple_of(CHECKPOINT_INTERVAL) {
+            self.save(progress.record)?;
+        }
+        Ok(())
+    }
+
+    fn report_offer(&self, offer: &PendingOffer, result: Result<SharedImage, ShareError>) {
+        match result {
+            Ok(shared) => self.sharer.report_image(shared),
+            Err(error) => {
+                let is_requested = offer.recipients.iter().any(|name| self.is_named(name));
+                self.fail(Some(offer.image), error, is_requested);
+            }
+        }
+    }
+
+    /// Offers one image to the users in `names`. `quotas` has each user's views per image.
     async fn offer(
         &self,
         image: ImageId,
@@ -145,20 +199,18 @@ impl AlbumDelivery<'_> {
         quotas: &BTreeMap<String, u64>,
     ) -> Result<SharedImage, ShareError> {
         let added = self.added.get(&image).map(|added| added.shared.clone());
-        if let Some(shared) = added.clone().filter(|_| names.is_empty()) {
+        if names.is_empty()
+            && let Some(shared) = added
+        {
             return Ok(shared);
         }
-        let recipient = |name: &String| Ok::<_, ShareError>((self.user(name)?.clone(), quotas[name]));
-        let recipients: Vec<(User, u64)> = names.iter().map(recipient).collect::<Result<_, _>>()?;
+        let mut recipients = Vec::new();
+        for name in names {
+            recipients.push((self.user(name)?.clone(), quotas[name]));
+        }
+
         let (file, path) = self.read_sealed(image).await?;
-        let cached = self.sharer.session.identity.preview_metadata(image);
-        let preview =
-            cached.filter(|cached| cached.album.as_deref() == Some(self.album())).and_then(|cached| cached.preview);
-        let metadata = PreviewMetadata {
-            name: Some(self.context.image_name(image)),
-            album: Some(self.album().to_owned()),
-            preview,
-        };
+        let metadata = self.preview_metadata(image);
         let shared = match added {
             Some(shared) => shared,
             None => {
@@ -169,14 +221,27 @@ impl AlbumDelivery<'_> {
         };
         let mut sealed = SealedImage { file, shared, metadata };
         self.sharer.offer(&mut sealed, &recipients).await?;
+
+        // Close the earlier offers whose stored image the cluster has lost. Offering again renews an open offer under
+        // the same number, but an offer that was already fetched stays beside the new one.
         for offer in &sealed.shared.offers {
-            // An offer that was already fetched is not renewed, but replaced.
-            let lost = self.context.lost_offers.get(&(offer.user.clone(), image)).into_iter().flatten();
-            for number in lost.filter(|number| Some(**number) != offer.number) {
-                self.sharer.session.send_inbox_request(&InboxRequest::Close { number: *number }).await?;
+            let Some(lost_numbers) = self.context.lost_offers.get(&(offer.user.clone(), image)) else { continue };
+            for &number in lost_numbers {
+                if offer.number != Some(number) {
+                    self.sharer.session.send_inbox_request(&InboxRequest::Close { number }).await?;
+                }
             }
         }
         Ok(sealed.shared)
+    }
+
+    /// Returns what recipients see before they open the image. A cached preview is used only if it is for this album.
+    fn preview_metadata(&self, image: ImageId) -> PreviewMetadata {
+        let preview = match self.sharer.session.identity.preview_metadata(image) {
+            Some(cached) if cached.album.as_deref() == Some(self.album()) => cached.preview,
+            _ => None,
+        };
+        PreviewMetadata { name: Some(self.context.image_name(image)), album: Some(self.album().to_owned()), preview }
     }
 
     async fn read_sealed(&self, image: ImageId) -> Result<(SealedImageFile, PathBuf), ShareError> {
@@ -201,13 +266,15 @@ impl AlbumDelivery<'_> {
             let copy = self.link_copy(*image).await?;
             for upload in links_of(*image) {
                 let id = self.sharer.upload(&upload.draft, &copy).await?;
-                upload.copies.lock().insert(*image, (id, self.sharer.warn_about(&copy)));
+                upload.copies.lock().insert(*image, UploadedCopy { id, warnings: self.sharer.warn_about(&copy) });
             }
             Ok(())
         });
         for (image, result) in images.iter().zip(results.await?) {
-            let is_requested = links_of(*image).any(|upload| upload.update.is_named);
-            result.unwrap_or_else(|error| self.fail(Some(*image), error, is_requested));
+            if let Err(error) = result {
+                let is_requested = links_of(*image).any(|upload| upload.update.is_named);
+                self.fail(Some(*image), error, is_requested);
+            }
         }
         for upload in uploads {
             self.commit_link(upload, record).await?;
@@ -226,13 +293,7 @@ impl AlbumDelivery<'_> {
                 || self.changes.preview.is_some()
                 || update.add.iter().any(|image| self.changes.add_images.contains(image));
             if !update.omitted.is_empty() {
-                let names = format_list(update.omitted.iter().map(|image| self.context.image_name(*image)));
-                let reason = format!(
-                    "the new link for {} omits {names}, which you revoked or let expire; hint: to share an image \
-                     again, remove it from the album and add it again",
-                    update.recipient.name
-                );
-                self.sharer.warn(ShareWarning::StillRevoked { reason });
+                self.warn_about_omitted_images(update);
             }
             let draft = match update.id.and_then(|id| self.context.link(id)) {
                 Some(link) => self.draft_link_change(link, update).await,
@@ -245,16 +306,34 @@ impl AlbumDelivery<'_> {
                     continue;
                 }
             };
-            // An outdated node may have kept removed images in the link's list.
-            let state = record.state.links.get(&draft.editor.id());
-            let retained: BTreeSet<&ImageId> = state.into_iter().flat_map(|state| state.copies.values()).collect();
+
+            // Keep only the recorded copies, because an outdated node may have left removed images in the link's list.
+            let retained: BTreeSet<&ImageId> = match record.state.links.get(&draft.editor.id()) {
+                Some(state) => state.copies.values().collect(),
+                None => BTreeSet::new(),
+            };
             draft.editor.retain(|copy| retained.contains(&copy));
-            let room = draft.editor.check_room(update.add.len());
-            let wanted = update.add.iter().copied().filter(|_| room.is_ok()).collect();
-            room.unwrap_or_else(|error| self.fail(None, error.into(), is_requested));
+
+            let wanted = match draft.editor.check_room(update.add.len()) {
+                Ok(()) => update.add.iter().copied().collect(),
+                Err(error) => {
+                    self.fail(None, error.into(), is_requested);
+                    BTreeSet::new()
+                }
+            };
             uploads.push(LinkUpload { update, draft, wanted, copies: Mutex::default() });
         }
         Ok(uploads)
+    }
+
+    fn warn_about_omitted_images(&self, update: &LinkUpdate) {
+        let names = format_list(update.omitted.iter().map(|image| self.context.image_name(*image)));
+        let reason = format!(
+            "the new link for {} omits {names}, which you revoked or let expire; hint: to share an image \
+             again, remove it from the album and add it again",
+            update.recipient.name
+        );
+        self.sharer.warn(ShareWarning::StillRevoked { reason });
     }
 
     async fn draft_link_change(
@@ -262,8 +341,8 @@ impl AlbumDelivery<'_> {
         link: &DecryptedShareLink,
         update: &LinkUpdate,
     ) -> Result<LinkDraft<'_>, ShareError> {
-        let (session, views) = (self.sharer.session, update.recipient.views);
-        let mut editor = session.open_share_link(link, views, update.replaces_list).await?;
+        let views = update.recipient.views;
+        let mut editor = self.sharer.session.open_share_link(link, views, update.replaces_list).await?;
         if update.resets_views {
             editor.set_views(views)?;
         }
@@ -275,65 +354,127 @@ impl AlbumDelivery<'_> {
     async fn link_copy(&self, image: ImageId) -> Result<ShareLinkImageCopy, ShareError> {
         let original = match self.added.get(&image).and_then(|added| added.original) {
             Some(source) => source.read(&self.sharer.request.limits).await?,
-            None => self.sharer.session.open_as_owner(&self.read_sealed(image).await?.0).await?.into(),
+            None => {
+                let (file, _path) = self.read_sealed(image).await?;
+                self.sharer.session.open_as_owner(&file).await?.into()
+            }
         };
         self.sharer.link_copy_of_original(&self.context.image_name(image), original).await
     }
 
     async fn commit_link(&self, upload: LinkUpload<'_>, record: &mut AlbumRecord) -> Result<(), ShareError> {
         let LinkUpload { update, mut draft, copies, .. } = upload;
-        let (id, copies) = (draft.editor.id(), copies.into_inner());
+        let id = draft.editor.id();
+        let copies = copies.into_inner();
         let is_new = update.id != Some(id);
-        if (is_new || update.replaces_list) && copies.is_empty() && !update.add.is_empty() {
-            // The failures that were reported explain why there is no link, or no new list.
+        let starts_empty = is_new || update.replaces_list;
+        let all_uploads_failed = copies.is_empty() && !update.add.is_empty();
+        if starts_empty && all_uploads_failed {
+            // Do not commit a link without images. The failed uploads have already been reported.
             return Ok(());
         }
+
         // Record the link and its copies first, so that the next edit finds them even if this one is interrupted.
+        let inherited_views = self.record_link(update, &mut draft, &copies, record)?;
+        self.save(record)?;
+
+        let images: Vec<ImageId> = copies.keys().copied().collect();
+        let warnings = copies.into_values().flat_map(|copy| copy.warnings).collect();
+        let link = self.sharer.commit_link(draft, warnings).await?;
+
+        // Try every copy before returning the first error.
+        let mut results = Vec::new();
+        for (copy, left) in inherited_views {
+            results.push(self.set_quota(copy, id, left).await);
+        }
+        for result in results {
+            result?;
+        }
+
+        self.sharer.session.identity.save_album_link_id(&record.album, link.number, id)?;
+        record.list_link(link.number, id);
+        self.save(record)?;
+        self.report_link(update, link, images, is_new);
+        Ok(())
+    }
+
+    /// Writes a link and its new `copies` to `record`, and removes the copies that they replace from `draft`.
+    ///
+    /// A commit gives all new copies the same views, but a replacement must inherit the views of the copy it replaces.
+    /// Returns those replacements and their views, which the caller sets after the commit.
+    fn record_link(
+        &self,
+        update: &LinkUpdate,
+        draft: &mut LinkDraft<'_>,
+        copies: &BTreeMap<ImageId, UploadedCopy>,
+        record: &mut AlbumRecord,
+    ) -> Result<Vec<(ImageId, u64)>, ShareError> {
+        let id = draft.editor.id();
         let state = record.state.links.entry(id).or_default();
         state.name = fold_name(&update.recipient.name);
         state.allowances.extend(update.omitted.iter().map(|image| (*image, Allowance::Revoked)));
         state.views = update.recipient.views;
         state.until = Some(draft.until);
-        state.copies.retain(|_, _| !update.replaces_list);
-        let (full, mut limited) = (ViewBalance::with_views(state.views.unwrap_or(MAX_VIEWS)), Vec::new());
-        for (image, (copy, _)) in &copies {
-            if let Some(lost) = state.copies.insert(*image, *copy) {
-                draft.editor.remove(lost);
+        if update.replaces_list {
+            state.copies.clear();
+        }
+
+        let initial_balance = ViewBalance::with_views(state.views.unwrap_or(MAX_VIEWS));
+        let mut inherited_views = Vec::new();
+        for (image, copy) in copies {
+            let previous_copy = state.copies.insert(*image, copy.id);
+            if let Some(previous_copy) = previous_copy {
+                draft.editor.remove(previous_copy);
             }
-            // A link gives all new copies the same views, so a replacement gets those of its predecessor afterwards.
-            if let Some(allowance) = state.allowances.get(image).filter(|allowance| **allowance != Allowance::of(full))
+            if let Some(&allowance) = state.allowances.get(image)
+                && allowance != Allowance::of(initial_balance)
             {
-                self.sharer.session.identity.note_permission(*copy, id, allowance.applied_to(full))?;
-                limited.push((*copy, allowance.views()));
+                self.sharer.session.identity.note_permission(copy.id, id, allowance.applied_to(initial_balance))?;
+                inherited_views.push((copy.id, allowance.views()));
             }
         }
-        self.save(record)?;
-        let images: Vec<ImageId> = copies.keys().copied().collect();
-        let warnings = copies.into_values().flat_map(|(_, warnings)| warnings).collect();
-        let link = self.sharer.commit_link(draft, warnings).await?;
-        let mut results = Vec::new();
-        for (copy, left) in limited {
-            results.push(self.set_quota(copy, id, left).await);
+        Ok(inherited_views)
+    }
+
+    /// Reports a committed link, its warnings, and the `images` that were added to it.
+    fn report_link(&self, update: &LinkUpdate, link: SharedLink, images: Vec<ImageId>, is_new: bool) {
+        for warning in &link.warnings {
+            self.sharer.warn(warning.clone());
         }
-        results.into_iter().collect::<Result<(), _>>()?;
-        self.sharer.session.identity.save_album_link_id(&record.album, link.number, id)?;
-        record.list_link(link.number, id);
-        self.save(record)?;
-        link.warnings.iter().for_each(|warning| self.sharer.warn(warning.clone()));
-        // Adding images with a preview is not primarily about links, so the warning is enough in that case.
+        // Previews are stored in the link's image list. If the list could not be updated, an edit that is meant to
+        // change the previews has failed. For an edit that adds images, the warning is enough.
         let is_preview_edit = self.changes.preview.is_some() && self.changes.add_images.is_empty();
         if is_preview_edit && link.warnings.contains(&ShareWarning::LinkListOutdated { link: link.number }) {
             let error = SharingError::LinkNeedsUpgrade { change: "change the previews of a share link" };
             self.sharer.fail(None, error.into());
         }
         if update.is_named {
-            let changed = if update.resets_views { LinkChange::Reset } else { LinkChange::Renewed };
-            let change = if is_new { LinkChange::Created } else { changed };
+            let change = if is_new {
+                LinkChange::Created
+            } else if update.resets_views {
+                LinkChange::Reset
+            } else {
+                LinkChange::Renewed
+            };
             self.sharer.report_link(SharedLink { change, ..link.clone() });
         }
         if !is_new && !images.is_empty() {
             self.sharer.report_link(SharedLink { change: LinkChange::Extended(images), ..link });
         }
-        Ok(())
     }
+}
+
+/// Returns the planned offers, without the recipients whose grant failed.
+fn pending_offers(plan: &Plan, failed_grants: &BTreeSet<PermissionKey>) -> Vec<PendingOffer> {
+    let mut offers = Vec::new();
+    for (&image, planned) in &plan.offer {
+        let mut recipients = planned.clone();
+        recipients.retain(|name| !failed_grants.contains(&(Holder::User(name.clone()), image)));
+        // An image that never had recipients stays in the list, so that it is reported as added.
+        let all_grants_failed = recipients.is_empty() && !planned.is_empty();
+        if !all_grants_failed {
+            offers.push(PendingOffer { image, recipients });
+        }
+    }
+    offers
 }

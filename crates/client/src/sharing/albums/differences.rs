@@ -1,4 +1,7 @@
 //! Describes where the cluster differs from an album.
+//!
+//! The differences come from planning an edit that changes nothing: any work in that plan is a repair. A *holder* is a
+//! user or a share link that has permissions for an image.
 
 use std::collections::BTreeSet;
 
@@ -51,8 +54,12 @@ impl AlbumContext<'_> {
         for id in &plan.close_links {
             lines.push(format!("{} was closed, but is open in the cluster", self.link_name(*id)));
         }
-        for ((kind, holder), images) in plan.differences.iter().filter(|((kind, _), _)| kinds.contains(kind)) {
-            let (holder, images) = (self.holder_name(holder), self.image_names(images));
+        for ((kind, holder), images) in &plan.differences {
+            if !kinds.contains(kind) {
+                continue;
+            }
+            let holder = self.holder_name(holder);
+            let images = self.image_names(images);
             lines.push(match kind {
                 Difference::Excess => format!("{holder} has views of {images} that you revoked"),
                 Difference::Lost => format!("the cluster has lost {images} for {holder}"),
@@ -61,8 +68,12 @@ impl AlbumContext<'_> {
                 }
             });
         }
-        for (id, until) in plan.update_links.iter().filter_map(|update| update.id.zip(update.until)) {
-            lines.push(format!("{} should expire on {}", self.link_name(id), format_local(until.0)));
+        for update in &plan.update_links {
+            if let Some(id) = update.id
+                && let Some(until) = update.until
+            {
+                lines.push(format!("{} should expire on {}", self.link_name(id), format_local(until.0)));
+            }
         }
         for number in &plan.vanished_links {
             lines.push(format!("share link {number} has expired, was withdrawn or was lost in a restore"));
@@ -72,23 +83,16 @@ impl AlbumContext<'_> {
 
     /// Describes the revoked images of the selected holders, and how to share them again.
     pub fn describe_revocations(&self, plan: &Plan, is_selected: impl Fn(&Holder) -> bool) -> Vec<String> {
-        let revoked =
-            plan.differences.iter().filter(|((kind, holder), _)| *kind == Difference::Revoked && is_selected(holder));
-        let describe = |((_, holder), images): (&(Difference, Holder), &BTreeSet<ImageId>)| {
-            let hint = match holder {
-                Holder::User(name) => {
-                    // A file may have moved, or hold another image by now.
-                    let prefixes =
-                        images.iter().take(MAX_NAMED_IMAGES).map(|image| format!("{:.12} ", image.to_string()));
-                    let rest = if images.len() > MAX_NAMED_IMAGES { ", and likewise for the others" } else { "" };
-                    format!("run `client grant {}{} --views N`{rest}", prefixes.collect::<String>(), quote(name))
-                }
-                Holder::Link(_) => "remove the image from the album and add it again".to_owned(),
-            };
-            let (holder, images) = (self.holder_name(holder), self.image_names(images));
-            format!("{holder} cannot open {images}, which you revoked; hint: to undo that, {hint}")
-        };
-        revoked.map(describe).collect()
+        let mut lines = Vec::new();
+        for ((kind, holder), images) in &plan.differences {
+            if *kind == Difference::Revoked && is_selected(holder) {
+                let hint = share_again_hint(holder, images);
+                let holder = self.holder_name(holder);
+                let images = self.image_names(images);
+                lines.push(format!("{holder} cannot open {images}, which you revoked; hint: to undo that, {hint}"));
+            }
+        }
+        lines
     }
 
     fn holder_name(&self, holder: &Holder) -> String {
@@ -103,16 +107,39 @@ impl AlbumContext<'_> {
         format!("share link {} for {}", link.number, link.name.replace(char::is_control, "?"))
     }
 
+    /// Lists the first few images by name, and counts the rest.
     pub fn image_names(&self, images: &BTreeSet<ImageId>) -> String {
-        // A link's copy may have another extension than the owner's file.
-        let copies = self.record.state.links.values().flat_map(|link| &link.copies);
-        let original = |image| copies.clone().find(|(_, copy)| *copy == image).map_or(image, |(original, _)| original);
-        let named = images.iter().take(MAX_NAMED_IMAGES).map(original);
-        let mut names: Vec<String> =
-            named.map(|image| self.image_name(*image).replace(char::is_control, "?")).collect();
+        let mut names = Vec::new();
+        for &image in images.iter().take(MAX_NAMED_IMAGES) {
+            // Use the name of the owner's file, because a link's copy of it may have another extension.
+            let original = self.original_of_copy(image).unwrap_or(image);
+            names.push(self.image_name(original).replace(char::is_control, "?"));
+        }
         names.sort();
         let others = images.len() - names.len();
-        names.extend((others > 0).then(|| pluralize(others as u64, "other image", "other images")));
+        if others > 0 {
+            names.push(pluralize(others as u64, "other image", "other images"));
+        }
         format_list(names)
+    }
+
+    /// If `image` is a link's copy of an album image, returns that album image.
+    fn original_of_copy(&self, image: ImageId) -> Option<ImageId> {
+        let mut copies = self.record.state.links.values().flat_map(|link| &link.copies);
+        let (original, _) = copies.find(|(_, copy)| **copy == image)?;
+        Some(*original)
+    }
+}
+
+fn share_again_hint(holder: &Holder, images: &BTreeSet<ImageId>) -> String {
+    match holder {
+        Holder::User(name) => {
+            // The command uses ID prefixes instead of paths, because a file may have moved or been overwritten.
+            let prefixes: String =
+                images.iter().take(MAX_NAMED_IMAGES).map(|image| format!("{:.12} ", image.to_string())).collect();
+            let rest = if images.len() > MAX_NAMED_IMAGES { ", and likewise for the others" } else { "" };
+            format!("run `client grant {prefixes}{} --views N`{rest}", quote(name))
+        }
+        Holder::Link(_) => "remove the image from the album and add it again".to_owned(),
     }
 }

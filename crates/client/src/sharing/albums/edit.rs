@@ -1,4 +1,7 @@
 //! Validates an album edit and runs it in two rounds: first the removals, which depend on nothing else, then the rest.
+//!
+//! Each round plans the work that makes the cluster match the album. An edit therefore also repairs what an interrupted
+//! edit left undone, or what was lost when the cluster was restored from a backup.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,8 +13,7 @@ use image_cloud_image::{ImageSizeLimits, PreviewKind};
 
 use super::deliver::AlbumDelivery;
 use super::observe::AlbumContext;
-use super::plan::{Changes, Difference, Holder, plan};
-use super::record::AlbumRecord;
+use super::plan::{Changes, Difference, Holder, Plan, plan};
 use super::selector::select_image;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::names::fold_name;
@@ -43,6 +45,16 @@ pub struct AlbumEdit {
     pub limits: ImageSizeLimits,
 }
 
+impl AlbumEdit {
+    fn has_removals(&self) -> bool {
+        self.delete || !self.remove.is_empty()
+    }
+
+    fn only_removes(&self) -> bool {
+        self.add.is_empty() && self.to.is_empty() && self.links.is_empty() && self.preview.is_none()
+    }
+}
+
 impl UserSession {
     /// Edits an album, or creates it if the edit adds images. Also completes earlier edits that were interrupted, and
     /// repeats those that a restore has undone. Blocks while another process edits the user's albums.
@@ -61,11 +73,13 @@ impl UserSession {
         let edit = if edit.delete { &deletion } else { edit };
         let _lock = self.identity.lock_albums()?;
         let stored = self.identity.find_album(name)?;
-        let (exists, album) = (stored.exists, &stored.record.album);
+        let exists = stored.exists;
+        let album = &stored.record.album;
         let no_such_album = || ShareError::NoSuchAlbum { album: name.to_owned() };
         if !exists && edit.add.is_empty() && !edit.delete {
             return Err(no_such_album());
         }
+
         let request = ShareRequest {
             to: edit.to.clone(),
             expires_in: edit.links_expire_in,
@@ -76,27 +90,32 @@ impl UserSession {
         };
         let sharer = Sharer::new(self, &request, on_event);
         let recipients = sharer.validate_recipients().await?;
-        let mut context = AlbumContext::load(&sharer, stored).await?;
-        if !edit.delete
-            && edit.remove.is_empty()
-            && let Some(error) = context.damage.take()
+        let context = AlbumContext::load(&sharer, stored).await?;
+        // A damaged local record must not prevent revoking access. `run` reports the damage after the removals.
+        if !edit.has_removals()
+            && let Some(error) = context.damage
         {
             return Err(error.into());
         }
+
         let repairs = plan(&context.record, &context.current, &Changes::default());
+        // A deleted album can be deleted again as long as the cluster has access left to revoke.
         if edit.delete && !exists && !repairs.restricts() {
             return Err(no_such_album());
         }
         let removals = context.resolve_removals(edit).await?;
-        // Removing only what is gone is a mistake, unless an earlier edit or a restore has left something to do.
         let differences = context.describe_differences(&repairs, &[Difference::Excess, Difference::Lost]);
-        let has_work = repairs.restricts() || !repairs.prune_links.is_empty() || !differences.is_empty();
-        let only_removes = edit.add.is_empty() && edit.to.is_empty() && edit.links.is_empty() && edit.preview.is_none();
-        if let Some(selector) = edit.remove.first().filter(|_| only_removes && !has_work && !removals.has_members) {
+        let needs_repair = repairs.restricts() || !repairs.prune_links.is_empty() || !differences.is_empty();
+        // It is an error to remove items that are already gone, unless the edit has something else to do.
+        let does_nothing = edit.only_removes() && !removals.has_members && !needs_repair;
+        if does_nothing && let Some(selector) = edit.remove.first() {
             return Err(context.not_in_album(selector));
         }
         context.validate_links(edit, &removals.changes).await?;
-        differences.into_iter().for_each(|difference| sharer.warn(ShareWarning::AlbumDiffered { difference }));
+
+        for difference in differences {
+            sharer.warn(ShareWarning::AlbumDiffered { difference });
+        }
         let result = context.run(edit, &recipients, removals, exists).await;
         Ok(sharer.finish(result))
     }
@@ -113,9 +132,13 @@ struct Removals {
 }
 
 impl AlbumContext<'_> {
+    /// Finds what each selector in `edit.remove` refers to. Users and links are tried first, then images, and then the
+    /// items that earlier edits have removed.
     async fn resolve_removals(&self, edit: &AlbumEdit) -> Result<Removals, ShareError> {
-        let (AlbumRecord { album, state }, mut removals) = (&self.record, Removals::default());
-        let Removals { changes, reports, has_members } = &mut removals;
+        let album = &self.record.album;
+        let mut changes = Changes::default();
+        let mut reports = Vec::new();
+        let mut has_members = false;
         if edit.delete {
             changes.remove_images.extend(&album.pictures);
             changes.remove_recipients.extend(album.readers.keys().cloned());
@@ -126,43 +149,69 @@ impl AlbumContext<'_> {
             let users: Vec<&String> = album.readers.keys().filter(|user| fold_name(user) == name).collect();
             let is_selected = |link: &&DecryptedShareLink| has_name(link, &name) || link.number.to_string() == name;
             let link_ids: Vec<UserId> = self.links.iter().filter(is_selected).map(|link| link.id).collect();
-            if !(users.is_empty() && link_ids.is_empty()) {
+            let is_recipient = !users.is_empty() || !link_ids.is_empty();
+            if is_recipient {
                 changes.remove_recipients.extend(users.into_iter().cloned());
                 changes.remove_links.extend(link_ids);
                 reports.push(AlbumRemoval::Recipient(selector.clone()));
-                *has_members = true;
+                has_members = true;
                 continue;
             }
+
             let is_file = Path::new(selector).is_file();
             let contents = if is_file { ImageSource::file(selector).read(&edit.limits).await.ok() } else { None };
-            let contents = contents.map(|contents| OriginalImageHash::from_bytes(&contents));
-            let select = |images: &mut dyn Iterator<Item = &ImageId>| {
-                let entries: Vec<CatalogEntry> = images.map(|image| self.entry_or_id(*image)).collect();
-                select_image(selector, contents.as_ref(), &entries.iter().collect::<Vec<_>>())
-            };
-            let select_former = |image: &ImageId| select(&mut [image].into_iter()).ok().flatten();
-            if let Some(image) = select(&mut album.pictures.iter())? {
+            let hash = contents.map(|contents| OriginalImageHash::from_bytes(&contents));
+            if let Some(image) = self.select_album_image(selector, hash.as_ref())? {
                 changes.remove_images.insert(image);
                 reports.push(AlbumRemoval::Image { selector: selector.clone(), image });
-                *has_members = true;
-            } else if state.former_link_names.contains(&name)
-                || state.former_recipients.iter().any(|user| fold_name(user) == name)
-            {
+                has_members = true;
+            } else if self.is_former_recipient(&name) {
                 reports.push(AlbumRemoval::Recipient(selector.clone()));
-            } else {
-                let image = state.former_images.iter().find_map(select_former);
-                let image = image.ok_or_else(|| self.not_in_album(selector))?;
+            } else if let Some(image) = self.select_former_image(selector, hash.as_ref()) {
                 reports.push(AlbumRemoval::Image { selector: selector.clone(), image });
+            } else {
+                return Err(self.not_in_album(selector));
             }
         }
-        Ok(removals)
+        Ok(Removals { changes, reports, has_members })
     }
 
-    /// An image whose catalog entry is lost can still be selected by its ID.
-    fn entry_or_id(&self, image: ImageId) -> CatalogEntry {
-        let (name, header) = (image.to_string(), String::new());
-        let by_id = || CatalogEntry { image, name, file: None, header, original: None, link: None };
-        self.catalog.get(&image).cloned().unwrap_or_else(by_id)
+    /// Finds the album's image that matches `selector`. If the selector is a file, `hash` is the hash of its contents.
+    fn select_album_image(
+        &self,
+        selector: &str,
+        hash: Option<&OriginalImageHash>,
+    ) -> Result<Option<ImageId>, ShareError> {
+        let entries: Vec<CatalogEntry> =
+            self.record.album.pictures.iter().map(|image| self.entry_or_placeholder(*image)).collect();
+        let candidates: Vec<&CatalogEntry> = entries.iter().collect();
+        select_image(selector, hash, &candidates)
+    }
+
+    /// Finds the first removed image that matches `selector`. Each is tested alone, so several matches are allowed.
+    fn select_former_image(&self, selector: &str, hash: Option<&OriginalImageHash>) -> Option<ImageId> {
+        for former in &self.record.state.former_images {
+            let entry = self.entry_or_placeholder(*former);
+            if let Ok(Some(image)) = select_image(selector, hash, &[&entry]) {
+                return Some(image);
+            }
+        }
+        None
+    }
+
+    /// Whether an earlier edit has removed a link or a user with this case-folded name.
+    fn is_former_recipient(&self, folded_name: &str) -> bool {
+        let state = &self.record.state;
+        state.former_link_names.contains(folded_name)
+            || state.former_recipients.iter().any(|user| fold_name(user) == folded_name)
+    }
+
+    /// Returns the image's catalog entry. If that is lost, returns a placeholder that can still be selected by its ID.
+    fn entry_or_placeholder(&self, image: ImageId) -> CatalogEntry {
+        if let Some(entry) = self.catalog.get(&image) {
+            return entry.clone();
+        }
+        CatalogEntry { image, name: image.to_string(), file: None, header: String::new(), original: None, link: None }
     }
 
     fn not_in_album(&self, selector: &str) -> ShareError {
@@ -175,16 +224,18 @@ impl AlbumContext<'_> {
             let limits = self.sharer.draft_link(recipient).await?.editor.limits();
             let mut remaining = self.links.iter().filter(|link| !removals.remove_links.contains(&link.id));
             let Some(link) = remaining.find(|link| has_name(link, &fold_name(&recipient.name))) else { continue };
-            let is_counted = self.record.state.links.get(&link.id).is_some_and(|state| state.views.is_some());
+            let has_view_limit = self.record.state.links.get(&link.id).is_some_and(|state| state.views.is_some());
+            let wants_view_limit = recipient.views.is_some();
             if edit.links_expire_in.is_some() {
                 limits.check_can_change_expiry()?;
-            } else if is_counted != recipient.views.is_some() {
+            } else if has_view_limit != wants_view_limit {
                 limits.check_can_switch_views()?;
             }
         }
         Ok(())
     }
 
+    /// Runs the removals and then the rest of the edit. `exists` is whether the album existed before the edit.
     async fn run(
         mut self,
         edit: &AlbumEdit,
@@ -192,33 +243,50 @@ impl AlbumContext<'_> {
         removals: Removals,
         exists: bool,
     ) -> Result<(), ShareError> {
-        let (sharer, session) = (self.sharer, self.sharer.session);
-        let first = plan(&self.record, &self.current, &removals.changes);
-        if edit.delete || !edit.remove.is_empty() || (exists && first.restricts()) {
-            self.restrict(&first).await?;
+        let removal_plan = plan(&self.record, &self.current, &removals.changes);
+        if edit.has_removals() || (exists && removal_plan.restricts()) {
+            self.restrict(&removal_plan).await?;
         }
-        removals.reports.into_iter().for_each(|removal| sharer.report_removal(removal));
+        for removal in removals.reports {
+            self.sharer.report_removal(removal);
+        }
         if edit.delete {
-            session.identity.mark_album_deleted(&self.record.album.name)?;
-            sharer.report_removal(AlbumRemoval::Album);
-        }
-        if edit.delete || self.damage.is_some() {
-            return self.damage.map_or(Ok(()), |error| Err(error.into()));
+            self.sharer.session.identity.mark_album_deleted(&self.record.album.name)?;
+            self.sharer.report_removal(AlbumRemoval::Album);
         }
 
+        if let Some(error) = self.damage {
+            return Err(error.into());
+        }
+        if edit.delete {
+            return Ok(());
+        }
+        self.add_and_share(edit, recipients, exists).await
+    }
+
+    /// Runs the second round: encrypts the new images, revokes those that they replace, and gives access.
+    async fn add_and_share(
+        &mut self,
+        edit: &AlbumEdit,
+        recipients: &[(User, u64)],
+        exists: bool,
+    ) -> Result<(), ShareError> {
+        let sharer = self.sharer;
+        let sets_expiry = edit.links_expire_in.is_some();
         let mut changes = Changes {
             set_recipients: recipients.iter().map(|(user, views)| (user.name.clone(), *views)).collect(),
             set_links: edit.links.clone(),
-            link_expiry: edit.links_expire_in.map(|_| sharer.request.link_expiry(session.about.now)),
+            link_expiry: sets_expiry.then(|| sharer.request.link_expiry(sharer.session.about.now)),
             preview: edit.preview,
             ..Changes::default()
         };
         let mut replaced = Vec::new();
         let added = self.seal_images(&edit.add, &mut changes, &mut replaced).await?;
         if !exists && added.is_empty() {
-            // Every image failed.
+            // Every image failed, so do not create an empty album.
             return Ok(());
         }
+
         let just_sealed = added.iter().filter(|(_, added)| added.shared.encryption.is_some());
         let just_sealed: BTreeSet<ImageId> = just_sealed.map(|(image, _)| *image).collect();
         self.users.extend(recipients.iter().map(|(user, _)| (user.name.clone(), user.clone())));
@@ -226,19 +294,28 @@ impl AlbumContext<'_> {
         if let Some(error) = self.damage.take() {
             return Err(error.into());
         }
-        let second = plan(&self.record, &self.current, &changes);
-        self.inherit_expiries(&second, &just_sealed).await?;
-        self.restrict(&second).await?;
-        replaced.into_iter().for_each(|removal| sharer.report_removal(removal));
-        let is_affected = |holder: &Holder| match holder {
-            _ if !changes.replace_images.is_empty() => true,
-            Holder::User(name) => changes.set_recipients.contains_key(name),
-            Holder::Link(id) => second.update_links.iter().any(|update| update.id == Some(*id) && update.is_named),
-        };
-        for reason in self.describe_revocations(&second, is_affected) {
+
+        let sharing_plan = plan(&self.record, &self.current, &changes);
+        self.inherit_expiries(&sharing_plan, &just_sealed).await?;
+        self.restrict(&sharing_plan).await?;
+        for removal in replaced {
+            sharer.report_removal(removal);
+        }
+        for reason in self.describe_revocations(&sharing_plan, |holder| is_affected(holder, &changes, &sharing_plan)) {
             sharer.warn(ShareWarning::StillRevoked { reason });
         }
-        AlbumDelivery { context: &self, sharer, added, changes }.deliver(&second).await
+        AlbumDelivery { context: self, sharer, added, changes }.deliver(&sharing_plan).await
+    }
+}
+
+/// Whether the edit names this user or link, or replaces an image, which affects all of them.
+fn is_affected(holder: &Holder, changes: &Changes, plan: &Plan) -> bool {
+    if !changes.replace_images.is_empty() {
+        return true;
+    }
+    match holder {
+        Holder::User(name) => changes.set_recipients.contains_key(name),
+        Holder::Link(id) => plan.update_links.iter().any(|update| update.id == Some(*id) && update.is_named),
     }
 }
 

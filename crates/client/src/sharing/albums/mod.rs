@@ -3,9 +3,13 @@
 //! An album is a file on its owner's machine. The cluster tracks rights and share links per image and has no notion of
 //! albums. Recipients get the album name with each image (`preview.rs`).
 //!
-//! The record (`record.rs`, `store.rs`) is the owner's intent, and the ledger is the fact. An edit (`edit.rs`) reads both
-//! (`observe.rs`), plans the difference (`plan.rs`, which is pure), revokes access (`revoke.rs`) and only then
-//! encrypts (`add.rs`) and shares (`deliver.rs`).
+//! The album's record (`record.rs`, `store.rs`) says who should have access. The ledger, which is the cluster's
+//! replicated state, says who actually has it. An edit (`edit.rs`) makes the ledger match the record:
+//!
+//! 1. It reads both (`observe.rs`).
+//! 2. It plans the work (`plan.rs`, which is pure).
+//! 3. It revokes access (`revoke.rs`).
+//! 4. Only then does it encrypt new images (`add.rs`) and share them (`deliver.rs`).
 
 mod add;
 mod deliver;

@@ -1,6 +1,12 @@
-//! Reads what a plan depends on: the album's neighbors in the key store, and the cluster's permissions and links.
+//! Reads the state that an album edit is planned against.
+//!
+//! The cluster provides the permissions, the share links and the list of lost images. A link holds its own *copy* of
+//! each album image, with a separate image ID. The local key store provides the owner's other albums, the *direct
+//! shares* made outside any album, the *catalog* of sealed (encrypted) files, and the *notes*. A note records what a
+//! permission should be after the owner's latest change.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::path::Path;
 
 use image_cloud_base::config::secrets::SecretsError;
@@ -21,7 +27,7 @@ pub struct AlbumContext<'a> {
     pub sharer: &'a Sharer<'a>,
     pub record: AlbumRecord,
     pub catalog: BTreeMap<ImageId, CatalogEntry>,
-    /// The current and former recipients. One who no longer exists, e.g. after a restore, can still be removed.
+    /// The current and former recipients. Users who no longer exist, e.g. after a restore, are omitted.
     pub users: BTreeMap<String, User>,
     pub links: Vec<DecryptedShareLink>,
     /// The numbers of the offers whose stored image the cluster has lost.
@@ -29,19 +35,25 @@ pub struct AlbumContext<'a> {
     pub current: CurrentRights,
     /// The first local record that is unreadable. Until it is fixed, an edit only revokes access.
     pub damage: Option<SecretsError>,
-    /// Whether another album or the list of direct shares is unreadable, so a removal cannot spare what they share.
+    /// Whether another album or the list of direct shares is unreadable. A removal normally preserves the access that
+    /// they also grant, but cannot in this case.
     pub has_unknown_shares: bool,
 }
 
 impl<'a> AlbumContext<'a> {
     pub async fn load(sharer: &'a Sharer<'a>, stored: StoredAlbum) -> Result<AlbumContext<'a>, ShareError> {
         let identity = &sharer.session.identity;
-        let (catalog, mut damage) = (identity.readable_catalog_entries(), stored.others.error);
-        let direct_shares = identity.direct_shares().unwrap_or_else(|error| {
-            damage.get_or_insert(error);
-            BTreeSet::new()
-        });
-        let (now, other_albums) = (sharer.session.about.now, stored.others.readable);
+        let catalog = identity.readable_catalog_entries();
+        let mut damage = stored.others.error;
+        let direct_shares = match identity.direct_shares() {
+            Ok(shares) => shares,
+            Err(error) => {
+                damage = damage.or(Some(error));
+                BTreeSet::new()
+            }
+        };
+        let now = sharer.session.about.now;
+        let other_albums = stored.others.readable;
         let mut context = AlbumContext {
             sharer,
             record: stored.record,
@@ -63,8 +75,13 @@ impl<'a> AlbumContext<'a> {
     }
 
     pub fn image_name(&self, image: ImageId) -> String {
-        let retired = || self.sharer.session.identity.current_or_retired_entry(image);
-        self.catalog.get(&image).cloned().or_else(retired).map_or_else(|| image.to_string(), |entry| entry.name)
+        if let Some(entry) = self.catalog.get(&image) {
+            return entry.name.clone();
+        }
+        match self.sharer.session.identity.current_or_retired_entry(image) {
+            Some(entry) => entry.name,
+            None => image.to_string(),
+        }
     }
 
     pub fn link(&self, id: UserId) -> Option<&DecryptedShareLink> {
@@ -84,32 +101,41 @@ impl<'a> AlbumContext<'a> {
         for name in album.readers.keys().chain(&state.former_recipients) {
             if !self.users.contains_key(name) {
                 match self.sharer.session.get_user(name).await {
+                    Ok(user) => {
+                        self.users.insert(name.clone(), user);
+                    }
                     Err(SharingError::NoSuchUser { .. }) => {}
-                    user => _ = self.users.insert(name.clone(), user?),
+                    Err(error) => return Err(error.into()),
                 }
             }
         }
         self.current.permissions.clear();
         self.observe_links().await?;
-        let images = &self.record.album.pictures | &changes.add_images;
+        let mut images = self.record.album.pictures.clone();
+        images.extend(&changes.add_images);
         let noted = self.read_notes(&images);
-        self.observe_images(&images | &noted, changes, just_sealed).await?;
+        images.extend(noted);
+        self.observe_images(images, changes, just_sealed).await?;
         self.observe_lost_images().await
     }
 
     async fn observe_links(&mut self) -> Result<(), ShareError> {
-        let (session, AlbumRecord { album, state }) = (self.sharer.session, &self.record);
+        let session = self.sharer.session;
+        let AlbumRecord { album, state } = &self.record;
         if album.links.is_empty() && state.links.is_empty() && state.former_links.is_empty() {
             return Ok(());
         }
         self.links.clear();
         self.current.links.clear();
         for link in session.share_links().await? {
-            let (id, number, state) = (link.id, link.number, &self.record.state);
-            if !state.links.contains_key(&id) && !state.former_links.contains(&id) {
+            let DecryptedShareLink { id, number, .. } = link;
+            let state = &self.record.state;
+            let is_recorded = state.links.contains_key(&id) || state.former_links.contains(&id);
+            if !is_recorded {
                 if !session.identity.is_album_link(&self.record.album, number, id)? {
                     continue;
                 }
+                // An older release edited the album without recording the link's state, so reconstruct it.
                 let views = self.record.album.links.get(&number).and_then(|listed| listed.views);
                 let copies = self.match_copies(&link).await?;
                 self.record.state.links.insert(id, LinkState { views, copies, ..LinkState::default() });
@@ -117,7 +143,8 @@ impl<'a> AlbumContext<'a> {
             for (copy, balance) in &link.rights {
                 self.current.permissions.entry((Holder::Link(id), *copy)).or_default().actual = Some(*balance);
             }
-            let (name, copies) = (link.name.clone().unwrap_or_default(), link.rights.keys().copied().collect());
+            let name = link.name.clone().unwrap_or_default();
+            let copies = link.rights.keys().copied().collect();
             let is_withdrawn = session.identity.has_withdrawn_link(id);
             self.current.links.insert(id, CurrentLink { number, name, until: link.until, copies, is_withdrawn });
             self.links.push(link);
@@ -133,17 +160,25 @@ impl<'a> AlbumContext<'a> {
         let is_wanted =
             |image| images.contains(&image) || state.former_images.contains(&image) || copies.contains(&image);
         let notes = self.sharer.session.identity.permission_notes(is_wanted);
-        self.damage = self.damage.take().or(notes.error);
+        if self.damage.is_none() {
+            self.damage = notes.error;
+        }
+
         let mut noted = BTreeSet::new();
         for (image, id, balance) in notes.readable {
-            let user = self.users.iter().find(|(_, user)| user.id == id).map(|(name, _)| Holder::User(name.clone()));
-            noted.extend(user.as_ref().map(|_| image));
-            self.current.permissions.entry((user.unwrap_or(Holder::Link(id)), image)).or_default().noted =
-                Some(balance);
+            let holder = match self.users.iter().find(|(_, user)| user.id == id) {
+                Some((name, _)) => {
+                    noted.insert(image);
+                    Holder::User(name.clone())
+                }
+                None => Holder::Link(id),
+            };
+            self.current.permissions.entry((holder, image)).or_default().noted = Some(balance);
         }
         noted
     }
 
+    /// Reads the expiries and the users' permissions of the `unseen` images.
     async fn observe_images(
         &mut self,
         mut unseen: BTreeSet<ImageId>,
@@ -154,23 +189,36 @@ impl<'a> AlbumContext<'a> {
         self.current.usable_images = just_sealed.clone();
         unseen.retain(|image| !just_sealed.contains(image));
         self.current.expiries.clear();
-        if unseen.is_empty()
-            || (self.users.is_empty()
-                && self.links.is_empty()
-                && changes.set_links.is_empty()
-                && changes.replace_images.is_empty())
-        {
+        let has_holders = !self.users.is_empty() || !self.links.is_empty() || !changes.set_links.is_empty();
+        let plan_needs_images = has_holders || !changes.replace_images.is_empty();
+        if unseen.is_empty() || !plan_needs_images {
             return Ok(());
         }
-        let mut images = session.cluster.images(session.signer(), new_request_id()).await?;
-        self.current.expiries.extend(images.iter().filter_map(|image| Some((image.image, image.expires?))));
-        images.retain(|image| unseen.remove(&image.image));
-        unseen.retain(|image| !self.users.is_empty() || changes.replace_images.contains_key(image));
+
+        let mut images = Vec::new();
+        for owned in session.cluster.images(session.signer(), new_request_id()).await? {
+            if let Some(expiry) = owned.expires {
+                self.current.expiries.insert(owned.image, expiry);
+            }
+            let is_wanted = unseen.remove(&owned.image);
+            if is_wanted {
+                images.push(owned);
+            }
+        }
+
+        // The cluster has no record of the remaining images yet, so each needs its own query. If the album has no
+        // users, only the images that are being replaced are queried.
+        if self.users.is_empty() {
+            unseen.retain(|image| changes.replace_images.contains_key(image));
+        }
         let unopened = unseen.iter().filter_map(|image| self.catalog.get(image));
         images.extend(session.unopened_images(unopened, &self.sharer.request.limits).await?);
+
         for image in images {
             self.current.usable_images.insert(image.image);
-            self.current.expiries.extend(image.expires.map(|expiry| (image.image, expiry)));
+            if let Some(expiry) = image.expires {
+                self.current.expiries.insert(image.image, expiry);
+            }
             for (name, user) in &self.users {
                 if let Some(balance) = image.rights.get(&user.id) {
                     let key = (Holder::User(name.clone()), image.image);
@@ -192,12 +240,18 @@ impl<'a> AlbumContext<'a> {
         let shares = session.cluster.lost_shares(session.signer()).await.unwrap_or_default().shares;
         let mut offers = BTreeSet::new();
         for share in shares {
-            match self.links.iter().find(|link| link.number == share.number) {
-                Some(link) => self.current.lost.extend(share.images.iter().map(|copy| (Holder::Link(link.id), *copy))),
-                None => offers.extend((!share.is_link).then_some(share.number)),
+            if let Some(link) = self.links.iter().find(|link| link.number == share.number) {
+                self.current.lost.extend(share.images.iter().map(|copy| (Holder::Link(link.id), *copy)));
+            } else if !share.is_link {
+                offers.insert(share.number);
             }
         }
-        let inbox = if offers.is_empty() { Vec::new() } else { session.cluster.list_inbox(session.signer()).await? };
+        if offers.is_empty() {
+            return Ok(());
+        }
+
+        // The inbox has the recipient of each lost offer.
+        let inbox = session.cluster.list_inbox(session.signer()).await?;
         for item in inbox.into_iter().filter(|item| offers.contains(&item.number)) {
             let Some(recipient) = item.to else { continue };
             self.current.lost.insert((Holder::User(recipient.name.clone()), item.image));
@@ -206,32 +260,45 @@ impl<'a> AlbumContext<'a> {
         Ok(())
     }
 
-    /// Matches a link's copies to the album's images by file stem and original, for a link that was last edited by a
-    /// release that did not record them.
+    /// Maps the album's images to the link's copies of them. An image and a copy match if they have the same file stem
+    /// and the same hash of the original. An image whose hash is unknown matches by its stem alone.
     async fn match_copies(&self, link: &DecryptedShareLink) -> Result<BTreeMap<ImageId, ImageId>, ShareError> {
-        let stem = |name: &str| Path::new(&sanitize_name(name)).file_stem().unwrap_or_default().to_owned();
         let mut unmatched: BTreeMap<_, Vec<ImageId>> = BTreeMap::new();
         for entry in self.entries() {
             let original = match &entry.original {
                 Some(original) => Some(original.clone()),
                 None => self.hash_original(entry).await?,
             };
-            unmatched.entry((stem(&entry.name), original)).or_default().push(entry.image);
+            unmatched.entry((file_stem(&entry.name), original)).or_default().push(entry.image);
         }
+
         let mut copies: Vec<&CatalogEntry> = link.rights.keys().filter_map(|copy| self.catalog.get(copy)).collect();
+        // Revoked copies go last, so that an image is matched with an active copy if it has one.
         copies.sort_by_key(|copy| link.rights[&copy.image].is_revoked);
-        let find_image = |copy: &CatalogEntry| {
-            let mut originals = [copy.original.clone(), None].into_iter();
-            let image = originals.find_map(|original| unmatched.get_mut(&(stem(&copy.name), original))?.pop())?;
-            Some((image, copy.image))
-        };
-        Ok(copies.into_iter().filter_map(find_image).collect())
+        let mut matched = BTreeMap::new();
+        for copy in copies {
+            let exact_key = (file_stem(&copy.name), copy.original.clone());
+            let stem_only_key = (file_stem(&copy.name), None);
+            for key in [exact_key, stem_only_key] {
+                let Some(candidates) = unmatched.get_mut(&key) else { continue };
+                if let Some(image) = candidates.pop() {
+                    matched.insert(image, copy.image);
+                    break;
+                }
+            }
+        }
+        Ok(matched)
     }
 
     /// Unseals an image that was sealed on another machine and hashes it. Returns `None` if its file is missing.
     async fn hash_original(&self, entry: &CatalogEntry) -> Result<Option<OriginalImageHash>, ShareError> {
         let Some(path) = &entry.file else { return Ok(None) };
         let Some(file) = self.sharer.read_sealed(path).await else { return Ok(None) };
-        Ok(Some(OriginalImageHash::from_bytes(&self.sharer.session.open_as_owner(&file).await?)))
+        let original = self.sharer.session.open_as_owner(&file).await?;
+        Ok(Some(OriginalImageHash::from_bytes(&original)))
     }
+}
+
+fn file_stem(name: &str) -> OsString {
+    Path::new(&sanitize_name(name)).file_stem().unwrap_or_default().to_owned()
 }

@@ -1,5 +1,9 @@
 //! Compares a permission in the ledger with the owner's note of it.
 //!
+//! A permission is the set of view counters that one recipient or share link has for one image. The ledger, which is
+//! the cluster's replicated state, holds the actual counters. A note is a local copy of the counters as they should be
+//! after the owner's last change (`keystore/permission_notes.rs`).
+//!
 //! The ledger's `granted` and `revoked` counters only grow. If they are behind the note, the cluster was restored from
 //! a backup, or the noted change was interrupted. If they are ahead, the owner has changed the permission since, e.g.
 //! on another computer.
@@ -29,24 +33,31 @@ impl Allowance {
 
     /// Returns the counters that the ledger has after changing `balance` to this allowance.
     pub fn applied_to(self, balance: ViewBalance) -> ViewBalance {
-        let (left, increase) = (self.views(), self.views().saturating_sub(balance.left));
+        let left = self.views();
+        let increase = left.saturating_sub(balance.left);
+        let decrease = balance.left.saturating_sub(left);
+        let stays_revoked = balance.is_revoked && increase == 0;
         ViewBalance {
             granted: balance.granted.saturating_add(increase),
-            revoked: balance.revoked.saturating_add(balance.left.saturating_sub(left)),
+            revoked: balance.revoked.saturating_add(decrease),
             left,
-            is_revoked: self == Allowance::Revoked || (balance.is_revoked && increase == 0),
+            is_revoked: self == Allowance::Revoked || stays_revoked,
             ..balance
         }
     }
 }
 
+/// One permission, according to the ledger and according to the owner.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Permission {
+    /// The counters in the ledger, if it has the permission.
     pub actual: Option<ViewBalance>,
+    /// The counters in the owner's note, if there is one.
     pub noted: Option<ViewBalance>,
 }
 
 impl Permission {
+    /// Returns the remaining views according to the ledger.
     pub fn left(&self) -> u64 {
         self.actual.map_or(0, |actual| actual.left)
     }
@@ -59,24 +70,33 @@ impl Permission {
     /// Whether the ledger lacks the noted change.
     pub fn is_behind(&self) -> bool {
         let (Some(actual), Some(noted)) = (self.actual, self.noted) else { return false };
-        let lacks_change = if noted.is_revoked {
-            !actual.is_revoked
-        } else {
-            actual.revoked <= noted.revoked && (actual.granted, actual.revoked) != (noted.granted, noted.revoked)
-        };
-        actual.granted <= noted.granted && lacks_change
+        if actual.granted > noted.granted {
+            // A later grant supersedes the note.
+            return false;
+        }
+        if noted.is_revoked {
+            return !actual.is_revoked;
+        }
+        if actual.revoked > noted.revoked {
+            // A later reduction supersedes the note.
+            return false;
+        }
+        actual.granted < noted.granted || actual.revoked < noted.revoked
     }
 
     /// Returns what the owner last allowed, less the views that the ledger knows to be spent. Returns `None` if nothing
     /// is known.
     pub fn intended(&self) -> Option<Allowance> {
-        match (self.actual, self.noted) {
-            (Some(actual), Some(noted)) if self.is_behind() => {
-                let left = noted.left.min(actual.left.saturating_add(noted.granted - actual.granted));
-                let is_revoked = noted.is_revoked || (actual.is_revoked && left == 0);
-                Some(if is_revoked { Allowance::Revoked } else { Allowance::Views(left) })
+        let Some(actual) = self.actual else { return self.noted.map(Allowance::of) };
+        match self.noted {
+            Some(noted) if self.is_behind() => {
+                let missing_views = noted.granted - actual.granted;
+                let left_after_repair = actual.left.saturating_add(missing_views);
+                let left = left_after_repair.min(noted.left);
+                let stays_revoked = actual.is_revoked && left == 0;
+                if noted.is_revoked || stays_revoked { Some(Allowance::Revoked) } else { Some(Allowance::Views(left)) }
             }
-            (actual, noted) => actual.or(noted).map(Allowance::of),
+            _ => Some(Allowance::of(actual)),
         }
     }
 }

@@ -1,6 +1,12 @@
 //! The album planner: a pure function from the owner's intent, the ledger's permissions and an edit to the work that
 //! makes the ledger match.
 //!
+//! - The *ledger* is the cluster's replicated state. A *restore* resets it to a backup, which undoes later changes.
+//! - A *note* is the owner's local record of what a permission should be (`permission.rs`).
+//! - A recipient's *quota* is the number of views that the album gives them of each image.
+//! - An *offer* is an item in a recipient's inbox through which they fetch an image.
+//! - A *direct share* is access that the owner gave outside any album.
+//!
 //! The executor saves [`Plan::notes`] and [`Plan::album`] before it does anything else, so every later plan includes
 //! what an interruption, a failure or a restore left undone. `plan/tests/rules.rs` checks these rules:
 //!
@@ -45,6 +51,7 @@ pub struct Changes {
 }
 
 impl Changes {
+    /// Returns the old images that `image` replaces.
     fn replaced_by(&self, image: ImageId) -> impl Iterator<Item = ImageId> {
         self.replace_images.iter().filter(move |(_, new)| **new == image).map(|(old, _)| *old)
     }
@@ -87,19 +94,42 @@ impl CurrentRights {
         self.expiries.get(&image).is_some_and(|expiry| *expiry <= self.now)
     }
 
-    /// Returns what a recipient's replacement of an image inherits. An unusable image may have expired permanently.
+    /// Returns the allowance that a recipient carries over from an old image to its replacement. An unusable image is
+    /// treated like an expired one, because it may have expired permanently.
     fn inheritance(&self, old: &Access) -> Option<Allowance> {
-        let is_open = self.usable_images.contains(&old.1) && !self.has_expired(old.1);
-        if is_open { self.intended(old) } else { Some(Allowance::Revoked) }
+        let (_, image) = old;
+        let can_be_opened = self.usable_images.contains(image) && !self.has_expired(*image);
+        if can_be_opened { self.intended(old) } else { Some(Allowance::Revoked) }
     }
 
+    /// Returns the allowance that a recipient already has through another album or a direct share.
+    fn allowance_outside_album(&self, access: &Access, direct_shares: &BTreeSet<Access>) -> Option<Allowance> {
+        let permission = self.permission(&user_key(access));
+        let intended = permission.intended()?;
+        if self.is_shared_by_other_album(access) {
+            Some(intended)
+        } else if direct_shares.contains(access) {
+            Some(intended.min(Allowance::Views(permission.left())))
+        } else {
+            // A note that nothing accounts for is left over from an edit that was interrupted before it saved its
+            // album.
+            None
+        }
+    }
+
+    /// Whether another album lists both the recipient and the image, even if it is removing one of them.
+    fn is_covered_by_other_album(&self, access: &Access) -> bool {
+        self.other_albums.iter().any(|other| other.covers(access))
+    }
+
+    fn is_shared_by_other_album(&self, access: &Access) -> bool {
+        self.other_albums.iter().any(|other| other.shares(access))
+    }
+
+    /// Returns what the owner last allowed the recipient, less the views spent since.
     fn intended(&self, access: &Access) -> Option<Allowance> {
         self.permission(&user_key(access)).intended()
     }
-}
-
-fn user_key((name, image): &Access) -> PermissionKey {
-    (Holder::User(name.clone()), *image)
 }
 
 /// How the cluster differs from the album for a holder and an image.
@@ -109,6 +139,7 @@ pub enum Difference {
     Excess,
     /// The holder lacks views or an offer.
     Missing,
+    /// The cluster has lost the stored image.
     Lost,
     /// The owner revoked this image of the album. Edits preserve that.
     Revoked,
@@ -119,8 +150,11 @@ pub enum Difference {
 pub struct Plan {
     /// The expiries that replacements inherit.
     pub expiries: BTreeMap<ImageId, UnixMillis>,
+    /// The notes to save.
     pub notes: Vec<(PermissionKey, ViewBalance)>,
+    /// The new list of direct shares.
     pub direct_shares: BTreeSet<Access>,
+    /// The album after the edit.
     pub album: AlbumRecord,
     pub close_links: Vec<UserId>,
     /// Revokes or lowers views.
@@ -143,6 +177,7 @@ pub struct Plan {
     pub vanished_links: Vec<u64>,
 }
 
+/// Returns the work that applies `changes` to `album` and makes the cluster match the result.
 pub fn plan(album: &AlbumRecord, current: &CurrentRights, changes: &Changes) -> Plan {
     let mut plan = Plan { album: album.clone(), ..Plan::default() };
     plan.change_members(changes);
@@ -157,18 +192,20 @@ pub fn plan(album: &AlbumRecord, current: &CurrentRights, changes: &Changes) -> 
 impl Plan {
     /// Whether the plan takes any access away.
     pub fn restricts(&self) -> bool {
-        !(self.close_links.is_empty() && self.restrict.is_empty())
+        !self.close_links.is_empty() || !self.restrict.is_empty()
     }
 
-    fn differs(&mut self, difference: Difference, (holder, image): &PermissionKey) {
+    fn add_difference(&mut self, difference: Difference, (holder, image): &PermissionKey) {
         self.differences.entry((difference, holder.clone())).or_default().insert(*image);
     }
 
+    /// Adds the edit's images and recipients to the album, and marks those that it removes or replaces.
     fn change_members(&mut self, changes: &Changes) {
         let AlbumRecord { album, state } = &mut self.album;
         for image in &changes.add_images {
             let was_removed = state.removed_images.remove(image);
-            if album.pictures.insert(*image) || was_removed {
+            let is_new = album.pictures.insert(*image);
+            if is_new || was_removed {
                 self.offer.insert(*image, Vec::new());
             }
         }
@@ -179,24 +216,35 @@ impl Plan {
         album.preview = changes.preview.or(album.preview);
     }
 
+    /// Gives each replacement the earliest expiry of the images that it replaces, if that shortens its life.
     fn inherit_expiries(&mut self, current: &CurrentRights, changes: &Changes) {
         for new in changes.replace_images.values() {
-            let inherited = changes.replaced_by(*new).filter_map(|old| current.expiries.get(&old)).min();
-            let earlier = inherited.filter(|inherited| current.expiries.get(new).is_none_or(|own| *inherited < own));
-            self.expiries.extend(earlier.map(|expiry| (*new, *expiry)));
+            let old_expiries = changes.replaced_by(*new).filter_map(|old| current.expiries.get(&old));
+            let Some(inherited) = old_expiries.min() else { continue };
+            if current.expiries.get(new).is_none_or(|own| inherited < own) {
+                self.expiries.insert(*new, *inherited);
+            }
         }
     }
 
-    /// Views that no album accounts for come from a direct share. A direct share ends when it has no views left.
+    /// Rebuilds the list of direct shares. Views that no album accounts for must come from a direct share. A direct
+    /// share ends when it has no views left.
     fn track_direct_shares(&mut self, before: &AlbumRecord, current: &CurrentRights) {
-        let is_in_other_album = |access: &Access| current.other_albums.iter().any(|other| other.covers(access));
-        let elsewhere = current.direct_shares.iter().filter(|access| !self.album.covers(access));
-        self.direct_shares = elsewhere.filter(|access| is_in_other_album(access)).cloned().collect();
+        // Keep the direct shares that concern only other albums.
+        for access in &current.direct_shares {
+            if !self.album.covers(access) && current.is_covered_by_other_album(access) {
+                self.direct_shares.insert(access.clone());
+            }
+        }
+
         for access in all_access(&self.album) {
-            let has_views = current.permission(&user_key(&access)).left() > 0
-                && current.intended(&access) > Some(Allowance::Views(0));
-            let is_unexplained = !(before.covers(&access) || is_in_other_album(&access));
-            if has_views && (is_unexplained || current.direct_shares.contains(&access)) {
+            let permission = current.permission(&user_key(&access));
+            let intended_views = permission.intended().map_or(0, Allowance::views);
+            if permission.left() == 0 || intended_views == 0 {
+                continue;
+            }
+            let is_from_album = before.covers(&access) || current.is_covered_by_other_album(&access);
+            if !is_from_album || current.direct_shares.contains(&access) {
                 self.direct_shares.insert(access);
             }
         }
@@ -204,139 +252,187 @@ impl Plan {
 
     /// Plans the removals, and repeats earlier ones that a restore has undone.
     fn plan_revocations(&mut self, current: &CurrentRights) {
-        let mut revoked = BTreeMap::new();
-        for ((holder, image), permission) in &current.permissions {
-            let Holder::User(name) = holder else { continue };
-            let access = (name.clone(), *image);
-            if let Some(allowance) = permission.intended().filter(|_| !self.album.shares(&access))
-                && exceeds(permission, allowance)
-            {
-                revoked.insert(access, allowance);
-            }
-        }
-        for access in all_access(&self.album).into_iter().filter(|access| !self.album.shares(access)) {
-            if current.other_albums.iter().any(|other| other.shares(&access)) {
+        let mut restrictions = self.undone_restrictions(current);
+        for access in all_access(&self.album) {
+            if self.album.shares(&access) || current.is_shared_by_other_album(&access) {
                 continue;
             }
             if self.direct_shares.contains(&access) {
-                *self.kept.entry(access.0).or_default() += 1;
+                let (name, _) = access;
+                *self.kept.entry(name).or_default() += 1;
             } else {
-                revoked.insert(access, Allowance::Revoked);
+                restrictions.insert(access, Allowance::Revoked);
             }
         }
-        for (access, allowance) in revoked {
+
+        for (access, allowance) in restrictions {
             let key = user_key(&access);
             if exceeds(&current.permission(&key), allowance) {
-                self.differs(Difference::Excess, &key);
+                self.add_difference(Difference::Excess, &key);
             }
             self.restrict.push((key, allowance));
-            if allowance == Allowance::Revoked && !current.other_albums.iter().any(|other| other.shares(&access)) {
+            if allowance == Allowance::Revoked && !current.is_shared_by_other_album(&access) {
                 self.withdraw_offers.insert(access);
             }
         }
     }
 
+    /// Finds access that the album does not share, and for which the ledger allows more than the owner intended.
+    /// Returns the intended allowances.
+    fn undone_restrictions(&self, current: &CurrentRights) -> BTreeMap<Access, Allowance> {
+        let mut restrictions = BTreeMap::new();
+        for ((holder, image), permission) in &current.permissions {
+            let Holder::User(name) = holder else { continue };
+            let Some(intended) = permission.intended() else { continue };
+            let access = (name.clone(), *image);
+            if !self.album.shares(&access) && exceeds(permission, intended) {
+                restrictions.insert(access, intended);
+            }
+        }
+        restrictions
+    }
+
     fn plan_deliveries(&mut self, before: &AlbumRecord, current: &CurrentRights, changes: &Changes) {
         self.album.state.pending_offers.clear();
         for access in all_access(&self.album) {
-            if !self.album.shares(&access) {
-                continue;
+            if self.album.shares(&access) {
+                self.plan_delivery(access, before, current, changes);
             }
-            let (key, quota) = (user_key(&access), self.album.album.readers[&access.0]);
-            let permission = current.permission(&key);
-            let is_requested = !before.shares(&access) || changes.set_recipients.contains_key(&access.0);
-            if !is_requested && !current.usable_images.contains(&access.1) {
-                continue;
-            }
-            let target = self.target(&access, before, current, changes);
-            // Without a note, a missing permission gets the album's quota anyway.
-            if permission.intended().is_some() || target != Allowance::Views(quota) {
-                self.note(&key, &permission, target);
-            }
-            self.converge(&key, &permission, target);
+        }
+    }
 
-            let is_lost = current.lost.contains(&key);
-            let was_pending = before.state.pending_offers.contains(&access);
-            if !(is_requested || is_lost || was_pending || !permission.is_active()) {
-                continue;
-            }
-            if target.views() > 0 || (target != Allowance::Revoked && permission.is_active()) {
-                self.differs(if is_lost { Difference::Lost } else { Difference::Missing }, &key);
-                self.offer.entry(access.1).or_default().push(access.0.clone());
-            } else if before.shares(&access) && !was_pending {
-                continue;
-            }
+    /// Plans one recipient's views of one image, and an offer if they need one.
+    fn plan_delivery(&mut self, access: Access, before: &AlbumRecord, current: &CurrentRights, changes: &Changes) {
+        let (name, image) = &access;
+        let is_new = !before.shares(&access);
+        let is_requested = is_new || changes.set_recipients.contains_key(name);
+        if !is_requested && !current.usable_images.contains(image) {
+            return;
+        }
+
+        let key = user_key(&access);
+        let permission = current.permission(&key);
+        let target = if is_new {
+            self.target_of_new_access(&access, before, current, changes)
+        } else {
+            self.plan_existing_access(&access, current, changes)
+        };
+        // A later plan gives an unknown permission the quota by default, so that case needs no note.
+        let is_default = permission.intended().is_none() && target == quota_of(&self.album, name);
+        if !is_default {
+            self.plan_note(&key, &permission, target);
+        }
+        self.plan_ledger_change(&key, &permission, target);
+
+        let is_lost = current.lost.contains(&key);
+        let was_pending = before.state.pending_offers.contains(&access);
+        let needs_offer = is_requested || is_lost || was_pending || !permission.is_active();
+        if !needs_offer {
+            return;
+        }
+        let can_offer = match target {
+            Allowance::Revoked => false,
+            Allowance::Views(views) => views > 0 || permission.is_active(),
+        };
+        if can_offer {
+            let difference = if is_lost { Difference::Lost } else { Difference::Missing };
+            self.add_difference(difference, &key);
+            self.offer.entry(*image).or_default().push(name.clone());
+            self.album.state.pending_offers.insert(access);
+        } else if is_new || was_pending {
             // An offer without views waits until the owner grants some.
             self.album.state.pending_offers.insert(access);
         }
     }
 
-    /// Returns what a recipient should have of one of the album's images after the edit.
-    fn target(
-        &mut self,
+    /// Returns the allowance that a recipient should get for an image that the album did not share with them before.
+    fn target_of_new_access(
+        &self,
         access: &Access,
         before: &AlbumRecord,
         current: &CurrentRights,
         changes: &Changes,
     ) -> Allowance {
         let (name, image) = access;
-        let (quota, intended) = (Allowance::Views(self.album.album.readers[name]), current.intended(access));
-        let is_named = changes.set_recipients.contains_key(name);
-        if !before.shares(access) {
-            let replaced = changes.replaced_by(*image).map(|old| (name.clone(), old)).filter(|old| before.shares(old));
-            let replaced: Vec<Access> = replaced.collect();
-            let inherited = replaced.iter().filter_map(|old| current.inheritance(old)).min();
-            let inherited = inherited.filter(|inherited| !is_named || *inherited == Allowance::Revoked);
-            // Any other note is left over from an edit that was interrupted before it saved its album.
-            let existing = if current.other_albums.iter().any(|other| other.shares(access)) {
-                intended
-            } else {
-                let left = Allowance::Views(current.permission(&user_key(access)).left());
-                intended.min(Some(left)).filter(|_| self.direct_shares.contains(access))
-            };
-            if !replaced.is_empty() && existing == Some(Allowance::Revoked) {
-                return Allowance::Revoked;
-            }
-            return inherited.unwrap_or(quota).max(existing.unwrap_or(Allowance::Revoked));
+        let replaced: Vec<Access> =
+            changes.replaced_by(*image).map(|old| (name.clone(), old)).filter(|old| before.shares(old)).collect();
+        let is_replacement = !replaced.is_empty();
+        let inherited = replaced.iter().filter_map(|old| current.inheritance(old)).min();
+
+        // A quota that the edit sets overrides inherited views, but not an inherited revocation.
+        let sets_quota = changes.set_recipients.contains_key(name);
+        let from_album = match inherited {
+            Some(Allowance::Revoked) => Allowance::Revoked,
+            Some(views) if !sets_quota => views,
+            _ => quota_of(&self.album, name),
+        };
+        match current.allowance_outside_album(access, &self.direct_shares) {
+            Some(Allowance::Revoked) if is_replacement => Allowance::Revoked,
+            Some(existing) => from_album.max(existing),
+            None => from_album,
         }
-        let intended = intended.unwrap_or(quota);
-        if !is_named || intended == Allowance::Revoked {
+    }
+
+    /// Returns the allowance that a recipient should have for an image that the album already shares with them. If a
+    /// direct share keeps the views above a new quota, counts the image in [`Plan::kept`].
+    fn plan_existing_access(&mut self, access: &Access, current: &CurrentRights, changes: &Changes) -> Allowance {
+        let (name, _) = access;
+        let quota = quota_of(&self.album, name);
+        let intended = current.intended(access).unwrap_or(quota);
+        let sets_quota = changes.set_recipients.contains_key(name);
+        if !sets_quota || intended == Allowance::Revoked {
             return intended;
         }
         if intended > quota && self.direct_shares.contains(access) {
             *self.kept.entry(name.clone()).or_default() += 1;
             return intended;
         }
-        let others = current.other_albums.iter().filter(|other| other.shares(access));
-        others.map(|other| Allowance::Views(other.album.readers[name]).min(intended)).fold(quota, Allowance::max)
+
+        // The new quota must not take away remaining views that another album grants.
+        let mut target = quota;
+        for other in current.other_albums.iter().filter(|other| other.shares(access)) {
+            let left_from_other = quota_of(other, name).min(intended);
+            target = target.max(left_from_other);
+        }
+        target
     }
 
-    /// Notes a change before it is made, and a revocation that was made on another computer.
-    fn note(&mut self, key: &PermissionKey, permission: &Permission, target: Allowance) {
+    /// Plans a note of `target`, unless the current note is up to date. This records a change before it is made. It
+    /// also records a revocation that the owner made on another computer.
+    fn plan_note(&mut self, key: &PermissionKey, permission: &Permission, target: Allowance) {
         let balance = target.applied_to(permission.actual.unwrap_or_default());
-        let is_noted = match (target, permission.noted) {
-            (Allowance::Revoked, noted) => {
-                noted.is_some_and(|noted| noted.is_revoked && noted.granted >= balance.granted)
-            }
-            // Once the ledger has as many views as it should, views that are spent later must not look like lost ones.
-            _ => permission.intended() == Some(target) && !permission.is_behind(),
+        let is_up_to_date = if target == Allowance::Revoked {
+            permission.noted.is_some_and(|noted| noted.is_revoked && noted.granted >= balance.granted)
+        } else {
+            // A note that is ahead of the ledger is replaced even if the target is the same. Otherwise, a later plan
+            // would mistake spent views for views lost in a restore, and grant them again.
+            permission.intended() == Some(target) && !permission.is_behind()
         };
-        if !is_noted && permission.noted != Some(balance) {
+        if !is_up_to_date && permission.noted != Some(balance) {
             self.notes.push((key.clone(), balance));
         }
     }
 
-    fn converge(&mut self, key: &PermissionKey, permission: &Permission, target: Allowance) {
+    /// Plans the restriction or grant that brings the ledger's permission to `target`.
+    fn plan_ledger_change(&mut self, key: &PermissionKey, permission: &Permission, target: Allowance) {
         if exceeds(permission, target) {
-            self.differs(Difference::Excess, key);
+            self.add_difference(Difference::Excess, key);
             self.restrict.push((key.clone(), target));
         } else if target.views() > permission.left() {
-            self.differs(Difference::Missing, key);
+            self.add_difference(Difference::Missing, key);
             self.grant.push((key.clone(), target.views()));
         } else if target == Allowance::Revoked {
-            self.differs(Difference::Revoked, key);
+            self.add_difference(Difference::Revoked, key);
         }
     }
+}
+
+fn user_key((name, image): &Access) -> PermissionKey {
+    (Holder::User(name.clone()), *image)
+}
+
+fn quota_of(record: &AlbumRecord, recipient: &str) -> Allowance {
+    Allowance::Views(record.album.readers[recipient])
 }
 
 /// Whether the ledger allows more than `allowance`.
@@ -346,8 +442,13 @@ fn exceeds(permission: &Permission, allowance: Allowance) -> bool {
 
 /// Returns every combination of the album's recipients and images.
 fn all_access(record: &AlbumRecord) -> Vec<Access> {
-    let (recipients, images) = (record.album.readers.keys(), &record.album.pictures);
-    recipients.flat_map(|recipient| images.iter().map(move |image| (recipient.clone(), *image))).collect()
+    let mut combinations = Vec::new();
+    for recipient in record.album.readers.keys() {
+        for image in &record.album.pictures {
+            combinations.push((recipient.clone(), *image));
+        }
+    }
+    combinations
 }
 
 #[cfg(test)]

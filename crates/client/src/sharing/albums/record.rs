@@ -1,4 +1,7 @@
-//! An album and the bookkeeping that lets an edit continue after an interruption or a restore.
+//! An album and the bookkeeping that lets an edit continue after an interruption, or after the cluster was restored
+//! from a backup.
+//!
+//! Link names are stored *folded*: in lowercase and in one Unicode normalization (`sharing/names.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,8 +31,10 @@ pub struct AlbumState {
     /// Images and recipients that are being removed. They stay in the album until their views are revoked.
     pub removed_images: BTreeSet<ImageId>,
     pub removed_recipients: BTreeSet<String>,
+    /// The offers that have yet to be sent to the recipients' inboxes.
     pub pending_offers: BTreeSet<Access>,
-    /// What was removed. A restore can give it access again, and a repeated edit can name it again.
+    /// The images, recipients and links that were removed. They are remembered because a restore can undo their
+    /// revocation, and because a repeated edit may ask to remove them again.
     pub former_images: BTreeSet<ImageId>,
     pub former_recipients: BTreeSet<String>,
     pub former_links: BTreeSet<UserId>,
@@ -39,15 +44,17 @@ pub struct AlbumState {
     pub ended_links: BTreeMap<String, LinkState>,
 }
 
+/// What the owner intends one of the album's share links to allow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkState {
-    /// The folded name. Empty until this release edits the album.
+    /// The folded name. It is empty in a file from an older release, until the album's next edit.
     #[serde(default)]
     pub name: String,
     /// The views of images that are added, or `None` for unlimited views.
     pub views: Option<u64>,
     /// Maps album images to the link's own copies of them. The link must not open any other image.
     pub copies: BTreeMap<ImageId, ImageId>,
+    /// When the link should expire.
     #[serde(default)]
     pub until: Option<UnixMillis>,
     /// What the next copy of an album image allows, if that is not `views`.
@@ -63,9 +70,10 @@ impl AlbumRecord {
 
     /// Whether the album shares the image with the recipient, and neither is being removed.
     pub fn shares(&self, access: &Access) -> bool {
+        let (recipient, image) = access;
         self.covers(access)
-            && !self.state.removed_recipients.contains(&access.0)
-            && !self.state.removed_images.contains(&access.1)
+            && !self.state.removed_recipients.contains(recipient)
+            && !self.state.removed_images.contains(image)
     }
 
     /// Returns the images that are not being removed.
@@ -77,7 +85,7 @@ impl AlbumRecord {
     /// revoked.
     pub fn finish_removals(&mut self) -> bool {
         let AlbumRecord { album, state } = self;
-        let has_removals = !(state.removed_images.is_empty() && state.removed_recipients.is_empty());
+        let has_removals = !state.removed_images.is_empty() || !state.removed_recipients.is_empty();
         album.pictures.retain(|image| !state.removed_images.contains(image));
         album.readers.retain(|recipient, _| !state.removed_recipients.contains(recipient));
         state.former_images.append(&mut state.removed_images);

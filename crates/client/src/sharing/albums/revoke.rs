@@ -20,17 +20,25 @@ impl AlbumContext<'_> {
         if self.has_unknown_shares {
             self.warn_about_unknown_shares(plan);
         }
-        // Access is revoked even if the disk is full.
+
+        // Every step runs before the first error is returned. For example, access is revoked even if the disk is too
+        // full to save the plan.
         let mut results = vec![self.save_plan(plan)];
         for link in plan.close_links.iter().filter_map(|id| self.link(*id)) {
-            results.push(self.sharer.session.withdraw_share_link(link).await.map(drop).map_err(ShareError::from));
+            if let Err(error) = self.sharer.session.withdraw_share_link(link).await {
+                results.push(Err(error.into()));
+            }
         }
         let restrict = async |(key, allowance): &(PermissionKey, Allowance)| self.restrict_one(key, *allowance).await;
-        results.extend(self.sharer.for_each(&plan.restrict, restrict).await?);
+        let restriction_results = self.sharer.for_each(&plan.restrict, restrict).await?;
+        results.extend(restriction_results);
         results.push(self.withdraw_offers(plan).await);
-        results.into_iter().collect::<Result<(), _>>()?;
+        for result in results {
+            result?;
+        }
 
-        if self.record.finish_removals() {
+        let had_removals = self.record.finish_removals();
+        if had_removals {
             self.sharer.session.identity.save_album_record(&self.record)?;
         }
         for (user, images) in &plan.kept {
@@ -39,13 +47,15 @@ impl AlbumContext<'_> {
         Ok(())
     }
 
-    /// Sets the expiries of replacements. Call this before saving the plan, which forgets what they replace.
+    /// Gives replacement images the expiries of the images that they replace. Call this before saving the plan, because
+    /// the saved album does not record which image replaces which.
     pub async fn inherit_expiries(&self, plan: &Plan, just_sealed: &BTreeSet<ImageId>) -> Result<(), ShareError> {
-        let (sharer, mut dropped) = (self.sharer, plan.dropped_expiries.clone());
+        let sharer = self.sharer;
+        let mut not_inherited = plan.dropped_expiries.clone();
         for (image, at) in &plan.expiries {
-            // An image that existed before may also be shared outside this album.
+            // An image that existed before may also be shared outside this album, so its expiry must not change.
             if !just_sealed.contains(image) {
-                dropped.insert(*image, *at);
+                not_inherited.insert(*image, *at);
                 continue;
             }
             let action = ImageRightsAction::Expire { at: Some(*at) };
@@ -54,17 +64,20 @@ impl AlbumContext<'_> {
                 sharer.warn(ShareWarning::Expired { image: self.image_name(*image) });
             }
         }
-        for (image, at) in dropped {
+        for (image, at) in not_inherited {
             sharer.warn(ShareWarning::ExpiryNotInherited { image: self.image_names(&[image].into()), at });
         }
         Ok(())
     }
 
+    /// Warns that the plan may also revoke views from other albums or direct shares, whose records are unreadable.
     fn warn_about_unknown_shares(&self, plan: &Plan) {
         for ((difference, holder), images) in &plan.differences {
-            if let (Difference::Excess, Holder::User(user)) = (difference, holder) {
-                let (user, images) = (user.clone(), self.image_names(images));
-                self.sharer.warn(ShareWarning::OtherSharesRevoked { user, images });
+            if *difference == Difference::Excess
+                && let Holder::User(user) = holder
+            {
+                let warning = ShareWarning::OtherSharesRevoked { user: user.clone(), images: self.image_names(images) };
+                self.sharer.warn(warning);
             }
         }
     }
@@ -72,10 +85,13 @@ impl AlbumContext<'_> {
     fn save_plan(&mut self, plan: &Plan) -> Result<(), ShareError> {
         let identity = &self.sharer.session.identity;
         self.record = plan.album.clone();
-        // What was derived without an unreadable record must not overwrite it.
+        // If a local record is unreadable, the plan's notes and direct shares are based on incomplete data. They must
+        // not overwrite the stored ones.
         if self.damage.is_none() {
             for ((holder, image), balance) in &plan.notes {
-                self.holder_id(holder).map_or(Ok(()), |id| identity.note_permission(*image, id, *balance))?;
+                if let Some(id) = self.holder_id(holder) {
+                    identity.note_permission(*image, id, *balance)?;
+                }
             }
             if plan.direct_shares != self.current.direct_shares {
                 identity.save_direct_shares(&plan.direct_shares)?;
@@ -86,25 +102,29 @@ impl AlbumContext<'_> {
     }
 
     async fn restrict_one(&self, key: &PermissionKey, allowance: Allowance) -> Result<(), ShareError> {
-        let (session, (holder, image)) = (self.sharer.session, key);
+        let session = self.sharer.session;
+        let (holder, image) = key;
         let Some(user) = self.holder_id(holder) else { return Ok(()) };
         let action = match allowance {
             Allowance::Revoked => ImageRightsAction::Revoke { user },
             Allowance::Views(left) => ImageRightsAction::SetQuota { user, left },
         };
         if let Err(error) = session.act_by_id(*image, action, new_request_id(), &self.sharer.request.limits).await {
-            let has_no_access = match error.problem_code() {
+            let is_already_inaccessible = match error.problem_code() {
                 Some(ProblemCode::NotFound) => !self.current.permission(key).is_active(),
                 // Nobody can open the image any more.
-                code => matches!(code, Some(ProblemCode::Denied | ProblemCode::BadImage | ProblemCode::WrongCluster)),
+                Some(ProblemCode::Denied | ProblemCode::BadImage | ProblemCode::WrongCluster) => true,
+                _ => false,
             };
-            if !has_no_access {
+            if !is_already_inaccessible {
                 return Err(error.into());
             }
         }
-        // No command may grant views of a copy that is no longer part of its link.
+
+        // Hide the catalog entry of a copy that has left its link, so that no command can grant views of that copy.
         if let Holder::Link(id) = holder
-            && self.record.state.links.get(id).is_some_and(|link| link.copies.values().all(|copy| copy != image))
+            && let Some(link) = self.record.state.links.get(id)
+            && !link.copies.values().any(|copy| copy == image)
             && self.catalog.contains_key(image)
         {
             session.identity.retire_record(*image)?;
@@ -119,9 +139,10 @@ impl AlbumContext<'_> {
         }
         let mut offers = session.cluster.list_inbox(session.signer()).await?;
         offers.retain(|item| {
-            matches!(item.matter, InboxItemKind::Offer { .. })
-                && matches!(item.state, InboxItemState::Open | InboxItemState::Fetched)
-                && item.to.as_ref().is_some_and(|to| plan.withdraw_offers.contains(&(to.name.clone(), item.image)))
+            let Some(recipient) = &item.to else { return false };
+            let is_offer = matches!(item.matter, InboxItemKind::Offer { .. });
+            let is_active = matches!(item.state, InboxItemState::Open | InboxItemState::Fetched);
+            is_offer && is_active && plan.withdraw_offers.contains(&(recipient.name.clone(), item.image))
         });
         let results = self.sharer.for_each(&offers, async |offer| {
             session.send_inbox_request(&InboxRequest::Close { number: offer.number }).await?;

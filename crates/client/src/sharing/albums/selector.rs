@@ -9,9 +9,21 @@ use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::ShareError;
 use crate::sharing::names::{fold_name, normalize_name};
 
-/// The minimum length of an ID prefix, and the length shown to users.
+/// The minimum length of an ID prefix.
 const MIN_ID_DIGITS: usize = 4;
+/// The length of the ID prefixes in error messages.
 const SHOWN_ID_DIGITS: usize = 12;
+
+/// The ways in which a selector can match an image, most specific first.
+const RULES: [fn(&Query<'_>, &CatalogEntry) -> bool; 7] = [
+    |query, entry| query.matches_sealed_file(entry),
+    |query, entry| query.matches_file_name(entry) && query.matches_directory(entry) && query.matches_contents(entry),
+    |query, entry| query.matches_file_name(entry) && query.matches_contents(entry),
+    |query, entry| query.matches_file_name(entry) && query.matches_directory(entry),
+    |query, entry| query.matches_name_ignoring_case(entry),
+    |query, entry| query.matches_contents(entry),
+    |query, entry| query.matches_id_prefix(entry),
+];
 
 /// Returns the image that `selector` identifies. `contents` is the hash of the file at that path, if there is one.
 ///
@@ -22,27 +34,17 @@ pub fn select_image(
     contents: Option<&OriginalImageHash>,
     images: &[&CatalogEntry],
 ) -> Result<Option<ImageId>, ShareError> {
-    let (path, lowercase) = (Path::new(selector), fold_name(selector));
-    let file_name = path.file_name().map(|name| normalize_name(&name.to_string_lossy()));
-    let file = canonical(path);
-    let directory = path.parent().and_then(canonical);
-    let is_sealed_file = |entry: &CatalogEntry| file.is_some() && entry.file.as_deref().and_then(canonical) == file;
-    let has_file_name = |entry: &CatalogEntry| file_name == Some(normalize_name(&entry.name));
-    let has_contents = |entry: &CatalogEntry| contents.is_some() && entry.original.as_ref() == contents;
-    let is_in_directory = |entry: &CatalogEntry| {
-        directory.is_some() && entry.file.as_deref().and_then(Path::parent).and_then(canonical) == directory
+    let path = Path::new(selector);
+    let query = Query {
+        text: selector,
+        folded_text: fold_name(selector),
+        file_name: path.file_name().map(|name| normalize_name(&name.to_string_lossy())),
+        file: canonical(path),
+        directory: path.parent().and_then(canonical),
+        contents,
     };
-    let rules: [&dyn Fn(&CatalogEntry) -> bool; 7] = [
-        &is_sealed_file,
-        &|entry| has_file_name(entry) && is_in_directory(entry) && has_contents(entry),
-        &|entry| has_file_name(entry) && has_contents(entry),
-        &|entry| has_file_name(entry) && is_in_directory(entry),
-        &|entry| fold_name(&entry.name) == lowercase,
-        &has_contents,
-        &|entry| selector.len() >= MIN_ID_DIGITS && entry.image.to_string().starts_with(&lowercase),
-    ];
-    for rule in rules {
-        let matches: Vec<&CatalogEntry> = images.iter().copied().filter(|entry| rule(entry)).collect();
+    for rule in RULES {
+        let matches: Vec<&CatalogEntry> = images.iter().copied().filter(|entry| rule(&query, entry)).collect();
         match matches[..] {
             [] => {}
             [entry] => return Ok(Some(entry.image)),
@@ -55,11 +57,55 @@ pub fn select_image(
     Ok(None)
 }
 
+/// A selector in each of the forms that the rules compare.
+struct Query<'a> {
+    text: &'a str,
+    folded_text: String,
+    file_name: Option<String>,
+    /// The canonical path, if the file exists.
+    file: Option<PathBuf>,
+    /// The canonical path of the parent directory, if the selector names one that exists.
+    directory: Option<PathBuf>,
+    contents: Option<&'a OriginalImageHash>,
+}
+
+impl Query<'_> {
+    /// Whether the selector is the path of the image's encrypted file.
+    fn matches_sealed_file(&self, entry: &CatalogEntry) -> bool {
+        let Some(sealed_file) = &entry.file else { return false };
+        self.file.is_some() && canonical(sealed_file) == self.file
+    }
+
+    /// Whether the selector is a path in the same directory as the image's encrypted file.
+    fn matches_directory(&self, entry: &CatalogEntry) -> bool {
+        let Some(directory) = entry.file.as_deref().and_then(Path::parent) else { return false };
+        self.directory.is_some() && canonical(directory) == self.directory
+    }
+
+    fn matches_file_name(&self, entry: &CatalogEntry) -> bool {
+        self.file_name == Some(normalize_name(&entry.name))
+    }
+
+    fn matches_name_ignoring_case(&self, entry: &CatalogEntry) -> bool {
+        self.folded_text == fold_name(&entry.name)
+    }
+
+    fn matches_contents(&self, entry: &CatalogEntry) -> bool {
+        self.contents.is_some() && entry.original.as_ref() == self.contents
+    }
+
+    fn matches_id_prefix(&self, entry: &CatalogEntry) -> bool {
+        self.text.len() >= MIN_ID_DIGITS && entry.image.to_string().starts_with(&self.folded_text)
+    }
+}
+
 /// Resolves a path, which may be spelled in another Unicode normalization than on disk.
 fn canonical(path: &Path) -> Option<PathBuf> {
     let text = path.to_string_lossy();
-    let spellings = [path.to_owned(), normalize_name(&text).into(), text.nfd().collect::<String>().into()];
-    spellings.iter().find_map(|path: &PathBuf| path.canonicalize().ok())
+    let composed = normalize_name(&text);
+    let decomposed: String = text.nfd().collect();
+    let spellings = [path, Path::new(&composed), Path::new(&decomposed)];
+    spellings.iter().find_map(|spelling| spelling.canonicalize().ok())
 }
 
 fn describe(entry: &CatalogEntry) -> String {

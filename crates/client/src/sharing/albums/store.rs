@@ -1,4 +1,4 @@
-//! Stores albums in the user's key directory.
+//! Stores albums in the user's key directory. Each album is a JSON file that is named by the hash of the album's name.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -20,12 +20,15 @@ const LINK_IDS_DIRECTORY: &str = "album-links";
 const DIRECT_SHARES_FILE: &str = "direct-shares";
 /// Marks the record of a deleted album, which remains so that the deletion can be repeated after a restore.
 const DELETED_SUFFIX: &str = ".deleted";
+/// The length of an album's file name, which is a hash in hexadecimal.
+const FILE_NAME_DIGITS: usize = 2 * blake3::OUT_LEN;
 
-/// The record for a name, and the user's other albums.
+/// The result of looking up an album by name.
 pub struct StoredAlbum {
-    /// If the album does not exist, an empty one that remembers what a deleted album of that name shared.
+    /// The album. If it does not exist, this is an empty album with the state of any deleted album of that name.
     pub record: AlbumRecord,
     pub exists: bool,
+    /// The user's other albums.
     pub others: Records<AlbumRecord>,
 }
 
@@ -51,27 +54,28 @@ impl UserIdentity {
             Ok(names) => names,
             Err(error) => return Records::from_iter([Err(error)]),
         };
-        let names = names.iter().filter(|name| is_hex_name(name, 2 * blake3::OUT_LEN));
+        let names = names.iter().filter(|name| is_hex_name(name, FILE_NAME_DIGITS));
         let mut records: Records<AlbumRecord> = names.map(|name| self.read_album_record(name)).collect();
         records.readable.sort_by_key(|record| fold_name(&record.album.name));
         records
     }
 
     fn read_album_record(&self, file_name: &str) -> Result<Option<AlbumRecord>, SecretsError> {
-        let is_in_place = |record: &AlbumRecord| {
-            album_file_name(&record.album.name) == file_name || deleted_file_name(&record.album.name) == file_name
-        };
         let path = self.directory.path(ALBUMS_DIRECTORY).join(file_name);
-        read_record(&path, "album record", |json| parse_album_record(json).filter(is_in_place))
+        read_record(&path, "album record", |json| {
+            let record = parse_album_record(json)?;
+            let name = &record.album.name;
+            let belongs_in_file = file_name == album_file_name(name) || file_name == deleted_file_name(name);
+            belongs_in_file.then_some(record)
+        })
     }
 
     /// Looks up an album by name. Fails if an unreadable record could be that album.
     pub(super) fn find_album(&self, name: &str) -> Result<StoredAlbum, SecretsError> {
         let mut others = self.album_records();
-        let mut names = others.readable.iter().map(|record| &record.album.name);
-        let exact = names.clone().position(|other| other == name);
-        if let Some(position) = exact.or_else(|| names.position(|other| fold_name(other) == fold_name(name))) {
-            return Ok(StoredAlbum { record: others.readable.remove(position), exists: true, others });
+        if let Some(position) = position_by_name(&others.readable, name) {
+            let record = others.readable.remove(position);
+            return Ok(StoredAlbum { record, exists: true, others });
         }
         if let Some(error) = others.error {
             return Err(error);
@@ -117,15 +121,25 @@ impl UserIdentity {
             return Ok(());
         }
         let albums = self.album_records();
-        let is_in_album =
-            |access: &Access| albums.error.is_some() || albums.readable.iter().any(|album| album.covers(access));
-        let shares = recipients.iter().flat_map(|name| images.iter().map(|image| ((*name).to_owned(), *image)));
-        let shares: BTreeSet<Access> = shares.filter(is_in_album).collect();
-        if shares.is_empty() {
+        let has_unreadable_album = albums.error.is_some();
+        let mut new_shares = BTreeSet::new();
+        for &recipient in recipients {
+            for &image in images {
+                let access = (recipient.to_owned(), image);
+                let may_be_in_album = has_unreadable_album || albums.readable.iter().any(|album| album.covers(&access));
+                if may_be_in_album {
+                    new_shares.insert(access);
+                }
+            }
+        }
+        if new_shares.is_empty() {
             return Ok(());
         }
+
         let _lock = self.lock_albums()?;
-        self.save_direct_shares(&(&self.direct_shares()? | &shares))
+        let mut shares = self.direct_shares()?;
+        shares.extend(new_shares);
+        self.save_direct_shares(&shares)
     }
 
     /// Records the ID of an album's share link. The number alone is ambiguous because a cluster restored from a backup
@@ -143,7 +157,10 @@ impl UserIdentity {
         let path = self.directory.path(LINK_IDS_DIRECTORY).join(link_id_file(album, number));
         match read_record(&path, "album link record", |text| text.trim().parse::<UserId>().ok())? {
             Some(recorded) => Ok(recorded == id),
-            None => self.save_album_link_id(album, number, id).map(|()| true),
+            None => {
+                self.save_album_link_id(album, number, id)?;
+                Ok(true)
+            }
         }
     }
 
@@ -153,13 +170,19 @@ impl UserIdentity {
     }
 }
 
+/// Finds the album with exactly this name, or else one whose name differs only in case or Unicode normalization.
+fn position_by_name(records: &[AlbumRecord], name: &str) -> Option<usize> {
+    let exact = records.iter().position(|record| record.album.name == name);
+    exact.or_else(|| records.iter().position(|record| fold_name(&record.album.name) == fold_name(name)))
+}
+
 fn parse_album_record(json: &str) -> Option<AlbumRecord> {
     #[derive(Deserialize)]
     struct StateField {
         #[serde(default)]
         state: AlbumState,
     }
-    // `#[serde(flatten)]` cannot parse the numeric keys of `Album::links`.
+    // The JSON is parsed twice, because `#[serde(flatten)]` cannot parse the numeric keys of `Album::links`.
     let StateField { state } = serde_json::from_str(json).ok()?;
     Some(AlbumRecord { album: serde_json::from_str(json).ok()?, state })
 }

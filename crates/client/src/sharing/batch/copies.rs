@@ -1,5 +1,8 @@
-//! Narrows the copies that originals lead to. An original may have been sealed several times, for different people, and
-//! every share link has its own copy.
+//! Chooses which encrypted images a command applies to when the user names an original (an unencrypted photo).
+//!
+//! Each image that was sealed (encrypted) from an original is a *copy* of it. An original may have been sealed several
+//! times, for different people, and every share link has its own copy. The scan finds all copies, and this module
+//! narrows them down to those of the *grantee*: the user or share link whose permission the command changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -18,6 +21,7 @@ use crate::keystore::CatalogEntry;
 use crate::sharing::names::fold_name;
 use crate::sharing::{DecryptedShareLink, SealedImageFile, SharingError, UserSession};
 
+/// What a command does to the grantee's permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PermissionChange {
     /// An original selects only the copies that were most likely meant.
@@ -26,27 +30,31 @@ pub enum PermissionChange {
     Revokes,
 }
 
+/// The result of asking the cluster about a copy.
 enum CopyState {
+    /// The copy is usable, and has these permissions.
     Open(BTreeMap<UserId, ViewBalance>),
-    /// It has expired permanently, or its key was retired.
+    /// The copy has expired permanently, or its key was retired.
     Closed,
+    /// The local catalog has no valid header with which to ask.
     ModifiedRecord,
+    /// The request failed for a reason that may be temporary.
     Unavailable(ClientError),
 }
 
 impl Scan {
-    /// Drops the copies that only a folder's originals lead to, and that no recipient can ever open again. Otherwise, each
-    /// expired share link would make all later commands on the folder fail.
+    /// Drops the copies that no recipient can ever open again. Otherwise, each expired share link would make all later
+    /// commands on a folder fail. Checks only the copies of originals in folders, and no copy that is an input itself.
     pub async fn drop_closed_copies(&mut self, owner: &UserSession) {
-        let inputs: BTreeSet<ImageId> = self.entries.iter().filter_map(own_image).collect();
+        let inputs: BTreeSet<ImageId> = self.entries.iter().filter_map(direct_image).collect();
         let found = self.entries.iter().filter(|entry| entry.folder.is_some()).flat_map(copies);
         let implied: Vec<ImageId> = found.filter(|image| !inputs.contains(image)).copied().collect();
         let states = self.query_copies(owner, &implied).await;
         self.retain_copies(|image| !matches!(states.get(image), Some(CopyState::Closed)), SkipReason::Closed);
     }
 
-    /// Keeps the images that concern `grantee`, and returns the grantee's ID. If `grantee` is not a user, it is the name
-    /// or number of one of the owner's share links.
+    /// Keeps the images that concern `grantee`, and returns the grantee's ID. If `grantee` is not a user, it is the
+    /// name or number of one of the owner's share links.
     pub async fn narrow_to_grantee(
         &mut self,
         owner: &UserSession,
@@ -80,7 +88,7 @@ impl Scan {
         user: UserId,
         change: PermissionChange,
     ) -> Result<(), ClientError> {
-        // For a user, a photo that is only in share links has not been sealed.
+        // The copies that belong to share links do not concern a user.
         for entry in &mut self.entries {
             if let EntryKind::Original { copies, .. } = &mut entry.kind {
                 copies.retain(|image| self.catalog.get(image).is_some_and(|record| record.link.is_none()));
@@ -88,64 +96,76 @@ impl Scan {
         }
         if change == PermissionChange::SetsViews {
             self.drop_closed_copies(owner).await;
-            self.prefer_namesakes();
+            self.prefer_copies_with_same_name();
         }
 
         // A copy that is an input itself is selected in any case.
-        let mut selected: BTreeSet<ImageId> = self.entries.iter().filter_map(own_image).collect();
-        // A folder may also hold photos that were sealed only for others, where there is nothing to revoke.
-        let needs_copy = |entry: &Entry| entry.folder.is_none() || change == PermissionChange::SetsViews;
+        let mut selected: BTreeSet<ImageId> = self.entries.iter().filter_map(direct_image).collect();
+        // The doubtful copies are selected only if their permissions in the cluster concern the user.
         let mut doubtful = BTreeSet::new();
         for entry in &self.entries {
             match copies(entry) {
-                [only] if needs_copy(entry) => selected.extend([*only]),
-                copies => doubtful.extend(copies.iter().copied()),
+                [only] if must_select_copy(entry, change) => {
+                    selected.insert(*only);
+                }
+                candidates => doubtful.extend(candidates),
             }
         }
         let doubtful: Vec<ImageId> = doubtful.difference(&selected).copied().collect();
         let mut states = self.query_copies(owner, &doubtful).await;
         for image in doubtful {
-            if concerns(user, change, states.remove(&image))? {
+            let state = states.remove(&image);
+            if change_applies(user, change, state)? {
                 selected.insert(image);
             }
         }
 
-        for entry in &mut self.entries {
-            let copies = copies(entry);
-            if needs_copy(entry) && copies.len() > 1 && !copies.iter().any(|image| selected.contains(image)) {
-                let copies = copies.iter().map(|image| describe_copy(*image, &self.catalog)).collect();
-                entry.kind = EntryKind::Failed(BatchError::AmbiguousOriginal { path: entry.path.clone(), copies });
-            }
-        }
+        self.fail_ambiguous_originals(&selected, change);
         self.retain_copies(|image| selected.contains(image), SkipReason::NotShared);
         Ok(())
     }
 
-    /// Asks the cluster for the permissions of each copy. After the first request without a response, the others are
-    /// missing from the result too.
+    /// Fails each original that must select a copy, if it has several and none of them is selected.
+    fn fail_ambiguous_originals(&mut self, selected: &BTreeSet<ImageId>, change: PermissionChange) {
+        for entry in &mut self.entries {
+            let candidates = copies(entry);
+            let has_selection = candidates.iter().any(|image| selected.contains(image));
+            if must_select_copy(entry, change) && candidates.len() > 1 && !has_selection {
+                let copies = candidates.iter().map(|image| describe_copy(*image, &self.catalog)).collect();
+                entry.kind = EntryKind::Failed(BatchError::AmbiguousOriginal { path: entry.path.clone(), copies });
+            }
+        }
+    }
+
+    /// Asks the cluster for the permissions of each copy. Stops at the first [`CopyState::Unavailable`], so the result
+    /// lacks the copies after that one.
     async fn query_copies(&self, owner: &UserSession, images: &[ImageId]) -> BTreeMap<ImageId, CopyState> {
         let mut states = BTreeMap::new();
         let query = |index: usize, _| self.query_copy(owner, images[index]);
-        let collect = |index: usize, state: CopyState| {
+        let _ = run_in_order(images.len(), None, query, |index: usize, state: CopyState| {
             let is_unavailable = matches!(state, CopyState::Unavailable(_));
             states.insert(images[index], state);
             if is_unavailable { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        };
-        let _ = run_in_order(images.len(), None, query, collect).await;
+        })
+        .await;
         states
     }
 
     async fn query_copy(&self, owner: &UserSession, image: ImageId) -> CopyState {
-        let record = self.catalog.get(&image);
-        let file = record.and_then(|record| SealedImageFile::from_catalog_entry(record, self.options.limits.clone()));
-        let Some(file) = file else { return CopyState::ModifiedRecord };
-        match owner.cluster.query_rights(owner.signer(), new_request_id(), &file.rights_query(u64::MAX)).await {
+        let Some(record) = self.catalog.get(&image) else { return CopyState::ModifiedRecord };
+        let Some(file) = SealedImageFile::from_catalog_entry(record, self.options.limits.clone()) else {
+            return CopyState::ModifiedRecord;
+        };
+        // Asking for the audit entries after the highest number omits the audit chain.
+        let query = file.rights_query(u64::MAX);
+        match owner.cluster.query_rights(owner.signer(), new_request_id(), &query).await {
             Ok(info) => CopyState::Open(info.owned.map(|owned| owned.rights).unwrap_or_default()),
             Err(error) if error.problem_code().is_none_or(is_temporary) => CopyState::Unavailable(error),
             Err(_) => CopyState::Closed,
         }
     }
 
+    /// Finds the one link in `links` that has any of the scanned images. Keeps that link's images, and returns its ID.
     fn narrow_to_link(
         &mut self,
         mut links: Vec<DecryptedShareLink>,
@@ -153,9 +173,9 @@ impl Scan {
         change: PermissionChange,
     ) -> Result<UserId, BatchError> {
         if change == PermissionChange::SetsViews {
-            self.prefer_namesakes();
+            self.prefer_copies_with_same_name();
         }
-        let mut reached: BTreeSet<ImageId> = self.entries.iter().filter_map(own_image).collect();
+        let mut reached: BTreeSet<ImageId> = self.entries.iter().filter_map(direct_image).collect();
         reached.extend(self.entries.iter().flat_map(copies));
         links.retain(|link| link.rights.keys().any(|image| reached.contains(image)));
         if links.len() > 1 {
@@ -164,9 +184,11 @@ impl Scan {
         }
         let link = links.pop().ok_or_else(|| BatchError::NotInLink { name: name.to_owned() })?;
 
+        // A sealed input that is not in the link is skipped. If its original is an input too, the original stands for
+        // it.
         let with_original: BTreeSet<ImageId> = self.entries.iter().flat_map(copies).copied().collect();
         for entry in &mut self.entries {
-            let Some(image) = own_image(entry) else { continue };
+            let Some(image) = direct_image(entry) else { continue };
             if link.rights.contains_key(&image) {
                 continue;
             }
@@ -194,9 +216,11 @@ impl Scan {
         }
     }
 
-    /// Keeps only the copies with an original's name, if each of its names has one. A link's copy may have another
-    /// extension.
-    fn prefer_namesakes(&mut self) {
+    /// Narrows an original's copies to those that have its file name. The same contents may have been scanned under
+    /// several names. If any of those names has no copy, all copies stay.
+    ///
+    /// Names are compared without their extensions, because a link's copy may have been converted to another format.
+    fn prefer_copies_with_same_name(&mut self) {
         let stem_of = |image: &ImageId| self.catalog.get(image).map(|record| stem(Path::new(&record.name)));
         for entry in &mut self.entries {
             let EntryKind::Original { hash: Some(hash), copies, .. } = &mut entry.kind else { continue };
@@ -209,17 +233,30 @@ impl Scan {
     }
 }
 
-/// Whether a change for `user` applies to a copy. In doubt, a copy is revoked, or fails by itself.
-fn concerns(user: UserId, change: PermissionChange, state: Option<CopyState>) -> Result<bool, ClientError> {
-    let revokes = change == PermissionChange::Revokes;
-    match state {
-        Some(CopyState::Open(rights)) => Ok(rights.get(&user).is_some_and(|balance| revokes || !balance.is_revoked)),
-        Some(CopyState::Closed) => Ok(false),
-        Some(CopyState::Unavailable(error)) if !revokes => Err(error),
-        _ => Ok(revokes),
+/// Whether an original is expected to select a copy. The exception is a revocation on a folder, which may also hold
+/// photos that were sealed only for other users.
+fn must_select_copy(entry: &Entry, change: PermissionChange) -> bool {
+    entry.folder.is_none() || change == PermissionChange::SetsViews
+}
+
+/// Whether a change for `user` applies to a copy. If the copy's permissions are unknown, a revocation is still
+/// attempted, so that the copy is either revoked or reported as failed.
+fn change_applies(user: UserId, change: PermissionChange, state: Option<CopyState>) -> Result<bool, ClientError> {
+    match change {
+        PermissionChange::Revokes => match state {
+            Some(CopyState::Open(rights)) => Ok(rights.contains_key(&user)),
+            Some(CopyState::Closed) => Ok(false),
+            Some(CopyState::ModifiedRecord | CopyState::Unavailable(_)) | None => Ok(true),
+        },
+        PermissionChange::SetsViews => match state {
+            Some(CopyState::Open(rights)) => Ok(rights.get(&user).is_some_and(|balance| !balance.is_revoked)),
+            Some(CopyState::Unavailable(error)) => Err(error),
+            Some(CopyState::Closed | CopyState::ModifiedRecord) | None => Ok(false),
+        },
     }
 }
 
+/// Returns the owner's share links whose name or number is `name`.
 async fn links_named(owner: &UserSession, name: &str) -> Vec<DecryptedShareLink> {
     if !owner.about.keeps_pictures {
         return Vec::new();
@@ -230,7 +267,8 @@ async fn links_named(owner: &UserSession, name: &str) -> Vec<DecryptedShareLink>
     links
 }
 
-fn own_image(entry: &Entry) -> Option<ImageId> {
+/// Returns the image that an entry identifies directly, as a sealed file or an ID.
+fn direct_image(entry: &Entry) -> Option<ImageId> {
     match entry.kind {
         EntryKind::Sealed { image, .. } | EntryKind::Id(image) => Some(image),
         _ => None,

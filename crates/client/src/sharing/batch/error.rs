@@ -72,7 +72,8 @@ impl BatchError {
         )
     }
 
-    /// Whether the network or a disk kept the image from finishing. A denied or damaged image is finished.
+    /// Whether the network or a disk failed, so that repeating the command may succeed for this image. A denied or
+    /// damaged image is not pending, because it would fail again.
     pub(super) fn leaves_image_pending(&self) -> bool {
         let BatchError::Sharing(error) = self else {
             return matches!(self, BatchError::Unreadable { .. });
@@ -89,7 +90,8 @@ impl BatchError {
     }
 }
 
-/// A signature is also rejected when the clock jumps, or the laptop sleeps before the request leaves.
+/// Whether a rejected request may succeed later. That includes a refused signature, because a signature's timestamp is
+/// out of date if the clock jumps or the computer sleeps before the request is sent.
 pub(super) fn is_temporary(code: ProblemCode) -> bool {
     code.is_retryable() || matches!(code, ProblemCode::SignatureRefused | ProblemCode::TooSlow | ProblemCode::Internal)
 }

@@ -1,4 +1,5 @@
-//! Reads input files within the configured size limits.
+//! Reads input files within the configured size limits. An *original* is an unencrypted image, and a *sealed* file is
+//! an encrypted one.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -17,6 +18,8 @@ const STDIN: &str = "-";
 
 /// One disk block, which holds the signature of every supported format.
 const PREFIX_BYTES: u64 = 4096;
+
+const BYTES_PER_MIB: u64 = 1 << 20;
 
 /// Returns the sorted paths in a folder, without the hidden ones.
 pub fn list_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
@@ -63,7 +66,8 @@ pub fn read_sealed(path: &Path, limits: &ImageSizeLimits) -> Result<SealedImageF
     Ok(SealedImageFile::parse(bytes, limits.clone())?)
 }
 
-/// Returns the header of a sealed file, unless other software has saved it again. Decodes no pixels.
+/// Returns the header of a sealed file without decoding any pixels. Returns `None` if the file is unreadable, is not
+/// sealed, or was re-encoded by other software.
 pub fn read_native_header(path: &Path, limits: &ImageSizeLimits) -> Option<SealedImageFile> {
     let prefix = read_prefix(path).ok()?;
     if !has_sealed_prefix(&prefix) {
@@ -91,10 +95,12 @@ pub fn unreadable(path: &Path, mut source: io::Error) -> BatchError {
     BatchError::Unreadable { path: path.to_owned(), source }
 }
 
+/// Reads a file of at most `limit` bytes. `setting` is the configuration key that the error suggests raising.
 fn read_up_to(path: &Path, limit: u64, setting: &'static str) -> Result<Bytes, BatchError> {
+    // One extra byte reveals whether the file exceeds the limit.
     let bytes = read_first_bytes(path, limit + 1).map_err(|error| unreadable(path, error))?;
     if bytes.len() as u64 > limit {
-        return Err(BatchError::TooLarge { path: path.to_owned(), mebibytes: limit >> 20, setting });
+        return Err(BatchError::TooLarge { path: path.to_owned(), mebibytes: limit / BYTES_PER_MIB, setting });
     }
     Ok(bytes.into())
 }
@@ -113,12 +119,16 @@ fn read_first_bytes(path: &Path, count: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns one spelling of a path, whether or not the file exists. An empty path is the current directory.
+/// Returns a path with its directory canonicalized, so that different spellings compare equal. The file need not exist.
+/// An empty path is the current directory.
 pub fn canonical(path: &Path) -> PathBuf {
     let path = Path::new(".").join(path);
-    let resolved = match (path.parent(), path.file_name()) {
-        (Some(parent), Some(name)) => parent.canonicalize().map(|parent| parent.join(name)),
-        _ => path.canonicalize(),
+    let resolved = if let Some(parent) = path.parent()
+        && let Some(name) = path.file_name()
+    {
+        parent.canonicalize().map(|parent| parent.join(name))
+    } else {
+        path.canonicalize()
     };
     resolved.unwrap_or(path)
 }

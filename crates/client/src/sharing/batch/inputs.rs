@@ -1,4 +1,7 @@
 //! The planned images of a command, and access to their files.
+//!
+//! An image is either an original or sealed (encrypted). Several input files may hold the same sealed image. They are
+//! tried in order, so that an intact file makes up for a damaged one.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,7 +11,7 @@ use image_cloud_image::{ImageError, ImageSizeLimits};
 
 use super::error::BatchError;
 use super::files::{canonical, read_intact, read_sealed};
-use super::plan::{Entry, EntryKind, FailedInput, Plan, PlannedImage, SkippedFile, Wanted, plan};
+use super::plan::{EntryKind, FailedInput, Plan, PlannedImage, SkippedFile, Wanted, plan};
 use super::scan::Scan;
 use crate::sharing::{SealedImageFile, SharingError};
 
@@ -18,18 +21,18 @@ pub struct BatchInputs {
     failed_paths: Vec<PathBuf>,
     arguments: Vec<PathBuf>,
     has_folder: bool,
-    /// The arguments by which a repeat is recognized.
-    identifying: Vec<PathBuf>,
+    /// The arguments that stay the same when the command is repeated. See [`may_be_result`].
+    stable_arguments: Vec<PathBuf>,
     /// What the scan has learned about the images. Its entries have become the plan.
     scan: Scan,
 }
 
-/// What one of an image's files has yielded.
+/// The result of [`BatchInputs::try_files`].
 pub struct FromFile<T> {
     pub value: T,
     /// The file or ID that was used.
     pub input: String,
-    /// One for each damaged file that was tried before.
+    /// One warning for each damaged file that was tried before.
     pub warnings: Vec<String>,
 }
 
@@ -37,17 +40,25 @@ impl BatchInputs {
     /// Plans a scan. Also returns the inputs that have already failed.
     pub fn plan(mut scan: Scan) -> (BatchInputs, Vec<FailedInput>) {
         let entries = std::mem::take(&mut scan.entries);
-        let arguments: Vec<&Entry> = entries.iter().filter(|entry| entry.folder.is_none()).collect();
-        let has_folder = arguments.iter().any(|argument| matches!(argument.kind, EntryKind::Folder));
-        let identifying = arguments.iter().filter(|argument| !may_be_result(&argument.kind, scan.options.wanted));
-        let identifying = identifying.map(|argument| argument.path.clone()).collect();
-        let arguments = arguments.iter().map(|argument| argument.path.clone()).collect();
+        let mut arguments = Vec::new();
+        let mut stable_arguments = Vec::new();
+        let mut has_folder = false;
+        for argument in entries.iter().filter(|entry| entry.folder.is_none()) {
+            arguments.push(argument.path.clone());
+            if !may_be_result(&argument.kind, scan.options.wanted) {
+                stable_arguments.push(argument.path.clone());
+            }
+            if matches!(argument.kind, EntryKind::Folder) {
+                has_folder = true;
+            }
+        }
+
         let Plan { images, skipped, mut failed } = plan(entries, scan.options.wanted);
         for input in &mut failed {
             explain_not_sealed(input, &scan.options.limits);
         }
         let failed_paths = failed.iter().map(|input| input.path.clone()).collect();
-        (BatchInputs { images, skipped, failed_paths, arguments, has_folder, identifying, scan }, failed)
+        (BatchInputs { images, skipped, failed_paths, arguments, has_folder, stable_arguments, scan }, failed)
     }
 
     /// Whether the user named one image, rather than a folder or a list.
@@ -98,10 +109,15 @@ impl BatchInputs {
                     let input = if index == 0 { image.label() } else { path.display().to_string() };
                     return Ok(FromFile { value, input, warnings });
                 }
-                Err(error) if error.is_bad_file() => first_error = first_error.or(Some(error)),
+                Err(error) if error.is_bad_file() => {
+                    if first_error.is_none() {
+                        first_error = Some(error);
+                    }
+                }
                 Err(error) => return Err(error),
             }
         }
+        // Without an error, there was no file to try: the sealed image was never written to a regular file.
         Err(first_error.unwrap_or_else(|| BatchError::Moved { location: "a pipe".to_owned() }))
     }
 
@@ -122,7 +138,8 @@ impl BatchInputs {
         files.chain(&self.failed_paths).chain(&self.arguments).map(PathBuf::as_path)
     }
 
-    /// Returns the sealed files outside a folder that its originals have selected.
+    /// For a command on a folder, returns the sealed files that are not inputs themselves, but were selected because
+    /// their originals are.
     pub fn files_elsewhere(&self) -> Vec<&PathBuf> {
         if !self.has_folder {
             return Vec::new();
@@ -138,11 +155,12 @@ impl BatchInputs {
 
     /// Describes the inputs in a way that is equal for a repeat of the command.
     pub(super) fn fingerprint(&self) -> String {
-        let arguments: BTreeSet<PathBuf> = self.identifying.iter().map(|path| canonical(path)).collect();
+        let arguments: BTreeSet<PathBuf> = self.stable_arguments.iter().map(|path| canonical(path)).collect();
         format!("{arguments:?}, recursive: {}", self.scan.options.is_recursive)
     }
 
-    /// An ID refers to the file that was written when the image was sealed.
+    /// Returns the input files that hold an image. If there are none, e.g. because the user gave an ID, returns the
+    /// file that was written when the image was sealed.
     fn files_of<'a>(&'a self, image: &'a PlannedImage) -> &'a [PathBuf] {
         match image.id.and_then(|id| self.scan.catalog.get(&id)) {
             Some(record) if image.files.is_empty() => record.file.as_slice(),
@@ -158,12 +176,14 @@ impl BatchInputs {
         match read_sealed(path, self.limits()) {
             Ok(file) if Some(file.image) == image.id => Ok(file),
             Err(error) if !is_from_catalog => Err(error),
+            // The path now holds another image, or the catalog's path is out of date.
             _ => Err(BatchError::Moved { location: path.display().to_string() }),
         }
     }
 }
 
-/// Whether the command produces files of this kind. In a repeat, a pattern such as `trip/*` also matches those.
+/// Whether the command produces files of this kind. When the command is repeated, a pattern such as `trip/*` also
+/// matches the first run's results, so such arguments must not affect the fingerprint.
 fn may_be_result(kind: &EntryKind, wanted: Wanted) -> bool {
     match wanted {
         Wanted::Originals => matches!(kind, EntryKind::Sealed { .. } | EntryKind::Damaged(_)),

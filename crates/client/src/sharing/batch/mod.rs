@@ -1,4 +1,4 @@
-//! What all commands that take several images have in common.
+//! The steps shared by all commands that take several images. One run of such a command is a *batch*.
 //!
 //! | Step | Module | Result |
 //! |---|---|---|

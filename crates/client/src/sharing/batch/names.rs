@@ -21,7 +21,7 @@ pub enum Occupant<F> {
 pub struct NameAllocator<F> {
     overwrite: OverwritePolicy,
     own_files: BTreeSet<F>,
-    /// The last number given to each name, so that many namesakes take linear time.
+    /// The last number given to each name, so that the next search for that name need not start at 1 again.
     last_numbers: BTreeMap<PathBuf, u32>,
 }
 
@@ -39,13 +39,17 @@ impl<F: Ord> NameAllocator<F> {
         self.own_files.contains(file)
     }
 
+    /// Returns `wanted` or its next numbered variant that may be written. `occupant` reports what is at a path.
     pub fn allocate(&mut self, wanted: &Path, occupant: impl Fn(&Path) -> Occupant<F>) -> PathBuf {
         let mut number = self.last_numbers.get(wanted).copied().unwrap_or(0) + 1;
-        while !self.may_write(&occupant(&numbered_path(wanted, number))) {
+        loop {
+            let path = numbered_path(wanted, number);
+            if self.may_write(&occupant(&path)) {
+                self.last_numbers.insert(wanted.to_owned(), number);
+                return path;
+            }
             number += 1;
         }
-        self.last_numbers.insert(wanted.to_owned(), number);
-        numbered_path(wanted, number)
     }
 
     fn may_write(&self, occupant: &Occupant<F>) -> bool {

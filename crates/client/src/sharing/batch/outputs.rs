@@ -1,4 +1,5 @@
-//! Saves the results of a batch under the names that the allocator chooses.
+//! Saves the results of a batch under the names that [`NameAllocator`] chooses. The batch's inputs and earlier results
+//! are *protected*: not even `--force` replaces them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -65,7 +66,9 @@ impl BatchOutputs {
         let mut names = self.names.lock();
         let path = names.allocate(&self.directory.join(name), occupant);
         let written = write(&OutputDestination::for_default_name(path, self.overwrite))?;
-        if let Some(Occupant::File(file)) = written.file().map(occupant) {
+        if let Some(written_path) = written.file()
+            && let Occupant::File(file) = occupant(written_path)
+        {
             names.protect(file);
         }
         Ok(written)
@@ -82,7 +85,8 @@ impl BatchOutputs {
     }
 
     fn is_protected(&self, path: &Path) -> bool {
-        matches!(occupant(path), Occupant::File(file) if self.names.lock().is_protected(&file))
+        let Occupant::File(file) = occupant(path) else { return false };
+        self.names.lock().is_protected(&file)
     }
 
     pub(crate) fn protect(&self, path: &Path) {

@@ -1,5 +1,9 @@
 //! Decides what a command does with each scanned entry. This is a pure function.
 //!
+//! A command wants either *originals* (unencrypted images) or *sealed* (encrypted) images. An original *leads to* the
+//! images that were sealed from it, according to the owner's local catalog. An original and the sealed file next to it
+//! form a *pair*. Skipped entries are reported to the user, and ignored ones are not.
+//!
 //! | Entry | Found in a folder | Named as an argument |
 //! |---|---|---|
 //! | What the command wants | Selected | Selected |
@@ -45,7 +49,7 @@ pub enum EntryKind {
     /// A folder that is an argument.
     Folder,
     Original {
-        /// Equal for all links to one file.
+        /// Identifies the file. All hard and symbolic links to one file have the same number.
         file_number: usize,
         /// The hash of the contents, once the scan has been matched with a catalog.
         hash: Option<OriginalImageHash>,
@@ -61,8 +65,8 @@ pub enum EntryKind {
     Id(ImageId),
     /// A sealed file whose header is unreadable.
     Damaged(BatchError),
-    /// A file for which another entry stands: a further original with the same contents, or a sealed file whose original
-    /// leads to the copy that the command concerns.
+    /// A file that needs no handling, because another entry stands for it. It is either a duplicate of an earlier
+    /// original, or a sealed file whose original selects a share link's copy instead.
     Represented,
     Skipped(SkipReason),
     Failed(BatchError),
@@ -125,6 +129,7 @@ pub fn plan(entries: Vec<Entry>, wanted: Wanted) -> Plan {
     let folders_with_originals: BTreeSet<usize> = originals.filter_map(|entry| entry.folder).collect();
 
     let mut builder = PlanBuilder::default();
+    // A folder counts as empty until one of its entries is selected or fails.
     let mut empty_folders = BTreeMap::new();
     for (index, Entry { path, folder, kind }) in entries.into_iter().enumerate() {
         let place = Place {
@@ -143,6 +148,7 @@ pub fn plan(entries: Vec<Entry>, wanted: Wanted) -> Plan {
         }
         builder.add(path, decision, place);
     }
+
     let noun = match wanted {
         Wanted::Originals => "images",
         Wanted::Sealed => "encrypted images",
@@ -166,12 +172,15 @@ impl PlannedImage {
 /// What matters about an entry besides its kind.
 #[derive(Clone, Copy)]
 struct Place {
+    /// Whether the entry is an argument, rather than something found in a folder.
     is_named: bool,
+    /// Whether the entry is half of a pair. See [`find_pairs`].
     is_paired: bool,
+    /// Whether the entry was found in a folder that has originals.
     is_among_originals: bool,
 }
 
-/// Equal for all paths to one image.
+/// Identifies an image, whichever path leads to it: an original by its file number, and a sealed image by its ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Identity {
     Original(usize),
@@ -188,24 +197,30 @@ enum Decision {
 }
 
 fn decide(kind: EntryKind, wanted: Wanted, place: Place) -> Decision {
-    use EntryKind::{Damaged, Failed, Folder, Id, Original, Represented, Sealed, Skipped};
-    match (wanted, kind) {
-        (Wanted::Originals, Original { file_number, .. }) => Decision::SelectFile(Identity::Original(file_number)),
-        (Wanted::Originals, Sealed { .. }) if place.is_paired => Decision::Ignore,
-        (Wanted::Originals, Sealed { .. } | Damaged(_)) if place.is_among_originals => {
+    let wants_originals = wanted == Wanted::Originals;
+    match kind {
+        EntryKind::Original { file_number, copies, .. } => {
+            if wants_originals {
+                Decision::SelectFile(Identity::Original(file_number))
+            } else if !copies.is_empty() {
+                Decision::SelectCopies(copies)
+            } else if place.is_paired {
+                Decision::Ignore
+            } else if place.is_named {
+                Decision::Fail(ImageError::NotSealed.into())
+            } else {
+                Decision::Skip(SkipReason::NotSealed)
+            }
+        }
+        EntryKind::Sealed { .. } if wants_originals && place.is_paired => Decision::Ignore,
+        EntryKind::Sealed { .. } | EntryKind::Damaged(_) if wants_originals && place.is_among_originals => {
             Decision::Skip(SkipReason::Sealed)
         }
-
-        (Wanted::Sealed, Original { copies, .. }) if !copies.is_empty() => Decision::SelectCopies(copies),
-        (Wanted::Sealed, Original { .. }) if place.is_paired => Decision::Ignore,
-        (Wanted::Sealed, Original { .. }) if place.is_named => Decision::Fail(ImageError::NotSealed.into()),
-        (Wanted::Sealed, Original { .. }) => Decision::Skip(SkipReason::NotSealed),
-
-        (_, Sealed { image, .. }) => Decision::SelectFile(Identity::Sealed(image)),
-        (_, Id(image)) => Decision::SelectId(image),
-        (_, Folder | Represented) => Decision::Ignore,
-        (_, Skipped(reason)) => Decision::Skip(reason),
-        (_, Damaged(error) | Failed(error)) => Decision::Fail(error),
+        EntryKind::Sealed { image, .. } => Decision::SelectFile(Identity::Sealed(image)),
+        EntryKind::Id(image) => Decision::SelectId(image),
+        EntryKind::Folder | EntryKind::Represented => Decision::Ignore,
+        EntryKind::Skipped(reason) => Decision::Skip(reason),
+        EntryKind::Damaged(error) | EntryKind::Failed(error) => Decision::Fail(error),
     }
 }
 
@@ -219,13 +234,16 @@ fn find_pairs(entries: &[Entry], wanted: Wanted) -> BTreeSet<usize> {
             originals_by_sealed_path.entry(sealed_path).or_default().push((index, hash));
         }
     }
+
     let mut paired = BTreeSet::new();
     for (index, entry) in entries.iter().enumerate() {
         let EntryKind::Sealed { original, .. } = &entry.kind else { continue };
         let by_exact_name = originals_by_sealed_path.get(&entry.path);
         let by_numbered_name = without_number(&entry.path).and_then(|path| originals_by_sealed_path.get(&path));
-        for &(partner, hash) in by_exact_name.into_iter().chain(by_numbered_name).flatten() {
-            // A recipient's catalog lacks the sealed file. For `share`, such a file is another image.
+        let candidates = by_exact_name.into_iter().chain(by_numbered_name).flatten();
+        for &(partner, hash) in candidates {
+            // A received file is not in the catalog, so only its name can pair it. That is not enough for a command
+            // that wants originals, such as `share`, which treats the file as a separate image.
             let is_received = original.is_none() && wanted == Wanted::Sealed;
             if original == hash || is_received {
                 paired.insert(index);
@@ -240,14 +258,17 @@ fn find_pairs(entries: &[Entry], wanted: Wanted) -> BTreeSet<usize> {
 fn without_number(path: &Path) -> Option<PathBuf> {
     let stem = path.file_name()?.to_str()?.strip_suffix(".png")?;
     let (name, number) = stem.rsplit_once('-')?;
-    number.parse::<u32>().ok()?;
+    if number.parse::<u32>().is_err() {
+        return None;
+    }
     Some(path.with_file_name(format!("{name}.png")))
 }
 
 /// How a path leads to an image, best first. The best path names the image.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Route {
-    /// Of several links to an original, `share` must take the one that has been sealed before.
+    /// A file that is half of a pair. It ranks first so that, of several paths to one original, `share` takes the path
+    /// that it has sealed before.
     PairedFile,
     File,
     Id,
@@ -256,12 +277,15 @@ enum Route {
 
 #[derive(Default)]
 struct PlanBuilder {
+    /// The selected images, in the order in which they were first selected.
     order: Vec<Identity>,
+    /// All paths that lead to each selected image.
     routes: BTreeMap<Identity, Vec<(Route, PathBuf)>>,
     skipped: Vec<SkippedFile>,
     failed: Vec<FailedInput>,
     failed_paths: BTreeSet<PathBuf>,
-    /// The paths that at least one argument does not skip, such as `trip/day` in `trip trip/day`.
+    /// The paths that must not be reported as skipped. For example, with the arguments `trip trip/day`, the first skips
+    /// the subfolder `trip/day`, but the second handles it.
     handled_paths: BTreeSet<PathBuf>,
 }
 
@@ -293,7 +317,8 @@ impl PlanBuilder {
     }
 
     fn fail(&mut self, path: PathBuf, error: BatchError) {
-        if self.failed_paths.insert(path.clone()) {
+        let is_first_failure = self.failed_paths.insert(path.clone());
+        if is_first_failure {
             self.failed.push(FailedInput { path, error });
         }
     }
@@ -301,7 +326,8 @@ impl PlanBuilder {
     fn finish(mut self) -> Plan {
         let mut plan = Plan { failed: self.failed, ..Plan::default() };
         for skipped in self.skipped {
-            if self.handled_paths.insert(skipped.path.clone()) {
+            if !self.handled_paths.contains(&skipped.path) {
+                self.handled_paths.insert(skipped.path.clone());
                 plan.skipped.push(skipped);
             }
         }
@@ -320,7 +346,7 @@ impl PlanBuilder {
     }
 }
 
-/// `routes` is sorted, and not empty.
+/// Describes a selected image. `routes` must be sorted best first, and must not be empty.
 fn planned_image(identity: Identity, routes: &[(Route, PathBuf)]) -> PlannedImage {
     let id = match identity {
         Identity::Original(_) => None,
@@ -328,13 +354,15 @@ fn planned_image(identity: Identity, routes: &[(Route, PathBuf)]) -> PlannedImag
     };
     let file_routes = routes.iter().filter(|(route, _)| matches!(route, Route::PairedFile | Route::File));
     let files = file_routes.map(|(_, path)| path.clone()).collect();
-    match (routes[0].clone(), id) {
-        ((Route::Original, original), Some(image)) => {
-            let path = image.to_string()[..ID_PREFIX_DIGITS].into();
-            PlannedImage { path, id, files, original: Some(original) }
-        }
-        ((_, path), _) => PlannedImage { path, id, files, original: None },
+    let (best_route, best_path) = routes[0].clone();
+    if best_route == Route::Original
+        && let Some(image) = id
+    {
+        // The original may lead to several images, so only an ID prefix identifies this one.
+        let path = image.to_string()[..ID_PREFIX_DIGITS].into();
+        return PlannedImage { path, id, files, original: Some(best_path) };
     }
+    PlannedImage { path: best_path, id, files, original: None }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Remembers the results of a batch, so that a repeat after an interruption pays for nothing twice.
+//! Remembers the results of a batch, so that repeating an interrupted command does not redo work or spend views twice.
 //!
 //! A record is a file of JSON lines in the key store, named by a hash of the command, its inputs and its options. A
 //! result is noted before its file is saved, so no crash leaves a file that the record does not know. The record is
@@ -36,7 +36,7 @@ pub struct BatchRecord<T> {
     pending_images: AtomicUsize,
 }
 
-/// The lock on the file makes a second run of the same batch wait for the first.
+/// A record's open, locked file. The lock makes a second run of the same batch wait for the first.
 struct RecordFile {
     directory: SecretDirectory,
     name: String,
@@ -51,7 +51,7 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         inputs: &BatchInputs,
         outputs: Option<&BatchOutputs>,
     ) -> Result<BatchRecord<T>, SecretsError> {
-        // A single result has no earlier ones to keep.
+        // A command with only one result cannot be partly finished, so it needs no record.
         if inputs.is_single() || outputs.is_some_and(|outputs| outputs.named().is_some()) {
             return Ok(BatchRecord::none());
         }
@@ -63,7 +63,8 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         let directory = keys.child(RECORD_DIRECTORY)?;
         remove_expired(&directory, now)?;
         let name = blake3::hash(identity.as_bytes()).to_string();
-        let file = RecordFile { file: directory.open_locked(&name)?, directory, name };
+        let locked_file = directory.open_locked(&name)?;
+        let file = RecordFile { file: locked_file, directory, name };
         let earlier = read_or_start(&file.file, now).map_err(|source| file.error(source))?;
         Ok(BatchRecord { file: Some(file), earlier, pending_images: AtomicUsize::new(images) })
     }
@@ -92,7 +93,7 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
     /// Notes a result, which replaces any earlier one with this key.
     pub fn note(&self, key: &str, result: &T) -> Result<(), SecretsError> {
         let Some(file) = &self.file else { return Ok(()) };
-        // The line break comes first, so that a torn line does not spoil the next.
+        // The line break comes first, so that this line is not appended to one that a crash left incomplete.
         let mut line = vec![b'\n'];
         serde_json::to_writer(&mut line, &(key, result)).map_err(|error| file.error(error.into()))?;
         (&file.file).write_all(&line).map_err(|source| file.error(source))
@@ -111,7 +112,8 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         if result.as_ref().is_err_and(BatchError::leaves_image_pending) {
             return result;
         }
-        let was_last = self.pending_images.fetch_sub(1, Ordering::Relaxed) == 1;
+        let pending_before = self.pending_images.fetch_sub(1, Ordering::Relaxed);
+        let was_last = pending_before == 1;
         if was_last && let Err(error) = file.remove() {
             log::warn!("cannot remove the record of a finished batch: {error}");
         }
@@ -122,6 +124,7 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
 impl RecordFile {
     fn remove(&self) -> Result<(), SecretsError> {
         // On some file systems, a removed file remains visible to the processes that are waiting for its lock.
+        // Empty the file first, so that they do not resume a finished batch.
         self.file.set_len(0).map_err(|source| self.error(source))?;
         self.directory.remove(&self.name)
     }
@@ -131,7 +134,7 @@ impl RecordFile {
     }
 }
 
-/// Returns the results in a record. If it is new, writes its first line instead, which is the time.
+/// Returns the results in a record. If the record is new, writes the start time as its first line and returns `None`.
 fn read_or_start<T: DeserializeOwned>(mut file: &File, now: u64) -> io::Result<Option<BTreeMap<String, T>>> {
     let mut reader = BufReader::new(file);
     if read_start_time(&mut reader).is_none() {
@@ -157,10 +160,10 @@ fn read_start_time(reader: &mut impl BufRead) -> Option<u64> {
 
 fn remove_expired(directory: &SecretDirectory, now: u64) -> Result<(), SecretsError> {
     for name in directory.names()? {
-        let file = File::open(directory.path(&name));
-        let started = file.ok().and_then(|file| read_start_time(&mut BufReader::new(file)));
-        // The clock may have been set back since.
-        if started.is_some_and(|started| started.abs_diff(now) > MAX_AGE_MS) {
+        let Ok(file) = File::open(directory.path(&name)) else { continue };
+        let Some(started) = read_start_time(&mut BufReader::new(file)) else { continue };
+        // The start time is in the future if the clock has been set back.
+        if started.abs_diff(now) > MAX_AGE_MS {
             directory.remove(&name)?;
         }
     }

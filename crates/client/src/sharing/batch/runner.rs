@@ -15,13 +15,14 @@ use crate::api::Cluster;
 /// check after an interruption. docs/sharing.md promises this number.
 const MAX_UNREPORTED: usize = 4;
 
-/// How often to check whether the link has room for another image. This is short against an upload that fills a link.
-const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How often to check whether the network link has capacity for another image. An upload that saturates the link takes
+/// much longer than this.
+const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Calls `work` with each index below `count`, and passes the results to `report` in that order, until it breaks.
 ///
-/// Work that transfers images passes its client as `link`. An item then starts only when the link has room, so that its
-/// wait does not count against its timeout.
+/// If the work transfers images, pass the cluster client as `link`. An item then starts only when the network link has
+/// spare capacity, so that waiting for the network does not count against the item's timeout.
 pub async fn run_in_order<F: Future, B>(
     count: usize,
     link: Option<&Cluster>,
@@ -33,20 +34,25 @@ pub async fn run_in_order<F: Future, B>(
     let mut reported = 0;
     while reported < count {
         let next = reported + running.len();
-        let finished = if next == count || running.len() == MAX_UNREPORTED {
+        let may_start_another = next < count && running.len() < MAX_UNREPORTED;
+        let finished = if !may_start_another {
             running.next().await
-        } else if running.is_empty() || link.is_none_or(|cluster| cluster.link_status().has_room) {
-            running.push_back(work(next, Turn { index: next, reported: turns.subscribe() }));
-            // The first poll lets the item claim its room.
+        } else if running.is_empty() || has_capacity(link) {
+            let turn = Turn { index: next, reported: turns.subscribe() };
+            running.push_back(work(next, turn));
+            // Poll once without waiting, so that the new item claims its share of the link before the next check.
             running.next().now_or_never().flatten()
         } else {
-            timeout(ROOM_CHECK_INTERVAL, running.next()).await.ok().flatten()
+            // The link is busy. Wait briefly for a result, then check the link again.
+            timeout(CAPACITY_CHECK_INTERVAL, running.next()).await.unwrap_or(None)
         };
+
         if let Some(result) = finished {
             report(reported, result)?;
             reported += 1;
             turns.send_replace(reported);
-            // Local work never waits, and would keep the caller from noticing Ctrl-C. A finished batch ignores it.
+            // Work without network requests never yields, so yield here to let the caller notice Ctrl-C. After the last
+            // item, there is nothing left to interrupt.
             if reported < count {
                 yield_now().await;
             }
@@ -55,8 +61,12 @@ pub async fn run_in_order<F: Future, B>(
     ControlFlow::Continue(())
 }
 
-/// An item's place in the order. Work that saves its result in its turn gets the same file names in every run, and Ctrl-C
-/// leaves no result unreported.
+fn has_capacity(link: Option<&Cluster>) -> bool {
+    link.is_none_or(|cluster| cluster.link_status().has_room)
+}
+
+/// An item's place in the order. An item should wait for its turn before saving its result. Files then get the same
+/// names in every run, and Ctrl-C leaves no saved result unreported.
 pub struct Turn {
     index: usize,
     reported: watch::Receiver<usize>,

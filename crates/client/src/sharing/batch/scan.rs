@@ -1,5 +1,9 @@
 //! Looks at a command's arguments, and describes each file, folder and ID as an [`Entry`]. The plan decides what to do
 //! with them.
+//!
+//! A file is either an *original* (unencrypted) or *sealed* (encrypted). The *catalog* is the owner's local record of
+//! the images that they sealed. It has the hash of each image's original, so the scan can find an original's *copies*:
+//! the images that were sealed from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -40,6 +44,7 @@ pub struct Scan {
     catalog_error: Option<SecretsError>,
     /// The names under which each original that has copies was found.
     pub(super) original_stems: BTreeMap<OriginalImageHash, BTreeSet<String>>,
+    /// The number given to each original file, so that several paths to one file count as one image.
     file_numbers: BTreeMap<FileId, usize>,
 }
 
@@ -78,8 +83,9 @@ impl Scan {
     /// Finds out which images `owner` has sealed from each original on this machine.
     pub fn match_catalog(&mut self, owner: &UserIdentity) {
         let has_originals = self.entries.iter().any(|entry| matches!(entry.kind, EntryKind::Original { .. }));
-        // A command that wants originals needs the catalog only to recognize pairs.
-        let is_needed = self.options.wanted == Wanted::Sealed || !self.headers.is_empty();
+        let has_sealed_files = !self.headers.is_empty();
+        // A command that wants originals needs the catalog only to pair them with sealed files among the inputs.
+        let is_needed = self.options.wanted == Wanted::Sealed || has_sealed_files;
         if !has_originals || !is_needed {
             return;
         }
@@ -97,6 +103,7 @@ impl Scan {
         self.catalog_error.take()
     }
 
+    /// Hashes each original, and looks up the hash of each sealed file's original in the catalog.
     fn add_hashes(&mut self) {
         for entry in &mut self.entries {
             match &mut entry.kind {
@@ -114,7 +121,8 @@ impl Scan {
         }
     }
 
-    /// Of several originals with the same contents, the first leads to all copies, so the cost stays linear.
+    /// Lists each original's copies in its entry. If several originals have the same contents, the first claims all
+    /// copies and represents the others, so that no copy is listed twice.
     fn add_copies(&mut self) {
         let mut by_original: BTreeMap<&OriginalImageHash, Vec<ImageId>> = BTreeMap::new();
         for record in self.catalog.values() {
@@ -126,9 +134,10 @@ impl Scan {
             let EntryKind::Original { hash: Some(hash), copies, .. } = &mut entry.kind else { continue };
             let Some(unclaimed) = by_original.get_mut(&*hash) else { continue };
             self.original_stems.entry(hash.clone()).or_default().insert(stem(&entry.path));
-            *copies = std::mem::take(unclaimed);
-            if copies.is_empty() {
+            if unclaimed.is_empty() {
                 entry.kind = EntryKind::Represented;
+            } else {
+                *copies = std::mem::take(unclaimed);
             }
         }
     }
@@ -155,6 +164,7 @@ impl Scan {
         Ok(())
     }
 
+    /// Returns the ID prefix of an entry that could not be found in the local catalog.
     fn unresolved_id(&self, entry: &Entry) -> Option<String> {
         match entry.kind {
             EntryKind::Failed(BatchError::AmbiguousId { .. }) => None,
@@ -229,6 +239,8 @@ impl Scan {
         }
     }
 
+    /// Classifies a file whose first bytes are `prefix`. A sealed file that other software has re-encoded lacks the
+    /// usual first bytes, so only parsing it tells it apart from an original.
     fn describe_file(&mut self, path: &Path, prefix: &[u8]) -> EntryKind {
         if !has_sealed_prefix(prefix) && !may_be_reencoded(prefix) {
             return self.describe_original(path);
@@ -247,13 +259,15 @@ impl Scan {
     }
 
     fn describe_original(&mut self, path: &Path) -> EntryKind {
-        let unused_number = self.entries.len();
-        let mut file_number = unused_number;
-        if path.is_file()
+        // A file's number is the index of its first entry.
+        let next_index = self.entries.len();
+        let file_number = if path.is_file()
             && let Ok(id) = file_id(path)
         {
-            file_number = *self.file_numbers.entry(id).or_insert(unused_number);
-        }
+            *self.file_numbers.entry(id).or_insert(next_index)
+        } else {
+            next_index
+        };
         EntryKind::Original { file_number, hash: None, copies: Vec::new() }
     }
 }
@@ -262,10 +276,10 @@ impl Scan {
 pub fn as_id_prefix(argument: &Path) -> Option<String> {
     let text = argument.to_str()?;
     let is_id = text.len() >= MIN_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    (is_id && !argument.exists()).then(|| text.to_lowercase())
+    if is_id && !argument.exists() { Some(text.to_lowercase()) } else { None }
 }
 
-/// Returns the IDs and names of the further images that `owner` sealed from the originals of `images`.
+/// Returns the IDs and names of the other images that `owner` sealed from the originals of `images`.
 pub fn other_copies(owner: &UserIdentity, images: &BTreeSet<ImageId>) -> BTreeMap<ImageId, String> {
     let records = owner.readable_catalog_entries().readable.into_iter().filter(|record| record.original.is_some());
     let (selected, mut others): (Vec<_>, Vec<_>) = records.partition(|record| images.contains(&record.image));

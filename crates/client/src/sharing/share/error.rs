@@ -72,13 +72,18 @@ pub enum ShareError {
 impl ShareError {
     /// Whether the remaining images would fail too: the cluster is unavailable, or has no space for a link.
     pub(super) fn affects_all_images(&self) -> bool {
-        let error = match self {
-            ShareError::Sharing(error) => error,
-            ShareError::NotOffered { source, .. } => &**source,
-            error => return matches!(error, ShareError::LinkStorage(_)),
-        };
-        matches!(error, SharingError::Call(_)) && !super::is_rejection(error)
+        match self {
+            ShareError::LinkStorage(_) => true,
+            ShareError::Sharing(error) => is_cluster_unavailable(error),
+            ShareError::NotOffered { source, .. } => is_cluster_unavailable(source),
+            _ => false,
+        }
     }
+}
+
+/// Whether a request to the cluster failed for a reason other than a permanent rejection.
+fn is_cluster_unavailable(error: &SharingError) -> bool {
+    matches!(error, SharingError::Call(_)) && !super::is_rejection(error)
 }
 
 /// Quotes a word for a shell command in a hint, if necessary.
@@ -86,6 +91,7 @@ pub(in crate::sharing) fn quote(word: &str) -> String {
     ShellSyntax::NATIVE.quote(word).into_owned()
 }
 
+/// Lets `?` convert the given error types to [`ShareError::Sharing`].
 macro_rules! from_sharing_error {
     ($($source:ty),*) => {$(
         impl From<$source> for ShareError {

@@ -29,10 +29,12 @@ impl<'a> Sharer<'a> {
         Ok(drafts)
     }
 
+    /// Starts a new, empty link for `recipient`.
     pub async fn draft_link(&self, recipient: &LinkRecipient) -> Result<LinkDraft<'a>, ShareError> {
         let until = self.request.link_expiry(self.session.about.now);
         let options = ShareLinkOptions { name: recipient.name.clone(), views: recipient.views, until };
-        Ok(self.draft(self.session.new_share_link(&options).await?, recipient, until))
+        let editor = self.session.new_share_link(&options).await?;
+        Ok(self.draft(editor, recipient, until))
     }
 
     /// Gives a new or existing link the requested title and previews.
@@ -64,31 +66,45 @@ impl<'a> Sharer<'a> {
         if drafts.is_empty() {
             return Ok(());
         }
-        let upload = async |source: &ImageSource| {
-            let copy = self.link_copy(source).await?;
-            for draft in &drafts {
-                self.upload(draft, &copy).await?;
-            }
-            Ok::<_, ShareError>(self.warn_about(&copy))
-        };
+        let upload = async |source: &ImageSource| self.upload_to_all(&drafts, source).await;
+        let results = self.for_each(images, upload).await?;
         let mut warnings = Vec::new();
-        for (source, result) in images.iter().zip(self.for_each(images, upload).await?) {
+        for (source, result) in images.iter().zip(results) {
             match result {
                 Ok(image_warnings) => warnings.extend(image_warnings),
                 Err(error) => self.fail(Some(source.label()), error),
             }
         }
-        // If every image failed, those failures explain why there is no link.
-        for draft in drafts.into_iter().filter(|draft| images.is_empty() || !draft.editor.images().is_empty()) {
-            self.report_link(self.commit_link(draft, warnings.clone()).await?);
+
+        for draft in drafts {
+            let all_images_failed = !images.is_empty() && draft.editor.images().is_empty();
+            if all_images_failed {
+                // The failures reported above explain why there is no link.
+                continue;
+            }
+            let link = self.commit_link(draft, warnings.clone()).await?;
+            self.report_link(link);
         }
         Ok(())
+    }
+
+    /// Adds one image to every link, and returns the warnings about the image.
+    async fn upload_to_all(
+        &self,
+        drafts: &[LinkDraft<'a>],
+        source: &ImageSource,
+    ) -> Result<Vec<ShareWarning>, ShareError> {
+        let copy = self.link_copy(source).await?;
+        for draft in drafts {
+            self.upload(draft, &copy).await?;
+        }
+        Ok(self.warn_about(&copy))
     }
 
     /// Reads an original, and returns the version of it that links serve.
     pub async fn link_copy(&self, source: &ImageSource) -> Result<ShareLinkImageCopy, ShareError> {
         if let SourceContents::LinkCopy(copy) = &source.contents {
-            return Ok((**copy).clone());
+            return Ok(copy.as_ref().clone());
         }
         let original = source.read(&self.request.limits).await?;
         if has_sealed_prefix(&original) {
@@ -98,14 +114,18 @@ impl<'a> Sharer<'a> {
     }
 
     pub async fn link_copy_of_original(&self, name: &str, original: Bytes) -> Result<ShareLinkImageCopy, ShareError> {
-        let (name, send_original, limits) = (name.to_owned(), self.request.send_originals, self.request.limits.clone());
+        let name = name.to_owned();
+        let send_original = self.request.send_originals;
+        let limits = self.request.limits.clone();
         Ok(blocking(move || ShareLinkImageCopy::from_original(&name, original, send_original, &limits)).await?)
     }
 
     /// Reports and returns the warnings about an image in a link.
     pub fn warn_about(&self, copy: &ShareLinkImageCopy) -> Vec<ShareWarning> {
         let warnings: Vec<ShareWarning> = copy.warnings().iter().cloned().map(ShareWarning::LinkImage).collect();
-        warnings.iter().for_each(|warning| self.warn(warning.clone()));
+        for warning in &warnings {
+            self.warn(warning.clone());
+        }
         warnings
     }
 
@@ -115,11 +135,16 @@ impl<'a> Sharer<'a> {
         LinkDraft { editor, recipient, until }: LinkDraft<'_>,
         mut warnings: Vec<ShareWarning>,
     ) -> Result<SharedLink, ShareError> {
-        let (image_count, is_new) = (editor.images().len(), editor.is_new());
+        let image_count = editor.images().len();
+        let is_new = editor.is_new();
         let committed = editor.commit().await?;
         let link = committed.link;
-        warnings.extend(committed.is_list_outdated.then_some(ShareWarning::LinkListOutdated { link: link.number }));
-        warnings.extend((is_new && !link.is_public).then_some(ShareWarning::LinkNotPublic));
+        if committed.is_list_outdated {
+            warnings.push(ShareWarning::LinkListOutdated { link: link.number });
+        }
+        if is_new && !link.is_public {
+            warnings.push(ShareWarning::LinkNotPublic);
+        }
         Ok(SharedLink {
             change: LinkChange::Created,
             number: link.number,

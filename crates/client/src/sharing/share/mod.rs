@@ -53,18 +53,15 @@ impl UserSession {
         on_event: &ShareEventFn<'_>,
     ) -> Result<ShareOutcome, ShareError> {
         let images: Vec<ImageSource> = ImageSource::distinct(images).into_iter().cloned().collect();
-        let images = images.as_slice();
         let sharer = Sharer::new(self, request, on_event);
         let recipients = sharer.validate_recipients().await?;
         let links = sharer.draft_links(images.len()).await?;
-        let result = async {
-            sharer.create_links(links, images).await?;
-            if request.links.is_empty() || !recipients.is_empty() {
-                sharer.seal_and_offer(images, &recipients).await?;
-            }
-            Ok::<_, ShareError>(())
+
+        let mut result = sharer.create_links(links, &images).await;
+        let needs_sealed_files = request.links.is_empty() || !recipients.is_empty();
+        if result.is_ok() && needs_sealed_files {
+            result = sharer.seal_and_offer(&images, &recipients).await;
         }
-        .await;
         Ok(sharer.finish(result))
     }
 }
@@ -76,8 +73,10 @@ pub(super) struct Sharer<'a> {
     on_event: &'a ShareEventFn<'a>,
     outcome: Mutex<ShareOutcome>,
     outputs: BatchOutputs,
+    /// One lock per output path. Namesakes, the images with the same output path, take turns holding it.
     namesake_queues: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// The earlier sealed files that an original has claimed. Two copies of a photo each keep their own.
+    /// The existing sealed (encrypted) files that have been matched to an input for reuse. Each is matched only once,
+    /// so that two identical inputs do not end up with the same sealed file.
     claimed: Mutex<BTreeSet<ImageId>>,
 }
 
@@ -96,13 +95,16 @@ impl<'a> Sharer<'a> {
 
     /// Looks up the requested recipients, and returns them with their view quotas.
     pub async fn validate_recipients(&self) -> Result<Vec<(User, u64)>, ShareError> {
-        if self.session.resolve_recipients(&self.request.to).await?.contains_key(&self.session.identity.user()) {
+        let quotas = self.session.resolve_recipients(&self.request.to).await?;
+        if quotas.contains_key(&self.session.identity.user()) {
             return Err(ShareError::OwnerAsRecipient);
         }
         let mut recipients = Vec::new();
         for (name, views) in &self.request.to {
             let user = self.session.get_user(name).await?;
-            ShareWarning::for_recipient(&user).into_iter().for_each(|warning| self.warn(warning));
+            if let Some(warning) = ShareWarning::for_recipient(&user) {
+                self.warn(warning);
+            }
             recipients.push((user, *views));
         }
         Ok(recipients)
@@ -111,7 +113,7 @@ impl<'a> Sharer<'a> {
     /// Calls `work` for a few items at a time, and passes the results to `report` in order.
     ///
     /// # Errors
-    /// Stops at an error that affects all items. Otherwise, each of them would wait for its own timeout.
+    /// Stops at an error that affects all items, so that the remaining ones do not each wait for a timeout.
     pub async fn report_each<'i, T, R>(
         &self,
         items: &'i [T],
@@ -143,7 +145,8 @@ impl<'a> Sharer<'a> {
         Ok(results)
     }
 
-    /// Waits for the earlier images whose sealed files want the same name, so that they are numbered in order.
+    /// Waits for the earlier images with the same output path, so that their files get numeric suffixes in input order.
+    /// Hold the guard until the sealed file is saved.
     pub async fn wait_for_namesakes(&self, source: &ImageSource) -> OwnedMutexGuard<()> {
         let queue = self.namesake_queues.lock().entry(source.destination.name()).or_default().clone();
         queue.lock_owned().await
@@ -166,13 +169,17 @@ impl<'a> Sharer<'a> {
     }
 
     pub fn report_image(&self, image: SharedImage) {
-        image.warnings.iter().for_each(|warning| self.warn(warning.clone()));
+        for warning in &image.warnings {
+            self.warn(warning.clone());
+        }
         (self.on_event)(ShareEvent::Image(&image));
         self.outcome.lock().images.push(image);
     }
 
     pub fn report_link(&self, link: SharedLink) {
-        link.warnings.iter().for_each(|warning| self.warn(warning.clone()));
+        for warning in &link.warnings {
+            self.warn(warning.clone());
+        }
         (self.on_event)(ShareEvent::Link(&link));
         self.outcome.lock().links.push(link);
     }

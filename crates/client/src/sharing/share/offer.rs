@@ -1,4 +1,7 @@
-//! Seals images, or finds the files that they were sealed to before, and offers them to users.
+//! Seals (encrypts) images and offers them to users. An offer is a message in the recipient's inbox.
+//!
+//! The catalog is the local list of the user's sealed images. If it shows that an original was sealed before, the
+//! existing file is reused, and the recipients' quotas (their numbers of views) are set in the cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -77,31 +80,37 @@ impl Sharer<'_> {
         let quotas: BTreeMap<UserId, u64> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
         let reused: Mutex<Vec<ImageId>> = Mutex::default();
         let share = async |source: &ImageSource| {
-            let namesakes = self.wait_for_namesakes(source).await;
+            let output_path_guard = self.wait_for_namesakes(source).await;
             let contents = source.read(&self.request.limits).await?;
             let mut sealed = self.seal_or_reuse(source, contents, &quotas, &index).await?;
-            drop(namesakes);
-            if sealed.shared.encryption.is_none() {
+            drop(output_path_guard);
+
+            let is_reused = sealed.shared.encryption.is_none();
+            if is_reused {
                 reused.lock().push(sealed.file.image);
                 self.session.set_quotas(&sealed.file, &quotas).await?;
             }
-            if let Err(error) = self.offer(&mut sealed, recipients).await {
-                return Err(self.not_offered(sealed.shared, recipients, error));
+            match self.offer(&mut sealed, recipients).await {
+                Ok(()) => Ok(sealed.shared),
+                Err(error) => Err(self.not_offered_error(sealed.shared, recipients, error)),
             }
-            Ok(sealed.shared)
         };
         let report = |source: &ImageSource, result: Result<SharedImage, ShareError>| match result {
             Ok(shared) => self.report_image(shared),
             Err(error) => self.fail(Some(source.label()), error),
         };
         let finished = self.report_each(images, share, report).await;
+
+        // A reused image may be in an album. Record that it was also shared directly, even if the batch stopped early,
+        // so that a removal from the album does not revoke these views.
         let names: Vec<&str> = recipients.iter().map(|(user, _)| user.name.as_str()).collect();
         let recorded = self.session.identity.record_direct_shares(&reused.into_inner(), &names);
         finished?;
         Ok(recorded?)
     }
 
-    /// Returns the sealed file for `source`. Only a newly sealed file grants `quotas`.
+    /// Returns the sealed file for `source`. A new file has `quotas` in its header. For a reused file, the caller must
+    /// set them.
     pub async fn seal_or_reuse(
         &self,
         source: &ImageSource,
@@ -117,11 +126,12 @@ impl Sharer<'_> {
         }
         let hash = OriginalImageHash::from_bytes(&contents);
         let mut sealed = match self.find_sealed(source, index.get(&hash)).await? {
-            Some((file, path)) => self.add_to_catalog(source, file, path, hash)?,
+            Some((file, path)) => self.add_to_catalog(source, file, path, Some(hash))?,
             None => self.seal(source, &contents, quotas, hash).await?,
         };
         if let Some(kind) = self.request.preview {
-            let (metadata, limits) = (std::mem::take(&mut sealed.metadata), self.request.limits.clone());
+            let metadata = std::mem::take(&mut sealed.metadata);
+            let limits = self.request.limits.clone();
             sealed.metadata = blocking(move || metadata.with_preview(&contents, kind, &limits)).await;
         }
         Ok(sealed)
@@ -134,25 +144,34 @@ impl Sharer<'_> {
         quotas: &BTreeMap<UserId, u64>,
         hash: OriginalImageHash,
     ) -> Result<SealedImage, ShareError> {
-        let (limits, expires, start) = (&self.request.limits, self.request.expiry(), now());
+        let limits = &self.request.limits;
+        let expires = self.request.expiry();
+        let start = now();
         let options = ShareOptions { expires, form: self.request.encoding, ..ShareOptions::default() };
         let bytes = self.session.seal_locally((&source.name, original), quotas, &options, limits).await?;
         let file = SealedImageFile::parse(bytes, limits.clone())?;
         let path = self.save(source, &file)?;
-        let mut sealed = self.add_to_catalog(source, file, path, hash)?;
-        (sealed.shared.encryption, sealed.shared.expires) = (Some((original.len(), now().since(start))), expires);
-        let damage = detect_corruption(original).map(|damage| damage.to_string());
-        sealed.shared.warnings.extend(damage.map(|damage| ShareWarning::Corrupt { image: source.label(), damage }));
+        let mut sealed = self.add_to_catalog(source, file, path, Some(hash))?;
+
+        sealed.shared.encryption = Some((original.len(), now().since(start)));
+        sealed.shared.expires = expires;
+        if let Some(damage) = detect_corruption(original) {
+            sealed.shared.warnings.push(ShareWarning::Corrupt { image: source.label(), damage: damage.to_string() });
+        }
         Ok(sealed)
     }
 
-    /// Saves a sealed file and returns its path. It does not yield, so Ctrl-C leaves no file that the catalog lacks.
+    /// Saves a sealed file and returns its path. This function is not async, so that Ctrl-C cannot cancel the share
+    /// between saving the file and adding it to the catalog.
     fn save(&self, source: &ImageSource, file: &SealedImageFile) -> Result<PathBuf, ShareError> {
         let written = match &source.destination {
             OutputDestination::Numbered(path) => self.outputs.save(path, &file.bytes)?,
             named => named.write(&file.bytes)?,
         };
-        Ok(written.file().map_or_else(|| written.name().into(), Path::to_owned))
+        match written.file() {
+            Some(path) => Ok(path.to_owned()),
+            None => Ok(written.name().into()),
+        }
     }
 
     /// Accepts an input that is already sealed, if the user owns it.
@@ -162,11 +181,14 @@ impl Sharer<'_> {
         }
         let warning = self.expiry_warning(&file, source.label()).await?;
         let entry = self.session.identity.catalog_entry(file.image)?;
-        let is_intact = |path: &PathBuf| fs::read(path).is_ok_and(|contents| contents == file.bytes);
-        let known_path = || entry.and_then(|entry| entry.file).filter(is_intact);
-        let path = match source.path().map(Path::to_owned).or_else(known_path) {
-            Some(path) => path,
-            None => self.save(source, &file)?,
+        let path = if let Some(input_path) = source.path() {
+            input_path.to_owned()
+        } else if let Some(catalog_path) = entry.and_then(|entry| entry.file)
+            && fs::read(&catalog_path).is_ok_and(|contents| contents == file.bytes)
+        {
+            catalog_path
+        } else {
+            self.save(source, &file)?
         };
         let mut sealed = self.add_to_catalog(source, file, path, None)?;
         sealed.shared.warnings.extend(warning);
@@ -179,7 +201,7 @@ impl Sharer<'_> {
         file: &SealedImageFile,
         image: String,
     ) -> Result<Option<ShareWarning>, ShareError> {
-        Ok(self.is_expired(file).await?.then_some(ShareWarning::Expired { image }))
+        if self.is_expired(file).await? { Ok(Some(ShareWarning::Expired { image })) } else { Ok(None) }
     }
 
     /// Finds a usable file among `candidates`, the images sealed from the same original. It must be where a new file
@@ -194,27 +216,21 @@ impl Sharer<'_> {
         if candidates.is_empty() || self.request.expires_in.is_some() {
             return Ok(None);
         }
-        let namesakes = candidates.iter().filter(|entry| entry.name == source.name);
-        // The folder may have been moved, so only the names of the recorded files count.
-        let names = namesakes.filter_map(|entry| entry.file.as_ref()?.file_name()?.to_str());
-        let numbered_prefix = format!("{}-", default_path.file_stem().unwrap_or_default().display());
-        let mut names: Vec<&str> = names.filter(|name| name.starts_with(&numbered_prefix)).collect();
-        names.sort_by_key(|name| (name.len(), *name));
-        let mut paths = vec![default_path.clone()];
-        paths.extend(names.iter().map(|name| default_path.with_file_name(name)));
-        paths.dedup();
-        for path in paths {
-            let file = self.read_sealed(&path).await;
-            let Some(file) = file.filter(|file| candidates.iter().any(|entry| entry.image == file.image)) else {
+        for path in reusable_paths(default_path, &source.name, candidates) {
+            let Some(file) = self.read_sealed(&path).await else { continue };
+            let is_candidate = candidates.iter().any(|entry| entry.image == file.image);
+            if !is_candidate {
                 continue;
-            };
-            if !self.claimed.lock().insert(file.image) {
+            }
+            let is_first_claim = self.claimed.lock().insert(file.image);
+            if !is_first_claim {
                 continue;
             }
             match self.is_expired(&file).await {
                 Ok(false) => return Ok(Some((file, path))),
-                Err(error) if !is_rejection(&error) => return Err(error.into()),
-                _ => {}
+                Ok(true) => continue,
+                Err(error) if is_rejection(&error) => continue,
+                Err(error) => return Err(error.into()),
             }
         }
         Ok(None)
@@ -223,13 +239,18 @@ impl Sharer<'_> {
     /// Reads a sealed file. Returns `None` if there is none at `path`.
     pub async fn read_sealed(&self, path: &Path) -> Option<SealedImageFile> {
         let limits = &self.request.limits;
-        let bytes = if path.is_file() { ImageSource::file(path).read(limits).await.ok() } else { None };
-        SealedImageFile::parse(bytes?, limits.clone()).ok()
+        if !path.is_file() {
+            return None;
+        }
+        let bytes = ImageSource::file(path).read(limits).await.ok()?;
+        SealedImageFile::parse(bytes, limits.clone()).ok()
     }
 
     /// Whether the permissions of the user's image have expired. Fails if the user does not own the image.
     async fn is_expired(&self, file: &SealedImageFile) -> Result<bool, SharingError> {
-        let (session, query) = (self.session, file.rights_query(u64::MAX));
+        let session = self.session;
+        // `u64::MAX` skips all audit entries.
+        let query = file.rights_query(u64::MAX);
         let info = session.cluster.query_rights(session.signer(), new_request_id(), &query).await?;
         if info.owned.is_none() {
             return Err(SharingError::NotTheOwner);
@@ -243,12 +264,15 @@ impl Sharer<'_> {
         source: &ImageSource,
         file: SealedImageFile,
         path: PathBuf,
-        original: impl Into<Option<OriginalImageHash>>,
+        original: Option<OriginalImageHash>,
     ) -> Result<SealedImage, ShareError> {
         let identity = &self.session.identity;
-        let name = identity.catalog_entry(file.image)?.map_or_else(|| source.name.clone(), |entry| entry.name);
+        let name = match identity.catalog_entry(file.image)? {
+            Some(known) => known.name,
+            None => source.name.clone(),
+        };
         let entry = file.to_catalog_entry(name.clone(), absolute(&path).ok());
-        identity.save_catalog_entry(&CatalogEntry { original: original.into(), ..entry })?;
+        identity.save_catalog_entry(&CatalogEntry { original, ..entry })?;
         let shared = SharedImage::new(&file, source.label(), path);
         Ok(SealedImage { file, shared, metadata: PreviewMetadata { name: Some(name), ..PreviewMetadata::default() } })
     }
@@ -258,38 +282,70 @@ impl Sharer<'_> {
     pub async fn offer(&self, sealed: &mut SealedImage, recipients: &[(User, u64)]) -> Result<(), SharingError> {
         let SealedImage { file, shared, metadata } = sealed;
         let storage = self.request.storage;
-        let is_uploaded = storage != ClusterStorage::Off && !recipients.is_empty();
-        let upload = if is_uploaded { self.session.upload_blob(file, metadata).await } else { Ok(None) };
-        let blob = match upload {
-            Err(error) if storage == ClusterStorage::Preferred => {
-                shared
-                    .warnings
-                    .push(ShareWarning::NotStored { image: shared.input.clone(), reason: error.to_string() });
-                None
+        let mut blob = None;
+        if storage != ClusterStorage::Off && !recipients.is_empty() {
+            match self.session.upload_blob(file, metadata).await {
+                Ok(uploaded) => blob = uploaded,
+                Err(error) if storage == ClusterStorage::Preferred => {
+                    let warning = ShareWarning::NotStored { image: shared.input.clone(), reason: error.to_string() };
+                    shared.warnings.push(warning);
+                }
+                Err(error) => return Err(error),
             }
-            upload => upload?,
-        };
+        }
         shared.is_stored = blob.is_some();
-        let mut result = Ok(());
+
+        let mut first_error = None;
         for (user, views) in recipients {
             shared.warnings.extend(ShareWarning::for_recipient(user));
             match self.session.offer_with_blob(file, user, blob.as_ref()).await {
                 Ok(InboxResponse { number, .. }) => {
                     shared.offers.push(SentOffer { user: user.name.clone(), views: *views, number });
                 }
-                Err(error) => result = result.and(Err(error)),
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                }
             }
         }
-        result
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
-    fn not_offered(&self, shared: SharedImage, recipients: &[(User, u64)], error: SharingError) -> ShareError {
-        let remaining =
-            recipients.iter().filter(|(user, _)| !shared.offers.iter().any(|offer| offer.user == user.name));
-        let remaining: Vec<String> = remaining.map(|(user, views)| format!("{}={views}", user.name)).collect();
-        let [file, to, user] =
-            [&*shared.file.to_string_lossy(), &remaining.join(","), self.session.identity.name()].map(quote);
+    /// Wraps `error` with the command that offers the image to the remaining recipients.
+    fn not_offered_error(&self, shared: SharedImage, recipients: &[(User, u64)], error: SharingError) -> ShareError {
+        let mut remaining = Vec::new();
+        for (user, views) in recipients {
+            let has_offer = shared.offers.iter().any(|offer| offer.user == user.name);
+            if !has_offer {
+                remaining.push(format!("{}={views}", user.name));
+            }
+        }
+        let file = quote(&shared.file.to_string_lossy());
+        let to = quote(&remaining.join(","));
+        let user = quote(self.session.identity.name());
         let retry = format!("client share {file} --to {to} --user {user}");
         ShareError::NotOffered { file: shared.file, retry, source: Box::new(error) }
     }
+}
+
+/// Returns the paths at which to look for an earlier sealed file: `default_path`, followed by its numbered variants
+/// (e.g. `locked_cat-2.png`) that `candidates` record for an original named `original_name`.
+fn reusable_paths(default_path: &Path, original_name: &str, candidates: &[CatalogEntry]) -> Vec<PathBuf> {
+    let numbered_prefix = format!("{}-", default_path.file_stem().unwrap_or_default().display());
+    // The folder may have been moved, so use only the file name of each recorded path.
+    let mut names: Vec<&str> = candidates
+        .iter()
+        .filter(|entry| entry.name == original_name)
+        .filter_map(|entry| entry.file.as_ref()?.file_name()?.to_str())
+        .filter(|name| name.starts_with(&numbered_prefix))
+        .collect();
+    // Shorter names come first, so that `-2` precedes `-10`.
+    names.sort_by_key(|name| (name.len(), *name));
+
+    let mut paths = vec![default_path.to_owned()];
+    paths.extend(names.iter().map(|name| default_path.with_file_name(name)));
+    paths.dedup();
+    paths
 }

@@ -77,7 +77,7 @@ pub struct SharedLink {
 #[non_exhaustive]
 pub enum LinkChange {
     Created,
-    /// The link's views were reset, and its expiry if one was requested.
+    /// The link's views were reset. If the request has an expiry, that was applied too.
     Reset,
     /// These images of the album were added.
     Extended(Vec<ImageId>),
@@ -111,9 +111,9 @@ pub struct ShareFailure {
 impl fmt::Display for ShareFailure {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let message = self.error.to_string();
-        match self.image.as_ref().filter(|image| !message.contains(image.as_str())) {
-            Some(image) => write!(formatter, "{image}: {message}"),
-            None => formatter.write_str(&message),
+        match &self.image {
+            Some(image) if !message.contains(image.as_str()) => write!(formatter, "{image}: {message}"),
+            _ => formatter.write_str(&message),
         }
     }
 }
@@ -138,15 +138,16 @@ pub enum ShareWarning {
     LinkListOutdated { link: u64 },
     /// A recipient keeps the images that were also shared with them outside the album.
     DirectShareKept { user: String, images: usize },
-    /// A record is unreadable, so a removal could not spare direct shares and other albums. `images` lists names.
+    /// A removal from an album also revoked any access that `user` had directly or through other albums, because a
+    /// local record of those shares is unreadable. `images` lists the names of the affected images.
     OtherSharesRevoked { user: String, images: String },
     /// Work left over from an earlier album edit failed again.
     AlbumIncomplete { reason: String },
     /// The cluster differed from the album before the edit, e.g. after a restore.
     AlbumDiffered { difference: String },
-    /// The edit left images closed that the owner had revoked.
+    /// The owner had revoked access to some images, and the edit did not restore it.
     StillRevoked { reason: String },
-    /// A new version or link copy of an album's image lacks the expiry of the one that it replaces.
+    /// An album's image expires at `at`, but its new version or its copy for a link does not inherit that expiry.
     ExpiryNotInherited { image: String, at: UnixMillis },
     /// Removed images no longer open, but the link's image list still has their names.
     LinkListNotUpdated { link: u64, reason: String },
@@ -169,7 +170,8 @@ impl fmt::Display for ShareWarning {
                 format_local(at.0)
             ),
             ShareWarning::Corrupt { image, damage } => {
-                let (failure, hints) = damage.split_at(damage.find("; hint: ").unwrap_or(damage.len()));
+                let hints_start = damage.find("; hint: ").unwrap_or(damage.len());
+                let (failure, hints) = damage.split_at(hints_start);
                 write!(formatter, "{image}: {failure}; the image was encrypted as is{hints}")
             }
             ShareWarning::Expired { image } => write!(

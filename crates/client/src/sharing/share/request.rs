@@ -1,8 +1,8 @@
-//! What to share, and with whom.
+//! The inputs of a share: a [`ShareRequest`] has the recipients and options, and each [`ImageSource`] is one image.
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -54,12 +54,16 @@ impl ShareRequest {
     }
 
     /// Returns the expiry of a link that is created now. The cluster checks the maximum lifetime against its own clock,
-    /// so a link with that lifetime expires slightly earlier.
+    /// so the expiry is capped at that maximum minus the allowed clock skew.
     pub(in crate::sharing) fn link_expiry(&self, cluster_time: UnixMillis) -> UnixMillis {
         let ttl = millis(self.expires_in.unwrap_or(DEFAULT_LINK_TTL));
         let latest = cluster_time.0.saturating_add(MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS);
         let until = unix_millis().saturating_add(ttl);
-        UnixMillis(if ttl <= MAX_LINK_TTL_MS { until.min(latest) } else { until })
+        if ttl > MAX_LINK_TTL_MS {
+            // An excessive lifetime must be rejected rather than silently shortened.
+            return UnixMillis(until);
+        }
+        UnixMillis(until.min(latest))
     }
 }
 
@@ -104,9 +108,10 @@ impl FromStr for LinkRecipient {
     type Err = String;
 
     fn from_str(text: &str) -> Result<LinkRecipient, String> {
+        let parse_views = integer_parser(1..=MAX_VIEWS);
         let (name, views) = match text.rsplit_once('=') {
             None => (text, None),
-            Some((name, views)) => (name, Some(integer_parser(1..=MAX_VIEWS)(views)?)),
+            Some((name, views)) => (name, Some(parse_views(views)?)),
         };
         LinkRecipient::new(name, views).map_err(|error| format!("{error}, e.g. Grandma=3"))
     }
@@ -168,13 +173,17 @@ impl ImageSource {
         ImageSource { destination, ..self }
     }
 
-    /// Drops further paths to a file, for callers that have not planned their inputs.
+    /// Removes duplicates: if several paths lead to the same file, only the first is kept.
     pub(in crate::sharing) fn distinct(sources: &[ImageSource]) -> Vec<&ImageSource> {
         let mut seen = BTreeSet::new();
         let mut distinct = Vec::new();
         for source in sources {
-            let file = source.path().and_then(|path| file_id(path).ok());
-            if file.is_none() || seen.insert(file) {
+            let id = source.path().and_then(|path| file_id(path).ok());
+            let is_new = match id {
+                Some(id) => seen.insert(id),
+                None => true,
+            };
+            if is_new {
                 distinct.push(source);
             }
         }
@@ -198,29 +207,38 @@ impl ImageSource {
             SourceContents::Memory(bytes) => Ok(bytes.clone()),
             SourceContents::LinkCopy(copy) => Ok(copy.bytes().clone()),
             SourceContents::File(path) => {
-                // The file may be encrypted, so the limit for originals is checked later.
-                let (path, limit) = (path.clone(), limits.max_file_bytes());
-                blocking(move || read_up_to(path, limit)).await
+                // The file may already be encrypted, so apply the general file size limit here. The limit for
+                // originals is checked when an original is processed.
+                let limit = limits.max_file_bytes();
+                let path = path.clone();
+                blocking(move || read_image_file(path, limit)).await
             }
         }
     }
 }
 
-fn read_up_to(path: PathBuf, limit: u64) -> Result<Bytes, ShareError> {
-    let mut bytes = Vec::new();
-    let result = File::open(&path).and_then(|file| {
-        let size = file.metadata()?.len();
-        if size > limit {
-            return Ok(size);
-        }
-        bytes.reserve_exact(size as usize + 1);
-        Ok(file.take(limit + 1).read_to_end(&mut bytes)? as u64)
-    });
-    match result {
+fn read_image_file(path: PathBuf, limit: u64) -> Result<Bytes, ShareError> {
+    match read_up_to(&path, limit) {
+        Ok(Some(bytes)) => Ok(bytes.into()),
+        Ok(None) => Err(ShareError::TooLarge { path, mebibytes: limit / (1024 * 1024) }),
         Err(source) => Err(ShareError::Unreadable { path, source }),
-        Ok(size) if size > limit => Err(ShareError::TooLarge { path, mebibytes: limit >> 20 }),
-        Ok(_) => Ok(bytes.into()),
     }
+}
+
+/// Reads a file, or returns `None` if it has more than `limit` bytes.
+fn read_up_to(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
+    let file = File::open(path)?;
+    let reported_size = file.metadata()?.len();
+    if reported_size > limit {
+        return Ok(None);
+    }
+    // A pipe or a growing file is longer than its reported size. Reading one extra byte shows if it exceeds the limit.
+    let mut bytes = Vec::with_capacity(reported_size as usize + 1);
+    file.take(limit + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > limit {
+        return Ok(None);
+    }
+    Ok(Some(bytes))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Pure view of the load that was added to nodes, and of the leadership transfer that it may cause.
+//! The dashboard's text about added load: simulated load that temporarily makes a node look busier than it is, and may
+//! cause a coordinator to transfer leadership.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +8,9 @@ use image_cloud_base::protocol::load::AddedLoad;
 use serde::Serialize;
 
 use crate::observe::ClusterOverview;
+
+/// A longer remaining time is shown in minutes.
+const MAX_SECONDS_SHOWN: u64 = 120;
 
 /// Added load as displayed on the page.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -19,18 +23,27 @@ pub struct AddedLoadDisplay {
 
 impl AddedLoadDisplay {
     pub(super) fn from_overview(overview: &ClusterOverview) -> AddedLoadDisplay {
-        let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
-        let added = statuses.filter_map(|status| Some((status.node, describe(status.added_load?))));
+        let mut added = BTreeMap::new();
+        for row in &overview.nodes {
+            if let Some(status) = &row.status
+                && let Some(added_load) = status.added_load
+            {
+                added.insert(status.node, describe(added_load));
+            }
+        }
+        // The countdown text starts with the coordinator's ID.
         let transfer = overview.transfer_countdown().map(|countdown| format!("Node {countdown}."));
-        AddedLoadDisplay { added: added.collect(), transfer }
+        AddedLoadDisplay { added, transfer }
     }
 }
 
-/// Describes the added part of the load that is shown above the note.
+/// Returns the note that the page shows below a node's total load. `\u{a0}` is a non-breaking space.
 fn describe(AddedLoad { load, remaining_ms }: AddedLoad) -> String {
-    let left = match remaining_ms.div_ceil(1000) {
-        seconds @ ..=120 => format!("{seconds}\u{a0}s"),
-        seconds => format!("{}\u{a0}min", seconds.div_ceil(60)),
+    let seconds = remaining_ms.div_ceil(1000);
+    let left = if seconds <= MAX_SECONDS_SHOWN {
+        format!("{seconds}\u{a0}s")
+    } else {
+        format!("{}\u{a0}min", seconds.div_ceil(60))
     };
     format!("load includes {load} simulated ({left}\u{a0}left)")
 }

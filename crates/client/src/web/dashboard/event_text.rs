@@ -1,4 +1,4 @@
-//! Pure text for the page's list of events and its latest election.
+//! Formats node events for the dashboard's timeline, and the candidates of the latest election.
 
 use image_cloud_base::protocol::election::{CandidateStatus, ElectionResult};
 use image_cloud_base::protocol::election_reasons::explain_rank;
@@ -24,14 +24,15 @@ pub(super) fn timeline_event(event: &NodeEvent) -> Option<TimelineEvent> {
             let entries = pluralize(*entries, "log entry", "log entries");
             format!("Node {node} synced {entries} from node {from} in {took_ms} ms.")
         }
-        // Another node may have missed the command.
+        // Name the node, because other nodes may have missed the command to heal and still have their faults.
         NodeEventKind::LinkFaults { faults } if faults.is_empty() => format!("Node {node} cleared its link faults."),
         _ => describe_event(event)?,
     };
     Some(TimelineEvent { at: event.at_unix_ms, text })
 }
 
-/// Lists the candidates' loads, with the reason for each rank that the loads do not explain.
+/// Lists each candidate's load at the time of the election. If something other than load lowered a candidate's rank,
+/// the text names that reason. Returns `None` if the election was uncontested.
 pub(super) fn describe_candidates(result: &ElectionResult) -> Option<String> {
     if result.standings.len() < 2 {
         return None;

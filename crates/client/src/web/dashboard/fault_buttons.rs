@@ -82,19 +82,19 @@ pub enum FaultButtonOutcome {
 impl DashboardButtonSet {
     /// The actions that the page offers.
     pub fn actions(&self) -> Vec<ButtonAction> {
-        match self {
-            DashboardButtonSet::None => Vec::new(),
-            DashboardButtonSet::All(kill) => {
-                let others = [
-                    ButtonAction::Fail,
-                    ButtonAction::CutOff,
-                    ButtonAction::Slow,
-                    ButtonAction::AddLoad,
-                    ButtonAction::Heal,
-                ];
-                kill.iter().map(|_| ButtonAction::Kill).chain(others).collect()
-            }
+        let DashboardButtonSet::All(kill) = self else { return Vec::new() };
+        let mut actions = Vec::new();
+        if kill.is_some() {
+            actions.push(ButtonAction::Kill);
         }
+        actions.extend([
+            ButtonAction::Fail,
+            ButtonAction::CutOff,
+            ButtonAction::Slow,
+            ButtonAction::AddLoad,
+            ButtonAction::Heal,
+        ]);
+        actions
     }
 
     /// Performs the action. Requests confirmation first if it would lose quorum and has not been confirmed.
@@ -110,53 +110,54 @@ impl DashboardButtonSet {
             );
         };
         if press.what == ButtonAction::Heal {
-            return to_outcome(heal(cluster).await, "cleared all link faults and added load");
+            return heal(cluster).await;
         }
         let Some(node) = press.node else { return FaultButtonOutcome::Failed("no node was specified".to_owned()) };
-        let loses_quorum = !matches!(press.what, ButtonAction::Slow | ButtonAction::AddLoad)
-            && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
+
+        let disables_node = matches!(press.what, ButtonAction::Kill | ButtonAction::Fail | ButtonAction::CutOff);
+        let loses_quorum = disables_node && last_frame.is_some_and(|last_frame| last_frame.depends_on(node));
         if loses_quorum && !press.anyway {
             return FaultButtonOutcome::Ask(format!(
                 "Without node {node}, the cluster will lose quorum and will not accept writes until the node is back \
                  online."
             ));
         }
-        match (press.what, kill) {
-            (ButtonAction::Kill, Some(kill)) => {
-                kill(node).await.map_or_else(FaultButtonOutcome::Failed, FaultButtonOutcome::Done)
+
+        match press.what {
+            ButtonAction::Kill => {
+                let Some(kill) = kill else {
+                    return FaultButtonOutcome::Failed("these nodes are not managed by a local runner".to_owned());
+                };
+                match kill(node).await {
+                    Ok(message) => FaultButtonOutcome::Done(message),
+                    Err(reason) => FaultButtonOutcome::Failed(reason),
+                }
             }
-            (ButtonAction::Kill, None) => {
-                FaultButtonOutcome::Failed("these nodes are not managed by a local runner".to_owned())
+            ButtonAction::Fail => simulate_failure(cluster, node).await,
+            ButtonAction::CutOff => {
+                let result = apply_link_faults(cluster, NetworkChange::Partition(node)).await;
+                link_outcome(result, format!("node {node} is partitioned until you heal the network"))
             }
-            (ButtonAction::Fail, _) => {
-                let result = cluster
-                    .fail(SimulatedFailureTarget::Node(node), FAILURE_DURATION)
-                    .await
-                    .map_err(|error| describe_command_error(&error));
-                to_outcome(
-                    result.map(|_| ()),
-                    &format!("node {node} is simulating a failure for {} s", FAILURE_DURATION.as_secs()),
-                )
-            }
-            (ButtonAction::CutOff, _) => {
-                let message = format!("node {node} is partitioned until you heal the network");
-                link_outcome(apply_link_faults(cluster, Some(node), press.what).await, message)
-            }
-            (ButtonAction::AddLoad, _) => add_load(cluster, node).await,
-            (ButtonAction::Slow | ButtonAction::Heal, _) => {
+            ButtonAction::Slow => {
+                let result = apply_link_faults(cluster, NetworkChange::Slow(node)).await;
                 let message =
                     format!("messages to and from node {node} are delayed by {DELAY_MS} ms until you heal the network");
-                link_outcome(apply_link_faults(cluster, Some(node), press.what).await, message)
+                link_outcome(result, message)
             }
+            ButtonAction::AddLoad => add_load(cluster, node).await,
+            ButtonAction::Heal => unreachable!("healing needs no node and is handled above"),
         }
     }
 }
 
-fn to_outcome(result: Result<(), String>, message: &str) -> FaultButtonOutcome {
-    result.map_or_else(FaultButtonOutcome::Failed, |()| FaultButtonOutcome::Done(message.to_owned()))
+async fn simulate_failure(cluster: &Cluster, node: NodeId) -> FaultButtonOutcome {
+    if let Err(error) = cluster.fail(SimulatedFailureTarget::Node(node), FAILURE_DURATION).await {
+        return FaultButtonOutcome::Failed(describe_command_error(&error));
+    }
+    FaultButtonOutcome::Done(format!("node {node} is simulating a failure for {} s", FAILURE_DURATION.as_secs()))
 }
 
-/// Describes a new link fault, and the links that it does not cover.
+/// Converts the result of [`apply_link_faults`] to an outcome. Appends the nodes that did not respond to `message`.
 fn link_outcome(result: Result<Vec<String>, String>, message: String) -> FaultButtonOutcome {
     match result {
         Ok(unreached) if unreached.is_empty() => FaultButtonOutcome::Done(message),
@@ -168,16 +169,22 @@ fn link_outcome(result: Result<Vec<String>, String>, message: String) -> FaultBu
     }
 }
 
-/// Heals the reachable nodes. Fails if there are others, because a node keeps its faults during a simulated failure.
-async fn heal(cluster: &Cluster) -> Result<(), String> {
-    let (links, loads) =
-        futures::join!(apply_link_faults(cluster, None, ButtonAction::Heal), clear_added_load(cluster));
-    let unreached = links?;
-    loads?;
-    if unreached.is_empty() {
-        return Ok(());
+/// Clears the link faults and added load of all reachable nodes. Reports a failure if any node is unreachable, because
+/// a node that is simulating a failure comes back with its faults.
+async fn heal(cluster: &Cluster) -> FaultButtonOutcome {
+    let (links_result, loads_result) =
+        futures::join!(apply_link_faults(cluster, NetworkChange::Heal), clear_added_load(cluster));
+    let unreached = match links_result {
+        Ok(unreached) => unreached,
+        Err(reason) => return FaultButtonOutcome::Failed(reason),
+    };
+    if let Err(reason) = loads_result {
+        return FaultButtonOutcome::Failed(reason);
     }
-    Err(format!(
+    if unreached.is_empty() {
+        return FaultButtonOutcome::Done("cleared all link faults and added load".to_owned());
+    }
+    FaultButtonOutcome::Failed(format!(
         "{} did not respond, so only the other nodes were healed. Press Heal again when all nodes are back",
         format_list(&unreached)
     ))
@@ -185,32 +192,49 @@ async fn heal(cluster: &Cluster) -> Result<(), String> {
 
 /// Returns the added load of each reachable node that has some.
 async fn added_loads(cluster: &Cluster) -> BTreeMap<NodeId, NodeLoad> {
-    let statuses = cluster.status().await.into_iter().filter_map(|report| report.result.ok());
-    statuses.filter_map(|status| Some((status.node, status.added_load?.load))).collect()
+    let mut loads = BTreeMap::new();
+    for report in cluster.status().await {
+        if let Ok(status) = report.result
+            && let Some(added) = status.added_load
+        {
+            loads.insert(status.node, added.load);
+        }
+    }
+    loads
 }
 
 /// Raises a node's added load by one step, and restarts its expiry.
 async fn add_load(cluster: &Cluster, node: NodeId) -> FaultButtonOutcome {
-    let current = added_loads(cluster).await.remove(&node).unwrap_or_default();
+    let current = added_loads(cluster).await.get(&node).copied().unwrap_or_default();
     let load = NodeLoad::from_hundredths(current.hundredths().saturating_add(LOAD_STEP.hundredths()));
-    let result = cluster.add_load(SimulatedFailureTarget::Node(node), load, LOAD_DURATION).await;
-    let message = format!("node {node} has {load} added load for {} s", LOAD_DURATION.as_secs());
-    to_outcome(result.map(drop).map_err(|error| describe_command_error(&error)), &message)
+    if let Err(error) = cluster.add_load(SimulatedFailureTarget::Node(node), load, LOAD_DURATION).await {
+        return FaultButtonOutcome::Failed(describe_command_error(&error));
+    }
+    FaultButtonOutcome::Done(format!("node {node} has {load} added load for {} s", LOAD_DURATION.as_secs()))
 }
 
 async fn clear_added_load(cluster: &Cluster) -> Result<(), String> {
     let nodes = added_loads(cluster).await.into_keys();
     let results = join_all(nodes.map(|node| cluster.clear_load(SimulatedFailureTarget::Node(node)))).await;
-    results.into_iter().try_for_each(|result| result.map(drop).map_err(|error| describe_command_error(&error)))
+    for result in results {
+        result.map_err(|error| describe_command_error(&error))?;
+    }
+    Ok(())
 }
 
-/// Cuts or slows the network links of `node`, or heals all links if it is `None`. Sends the faults to every reachable
-/// node, and returns the names of the others.
-async fn apply_link_faults(
-    cluster: &Cluster,
-    node: Option<NodeId>,
-    action: ButtonAction,
-) -> Result<Vec<String>, String> {
+/// A change to the network links between the nodes.
+#[derive(Clone, Copy)]
+enum NetworkChange {
+    /// Cuts all links of a node.
+    Partition(NodeId),
+    /// Delays the messages on all links of a node.
+    Slow(NodeId),
+    /// Clears the faults of every link.
+    Heal,
+}
+
+/// Applies `change` on every reachable node, and returns the names of the unreachable nodes.
+async fn apply_link_faults(cluster: &Cluster, change: NetworkChange) -> Result<Vec<String>, String> {
     let reports = cluster.status().await;
     let statuses = reports.iter().filter_map(|report| report.result.as_ref().ok());
     // Standby nodes have no network links.
@@ -218,28 +242,44 @@ async fn apply_link_faults(
     if nodes.is_empty() {
         return Err(cluster.unavailable_error().to_string());
     }
-    let mut faults =
-        if node.is_some() { NetworkLinkFaults::from_reports(&reports) } else { NetworkLinkFaults::default() };
-    if let Some(node) = node {
-        if !nodes.contains(&node) {
-            return Err(format!("node {node} is unreachable or on standby"));
-        }
-        for peer in nodes.iter().copied().filter(|peer| *peer != node) {
-            for (from, to) in [(node, peer), (peer, node)] {
-                let delay = NetworkLinkFault { delay_ms: DELAY_MS, jitter_ms: JITTER_MS, ..NetworkLinkFault::none(to) };
-                if action == ButtonAction::Slow { faults.slow(from, to, delay) } else { faults.cut(from, to) }
+
+    let mut faults = NetworkLinkFaults::from_reports(&reports);
+    match change {
+        NetworkChange::Partition(node) => {
+            for (from, to) in links_of(node, &nodes)? {
+                faults.cut(from, to);
             }
         }
+        NetworkChange::Slow(node) => {
+            for (from, to) in links_of(node, &nodes)? {
+                let delay = NetworkLinkFault { delay_ms: DELAY_MS, jitter_ms: JITTER_MS, ..NetworkLinkFault::none(to) };
+                faults.slow(from, to, delay);
+            }
+        }
+        NetworkChange::Heal => faults = NetworkLinkFaults::default(),
     }
-    let send_faults = async |node: &NodeId| {
-        let result = cluster.set_faults(*node, &faults.for_node(*node)).await;
-        result.err().map(|error| format!("node {node}: {}", describe_command_error(&error)))
-    };
-    let errors: Vec<String> = join_all(nodes.iter().map(send_faults)).await.into_iter().flatten().collect();
+
+    let send_faults = async |node: &NodeId| cluster.set_faults(*node, &faults.for_node(*node)).await;
+    let results = join_all(nodes.iter().map(send_faults)).await;
+    let mut errors = Vec::new();
+    for (node, result) in nodes.iter().zip(results) {
+        if let Err(error) = result {
+            errors.push(format!("node {node}: {}", describe_command_error(&error)));
+        }
+    }
     if !errors.is_empty() {
         return Err(format!("failed to update some nodes: {}", errors.join("; ")));
     }
     Ok(reports.iter().filter(|report| report.result.is_err()).map(node_name).collect())
+}
+
+/// Returns the links between `node` and the other `nodes` in both directions, as `(from, to)`.
+fn links_of(node: NodeId, nodes: &[NodeId]) -> Result<Vec<(NodeId, NodeId)>, String> {
+    if !nodes.contains(&node) {
+        return Err(format!("node {node} is unreachable or on standby"));
+    }
+    let peers = nodes.iter().copied().filter(|peer| *peer != node);
+    Ok(peers.flat_map(|peer| [(node, peer), (peer, node)]).collect())
 }
 
 fn node_name(report: &NodeStatusResult) -> String {

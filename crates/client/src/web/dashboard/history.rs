@@ -1,4 +1,5 @@
-//! A bounded history of numbered frames and events, fetched incrementally by the page.
+//! A bounded history of numbered frames and events, fetched incrementally by the page. A frame is a snapshot of the
+//! cluster, ready for display.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -46,12 +47,19 @@ impl DashboardHistory {
     pub fn add_events(&mut self, events: impl IntoIterator<Item = TimelineEvent>, capacity: usize) {
         self.events.extend(events);
         self.events.sort();
+        self.remove_repeated_events();
+        let excess = self.events.len().saturating_sub(capacity);
+        self.events.drain(..excess);
+    }
+
+    /// Removes each event that closely follows another with the same text. The events must be sorted by time.
+    fn remove_repeated_events(&mut self) {
         let mut last_seen = BTreeMap::new();
         self.events.retain(|event| {
-            let previous = last_seen.insert(event.text.clone(), event.at);
-            previous.is_none_or(|previous| event.at - previous > DEDUP_WINDOW_MS)
+            let previous_at = last_seen.insert(event.text.clone(), event.at);
+            let is_repeat = previous_at.is_some_and(|previous_at| event.at - previous_at <= DEDUP_WINDOW_MS);
+            !is_repeat
         });
-        self.events.drain(..self.events.len().saturating_sub(capacity));
     }
 
     pub fn last(&self) -> Option<&DashboardFrame> {
@@ -62,6 +70,7 @@ impl DashboardHistory {
     pub fn after(&self, number: u64) -> DashboardUpdate {
         // A page left open from a previous process may be ahead of this history, so restart it from the beginning.
         let number = if number > self.last_number { 0 } else { number };
+        // Take one extra frame to find out whether there are more.
         let mut frames: Vec<DashboardFrame> = self
             .frames
             .iter()

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 /// The label of the final button. The page uses it to detect that the process is about to exit.
 pub const END_LABEL: &str = "End";
 
-/// State shared between a lesson and the page. Clones refer to the same board.
+/// State shared between a lesson and the page. Clones refer to the same panel.
 #[derive(Clone, Debug, Default)]
 pub struct LessonPanel(Arc<LessonPanelInner>);
 
@@ -20,7 +20,7 @@ struct LessonPanelInner {
     pressed: Notify,
 }
 
-/// The board's contents, as sent to the page.
+/// The panel's contents, as sent to the page.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct LessonPanelState {
     /// The lesson, or `None` on pages without one.
@@ -32,29 +32,26 @@ pub struct LessonPanelState {
 impl LessonPanel {
     /// Publishes the lesson's current state.
     pub fn show(&self, lesson: &impl Serialize) {
-        self.update(|state| state.lesson = serde_json::to_value(lesson).ok());
+        let mut state = self.0.state.lock();
+        state.lesson = serde_json::to_value(lesson).ok();
     }
 
     /// Shows a button with the given label and waits for the user to press it.
     pub async fn wait(&self, label: &'static str) {
-        self.update(|state| state.go_on = Some(label));
+        self.0.state.lock().go_on = Some(label);
         self.0.pressed.notified().await;
     }
 
     /// Presses the button if one is shown. Repeated clicks are ignored.
     pub fn press(&self) {
-        self.update(|state| {
-            if state.go_on.take().is_some() {
-                self.0.pressed.notify_one();
-            }
-        });
+        let mut state = self.0.state.lock();
+        if state.go_on.is_some() {
+            state.go_on = None;
+            self.0.pressed.notify_one();
+        }
     }
 
     pub fn snapshot(&self) -> LessonPanelState {
         self.0.state.lock().clone()
-    }
-
-    fn update(&self, update: impl FnOnce(&mut LessonPanelState)) {
-        update(&mut self.0.state.lock());
     }
 }

@@ -2,8 +2,8 @@
 //! history, and fault injection buttons.
 //!
 //! The server runs outside the cluster and polls every node, because a failed node cannot report its own state. While a
-//! page is requesting `/api/state`, [`poller`] polls the nodes twice per second. A [`replay`] run is converted to the
-//! same frames and replayed.
+//! page is requesting `/api/state`, [`poller`] polls the nodes twice per second. Each poll becomes a *frame*, a
+//! snapshot of the cluster that is ready for display. [`replay`] builds the same frames from a recorded run.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -44,7 +44,7 @@ use tokio::task::JoinHandle;
 use self::fault_buttons::{ButtonAction, DashboardButtonSet, FaultButtonOutcome, FaultButtonPress};
 use self::history::DashboardUpdate;
 use self::lesson_panel::{LessonPanel, LessonPanelState};
-use self::poller::ClusterMonitor;
+use self::poller::{ClusterMonitor, PollSchedule};
 use self::replay::Replay;
 use self::request_stats::SharedRequestStats;
 use self::run_totals::RunTotals;
@@ -68,13 +68,6 @@ const ASSETS: PageAssets = PageAssets {
 };
 
 const MODULES: &[(&str, &str)] = &[("/rates.js", include_str!("rates.js"))];
-
-/// Appends the path of the full report to a finished run's summary.
-pub fn with_report_path(mut summary: Vec<String>, run_directory: &Path) -> Vec<String> {
-    let report = run_directory.join("report.html");
-    summary.push(format!("Full report: {}", std::path::absolute(&report).unwrap_or(report).display()));
-    summary
-}
 
 /// An error from starting the live page.
 #[derive(Debug, thiserror::Error)]
@@ -103,9 +96,10 @@ impl DashboardServer {
     /// Fails if the client settings are invalid.
     pub fn switch_cluster(&mut self, settings: ClientSettings) -> Result<(), DashboardError> {
         let live = LiveClusterSource::new(settings, None, DashboardButtonSet::None)?;
-        let poll_loop = live.watch.clone().run(live.cluster.clone(), None);
-        if let Some(previous) = self.poll_task.replace(spawn(poll_loop)) {
-            previous.abort();
+        let poll_loop = live.monitor.clone().run(live.cluster.clone(), None);
+        let previous_task = self.poll_task.replace(spawn(poll_loop));
+        if let Some(previous_task) = previous_task {
+            previous_task.abort();
         }
         *self.shared.source.write() = Arc::new(DashboardSource::Running(live));
         Ok(())
@@ -127,10 +121,11 @@ enum DashboardSource {
 }
 
 struct LiveClusterSource {
-    watch: Arc<ClusterMonitor>,
+    monitor: Arc<ClusterMonitor>,
     stats: Option<SharedRequestStats>,
     cluster: Cluster,
     buttons: DashboardButtonSet,
+    /// The main runtime, which owns the connections to the nodes. The HTTP handlers run on a different one.
     runtime: Handle,
 }
 
@@ -141,7 +136,7 @@ impl LiveClusterSource {
         buttons: DashboardButtonSet,
     ) -> Result<LiveClusterSource, ClientError> {
         let cluster = Cluster::new(ClientSettings { query_timeout: QUERY_TIMEOUT, ..settings })?;
-        Ok(LiveClusterSource { watch: Arc::default(), stats, cluster, buttons, runtime: Handle::current() })
+        Ok(LiveClusterSource { monitor: Arc::default(), stats, cluster, buttons, runtime: Handle::current() })
     }
 }
 
@@ -196,7 +191,7 @@ pub fn open(
     buttons: DashboardButtonSet,
 ) -> Result<DashboardServer, DashboardError> {
     let live = LiveClusterSource::new(settings, stats.clone(), buttons)?;
-    let poll_loop = live.watch.clone().run(live.cluster.clone(), stats);
+    let poll_loop = live.monitor.clone().run(live.cluster.clone(), stats);
     let mut page = serve(port, DashboardSource::Running(live))?;
     page.poll_task = Some(spawn(poll_loop));
     Ok(page)
@@ -214,7 +209,7 @@ pub fn open_for_run(
     polls: BoxStream<'static, ClusterPollResult>,
 ) -> Result<DashboardServer, DashboardError> {
     let live = LiveClusterSource::new(settings, Some(stats.clone()), buttons)?;
-    let poll_loop = live.watch.clone().follow(polls, true, live.cluster.clone(), Some(stats));
+    let poll_loop = live.monitor.clone().follow(polls, PollSchedule::Always, live.cluster.clone(), Some(stats));
     let mut page = serve(port, DashboardSource::Running(live))?;
     page.poll_task = Some(spawn(poll_loop));
     Ok(page)
@@ -226,6 +221,14 @@ pub fn open_for_run(
 /// Fails if no port is free.
 pub fn open_replay(port: u16, run: Replay) -> Result<DashboardServer, DashboardError> {
     Ok(serve(port, DashboardSource::Recorded(run))?)
+}
+
+/// Appends the path of the full report to a finished run's summary.
+pub fn with_report_path(mut summary: Vec<String>, run_directory: &Path) -> Vec<String> {
+    let report = run_directory.join("report.html");
+    let report = std::path::absolute(&report).unwrap_or(report);
+    summary.push(format!("Full report: {}", report.display()));
+    summary
 }
 
 fn serve(port: u16, source: DashboardSource) -> io::Result<DashboardServer> {
@@ -244,17 +247,18 @@ fn serve(port: u16, source: DashboardSource) -> io::Result<DashboardServer> {
 }
 
 async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<DashboardStateUrlQuery>) -> HttpResponse {
-    let (now, board) = (unix_millis(), shared.board.snapshot());
-    HttpResponse::Ok().json(match &*shared.source() {
-        DashboardSource::Running(LiveClusterSource { watch, stats, buttons, .. }) => DashboardStateResponse {
+    let now = unix_millis();
+    let lesson = shared.board.snapshot();
+    let response = match &*shared.source() {
+        DashboardSource::Running(LiveClusterSource { monitor, stats, buttons, .. }) => DashboardStateResponse {
             now,
             run: None,
             buttons: buttons.actions(),
             summary: stats.as_ref().map_or_else(Vec::new, SharedRequestStats::summary),
             finished: stats.as_ref().is_some_and(SharedRequestStats::has_final_totals),
             totals: stats.as_ref().and_then(SharedRequestStats::totals),
-            lesson: board,
-            update: watch.frames_after(query.after),
+            lesson,
+            update: monitor.frames_after(query.after),
         },
         DashboardSource::Recorded(run) => DashboardStateResponse {
             now,
@@ -263,10 +267,11 @@ async fn get_state(shared: web::Data<DashboardAppState>, query: web::Query<Dashb
             summary: run.story.clone(),
             finished: true,
             totals: run.totals.clone(),
-            lesson: board,
+            lesson,
             update: run.recent.after(query.after),
         },
-    })
+    };
+    HttpResponse::Ok().json(response)
 }
 
 /// Returns the nodes' log tails. The page requests them only while the log section is expanded.
@@ -277,11 +282,10 @@ async fn get_log(shared: web::Data<DashboardAppState>) -> HttpResponse {
     };
     let cluster = cluster.clone();
     let task = runtime.spawn(async move {
-        let responses = cluster.log_tails(MAX_LOG_ENTRIES, false).await;
-        RaftLogComparison::from_tails(
-            &responses.into_iter().filter_map(|(_, tail)| tail.ok()).collect::<Vec<_>>(),
-            MAX_LOG_ENTRIES,
-        )
+        let include_all = false;
+        let responses = cluster.log_tails(MAX_LOG_ENTRIES, include_all).await;
+        let tails: Vec<_> = responses.into_iter().filter_map(|(_address, tail)| tail.ok()).collect();
+        RaftLogComparison::from_tails(&tails, MAX_LOG_ENTRIES)
     });
     match task.await {
         Ok(table) => HttpResponse::Ok().json(table),
@@ -291,23 +295,24 @@ async fn get_log(shared: web::Data<DashboardAppState>) -> HttpResponse {
 
 async fn press_button(shared: web::Data<DashboardAppState>, press: web::Json<FaultButtonPress>) -> HttpResponse {
     let source = shared.source();
-    let DashboardSource::Running(LiveClusterSource { runtime, .. }) = &*source else {
+    let DashboardSource::Running(live) = &*source else {
         return HttpResponse::Ok().json(FaultButtonOutcome::Failed("a recorded run is read-only".to_owned()));
     };
+    let monitor = live.monitor.clone();
+    let cluster = live.cluster.clone();
+    let buttons = live.buttons.clone();
     // Spawn on the main runtime, which owns the node connections. This also lets the action finish if the page is
     // closed.
-    let source = source.clone();
-    let task = runtime.spawn(async move {
-        let DashboardSource::Running(LiveClusterSource { watch, cluster, buttons, .. }) = &*source else { return None };
-        let outcome = buttons.press(*press, cluster, watch.last_frame().as_ref()).await;
+    let task = live.runtime.spawn(async move {
+        let outcome = buttons.press(*press, &cluster, monitor.last_frame().as_ref()).await;
         if let FaultButtonOutcome::Done(message) = &outcome {
-            watch.add_event(format!("Your action: {message}."));
+            monitor.add_event(format!("Your action: {message}."));
         }
-        Some(outcome)
+        outcome
     });
     match task.await {
-        Ok(Some(outcome)) => HttpResponse::Ok().json(outcome),
-        _ => HttpResponse::InternalServerError().body("the action failed"),
+        Ok(outcome) => HttpResponse::Ok().json(outcome),
+        Err(_) => HttpResponse::InternalServerError().body("the action failed"),
     }
 }
 

@@ -1,5 +1,5 @@
 //! Polls a running cluster while a page is open and retains one minute of history. All pages share one poller, so extra
-//! pages add no load on the nodes.
+//! pages add no load on the nodes. Each poll becomes a frame: a snapshot of the cluster that is ready for display.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, StreamExt};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::NodeEventKind;
+use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus, RaftRole};
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
 use image_cloud_base::timer::Ticker;
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A page that has sent no request for this long is considered closed. Browsers throttle background pages to one
 /// request per second.
 const PAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The minute in the charts, and the 10 s before it over which the page averages a low rate.
+/// 70 s of frames: the charts show 60 s, and the page needs the preceding 10 s to average low request rates.
 const MAX_FRAMES: usize = 140;
 const MAX_EVENTS: usize = 100;
 /// A node is considered live if a peer had contact with it within this window, even if this process cannot reach it.
@@ -43,6 +43,14 @@ pub struct ClusterMonitor {
     history: Mutex<DashboardHistory>,
     last_request: Mutex<MonotonicTime>,
     wake: Notify,
+}
+
+/// When the monitor consumes polls.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PollSchedule {
+    WhilePageIsOpen,
+    /// Even while no page is open. Used with a load test, which polls the cluster anyway.
+    Always,
 }
 
 impl ClusterMonitor {
@@ -71,24 +79,24 @@ impl ClusterMonitor {
         let polls = stream::unfold(ClusterObserver::new(cluster.clone()), |mut observer| async {
             Some((observer.poll().await, observer))
         });
-        self.follow(polls.boxed(), false, cluster, stats).await;
+        self.follow(polls.boxed(), PollSchedule::WhilePageIsOpen, cluster, stats).await;
     }
 
-    /// Turns polls into frames. If the polls are shared with a load test, that continues while no page is open.
+    /// Adds a frame to the history for each poll, until `polls` ends.
     pub(super) async fn follow(
         self: Arc<Self>,
         mut polls: BoxStream<'static, ClusterPollResult>,
-        is_shared: bool,
+        schedule: PollSchedule,
         cluster: Cluster,
         stats: Option<SharedRequestStats>,
     ) {
         let mut poller = DashboardPoller { cluster, stats, state: DashboardPollState::default() };
         let mut ticks = Ticker::new(POLL_INTERVAL);
         loop {
-            if !is_shared {
+            if schedule == PollSchedule::WhilePageIsOpen {
                 self.wake.notified().await;
             }
-            while is_shared || now().since(*self.last_request.lock()) < PAGE_IDLE_TIMEOUT {
+            while schedule == PollSchedule::Always || self.is_page_open() {
                 ticks.tick().await;
                 let Some(poll) = polls.next().await else { return };
                 let (frame, events) = poller.frame(poll).await;
@@ -98,8 +106,13 @@ impl ClusterMonitor {
             }
         }
     }
+
+    fn is_page_open(&self) -> bool {
+        now().since(*self.last_request.lock()) < PAGE_IDLE_TIMEOUT
+    }
 }
 
+/// Converts polls to frames.
 struct DashboardPoller {
     cluster: Cluster,
     stats: Option<SharedRequestStats>,
@@ -109,38 +122,38 @@ struct DashboardPoller {
 /// State carried between polls.
 #[derive(Default)]
 struct DashboardPollState {
+    /// Unix time in milliseconds of the last response from any node.
     last_contact: Option<u64>,
+    /// The most recent coordinator. It is retained while the cluster has none.
     coordinator: Option<ElectedCoordinator>,
     election: Option<ElectionResult>,
-    /// Recent samples of each node's completed job count.
-    job_counts: BTreeMap<NodeId, VecDeque<(MonotonicTime, u64)>>,
+    /// Recent samples of each node's completed job count, oldest first.
+    job_counts: BTreeMap<NodeId, VecDeque<JobCountSample>>,
     reachable: BTreeSet<NodeId>,
+}
+
+struct JobCountSample {
+    at: MonotonicTime,
+    jobs_done: u64,
 }
 
 impl DashboardPoller {
     async fn frame(&mut self, poll: ClusterPollResult) -> (DashboardFrame, Vec<TimelineEvent>) {
         let ClusterPollResult { overview, events, .. } = poll;
-        let (timestamp, poll_time) = (unix_millis(), now());
+        let timestamp = unix_millis();
+        let poll_time = now();
+
         let mut timeline: Vec<TimelineEvent> = events.iter().filter_map(timeline_event).collect();
-        timeline.extend(self.state.detect_unreachable(&overview).map(|text| TimelineEvent { at: timestamp, text }));
-        self.state.coordinator = overview.coordinator.or(self.state.coordinator);
-        for event in events {
-            if let NodeEventKind::Elected(result) = event.what
-                && Some(result.coordinator) == self.state.coordinator
-            {
-                self.state.election = Some(result);
-            }
+        let newly_unreachable = self.state.update_reachable(&overview);
+        for node in newly_unreachable {
+            timeline.push(TimelineEvent { at: timestamp, text: format!("Node {node} is unreachable.") });
         }
-        // A restart clears the winner's event history, so fall back to the ledger's record of the election.
-        let has_election = self.state.election.as_ref().map(|result| result.coordinator) == self.state.coordinator;
-        if overview.coordinator.is_some() && !has_election {
-            let elections = self.cluster.elections().await.unwrap_or_default();
-            let election = elections.into_iter().find(|result| Some(result.coordinator) == self.state.coordinator);
-            self.state.election = election.or(self.state.election.take());
-        }
+
+        self.update_election(&overview, events).await;
         if overview.nodes.iter().any(|row| row.answers) {
             self.state.last_contact = Some(timestamp);
         }
+
         let nodes: Vec<NodeObservation> =
             overview.nodes.iter().map(|row| self.state.observe(row, &overview, poll_time)).collect();
         let metrics = match &self.stats {
@@ -156,24 +169,46 @@ impl DashboardPoller {
             election: self.state.election.clone(),
             figures: Some(metrics),
             refusal: self.cluster.non_retryable_error().map(|error| error.to_string()),
-            problems: overview
-                .partition_warnings()
-                .chain(overview.warnings())
-                .map(|message| message.replacen("node", "Node", 1) + ".")
-                .collect(),
+            problems: warning_sentences(&overview),
         };
-        let load = AddedLoadDisplay::from_overview(&overview);
-        (DashboardFrame { load, ..DashboardFrame::from_observation(observation) }, timeline)
+        let mut frame = DashboardFrame::from_observation(observation);
+        frame.load = AddedLoadDisplay::from_overview(&overview);
+        (frame, timeline)
+    }
+
+    /// Updates the most recent coordinator and the election that chose it.
+    async fn update_election(&mut self, overview: &ClusterOverview, events: Vec<NodeEvent>) {
+        if overview.coordinator.is_some() {
+            self.state.coordinator = overview.coordinator;
+        }
+        for event in events {
+            if let NodeEventKind::Elected(result) = event.what
+                && Some(result.coordinator) == self.state.coordinator
+            {
+                self.state.election = Some(result);
+            }
+        }
+
+        let Some(coordinator) = overview.coordinator else { return };
+        let has_election = self.state.election.as_ref().is_some_and(|result| result.coordinator == coordinator);
+        if has_election {
+            return;
+        }
+        // A restart clears the winner's event history, so fall back to the ledger's record of the election.
+        let elections = self.cluster.elections().await.unwrap_or_default();
+        if let Some(election) = elections.into_iter().find(|result| result.coordinator == coordinator) {
+            self.state.election = Some(election);
+        }
     }
 }
 
 impl DashboardPollState {
-    /// Returns a message for each node that has become unreachable since the last poll.
-    fn detect_unreachable(&mut self, overview: &ClusterOverview) -> impl Iterator<Item = String> {
+    /// Records which nodes responded, and returns those that have become unreachable since the last poll.
+    fn update_reachable(&mut self, overview: &ClusterOverview) -> Vec<NodeId> {
         let reachable = overview.nodes.iter().filter(|row| row.answers).filter_map(|row| row.node).collect();
-        let previous = std::mem::replace(&mut self.reachable, reachable);
-        let lost: Vec<NodeId> = previous.difference(&self.reachable).copied().collect();
-        lost.into_iter().map(|node| format!("Node {node} is unreachable."))
+        let newly_unreachable = self.reachable.difference(&reachable).copied().collect();
+        self.reachable = reachable;
+        newly_unreachable
     }
 
     fn observe(&mut self, row: &NodeOverview, overview: &ClusterOverview, poll_time: MonotonicTime) -> NodeObservation {
@@ -181,15 +216,6 @@ impl DashboardPollState {
             let is_heard = row.last_seen_ms.is_some_and(|age| age < RECENT_CONTACT_WINDOW_MS);
             return NodeObservation { node: row.node, is_heard, load: None, ..NodeObservation::default() };
         };
-        // Only active members are expected to exchange heartbeats.
-        let is_participating =
-            |status: &NodeStatus| status.state == NodeState::Active && !status.stands_by && !status.is_outsider;
-        let statuses = || overview.nodes.iter().filter_map(|row| row.status.as_ref());
-        let timed_out = status.peers.iter().filter(|peer| {
-            is_participating(status)
-                && peer.last_seen_ms.is_some_and(|age| age > LINK_TIMEOUT_MS)
-                && statuses().any(|other| other.node == peer.node && is_participating(other))
-        });
         let cut = status.faults.iter().filter(|fault| fault.is_cut()).map(|fault| fault.peer);
         let slow = status.faults.iter().filter(|fault| fault.delay_ms > 0 || fault.loss > 0.0).map(|fault| fault.peer);
         NodeObservation {
@@ -201,37 +227,67 @@ impl DashboardPollState {
             leads: status.role == RaftRole::Leader,
             is_without_quorum: status.without_quorum_ms.is_some(),
             load: Some(status.load),
-            jobs_per_s: self.job_rate(status, poll_time),
+            jobs_per_s: self.update_job_rate(status, poll_time),
             term: Some(status.term),
             lag: row.lag,
-            cut: cut.chain(timed_out.map(|peer| peer.node)).collect(),
+            cut: cut.chain(timed_out_peers(status, overview)).collect(),
             slow: slow.collect(),
         }
     }
 
-    fn job_rate(&mut self, status: &NodeStatus, poll_time: MonotonicTime) -> Option<f64> {
+    /// Samples the node's job count, and returns its recent jobs per second. Returns `None` for the first sample.
+    fn update_job_rate(&mut self, status: &NodeStatus, poll_time: MonotonicTime) -> Option<f64> {
         let samples = self.job_counts.entry(status.node).or_default();
         // The counter resets when a node restarts.
-        if samples.back().is_some_and(|(_, count)| *count > status.jobs_done) {
+        if samples.back().is_some_and(|latest| latest.jobs_done > status.jobs_done) {
             samples.clear();
         }
-        samples.push_back((poll_time, status.jobs_done));
+        samples.push_back(JobCountSample { at: poll_time, jobs_done: status.jobs_done });
         if samples.len() > RATE_SAMPLES {
             samples.pop_front();
         }
-        let (first_time, first_count) = samples.front()?;
-        let seconds = poll_time.since(*first_time).as_secs_f64();
-        (seconds > 0.0).then(|| (status.jobs_done - first_count) as f64 / seconds)
+        let oldest = samples.front()?;
+        let seconds = poll_time.since(oldest.at).as_secs_f64();
+        if seconds > 0.0 { Some((status.jobs_done - oldest.jobs_done) as f64 / seconds) } else { None }
     }
+}
+
+/// Returns the peers whose heartbeats should reach the node of `status`, but have stopped arriving.
+fn timed_out_peers(status: &NodeStatus, overview: &ClusterOverview) -> Vec<NodeId> {
+    if !exchanges_heartbeats(status) {
+        return Vec::new();
+    }
+    let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
+    let senders: Vec<NodeId> = statuses.filter(|other| exchanges_heartbeats(other)).map(|other| other.node).collect();
+    let overdue = status.peers.iter().filter(|peer| peer.last_seen_ms.is_some_and(|age| age > LINK_TIMEOUT_MS));
+    overdue.map(|peer| peer.node).filter(|peer| senders.contains(peer)).collect()
+}
+
+/// Only active members are expected to exchange heartbeats.
+fn exchanges_heartbeats(status: &NodeStatus) -> bool {
+    status.state == NodeState::Active && !status.stands_by && !status.is_outsider
+}
+
+/// Turns the cluster's warnings into sentences, by capitalizing the first "node" and adding a period.
+fn warning_sentences(overview: &ClusterOverview) -> Vec<String> {
+    let warnings = overview.partition_warnings().chain(overview.warnings());
+    warnings.map(|message| message.replacen("node", "Node", 1) + ".").collect()
 }
 
 /// Estimates the metrics from the nodes' statuses. By Little's law, mean latency is the number of jobs in flight
 /// divided by the throughput.
 fn estimate_metrics(overview: &ClusterOverview, nodes: &[NodeObservation]) -> LiveMetrics {
     let statuses = overview.nodes.iter().filter_map(|row| row.status.as_ref());
-    let job_load = |status: &NodeStatus| status.load_parts.map_or(status.load, |parts| parts.jobs);
-    let in_flight: f64 = statuses.map(|status| f64::from(job_load(status)) * f64::from(status.workers)).sum();
+    let in_flight: f64 = statuses.map(jobs_in_flight).sum();
     let per_s: f64 = nodes.iter().filter_map(|node| node.jobs_per_s).sum();
-    let mean_latency_ms = (per_s > 0.0).then(|| in_flight / per_s * 1000.0);
+    let mean_latency_ms = if per_s > 0.0 { Some(in_flight / per_s * 1000.0) } else { None };
     LiveMetrics { per_s, typical_ms: mean_latency_ms, ..LiveMetrics::default() }
+}
+
+fn jobs_in_flight(status: &NodeStatus) -> f64 {
+    let jobs_per_worker = match status.load_parts {
+        Some(parts) => parts.jobs,
+        None => status.load,
+    };
+    f64::from(jobs_per_worker) * f64::from(status.workers)
 }

@@ -1,6 +1,10 @@
 //! Converts a recorded run to frames, which the page replays like a live cluster.
+//!
+//! A frame is a snapshot of the cluster. The nodes' states are reconstructed by applying their events in order, and the
+//! run's report supplies the metrics and the outages. Times are Unix milliseconds unless noted otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::election::ElectionResult;
@@ -17,7 +21,7 @@ use super::view_model::{ClusterObservation, DashboardFrame, LiveMetrics, NodeObs
 /// The interval between frames when there are no events. It is increased for runs that would exceed `MAX_FRAMES`.
 const MIN_FRAME_INTERVAL_MS: u64 = 250;
 const MAX_FRAMES: u64 = 4000;
-/// Older events only determine the state in the first frame.
+/// How long before the load test the replay may start. Older events only determine the state in the first frame.
 const MAX_LEAD_IN_MS: u64 = 5000;
 
 /// The subset of the report needed for replay.
@@ -34,7 +38,9 @@ pub struct RecordedRunReport {
 #[serde(default)]
 struct RecordedFailure {
     node: NodeId,
+    /// The kind of failure, e.g. `silent` for an unreachable node or `cut_off` for a partitioned one.
     loss: String,
+    /// Seconds since the start of the load test.
     from_s: f64,
     until_s: Option<f64>,
 }
@@ -51,6 +57,7 @@ struct RecordedNodeId {
 
 #[derive(Clone, Debug, Deserialize)]
 struct RecordedTimelineSample {
+    /// The second of the load test that this sample covers, counted from 0.
     t: u64,
     completed: u64,
     failed: u64,
@@ -72,82 +79,170 @@ pub struct Replay {
     pub totals: Option<RunTotals>,
 }
 
+/// Converts a run to frames.
+pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> DashboardHistory {
+    // Order by time, then by node, then by each node's own sequence.
+    events.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
+    let (start, end) = replay_period(report, &events);
+    let outages = report.outages();
+
+    let shown_events = events.iter().filter(|event| event.at_unix_ms >= start);
+    let node_timeline: Vec<TimelineEvent> = shown_events.filter_map(timeline_event).collect();
+    let outage_timeline = unreachable_events(&outages, start, end);
+
+    let interval_ms = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
+    let mut frame_times: BTreeSet<u64> = (start..=end).step_by(interval_ms as usize).collect();
+    frame_times.insert(end);
+    // Give each event its own frame, so that the user can step to it.
+    for event in node_timeline.iter().chain(&outage_timeline).take(MAX_FRAMES as usize) {
+        frame_times.insert(event.at);
+    }
+
+    let mut history = DashboardHistory::default();
+    history.add_events(node_timeline, MAX_FRAMES as usize);
+    history.add_events(outage_timeline, MAX_FRAMES as usize);
+
+    let mut cluster = ReplayedCluster::new(report);
+    let mut pending_events = events.iter().peekable();
+    for timestamp in frame_times {
+        while let Some(event) = pending_events.next_if(|event| event.at_unix_ms <= timestamp) {
+            cluster.apply(event);
+        }
+        let observation = cluster.observe(timestamp, report.sample_at(timestamp), &outages);
+        history.push(DashboardFrame::from_observation(observation), usize::MAX);
+    }
+    history
+}
+
+/// Returns the start and end of the replay: the period of the load test, widened to include the sorted `events`.
+fn replay_period(report: &RecordedRunReport, events: &[NodeEvent]) -> (u64, u64) {
+    let load_start = report.run.started_unix_ms;
+    let duration_ms = match report.timeline.last() {
+        // The load test ends with the last millisecond of its last sample.
+        Some(sample) => sample.t.saturating_mul(1000).saturating_add(999),
+        None => 0,
+    };
+    let load_end = load_start.saturating_add(duration_ms);
+
+    let earliest_start = load_start.saturating_sub(MAX_LEAD_IN_MS);
+    let start = match events.first() {
+        Some(first) => first.at_unix_ms.clamp(earliest_start, load_start),
+        None => load_start,
+    };
+    let end = match events.last() {
+        Some(last) => last.at_unix_ms.max(load_end),
+        None => load_end,
+    };
+    (start, end)
+}
+
+/// A period in which a node was down.
+struct Outage {
+    node: NodeId,
+    period: Range<u64>,
+    /// Whether the node is shown as unreachable rather than as failed.
+    is_unreachable: bool,
+}
+
+/// Returns a timeline entry for each time that a node became unreachable.
+fn unreachable_events(outages: &[Outage], start: u64, end: u64) -> Vec<TimelineEvent> {
+    outages
+        .iter()
+        .filter(|outage| outage.is_unreachable)
+        .map(|outage| TimelineEvent {
+            at: outage.period.start.clamp(start, end),
+            text: format!("Node {} is unreachable.", outage.node),
+        })
+        .collect()
+}
+
+impl RecordedRunReport {
+    fn outages(&self) -> Vec<Outage> {
+        // A partition is not an outage: the node keeps running, and its events show the cut links.
+        let failures = self.failures.iter().filter(|failure| failure.loss != "cut_off");
+        let mut outages = Vec::new();
+        for failure in failures.take(MAX_FRAMES as usize) {
+            let from = self.timestamp_at(failure.from_s);
+            let until = match failure.until_s {
+                Some(until_s) => self.timestamp_at(until_s),
+                None => u64::MAX,
+            };
+            outages.push(Outage { node: failure.node, period: from..until, is_unreachable: failure.loss == "silent" });
+        }
+        outages
+    }
+
+    /// Converts seconds since the start of the load test to Unix milliseconds.
+    fn timestamp_at(&self, elapsed_s: f64) -> u64 {
+        let elapsed_ms = (elapsed_s * 1000.0).round() as i64;
+        self.run.started_unix_ms.saturating_add_signed(elapsed_ms)
+    }
+
+    fn sample_at(&self, timestamp: u64) -> Option<&RecordedTimelineSample> {
+        let elapsed_ms = timestamp.checked_sub(self.run.started_unix_ms)?;
+        self.timeline.iter().find(|sample| sample.t == elapsed_ms / 1000)
+    }
+}
+
+/// The cluster's state, reconstructed from the events so far.
+struct ReplayedCluster {
+    nodes: BTreeMap<NodeId, ReplayedNodeState>,
+    coordinator: Option<ElectedCoordinator>,
+    election: Option<ElectionResult>,
+}
+
+impl ReplayedCluster {
+    fn new(report: &RecordedRunReport) -> ReplayedCluster {
+        let nodes = report.nodes.iter().map(|row| (row.node, ReplayedNodeState::default())).collect();
+        ReplayedCluster { nodes, coordinator: None, election: None }
+    }
+
+    fn apply(&mut self, event: &NodeEvent) {
+        if let NodeEventKind::Elected(result) = &event.what
+            && result.coordinator.is_later_than(self.coordinator)
+        {
+            self.coordinator = Some(result.coordinator);
+            self.election = Some(result.clone());
+        }
+        self.nodes.entry(event.node).or_default().apply(event);
+    }
+
+    fn observe(
+        &self,
+        timestamp: u64,
+        sample: Option<&RecordedTimelineSample>,
+        outages: &[Outage],
+    ) -> ClusterObservation {
+        let mut nodes = Vec::new();
+        for (&node, replayed) in &self.nodes {
+            let outage = outages.iter().find(|outage| outage.node == node && outage.period.contains(&timestamp));
+            let state = match outage {
+                Some(outage) if outage.is_unreachable => None,
+                Some(_) => Some(NodeState::Failed),
+                None => replayed.state,
+            };
+            nodes.push(NodeObservation { state, ..replayed.observe(node, self.coordinator, sample) });
+        }
+        ClusterObservation {
+            at: timestamp,
+            heard: Some(timestamp),
+            nodes,
+            coordinator: self.coordinator,
+            last: self.coordinator,
+            election: self.election.clone(),
+            figures: sample.map(RecordedTimelineSample::metrics),
+            refusal: None,
+            problems: Vec::new(),
+        }
+    }
+}
+
 /// A node's state, reconstructed from its events so far.
 #[derive(Default)]
 struct ReplayedNodeState {
     state: Option<NodeState>,
     observation: NodeObservation,
     faults: Vec<NetworkLinkFault>,
-}
-
-/// Converts a run to frames.
-pub fn build_frames(report: &RecordedRunReport, mut events: Vec<NodeEvent>) -> DashboardHistory {
-    events.sort_by_key(|event| (event.at_unix_ms, event.node, event.seq));
-    let load_start = report.run.started_unix_ms;
-    let duration_ms = report.timeline.last().map_or(0, |sample| sample.t.saturating_mul(1000).saturating_add(999));
-    let load_end = load_start.saturating_add(duration_ms);
-    let start = events.first().map_or(load_start, |event| event.at_unix_ms.min(load_start));
-    let start = start.max(load_start.saturating_sub(MAX_LEAD_IN_MS));
-    let end = events.last().map_or(load_end, |event| event.at_unix_ms.max(load_end));
-    let step = MIN_FRAME_INTERVAL_MS.max((end - start) / MAX_FRAMES);
-    let time = |at_s: f64| load_start.saturating_add_signed((at_s * 1000.0).round() as i64);
-    // A partitioned node keeps running, and its events show the cut links.
-    let outages = report.failures.iter().filter(|failure| failure.loss != "cut_off").take(MAX_FRAMES as usize);
-    let outages: Vec<_> =
-        outages.map(|failure| (failure, time(failure.from_s)..failure.until_s.map_or(u64::MAX, time))).collect();
-    let mut history = DashboardHistory::default();
-    let shown = &events[events.partition_point(|event| event.at_unix_ms < start)..];
-    history.add_events(shown.iter().filter_map(timeline_event), MAX_FRAMES as usize);
-    let silent = outages.iter().filter(|(failure, _)| failure.loss == "silent");
-    let silent = silent.map(|(failure, period)| TimelineEvent {
-        at: period.start.clamp(start, end),
-        text: format!("Node {} is unreachable.", failure.node),
-    });
-    history.add_events(silent.clone(), MAX_FRAMES as usize);
-    // Give each event its own frame, so that the user can step to it.
-    let event_times = shown.iter().filter(|event| timeline_event(event).is_some()).map(|event| event.at_unix_ms);
-    let event_times = event_times.chain(silent.map(|event| event.at));
-    let frame_times: BTreeSet<u64> =
-        (start..=end).step_by(step as usize).chain(event_times.take(MAX_FRAMES as usize)).chain([end]).collect();
-
-    let mut nodes: BTreeMap<NodeId, ReplayedNodeState> =
-        report.nodes.iter().map(|row| (row.node, ReplayedNodeState::default())).collect();
-    let (mut coordinator, mut election): (Option<ElectedCoordinator>, Option<ElectionResult>) = (None, None);
-    let mut remaining = &events[..];
-    for timestamp in frame_times {
-        while let Some((event, rest)) = remaining.split_first().filter(|(event, _)| event.at_unix_ms <= timestamp) {
-            remaining = rest;
-            if let NodeEventKind::Elected(result) = &event.what
-                && result.coordinator.is_later_than(coordinator)
-            {
-                (coordinator, election) = (Some(result.coordinator), Some(result.clone()));
-            }
-            nodes.entry(event.node).or_default().apply(event);
-        }
-        let elapsed_s = timestamp.checked_sub(load_start).map(|elapsed_ms| elapsed_ms / 1000);
-        let sample = elapsed_s.and_then(|sample| report.timeline.iter().find(|row| row.t == sample));
-        let observe = |(node, replay): (&NodeId, &ReplayedNodeState)| {
-            let outage = outages.iter().find(|(failure, period)| failure.node == *node && period.contains(&timestamp));
-            let state =
-                outage.map_or(replay.state, |(failure, _)| (failure.loss != "silent").then_some(NodeState::Failed));
-            NodeObservation { state, ..replay.observe(*node, coordinator, sample) }
-        };
-        history.push(
-            DashboardFrame::from_observation(ClusterObservation {
-                at: timestamp,
-                heard: Some(timestamp),
-                nodes: nodes.iter().map(observe).collect(),
-                coordinator,
-                last: coordinator,
-                election: election.clone(),
-                figures: sample.map(RecordedTimelineSample::metrics),
-                refusal: None,
-                problems: Vec::new(),
-            }),
-            usize::MAX,
-        );
-    }
-    history
 }
 
 impl ReplayedNodeState {
@@ -170,16 +265,14 @@ impl ReplayedNodeState {
         coordinator: Option<ElectedCoordinator>,
         sample: Option<&RecordedTimelineSample>,
     ) -> NodeObservation {
-        let peers = |condition: fn(&NetworkLinkFault) -> bool| {
-            self.faults.iter().filter(|fault| condition(fault)).map(|fault| fault.peer).collect()
-        };
+        let cut_links = self.faults.iter().filter(|fault| fault.is_cut());
+        let slow_links = self.faults.iter().filter(|fault| fault.delay_ms > 0 || fault.loss > 0.0);
         NodeObservation {
             node: Some(node),
-
             leads: self.observation.leads && coordinator.is_some(),
             jobs_per_s: sample.map(|sample| sample.by_node.get(&node).copied().unwrap_or_default() as f64),
-            cut: peers(|fault| fault.is_cut()),
-            slow: peers(|fault| fault.delay_ms > 0 || fault.loss > 0.0),
+            cut: cut_links.map(|fault| fault.peer).collect(),
+            slow: slow_links.map(|fault| fault.peer).collect(),
             ..self.observation.clone()
         }
     }

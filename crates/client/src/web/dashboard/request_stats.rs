@@ -15,8 +15,8 @@ use crate::latency::LatencyDistribution;
 /// The sliding window for live metrics.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Completion times and latencies. A latency of `None` marks a failed request.
-type LatencySamples = VecDeque<(MonotonicTime, Option<Duration>)>;
+/// A lower bound on the elapsed time, which prevents a division by zero.
+const MIN_ELAPSED_SECS: f64 = 1e-6;
 
 /// Request statistics for a run: a one-second sliding window and overall totals. Memory use does not grow with the
 /// length of the run. Clones share state.
@@ -25,12 +25,12 @@ pub struct SharedRequestStats(Arc<Mutex<RequestStatsInner>>);
 
 #[derive(Debug, Default)]
 struct RequestStatsInner {
-    recent: LatencySamples,
+    /// The requests that completed within the sliding window, oldest first.
+    recent: VecDeque<CompletedRequest>,
     latencies: LatencyDistribution,
     /// Responses to warm-up requests after the end of the warm-up.
     carried_over: u64,
-    /// When the first completed request was recorded, and its latency.
-    first: Option<(MonotonicTime, Duration)>,
+    first: Option<FirstResult>,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
     /// When the last response arrived.
@@ -42,21 +42,42 @@ struct RequestStatsInner {
     final_totals: Option<RunTotals>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct CompletedRequest {
+    at: MonotonicTime,
+    /// `None` if the request failed.
+    latency: Option<Duration>,
+}
+
+/// The first result that counts toward the totals. The duration of the run is derived from it.
+#[derive(Clone, Copy, Debug)]
+struct FirstResult {
+    at: MonotonicTime,
+    /// How long the run had lasted by then: the request's latency, or the time since the end of the warm-up.
+    elapsed: Duration,
+}
+
 impl RequestStatsInner {
     fn record_gap(&mut self, response_at: MonotonicTime) {
-        let previous = self.last_response.replace(response_at).unwrap_or(response_at);
-        self.longest_gap = self.longest_gap.max(response_at.since(previous));
+        if let Some(previous) = self.last_response {
+            self.longest_gap = self.longest_gap.max(response_at.since(previous));
+        }
+        self.last_response = Some(response_at);
     }
 }
 
-/// Records a request of the warm-up, with its latency if it succeeded. As in the report, a response that arrives
-/// `after_warm_up` counts toward the throughput.
+/// Records a request that was sent during the warm-up. `latency` is `None` if the request failed.
+///
+/// If the response arrived after the warm-up had ended, `after_warm_up` is the time since that end. As in the report,
+/// such a response counts toward the throughput.
 pub fn record_warm_up(stats: &SharedRequestStats, latency: Option<Duration>, after_warm_up: Option<Duration>) {
     let timestamp = now();
     let mut counters = stats.lock_and_prune(timestamp);
-    counters.recent.push_back((timestamp, latency));
-    if let Some(elapsed) = latency.and(after_warm_up) {
-        counters.first.get_or_insert((timestamp, elapsed));
+    counters.recent.push_back(CompletedRequest { at: timestamp, latency });
+    if latency.is_some()
+        && let Some(elapsed) = after_warm_up
+    {
+        counters.first.get_or_insert(FirstResult { at: timestamp, elapsed });
         counters.carried_over += 1;
         counters.record_gap(timestamp);
     }
@@ -68,8 +89,8 @@ impl SharedRequestStats {
         let timestamp = now();
         let mut counters = self.lock_and_prune(timestamp);
         let latency = response.map(|(_, latency)| latency);
-        counters.recent.push_back((timestamp, latency));
-        counters.first.get_or_insert((timestamp, latency.unwrap_or_default()));
+        counters.recent.push_back(CompletedRequest { at: timestamp, latency });
+        counters.first.get_or_insert(FirstResult { at: timestamp, elapsed: latency.unwrap_or_default() });
         let Some((node, latency)) = response else {
             counters.failed += 1;
             return;
@@ -83,12 +104,18 @@ impl SharedRequestStats {
     pub fn metrics(&self) -> LiveMetrics {
         let recent = self.lock_and_prune(now()).recent.clone();
         let mut latencies = LatencyDistribution::compact();
-        recent.iter().filter_map(|(_, latency)| *latency).for_each(|latency| latencies.record(latency));
-        let failed = recent.iter().filter(|(_, latency)| latency.is_none()).count();
-        let (per_s, summary) = (|count: usize| count as f64 / SAMPLE_WINDOW.as_secs_f64(), latencies.summary());
+        let mut failed = 0;
+        for request in &recent {
+            match request.latency {
+                Some(latency) => latencies.record(latency),
+                None => failed += 1,
+            }
+        }
+        let succeeded = recent.len() - failed;
+        let summary = latencies.summary();
         LiveMetrics {
-            per_s: per_s(recent.len() - failed),
-            failed_per_s: per_s(failed),
+            per_s: succeeded as f64 / SAMPLE_WINDOW.as_secs_f64(),
+            failed_per_s: failed as f64 / SAMPLE_WINDOW.as_secs_f64(),
             typical_ms: summary.as_ref().map(|ms| ms.p50),
             p95_ms: summary.as_ref().map(|ms| ms.p95),
             slow_ms: summary.as_ref().map(|ms| ms.p99),
@@ -99,15 +126,22 @@ impl SharedRequestStats {
     pub fn totals(&self) -> Option<RunTotals> {
         let timestamp = now();
         let counters = self.lock_and_prune(timestamp);
-        counters.final_totals.clone().or_else(|| {
-            let (first_at, first_latency) = counters.first?;
-            let (successful, elapsed) = (counters.latencies.count(), timestamp.since(first_at) + first_latency);
-            let requests = Some(successful + counters.failed).filter(|requests| *requests > 0)?;
-            Some(RunTotals {
-                requests_per_sec: (successful + counters.carried_over) as f64 / elapsed.as_secs_f64().max(1e-6),
-                success_rate: successful as f64 / requests as f64,
-                latency_ms: counters.latencies.summary().map(Into::into),
-            })
+        if let Some(totals) = &counters.final_totals {
+            return Some(totals.clone());
+        }
+
+        let first = counters.first?;
+        let elapsed = timestamp.since(first.at) + first.elapsed;
+        let succeeded = counters.latencies.count();
+        let requests = succeeded + counters.failed;
+        if requests == 0 {
+            return None;
+        }
+        let responses = succeeded + counters.carried_over;
+        Some(RunTotals {
+            requests_per_sec: responses as f64 / elapsed.as_secs_f64().max(MIN_ELAPSED_SECS),
+            success_rate: succeeded as f64 / requests as f64,
+            latency_ms: counters.latencies.summary().map(Into::into),
         })
     }
 
@@ -146,13 +180,16 @@ impl SharedRequestStats {
             format!("Requests so far: {succeeded} succeeded, {failures}."),
             format!("Longest gap between responses: {gap_ms} ms."),
         ];
-        lines.extend((!by_node.is_empty()).then(|| format!("Responses: {}.", by_node.join(", "))));
+        if !by_node.is_empty() {
+            lines.push(format!("Responses: {}.", by_node.join(", ")));
+        }
         lines
     }
 
+    /// Locks the statistics, and drops the requests that have left the sliding window.
     fn lock_and_prune(&self, timestamp: MonotonicTime) -> MutexGuard<'_, RequestStatsInner> {
         let mut counters = self.0.lock();
-        while counters.recent.front().is_some_and(|(recorded_at, _)| timestamp.since(*recorded_at) > SAMPLE_WINDOW) {
+        while counters.recent.front().is_some_and(|oldest| timestamp.since(oldest.at) > SAMPLE_WINDOW) {
             counters.recent.pop_front();
         }
         counters

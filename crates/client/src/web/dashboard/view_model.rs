@@ -1,6 +1,9 @@
-//! Pure view model for the live page: derives a frame's text and availability from an observation of the cluster.
+//! Converts a [`ClusterObservation`], the raw state of the nodes, to a [`DashboardFrame`], which the page displays.
+//!
+//! The nodes may still report a coordinator that has failed or is partitioned. The frame therefore groups the live
+//! nodes into partitions, and shows the coordinator only if its partition has a majority of the voters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::{NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::election::ElectionResult;
@@ -165,7 +168,11 @@ pub struct FaultyLinkDisplay {
 impl NodeObservation {
     /// Whether the node is running and able to participate, regardless of partitions.
     fn is_live(&self) -> bool {
-        self.is_heard || self.state.is_some_and(|state| state != NodeState::Failed) && !self.stands_by
+        if self.is_heard {
+            return true;
+        }
+        let is_running = self.state.is_some_and(|state| state != NodeState::Failed);
+        is_running && !self.stands_by
     }
 
     fn accepts_jobs(&self) -> bool {
@@ -173,131 +180,24 @@ impl NodeObservation {
     }
 }
 
-/// Groups the live nodes into network partitions.
-fn find_partitions(nodes: &[NodeObservation]) -> Vec<BTreeSet<NodeId>> {
-    let live = nodes.iter().filter(|observed| observed.is_live());
-    network_faults::find_partitions(&live.filter_map(|observed| Some((observed.node?, observed.cut.clone()))).collect())
-}
-
 impl DashboardFrame {
     /// Builds a frame from an observation.
     pub fn from_observation(observation: ClusterObservation) -> DashboardFrame {
-        let ClusterObservation {
-            at: timestamp,
-            heard: last_contact,
-            nodes,
-            coordinator,
-            last,
-            election,
-            figures: metrics,
-            refusal: rejection,
-            problems,
-        } = observation;
-        let voters: BTreeSet<NodeId> =
-            nodes.iter().filter(|observed| !observed.is_outsider).filter_map(|observed| observed.node).collect();
-        // Include nodes whose ID is still unknown.
-        let total = nodes.iter().filter(|observed| !observed.is_outsider).count();
-        let quorum = majority(total);
-        let partitions = find_partitions(&nodes);
-        let voters_in =
-            |partition: &BTreeSet<NodeId>| partition.intersection(&voters).copied().collect::<BTreeSet<_>>();
-        let majority_partition = partitions.iter().find(|partition| voters_in(partition).len() >= quorum);
-        let largest = partitions.iter().map(|partition| voters_in(partition).len()).max().unwrap_or_default();
-        let is_confirmed = |leader: ElectedCoordinator| {
-            nodes.iter().any(|observed| observed.node == Some(leader.node) && !observed.is_without_quorum)
-                && majority_partition.is_some_and(|partition| partition.contains(&leader.node))
-        };
-        let leader = coordinator.filter(|leader| is_confirmed(*leader));
-        let election = election.filter(|election| Some(election.coordinator) == coordinator);
-        let any_reachable = nodes.iter().any(|observed| observed.state.is_some());
-
-        let quorum_text =
-            format!("{largest} of {} reachable, {quorum} needed for a majority", format_node_count(total));
-        let last = coordinator.or(last);
-        let headline = match (leader, last) {
-            _ if nodes.is_empty() || !any_reachable && leader.is_none() => "No nodes are reachable.".to_owned(),
-            (Some(leader), _) => election.as_ref().map_or_else(
-                || format!("Node {} became coordinator in term {}.", leader.node, leader.term),
-                describe_coordinator,
-            ),
-            (None, None) if nodes.iter().all(|observed| observed.term.is_none_or(|term| term.0 == 0)) => {
-                "The cluster is starting: no coordinator has been elected yet.".to_owned()
-            }
-            (None, _) if majority_partition.is_none() => format!("No coordinator: {quorum_text}."),
-            (None, Some(last)) if majority_partition.is_some_and(|partition| !partition.contains(&last.node)) => {
-                let is_live = partitions.iter().any(|partition| partition.contains(&last.node));
-                let condition = if is_live { "is partitioned" } else { "is unreachable" };
-                format!(
-                    "Node {}, the previous coordinator, {condition}. The other nodes are electing a new one.",
-                    last.node
-                )
-            }
-            (None, _) => "No coordinator: an election is in progress.".to_owned(),
-        };
-        let partition_note = (partitions.len() > 1).then(|| describe_partition(&partitions, majority_partition));
-        let election_text = leader.and(election.as_ref()).map(describe_election);
-        let candidates = leader.and(election.as_ref()).and_then(describe_candidates);
-        let last = last.filter(|_| !any_reachable && leader.is_none());
-        let last = last.map(|last| {
-            format!("The last coordinator was node {}, in term {}. Retrying all nodes.", last.node, last.term)
-        });
-        let details: Vec<String> =
-            [partition_note, election_text, candidates, rejection.filter(|_| !any_reachable), last]
-                .into_iter()
-                .flatten()
-                .chain(problems)
-                .collect();
-
-        let without_quorum: BTreeSet<NodeId> = nodes
-            .iter()
-            .filter(|observed| leader.is_some() && observed.is_without_quorum)
-            .filter_map(|observed| observed.node)
-            .collect();
-        let reachable_voters = majority_partition.filter(|_| leader.is_some()).map(voters_in).unwrap_or_default();
-        let reachable_voters: BTreeSet<NodeId> = reachable_voters.difference(&without_quorum).copied().collect();
-        let writes = match leader {
-            Some(_) => availability(
-                true,
-                "Writes",
-                format!("{} of {} in the quorum", reachable_voters.len(), pluralize(total as u64, "node", "nodes")),
-            ),
-            None if majority_partition.is_none() => availability(false, "Writes", quorum_text),
-            None => availability(false, "Writes", "waiting for a coordinator".to_owned()),
-        };
-        let active_count = nodes.iter().filter(|observed| observed.accepts_jobs()).count();
-        let jobs = match active_count {
-            0 => availability(false, "Jobs", "no node is accepting jobs".to_owned()),
-            _ => availability(
-                true,
-                "Jobs",
-                format!("{active_count} of {} accepting jobs", format_node_count(nodes.len())),
-            ),
-        };
-        let is_partitioned = |node: Option<NodeId>| {
-            let own_partition = partitions.iter().find(|partition| node.is_some_and(|node| partition.contains(&node)));
-            (partitions.len() > 1 && own_partition != majority_partition)
-                || node.is_some_and(|node| without_quorum.contains(&node))
-        };
-        let to_display = |observed: &NodeObservation| {
-            let is_leader = leader.is_some_and(|leader| Some(leader.node) == observed.node);
-            let (kind, label, note) = appearance(observed, is_leader, is_partitioned(observed.node));
-            let NodeObservation { node, load, jobs_per_s, term, lag, .. } = *observed;
-            NodeDisplay { node, kind, word: label, note, load, jobs_per_s, term, lag }
-        };
+        let analysis = QuorumAnalysis::new(&observation);
         DashboardFrame {
             number: 0,
-            at: timestamp,
-            heard: last_contact,
-            headline,
-            details: details.join(" "),
-            writes,
-            jobs,
-            nodes: nodes.iter().map(to_display).collect(),
-            links: faulty_links(&nodes),
-            figures: metrics,
+            at: observation.at,
+            heard: observation.heard,
+            headline: analysis.headline(),
+            details: analysis.details(),
+            writes: analysis.write_availability(),
+            jobs: job_availability(&observation.nodes),
+            nodes: observation.nodes.iter().map(|observed| analysis.display_node(observed)).collect(),
+            links: faulty_links(&observation.nodes),
             load: AddedLoadDisplay::default(),
-            agreeing: reachable_voters,
-            needed: quorum,
+            agreeing: analysis.voters_with_leader(),
+            needed: analysis.quorum,
+            figures: observation.figures,
         }
     }
 
@@ -307,31 +207,229 @@ impl DashboardFrame {
     }
 }
 
+/// The partitions of an observed cluster, and which of them can commit writes.
+struct QuorumAnalysis<'a> {
+    observation: &'a ClusterObservation,
+    /// The voters whose IDs are known.
+    voters: BTreeSet<NodeId>,
+    /// The number of voters, including those whose IDs are still unknown.
+    voter_count: usize,
+    quorum: usize,
+    /// The groups of connected live nodes. A healthy cluster has one.
+    partitions: Vec<BTreeSet<NodeId>>,
+    majority_partition: Option<BTreeSet<NodeId>>,
+    /// The reported coordinator, if it has a quorum and is in the majority partition.
+    leader: Option<ElectedCoordinator>,
+}
+
+impl<'a> QuorumAnalysis<'a> {
+    fn new(observation: &'a ClusterObservation) -> QuorumAnalysis<'a> {
+        let nodes = &observation.nodes;
+        let voting_nodes: Vec<&NodeObservation> = nodes.iter().filter(|observed| !observed.is_outsider).collect();
+        let voters: BTreeSet<NodeId> = voting_nodes.iter().filter_map(|observed| observed.node).collect();
+        let voter_count = voting_nodes.len();
+        let quorum = majority(voter_count);
+
+        let partitions = find_partitions(nodes);
+        let majority_partition =
+            partitions.iter().find(|partition| partition.intersection(&voters).count() >= quorum).cloned();
+
+        let mut leader = None;
+        if let Some(coordinator) = observation.coordinator
+            && let Some(partition) = &majority_partition
+        {
+            let has_quorum =
+                nodes.iter().any(|observed| observed.node == Some(coordinator.node) && !observed.is_without_quorum);
+            if has_quorum && partition.contains(&coordinator.node) {
+                leader = Some(coordinator);
+            }
+        }
+        QuorumAnalysis { observation, voters, voter_count, quorum, partitions, majority_partition, leader }
+    }
+
+    fn headline(&self) -> String {
+        if let Some(leader) = self.leader {
+            return match self.leader_election() {
+                Some(election) => describe_coordinator(election),
+                None => format!("Node {} became coordinator in term {}.", leader.node, leader.term),
+            };
+        }
+        if self.all_unreachable() {
+            return "No nodes are reachable.".to_owned();
+        }
+        if self.is_starting() {
+            return "The cluster is starting: no coordinator has been elected yet.".to_owned();
+        }
+        let Some(majority_partition) = &self.majority_partition else {
+            return format!("No coordinator: {}.", self.describe_missing_quorum());
+        };
+        if let Some(last) = self.last_coordinator()
+            && !majority_partition.contains(&last.node)
+        {
+            let is_live = self.partition_of(last.node).is_some();
+            let condition = if is_live { "is partitioned" } else { "is unreachable" };
+            return format!(
+                "Node {}, the previous coordinator, {condition}. The other nodes are electing a new one.",
+                last.node
+            );
+        }
+        "No coordinator: an election is in progress.".to_owned()
+    }
+
+    fn details(&self) -> String {
+        let mut sentences = Vec::new();
+        if self.partitions.len() > 1 {
+            sentences.push(describe_partition(&self.partitions, self.majority_partition.as_ref()));
+        }
+        if let Some(election) = self.leader_election() {
+            sentences.push(describe_election(election));
+            if let Some(candidates) = describe_candidates(election) {
+                sentences.push(candidates);
+            }
+        }
+        if self.all_unreachable() {
+            if let Some(refusal) = &self.observation.refusal {
+                sentences.push(refusal.clone());
+            }
+            if self.leader.is_none()
+                && let Some(ElectedCoordinator { node, term }) = self.last_coordinator()
+            {
+                sentences.push(format!("The last coordinator was node {node}, in term {term}. Retrying all nodes."));
+            }
+        }
+        sentences.extend_from_slice(&self.observation.problems);
+        sentences.join(" ")
+    }
+
+    fn write_availability(&self) -> ServiceAvailability {
+        if self.leader.is_some() {
+            let in_quorum = self.voters_with_leader().len();
+            available("Writes", format!("{in_quorum} of {} in the quorum", format_node_count(self.voter_count)))
+        } else if self.majority_partition.is_some() {
+            unavailable("Writes", "waiting for a coordinator".to_owned())
+        } else {
+            unavailable("Writes", self.describe_missing_quorum())
+        }
+    }
+
+    fn describe_missing_quorum(&self) -> String {
+        let voters_per_partition = self.partitions.iter().map(|partition| partition.intersection(&self.voters).count());
+        let largest = voters_per_partition.max().unwrap_or_default();
+        format!("{largest} of {} reachable, {} needed for a majority", format_node_count(self.voter_count), self.quorum)
+    }
+
+    fn display_node(&self, observed: &NodeObservation) -> NodeDisplay {
+        let is_leader = self.leader.is_some_and(|leader| Some(leader.node) == observed.node);
+        let (kind, label, note) = appearance(observed, is_leader, self.is_partitioned(observed));
+        let NodeObservation { node, load, jobs_per_s, term, lag, .. } = *observed;
+        NodeDisplay { node, kind, word: label, note, load, jobs_per_s, term, lag }
+    }
+
+    /// Returns the voters that the leader can reach, including itself.
+    fn voters_with_leader(&self) -> BTreeSet<NodeId> {
+        if self.leader.is_some()
+            && let Some(partition) = &self.majority_partition
+        {
+            partition.intersection(&self.voters).copied().filter(|voter| !self.has_lost_leader(*voter)).collect()
+        } else {
+            BTreeSet::new()
+        }
+    }
+
+    fn is_partitioned(&self, observed: &NodeObservation) -> bool {
+        let own_partition = observed.node.and_then(|node| self.partition_of(node));
+        let is_in_minority = self.partitions.len() > 1 && own_partition != self.majority_partition.as_ref();
+        is_in_minority || observed.node.is_some_and(|node| self.has_lost_leader(node))
+    }
+
+    /// Whether `node` reports that it has no quorum, although the cluster has a leader.
+    fn has_lost_leader(&self, node: NodeId) -> bool {
+        if self.leader.is_none() {
+            return false;
+        }
+        self.observation.nodes.iter().any(|observed| observed.node == Some(node) && observed.is_without_quorum)
+    }
+
+    fn partition_of(&self, node: NodeId) -> Option<&BTreeSet<NodeId>> {
+        self.partitions.iter().find(|partition| partition.contains(&node))
+    }
+
+    /// Returns the election that chose the current leader, if it is known.
+    fn leader_election(&self) -> Option<&ElectionResult> {
+        let leader = self.leader?;
+        self.observation.election.as_ref().filter(|election| election.coordinator == leader)
+    }
+
+    fn last_coordinator(&self) -> Option<ElectedCoordinator> {
+        self.observation.coordinator.or(self.observation.last)
+    }
+
+    fn all_unreachable(&self) -> bool {
+        self.observation.nodes.iter().all(|observed| observed.state.is_none())
+    }
+
+    /// Whether the first election has yet to start.
+    fn is_starting(&self) -> bool {
+        let mut terms = self.observation.nodes.iter().filter_map(|observed| observed.term);
+        self.last_coordinator().is_none() && terms.all(|term| term == Term(0))
+    }
+}
+
+/// Groups the live nodes into network partitions.
+fn find_partitions(nodes: &[NodeObservation]) -> Vec<BTreeSet<NodeId>> {
+    let mut cut_peers = BTreeMap::new();
+    for observed in nodes {
+        if observed.is_live()
+            && let Some(node) = observed.node
+        {
+            cut_peers.insert(node, observed.cut.clone());
+        }
+    }
+    network_faults::find_partitions(&cut_peers)
+}
+
 /// Formats a node count: `1 node`, `3 nodes`.
 fn format_node_count(node_count: usize) -> String {
     pluralize(node_count as u64, "node", "nodes")
 }
 
-fn availability(works: bool, subject: &str, why: String) -> ServiceAvailability {
-    ServiceAvailability { works, text: format!("{subject} {}", if works { "available" } else { "unavailable" }), why }
+fn format_partition(partition: &BTreeSet<NodeId>) -> String {
+    let nodes: Vec<NodeId> = partition.iter().copied().collect();
+    describe_events::format_nodes(&nodes)
+}
+
+fn job_availability(nodes: &[NodeObservation]) -> ServiceAvailability {
+    let active_count = nodes.iter().filter(|observed| observed.accepts_jobs()).count();
+    if active_count == 0 {
+        return unavailable("Jobs", "no node is accepting jobs".to_owned());
+    }
+    available("Jobs", format!("{active_count} of {} accepting jobs", format_node_count(nodes.len())))
+}
+
+fn available(subject: &str, why: String) -> ServiceAvailability {
+    ServiceAvailability { works: true, text: format!("{subject} available"), why }
+}
+
+fn unavailable(subject: &str, why: String) -> ServiceAvailability {
+    ServiceAvailability { works: false, text: format!("{subject} unavailable"), why }
 }
 
 /// Describes which partition has the majority.
 fn describe_partition(partitions: &[BTreeSet<NodeId>], majority_partition: Option<&BTreeSet<NodeId>>) -> String {
-    let format_partition =
-        |partition: &BTreeSet<NodeId>| describe_events::format_nodes(&partition.iter().copied().collect::<Vec<_>>());
     let Some(majority_partition) = majority_partition else {
         return "The network is partitioned and no side has a majority, so no writes can be committed.".to_owned();
     };
     let minority: BTreeSet<NodeId> =
         partitions.iter().filter(|partition| *partition != majority_partition).flatten().copied().collect();
     let verb = if minority.len() == 1 { "is" } else { "are" };
-    let (majority_partition, minority) = (format_partition(majority_partition), format_partition(&minority));
+    let majority_nodes = format_partition(majority_partition);
+    let minority_nodes = format_partition(&minority);
     format!(
-        "The majority ({majority_partition}) accepts writes; {minority} {verb} partitioned and cannot accept writes."
+        "The majority ({majority_nodes}) accepts writes; {minority_nodes} {verb} partitioned and cannot accept writes."
     )
 }
 
+/// Returns a node's display kind, label and note. The cases are listed in order of precedence.
 fn appearance(
     observed: &NodeObservation,
     is_leader: bool,
@@ -354,14 +452,29 @@ fn appearance(
     }
 }
 
+/// Lists each faulty link once, cut links first. A link that is both cut and slow is shown as cut.
 fn faulty_links(nodes: &[NodeObservation]) -> Vec<FaultyLinkDisplay> {
-    let collect_links = |select_peers: fn(&NodeObservation) -> &BTreeSet<NodeId>| -> BTreeSet<(NodeId, NodeId)> {
-        let pairs = nodes.iter().filter_map(|observed| Some((observed.node?, select_peers(observed))));
-        pairs.flat_map(|(node, peers)| peers.iter().map(move |peer| (node.min(*peer), node.max(*peer)))).collect()
-    };
-    let (cut, slow) = (collect_links(|observed| &observed.cut), collect_links(|observed| &observed.slow));
-    let link = |is_cut| move |(low, high): &(NodeId, NodeId)| FaultyLinkDisplay { one: *low, other: *high, is_cut };
-    cut.iter().map(link(true)).chain(slow.difference(&cut).map(link(false))).collect()
+    let mut cut = BTreeSet::new();
+    let mut slow = BTreeSet::new();
+    for observed in nodes {
+        let Some(node) = observed.node else { continue };
+        // Put the lower ID first, so that both ends of a link produce the same pair.
+        for &peer in &observed.cut {
+            cut.insert((node.min(peer), node.max(peer)));
+        }
+        for &peer in &observed.slow {
+            slow.insert((node.min(peer), node.max(peer)));
+        }
+    }
+
+    let mut links = Vec::new();
+    for &(one, other) in &cut {
+        links.push(FaultyLinkDisplay { one, other, is_cut: true });
+    }
+    for &(one, other) in slow.difference(&cut) {
+        links.push(FaultyLinkDisplay { one, other, is_cut: false });
+    }
+    links
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Scans a directory for sealed images.
+//! Finds the sealed (encrypted) images in the gallery's directory, and caches their headers between scans.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,6 +32,14 @@ struct CachedFileScan {
     sealed: Option<SealedImageFile>,
 }
 
+/// A file in the directory. Files are ordered by modification time, then size, then path.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ListedFile {
+    modified: SystemTime,
+    size: u64,
+    path: PathBuf,
+}
+
 impl SealedFileScanner {
     pub fn new(directory: PathBuf, limits: ImageSizeLimits) -> SealedFileScanner {
         SealedFileScanner { directory, limits, cache: Mutex::default() }
@@ -46,9 +54,10 @@ impl SealedFileScanner {
     pub fn sealed_images(&self) -> io::Result<Vec<(PlannedImage, SealedImageFile)>> {
         let files = self.newest_files()?;
         let mut cache = self.cache.lock();
+        // Rebuild the cache, so that it drops the files that are gone.
         let mut previous = std::mem::take(&mut *cache);
         let mut entries = Vec::new();
-        for (modified, size, path) in files {
+        for ListedFile { modified, size, path } in files {
             let scan = match previous.remove(&path) {
                 Some(cached) if cached.size == size && cached.modified == modified => cached,
                 _ => CachedFileScan { size, modified, sealed: read_native_header(&path, &self.limits) },
@@ -59,22 +68,30 @@ impl SealedFileScanner {
             }
             cache.insert(path, scan);
         }
-        let with_header = |image: PlannedImage| {
-            let header = cache.get(&image.path)?.sealed.clone()?;
-            Some((image, header))
-        };
-        let images = plan(entries, Wanted::Sealed).images;
-        Ok(images.into_iter().filter_map(with_header).take(MAX_SEALED_FILES).collect())
+
+        // `plan` groups the files that hold the same image.
+        let mut images = Vec::new();
+        for image in plan(entries, Wanted::Sealed).images {
+            if images.len() == MAX_SEALED_FILES {
+                break;
+            }
+            if let Some(scan) = cache.get(&image.path)
+                && let Some(header) = &scan.sealed
+            {
+                images.push((image, header.clone()));
+            }
+        }
+        Ok(images)
     }
 
-    fn newest_files(&self) -> io::Result<Vec<(SystemTime, u64, PathBuf)>> {
+    fn newest_files(&self) -> io::Result<Vec<ListedFile>> {
         let mut files = Vec::new();
         for path in list_folder(&self.directory)? {
             if let Ok(metadata) = path.metadata()
                 && metadata.is_file()
                 && let Ok(modified) = metadata.modified()
             {
-                files.push((modified, metadata.len(), path));
+                files.push(ListedFile { modified, size: metadata.len(), path });
             }
         }
         files.sort_by(|a, b| b.cmp(a));

@@ -41,7 +41,7 @@ use crate::SealedImageFile;
 use crate::api::new_request_id;
 use crate::p2p::{self, IncomingOffer};
 use crate::sharing::batch::{BatchError, PlannedImage, read_intact};
-use crate::sharing::{DecryptedInboxItem, UserSession};
+use crate::sharing::{DecryptedInboxItem, PreviewMetadata, UserNames, UserSession};
 
 /// Formats that browsers can display. Others can only be downloaded.
 const BROWSER_FORMATS: [ImageFileFormat; 6] = [
@@ -61,8 +61,8 @@ pub struct GalleryAppState {
     session: Arc<UserSession>,
     limits: ImageSizeLimits,
     scanner: SealedFileScanner,
-    /// Serializes opens, so that a double click spends one view. The journal's file lock blocks its thread, so all
-    /// journal users wait here first.
+    /// Held while an image is opened, so that a double click spends only one view. Waiting for the request journal's
+    /// file lock would block the server thread, so handlers take this async lock before they lock the journal.
     open_lock: tokio::sync::Mutex<()>,
     /// Bytes received for each offer being downloaded.
     download_progress: Mutex<BTreeMap<u64, u64>>,
@@ -128,14 +128,16 @@ impl GalleryAppState {
     /// Returns the sealed images that belong to this cluster.
     async fn cluster_files(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedImageFile)>, Error> {
         let mut images = self.sealed_images().await?;
-        images.retain(|(_, header)| header.header.public.cluster_id == self.session.about.cluster_id);
-        Ok(images.into_iter().map(|(image, header)| (image.path, header)).collect())
+        images.retain(|(_, file)| file.header.public.cluster_id == self.session.about.cluster_id);
+        Ok(images.into_iter().map(|(image, file)| (image.path, file)).collect())
     }
 
     /// Loads an image's header from the catalog or the gallery directory.
     async fn load_header(self: &Arc<Self>, image: ImageId) -> Result<SealedImageFile, Error> {
         let entry = self.session.identity.catalog_entry(image).map_err(api_error)?;
-        if let Some(file) = entry.and_then(|entry| SealedImageFile::from_catalog_entry(&entry, self.limits.clone())) {
+        if let Some(entry) = entry
+            && let Some(file) = SealedImageFile::from_catalog_entry(&entry, self.limits.clone())
+        {
             return Ok(file);
         }
         let scanned = self.sealed_images().await?.into_iter().find(|(_, file)| file.image == image);
@@ -155,8 +157,11 @@ impl GalleryAppState {
     async fn load_file(self: &Arc<Self>, image: ImageId) -> Result<SealedImageFile, Error> {
         let scanned = self.sealed_images().await?.into_iter().find(|(_, header)| header.image == image);
         let mut paths = scanned.map(|(planned, _)| planned.files).unwrap_or_default();
-        let record = self.session.identity.catalog_entry(image).map_err(api_error)?;
-        paths.extend(record.and_then(|record| record.file));
+        let entry = self.session.identity.catalog_entry(image).map_err(api_error)?;
+        if let Some(catalog_path) = entry.and_then(|entry| entry.file) {
+            paths.push(catalog_path);
+        }
+
         let mut damage = None;
         for path in paths {
             let limits = self.limits.clone();
@@ -166,7 +171,10 @@ impl GalleryAppState {
                 Err(_) => {}
             }
         }
-        Err(damage.map_or_else(|| ErrorNotFound("the image file no longer exists; reload the page"), api_error))
+        match damage {
+            Some(error) => Err(api_error(error)),
+            None => Err(ErrorNotFound("the image file no longer exists; reload the page")),
+        }
     }
 }
 
@@ -193,8 +201,12 @@ async fn list_inbox(gallery: Data<GalleryAppState>) -> JsonResult<GalleryInboxRe
     let session = &gallery.session;
     let mut items = session.inbox().await.map_err(api_error)?;
     items.retain(|item| item.letter.state == InboxItemState::Open);
-    let (user, name) = (session.identity.user(), session.identity.name().to_owned());
-    Ok(Json(GalleryInboxResponse { user, name, items, max_image_bytes: gallery.limits.original_bytes }))
+    Ok(Json(GalleryInboxResponse {
+        user: session.identity.user(),
+        name: session.identity.name().to_owned(),
+        items,
+        max_image_bytes: gallery.limits.original_bytes,
+    }))
 }
 
 /// Responds to a request or an offer.
@@ -212,14 +224,14 @@ async fn fetch_offer(gallery: Data<GalleryAppState>, Query(offer): Query<OfferNu
     let session = &gallery.session;
     let item = session.inbox_item(offer.number).await.map_err(api_error)?;
     let incoming = IncomingOffer::from_inbox_item(&item, session.identity.user()).map_err(api_error)?;
-    let downloads = || gallery.download_progress.lock();
     let progress = |received| {
-        downloads().insert(offer.number, received);
+        gallery.download_progress.lock().insert(offer.number, received);
         ControlFlow::Continue(())
     };
     let result = p2p::fetch(session, &gallery.connections, &incoming, gallery.scanner.directory(), &progress).await;
-    downloads().remove(&offer.number);
-    Ok(Json(display_name(&result.map_err(api_error)?)))
+    gallery.download_progress.lock().remove(&offer.number);
+    let path = result.map_err(api_error)?;
+    Ok(Json(display_name(&path)))
 }
 
 /// Returns the number of bytes downloaded for an offer.
@@ -261,43 +273,77 @@ async fn list_received(
     gallery: Data<GalleryAppState>,
     Query(ImageListUrlQuery { first }): Query<ImageListUrlQuery>,
 ) -> JsonResult<Vec<ReceivedImage>> {
-    let (session, mut files) = (&gallery.session, gallery.cluster_files().await?);
-    files.truncate(first.unwrap_or(usize::MAX));
-    let query_rights = async |(path, file): (PathBuf, SealedImageFile)| {
-        let file_info = (display_name(&path), modified_at(&path));
-        match session.cluster.query_rights(session.signer(), new_request_id(), &file.rights_query(u64::MAX)).await {
-            Ok(RightsInfo { owned: Some(_), .. }) => Ok(None),
-            Ok(info) => Ok(Some((file_info, file.image, Some(info)))),
-            Err(error) if error.problem_code() == Some(ProblemCode::Denied) => Ok(Some((file_info, file.image, None))),
-            // The image can no longer be opened, e.g. because its key was retired.
-            Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => Ok(None),
-            Err(error) => Err(api_error(error)),
-        }
-    };
-    let queries = stream::iter(files.into_iter().map(query_rights)).buffered(MAX_CONCURRENT_QUERIES);
-    let results: Vec<_> = queries.try_filter_map(async |results| Ok(results)).try_collect().await?;
-    let owners = results.iter().filter_map(|(_, _, info)| Some(info.as_ref()?.owner));
+    let session = &gallery.session;
+    let mut files = gallery.cluster_files().await?;
+    if let Some(limit) = first {
+        files.truncate(limit);
+    }
+
+    let queries = files.into_iter().map(|(path, file)| query_received_file(session, path, file));
+    let results: Vec<Option<ReceivedFile>> =
+        stream::iter(queries).buffered(MAX_CONCURRENT_QUERIES).try_collect().await?;
+    let received: Vec<ReceivedFile> = results.into_iter().flatten().collect();
+
+    let owners = received.iter().filter_map(|file| file.rights.as_ref()).map(|rights| rights.owner);
     let names = session.names(owners).await.map_err(api_error)?;
-    let to_card = |((file, changed), image, info): ((String, Option<UnixMillis>), ImageId, Option<RightsInfo>)| {
-        // Hide the preview once access is revoked.
-        let has_access = info.as_ref().and_then(|info| info.right).is_some_and(|right| !right.is_revoked);
-        let metadata = session.identity.preview_metadata(image).filter(|_| has_access).unwrap_or_default();
-        ReceivedImage {
-            has_preview: metadata.preview.is_some(),
-            albums: metadata.album.into_iter().collect(),
-            name: metadata.name,
-            image,
-            file,
-            modified_at: changed,
-            owner: info.as_ref().map(|info| names.display_name(info.owner)),
-            balance: info.as_ref().and_then(|info| info.right),
-            expires: info.and_then(|info| info.expires),
-            // A journal read error is reported when the image is opened.
-            is_unseen: session.has_pending_view(image).unwrap_or(false),
-            was_denied: session.has_denied_view(image).unwrap_or(false),
-        }
+    Ok(Json(received.into_iter().map(|file| describe_received_file(session, file, &names)).collect()))
+}
+
+/// A file in the gallery directory that holds another user's image.
+struct ReceivedFile {
+    image: ImageId,
+    file_name: String,
+    modified_at: Option<UnixMillis>,
+    /// The user's permissions, or `None` if the cluster denied the query.
+    rights: Option<RightsInfo>,
+}
+
+/// Queries the user's permissions for a file. Returns `None` if the user owns the image or it can no longer be opened.
+async fn query_received_file(
+    session: &UserSession,
+    path: PathBuf,
+    file: SealedImageFile,
+) -> Result<Option<ReceivedFile>, Error> {
+    let file_name = display_name(&path);
+    let modified_at = modified_at(&path);
+    // `u64::MAX` skips all audit entries.
+    let query = file.rights_query(u64::MAX);
+    let rights = match session.cluster.query_rights(session.signer(), new_request_id(), &query).await {
+        Ok(RightsInfo { owned: Some(_), .. }) => return Ok(None),
+        Ok(rights) => Some(rights),
+        Err(error) => match error.problem_code() {
+            Some(ProblemCode::Denied) => None,
+            // The image can no longer be opened, e.g. because its key was retired.
+            Some(code) if !code.is_retryable() => return Ok(None),
+            _ => return Err(api_error(error)),
+        },
     };
-    Ok(Json(results.into_iter().map(to_card).collect()))
+    Ok(Some(ReceivedFile { image: file.image, file_name, modified_at, rights }))
+}
+
+fn describe_received_file(session: &UserSession, file: ReceivedFile, names: &UserNames) -> ReceivedImage {
+    let ReceivedFile { image, file_name, modified_at, rights } = file;
+    let balance = rights.as_ref().and_then(|rights| rights.right);
+    // Hide the preview once access is revoked.
+    let has_access = balance.is_some_and(|balance| !balance.is_revoked);
+    let metadata = match session.identity.preview_metadata(image) {
+        Some(metadata) if has_access => metadata,
+        _ => PreviewMetadata::default(),
+    };
+    ReceivedImage {
+        has_preview: metadata.preview.is_some(),
+        albums: metadata.album.into_iter().collect(),
+        name: metadata.name,
+        image,
+        file: file_name,
+        modified_at,
+        owner: rights.as_ref().map(|rights| names.display_name(rights.owner)),
+        balance,
+        expires: rights.and_then(|rights| rights.expires),
+        // A journal read error is reported when the image is opened.
+        is_unseen: session.has_pending_view(image).unwrap_or(false),
+        was_denied: session.has_denied_view(image).unwrap_or(false),
+    }
 }
 
 #[derive(Deserialize)]
@@ -332,14 +378,15 @@ async fn open_image(
     let mut opened = gallery.session.open_image(&file).await.map_err(api_error)?;
     let original = std::mem::take(&mut opened.original);
     let left = opened.right.map_or_else(String::new, |right| right.left.to_string());
-    let name = utf8_percent_encode(&safe_file_name(&opened.released.name, &original), NON_ALPHANUMERIC).to_string();
+    let file_name = safe_file_name(&opened.released.name, &original);
+    let encoded_name = utf8_percent_encode(&file_name, NON_ALPHANUMERIC).to_string();
     // Detect the type from the contents instead of trusting the owner's media type.
     let browser_format = ImageFileFormat::detect(&original).filter(|format| BROWSER_FORMATS.contains(format));
     Ok(HttpResponse::Ok()
         .content_type(browser_format.map_or("application/octet-stream", ImageFileFormat::media_type))
         .insert_header((CONTENT_SECURITY_POLICY, "sandbox; default-src 'none'"))
         .insert_header((CONTENT_DISPOSITION, "attachment"))
-        .insert_header(("x-name", name))
+        .insert_header(("x-name", encoded_name))
         .insert_header(("x-left", left))
         .body(original))
 }
@@ -352,7 +399,8 @@ async fn mark_seen(gallery: Data<GalleryAppState>, Query(query): Query<ImageIdUr
 
 /// Returns a file's modification time.
 fn modified_at(path: &Path) -> Option<UnixMillis> {
-    let since_epoch = path.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+    let modified = path.metadata().ok()?.modified().ok()?;
+    let since_epoch = modified.duration_since(UNIX_EPOCH).ok()?;
     Some(UnixMillis(u64::try_from(since_epoch.as_millis()).ok()?))
 }
 

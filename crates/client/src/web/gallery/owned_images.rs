@@ -1,11 +1,15 @@
 //! Gallery handlers for the user's own images: recipients and view history.
+//!
+//! One original can have several sealed (encrypted) versions, because each share link gets its own. The page shows them
+//! together on one card.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use actix_web::web::{Data, Json, Query};
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, ViewBalance};
+use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
+use image_cloud_base::protocol::sharing_api::OwnedImage;
 use image_cloud_base::protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +17,7 @@ use super::{GalleryAppState, JsonResult, api_error, display_name, modified_at};
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::albums::Album;
-use crate::sharing::{DecryptedShareLink, SharingError};
+use crate::sharing::{DecryptedShareLink, SharingError, UserNames};
 
 /// The number of recent audit entries searched for views.
 const MAX_AUDIT_ENTRIES: u64 = 100;
@@ -56,7 +60,7 @@ struct ImageRecipient {
     link: Option<ActiveShareLink>,
 }
 
-/// A share link and its scope, which the page states wherever it offers the URL.
+/// A share link and what it gives access to. The page shows these details next to the URL.
 #[derive(Clone, Serialize)]
 struct ActiveShareLink {
     url: Option<String>,
@@ -79,76 +83,113 @@ impl ActiveShareLink {
     }
 }
 
+/// The card of a single sealed version, before [`merge_cards`] combines the versions.
+struct UnmergedCard {
+    card: OwnedImageCard,
+    original: Option<OriginalImageHash>,
+    is_for_link: bool,
+}
+
 /// Lists the user's own images.
 pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedImageCard>> {
     let session = &gallery.session;
     let images = session.images(&gallery.limits).await.map_err(api_error)?;
-    let names = session.names(images.iter().flat_map(|image| image.rights.keys().copied())).await.map_err(api_error)?;
+    let recipient_ids = images.iter().flat_map(|image| image.rights.keys().copied());
+    let names = session.names(recipient_ids).await.map_err(api_error)?;
     let links = share_links(&gallery).await?;
+
     let mut catalog: BTreeMap<ImageId, CatalogEntry> = BTreeMap::new();
     let mut paths: BTreeMap<ImageId, PathBuf> = BTreeMap::new();
     for entry in session.identity.catalog_entries().map_err(api_error)? {
-        paths.extend(entry.file.clone().filter(|path| path.is_file()).map(|path| (entry.image, path)));
+        if let Some(path) = &entry.file
+            && path.is_file()
+        {
+            paths.insert(entry.image, path.clone());
+        }
         catalog.insert(entry.image, entry);
     }
-    paths.extend(gallery.sealed_images().await?.into_iter().map(|(image, header)| (header.image, image.path)));
+    // A file in the gallery directory takes precedence over the path in the catalog.
+    for (scanned, header) in gallery.sealed_images().await? {
+        paths.insert(header.image, scanned.path);
+    }
+
     // Albums only label the cards, so a damaged one must not hide the buttons that revoke access.
     let albums = session.identity.readable_albums().readable;
-    let links: BTreeMap<UserId, ActiveShareLink> =
+    let links_by_id: BTreeMap<UserId, ActiveShareLink> =
         links.iter().map(|link| (link.id, ActiveShareLink::new(link, &albums))).collect();
-    let album_names = |image| {
-        let containing = albums.iter().filter(|album| album.pictures.contains(&image));
-        containing.map(|album| album.name.clone()).collect()
-    };
-    let cards = images.into_iter().map(|image| {
-        let (file_path, entry) = (paths.get(&image.image), catalog.get(&image.image));
-        let to_recipient = |(user, right): (&UserId, &ViewBalance)| {
-            let link = links.get(user).cloned();
-            let is_link = link.is_some() || entry.is_some_and(|entry| entry.link.is_some());
-            ImageRecipient {
-                id: *user,
-                name: names.display_name(*user),
-                image: image.image,
-                balance: *right,
-                is_link,
-                link,
-            }
-        };
+
+    let mut cards = Vec::new();
+    for image in images {
+        let file_path = paths.get(&image.image);
+        let entry = catalog.get(&image.image);
+        let is_for_link = entry.is_some_and(|entry| entry.link.is_some());
         let card = OwnedImageCard {
             image: image.image,
             name: entry.map(|entry| entry.name.clone()),
             file: file_path.map(|path| display_name(path)),
-            albums: album_names(image.image),
+            albums: album_names(&albums, image.image),
             modified_at: file_path.and_then(|path| modified_at(path)),
             expires: image.expires,
             sealed_versions: vec![SealedImageVersion { image: image.image, audit_entries: image.entries }],
-            recipients: image.rights.iter().map(to_recipient).collect(),
+            recipients: list_recipients(&image, is_for_link, &names, &links_by_id),
         };
-        let is_for_link = entry.is_some_and(|entry| entry.link.is_some());
-        (card, entry.and_then(|entry| entry.original.clone()), is_for_link)
-    });
-    Ok(Json(merge_cards(cards.collect())))
+        let original = entry.and_then(|entry| entry.original.clone());
+        cards.push(UnmergedCard { card, original, is_for_link });
+    }
+    Ok(Json(merge_cards(cards)))
 }
 
-/// Merges each share link's card into the card with the same original.
-fn merge_cards(mut cards: Vec<(OwnedImageCard, Option<OriginalImageHash>, bool)>) -> Vec<OwnedImageCard> {
-    cards.sort_by_key(|(_, _, is_for_link)| *is_for_link);
+/// Returns the names of the albums that contain `image`.
+fn album_names(albums: &[Album], image: ImageId) -> Vec<String> {
+    albums.iter().filter(|album| album.pictures.contains(&image)).map(|album| album.name.clone()).collect()
+}
+
+/// Lists the users and share links in an image's permissions. A share link appears there under its own user ID.
+fn list_recipients(
+    image: &OwnedImage,
+    is_for_link: bool,
+    names: &UserNames,
+    links_by_id: &BTreeMap<UserId, ActiveShareLink>,
+) -> Vec<ImageRecipient> {
+    let mut recipients = Vec::new();
+    for (&id, &balance) in &image.rights {
+        let link = links_by_id.get(&id).cloned();
+        recipients.push(ImageRecipient {
+            id,
+            name: names.display_name(id),
+            image: image.image,
+            balance,
+            is_link: link.is_some() || is_for_link,
+            link,
+        });
+    }
+    recipients
+}
+
+/// Merges each share link's card into the first card with the same original.
+fn merge_cards(mut cards: Vec<UnmergedCard>) -> Vec<OwnedImageCard> {
+    // Put the links' cards last, after the cards that they are merged into.
+    cards.sort_by_key(|card| card.is_for_link);
     let mut index_by_original: BTreeMap<OriginalImageHash, usize> = BTreeMap::new();
     let mut merged: Vec<OwnedImageCard> = Vec::new();
-    for (card, original, is_for_link) in cards {
-        if let Some(index) =
-            original.as_ref().filter(|_| is_for_link).and_then(|original| index_by_original.get(original))
+    for UnmergedCard { card, original, is_for_link } in cards {
+        if is_for_link
+            && let Some(original) = &original
+            && let Some(&index) = index_by_original.get(original)
         {
-            merged[*index].sealed_versions.extend(card.sealed_versions);
-            merged[*index].recipients.extend(card.recipients);
+            merged[index].sealed_versions.extend(card.sealed_versions);
+            merged[index].recipients.extend(card.recipients);
             continue;
         }
-        original.map(|original| index_by_original.entry(original).or_insert(merged.len()));
+        if let Some(original) = original {
+            index_by_original.entry(original).or_insert(merged.len());
+        }
         merged.push(card);
     }
     merged
 }
 
+/// Returns the user's active share links. A cluster that does not store images has none.
 async fn share_links(gallery: &GalleryAppState) -> Result<Vec<DecryptedShareLink>, actix_web::Error> {
     if !gallery.session.about.keeps_pictures {
         return Ok(Vec::new());
@@ -177,20 +218,24 @@ pub async fn view_history(
     gallery: Data<GalleryAppState>,
     Query(query): Query<ViewHistoryUrlQuery>,
 ) -> JsonResult<Vec<ViewHistoryEntry>> {
-    let (session, header) = (&gallery.session, gallery.load_header(query.image).await?);
-    let request = header.rights_query(query.audit_entries.saturating_sub(MAX_AUDIT_ENTRIES));
+    let session = &gallery.session;
+    let header = gallery.load_header(query.image).await?;
+    let skipped_entries = query.audit_entries.saturating_sub(MAX_AUDIT_ENTRIES);
+    let request = header.rights_query(skipped_entries);
     let info = session.cluster.query_rights(session.signer(), new_request_id(), &request).await.map_err(api_error)?;
     let audit = info.owned.ok_or_else(|| api_error(SharingError::NotTheOwner))?.audit;
     let names = session.names(audit.iter().map(|entry| entry.by)).await.map_err(api_error)?;
-    let to_record = |entry: &ImageAuditEntry| {
+
+    let mut history = Vec::new();
+    for entry in audit.iter().rev() {
         let leased = match entry.action {
             ImageRightsAction::View => None,
             ImageRightsAction::Lease { views, .. } => Some(views),
-            _ => return None,
+            _ => continue,
         };
-        Some(ViewHistoryEntry { viewer: names.display_name(entry.by), at: entry.at, leased })
-    };
-    Ok(Json(audit.iter().rev().filter_map(to_record).collect()))
+        history.push(ViewHistoryEntry { viewer: names.display_name(entry.by), at: entry.at, leased });
+    }
+    Ok(Json(history))
 }
 
 #[derive(Deserialize)]

@@ -37,7 +37,11 @@ pub async fn offer_preview(
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
     let item = session.inbox_item(number).await.map_err(api_error)?.letter;
-    let (InboxItemKind::Offer { bytes, .. }, Some(blob)) = (&item.matter, &item.kept) else {
+    let InboxItemKind::Offer { bytes, .. } = &item.matter else {
+        return Ok(Json(PreviewMetadata::default()));
+    };
+    // The preview comes from the copy that the cluster stores (`kept`), which not every offer has.
+    let Some(blob) = &item.kept else {
         return Ok(Json(PreviewMetadata::default()));
     };
     let metadata = session.fetch_preview_metadata(item.number, item.image, *bytes, blob).await.map_err(api_error)?;

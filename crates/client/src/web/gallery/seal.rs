@@ -46,16 +46,19 @@ pub async fn seal_and_offer(
         )));
     }
     // The gallery serves images while it runs, so it can offer one that the cluster cannot store.
-    let (preview, storage, limits) = (query.preview, ClusterStorage::Preferred, gallery.limits.clone());
-    let request = ShareRequest { to, preview, storage, limits, ..ShareRequest::default() };
+    let storage = ClusterStorage::Preferred;
+    let request =
+        ShareRequest { to, preview: query.preview, storage, limits: gallery.limits.clone(), ..ShareRequest::default() };
     let images = [ImageSource::bytes(&query.name, upload, directory)];
     let mut outcome = gallery.session.share(&images, &request).await.map_err(api_error)?;
 
     let warnings = outcome.warnings.iter().map(ToString::to_string).collect();
     let mut response = GallerySealResponse { warnings, ..GallerySealResponse::default() };
     if let Some(shared) = outcome.images.pop() {
-        (response.file, response.image) = (display_name(&shared.file), Some(shared.image));
-        (response.already_encrypted, response.is_offered) = (shared.encryption.is_none(), true);
+        response.file = display_name(&shared.file);
+        response.image = Some(shared.image);
+        response.already_encrypted = shared.encryption.is_none();
+        response.is_offered = true;
     }
     match outcome.failures.pop().map(|failure| failure.error) {
         Some(ShareError::NotOffered { file, source, .. }) => {
@@ -65,6 +68,8 @@ pub async fn seal_and_offer(
         Some(error) => return Err(api_error(error)),
         None => {}
     }
-    response.warning = (!response.warnings.is_empty()).then(|| response.warnings.join("; "));
+    if !response.warnings.is_empty() {
+        response.warning = Some(response.warnings.join("; "));
+    }
     Ok(Json(response))
 }

@@ -1,4 +1,7 @@
 //! Gallery handlers that create share links.
+//!
+//! The page first *stages* each image: the gallery prepares its rendition (the copy that the link serves), keeps that
+//! in memory and returns a number for it. The page then creates the link from these numbers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +18,8 @@ use super::{GalleryAppState, JsonResult, api_error};
 use crate::sharing::{ImageSource, LinkRecipient, ShareError, ShareLinkImageCopy, ShareRequest, parse_display_name};
 
 /// Limits on staged images, above which the oldest are evicted. A page may be closed before it creates its link.
-const MAX_STAGED_BYTES: usize = 512 << 20;
+const MAX_STAGED_BYTES: usize = MAX_STAGED_MIB * 1024 * 1024;
+const MAX_STAGED_MIB: usize = 512;
 const MAX_STAGED_IMAGES: usize = 2_000;
 
 /// Images that are prepared for the next share link.
@@ -25,20 +29,30 @@ pub struct StagedImages(Mutex<StagedImageTable>);
 #[derive(Default)]
 struct StagedImageTable {
     copies: BTreeMap<u64, ShareLinkImageCopy>,
-    next_number: u64,
+    last_number: u64,
+}
+
+impl StagedImageTable {
+    fn is_full(&self) -> bool {
+        self.copies.len() >= MAX_STAGED_IMAGES || self.total_bytes() > MAX_STAGED_BYTES
+    }
+
+    fn total_bytes(&self) -> usize {
+        self.copies.values().map(ShareLinkImageCopy::size).sum()
+    }
 }
 
 impl StagedImages {
+    /// Stages an image and returns its number.
     fn insert(&self, copy: ShareLinkImageCopy) -> u64 {
-        let StagedImageTable { copies, next_number } = &mut *self.0.lock();
-        while copies.len() >= MAX_STAGED_IMAGES
-            || copies.values().map(ShareLinkImageCopy::size).sum::<usize>() > MAX_STAGED_BYTES
-        {
-            copies.pop_first();
+        let mut staged = self.0.lock();
+        while staged.is_full() {
+            staged.copies.pop_first();
         }
-        *next_number += 1;
-        copies.insert(*next_number, copy);
-        *next_number
+        staged.last_number += 1;
+        let number = staged.last_number;
+        staged.copies.insert(number, copy);
+        number
     }
 
     /// Returns `None` if one of the images was evicted.
@@ -49,7 +63,9 @@ impl StagedImages {
 
     fn remove(&self, numbers: &[u64]) {
         let mut staged = self.0.lock();
-        numbers.iter().for_each(|number| _ = staged.copies.remove(number));
+        for number in numbers {
+            staged.copies.remove(number);
+        }
     }
 }
 
@@ -79,7 +95,8 @@ pub async fn stage_rendition(
         return Err(api_error(ShareError::LinkToEncrypted { image: name }));
     }
     let limits = gallery.limits.clone();
-    let rendition = web::block(move || ShareLinkImageCopy::from_original(&name, original, false, &limits))
+    let send_original = false;
+    let rendition = web::block(move || ShareLinkImageCopy::from_original(&name, original, send_original, &limits))
         .await?
         .map_err(api_error)?;
     Ok(Json(gallery.staged_images.insert(rendition)))
@@ -120,34 +137,42 @@ pub async fn create_link(
     let GalleryShareLinkRequest { copies, name, views, days, title, preview } = request;
     let images = gallery.staged_images.get(&copies).ok_or_else(|| {
         ErrorBadRequest(format!(
-            "the images exceed the gallery's limit of {} MiB per link; hint: select fewer, or run `client share \
-             DIRECTORY --link NAME`",
-            MAX_STAGED_BYTES >> 20
+            "the images exceed the gallery's limit of {MAX_STAGED_MIB} MiB per link; hint: select fewer, or run \
+             `client share DIRECTORY --link NAME`"
         ))
     })?;
-    let title = title.filter(|title| !title.trim().is_empty());
-    let request = ShareRequest {
-        links: vec![LinkRecipient::new(&name, views).map_err(ErrorBadRequest)?],
+    let recipient = LinkRecipient::new(&name, views).map_err(ErrorBadRequest)?;
+    let title = match title {
+        Some(title) if !title.trim().is_empty() => Some(parse_display_name(&title).map_err(ErrorBadRequest)?),
+        _ => None,
+    };
+    let share_request = ShareRequest {
+        links: vec![recipient],
         expires_in: Some(Duration::from_secs(days.saturating_mul(24 * 3600))),
-        title: title.as_deref().map(parse_display_name).transpose().map_err(ErrorBadRequest)?,
+        title,
         preview,
         limits: gallery.limits.clone(),
         ..ShareRequest::default()
     };
-    let mut outcome = gallery.session.share(&images, &request).await.map_err(api_error)?;
+
+    let mut outcome = gallery.session.share(&images, &share_request).await.map_err(api_error)?;
     let Some(link) = outcome.links.pop() else {
-        return Err(api_error(outcome.failures.last().map(ToString::to_string).unwrap_or_default()));
+        let reason = outcome.failures.last().map(ToString::to_string).unwrap_or_default();
+        return Err(api_error(reason));
     };
     gallery.staged_images.remove(&copies);
-    let failures = outcome.failures.into_iter();
+
+    let failures = outcome
+        .failures
+        .into_iter()
+        .map(|failure| GalleryFailure { name: failure.image.unwrap_or_default(), error: failure.error.to_string() })
+        .collect();
     Ok(Json(GalleryShareLinkResponse {
         number: link.number,
         url: link.url,
         is_public: link.is_public,
         image_count: link.image_count,
         warnings: outcome.warnings.iter().map(ToString::to_string).collect(),
-        failures: failures
-            .map(|failure| GalleryFailure { name: failure.image.unwrap_or_default(), error: failure.error.to_string() })
-            .collect(),
+        failures,
     }))
 }
