@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::peer_frame::VersionMismatchError;
@@ -48,18 +48,27 @@ pub async fn raise_cluster_version(raft: &RaftNode, peers: &PeerPool) -> Result<
     }
     let members = raft.group().membership().places;
     let others = members.into_iter().filter(|(member, _)| *member != raft.group().me());
-    let handshake = |(member, addresses): (MemberId, MemberAddresses)| async move {
-        let node = member.node;
-        peers.identify(node, addresses.peer, version, handshake_timeout(raft)).await.map_err(|error| match error {
-            DialError::Wire {
-                error: PeerProtocolError::OtherLevel(VersionMismatchError::TooOldThere { .. }), ..
-            } => UpgradeError::OutdatedBinary { node, level: version },
-            error => UpgradeError::Unreachable { node, error },
-        })
-    };
-    futures::future::try_join_all(others.map(handshake)).await?;
+    let checks = others.map(|(member, addresses)| check_support(raft, peers, member.node, addresses, version));
+    futures::future::try_join_all(checks).await?;
     raft.group().propose(RaftCommand::Level(version)).await?;
     Ok(version)
+}
+
+/// Checks with a handshake that the binary of `node` supports `version`.
+async fn check_support(
+    raft: &RaftNode,
+    peers: &PeerPool,
+    node: NodeId,
+    addresses: MemberAddresses,
+    version: ClusterVersion,
+) -> Result<(), UpgradeError> {
+    match peers.identify(node, addresses.peer, version, handshake_timeout(raft)).await {
+        Ok(_) => Ok(()),
+        Err(DialError::Wire {
+            error: PeerProtocolError::OtherLevel(VersionMismatchError::TooOldThere { .. }), ..
+        }) => Err(UpgradeError::OutdatedBinary { node, level: version }),
+        Err(error) => Err(UpgradeError::Unreachable { node, error }),
+    }
 }
 
 /// Raises the version of a newly bootstrapped cluster, so that no manual upgrade is needed. Runs on the leader, and

@@ -1,5 +1,5 @@
 //! A node's data directory. It is locked by one process at a time, belongs permanently to one node, and has a random
-//! incarnation.
+//! incarnation: a number that distinguishes this directory from the node's earlier ones.
 //!
 //! ```text
 //! data/node-1/
@@ -39,6 +39,9 @@ const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "node.toml";
 const RAFT_DIRECTORY: &str = "raft";
 const STALE_MARKER_FILE: &str = "old-copy.toml";
+
+/// How much of the lock file is read to get the PID.
+const MAX_PID_BYTES: u64 = 16;
 
 /// Every entry that a node creates in its directory.
 const KNOWN_ENTRIES: [&str; 7] =
@@ -122,7 +125,8 @@ impl DataDir {
     /// incarnation, which is synced to disk along with the directory entries that lead to it.
     pub fn open(path: &Path, node: NodeId) -> Result<DataDir, DataDirError> {
         let io_error = |error| DataDirError::Io { what: "create", path: path.to_owned(), error };
-        if !create_private_directory(path).map_err(io_error)? {
+        let is_private = create_private_directory(path).map_err(io_error)?;
+        if !is_private {
             log::warn!(
                 "node {node}: {} contains the key-value store and is accessible to other users of this machine; \
                  hint: {} as its owner, or use a file system that supports permissions",
@@ -130,6 +134,7 @@ impl DataDir {
                 restrict_hint(path, PRIVATE_DIRECTORY_MODE)
             );
         }
+
         let lock = acquire_lock(path)?;
         let identity_path = path.join(IDENTITY_FILE);
         let (member, version) = match fs::read_to_string(&identity_path) {
@@ -171,15 +176,15 @@ impl DataDir {
     /// # Errors
     /// Fails if `path` is not a data directory, is unreadable or is corrupt.
     pub fn last_entries(path: &Path, limit: usize, include_all: bool) -> Result<LogTail, DataDirError> {
-        let read_error = |path: PathBuf| move |error| DataDirError::Io { what: "read", path, error };
         let identity_path = path.join(IDENTITY_FILE);
         let text = fs::read_to_string(&identity_path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => DataDirError::NoDataDirectory { path: path.to_owned() },
-            _ => read_error(identity_path.clone())(error),
+            _ => failed_to("read", &identity_path, error),
         })?;
         let (member, _) = parse_identity(path, &identity_path, &text)?;
         let raft_dir = path.join(RAFT_DIRECTORY);
-        log_tail::tail_from_directory(&raft_dir, member.node, limit, include_all).map_err(read_error(raft_dir))
+        log_tail::tail_from_directory(&raft_dir, member.node, limit, include_all)
+            .map_err(|error| failed_to("read", &raft_dir, error))
     }
 
     /// Describes the term and vote stored in a data directory, e.g. `term 3, vote for node 2 (elected leader)`.
@@ -195,9 +200,9 @@ impl DataDir {
     /// is locked.
     pub fn member_at(path: &Path, node: NodeId) -> Option<MemberId> {
         let identity_path = path.join(IDENTITY_FILE);
-        parse_identity_for_node(path, &identity_path, &fs::read_to_string(&identity_path).ok()?, node)
-            .ok()
-            .map(|(member, _)| member)
+        let text = fs::read_to_string(&identity_path).ok()?;
+        let (member, _) = parse_identity_for_node(path, &identity_path, &text, node).ok()?;
+        Some(member)
     }
 
     /// Returns the total size of the files in the directory.
@@ -228,27 +233,28 @@ impl DataDir {
     /// Swaps the two directories. If the file system supports atomic exchange, both paths are valid at all times.
     /// Otherwise a crash can leave `other` under the name of `self` plus `.aside`. On Windows, both locks are released.
     pub fn swap_names(&self, other: &DataDir) -> Result<(), DataDirError> {
-        let io_error = |operation| move |error| DataDirError::Io { what: operation, path: self.path.clone(), error };
         self.prepare_rename();
         other.prepare_rename();
-        if !exchange(&self.path, &other.path).map_err(io_error("swap in"))? {
-            swap_by_renaming(&self.path, &other.path).map_err(io_error("swap in"))?;
+        let was_exchanged =
+            exchange(&self.path, &other.path).map_err(|error| failed_to("swap in", &self.path, error))?;
+        if !was_exchanged {
+            swap_by_renaming(&self.path, &other.path).map_err(|error| failed_to("swap in", &self.path, error))?;
         }
-        sync_parent_directory(&self.path).map_err(io_error("sync the parent of"))
+        sync_parent_directory(&self.path).map_err(|error| failed_to("sync the parent of", &self.path, error))
     }
 
     /// Renames the directory and syncs its parent. `to` must hold no data. On Windows, the lock is released.
     pub fn rename(&self, to: &Path) -> Result<(), DataDirError> {
-        let io_error = |operation| move |error| DataDirError::Io { what: operation, path: self.path.clone(), error };
         self.prepare_rename();
         if !to.is_symlink() && is_unfinished(to) {
             let _ = remove_dir_all(to);
         }
-        rename(&self.path, to).map_err(io_error("move"))?;
-        sync_parent_directory(&self.path).map_err(io_error("sync the parent of"))
+        rename(&self.path, to).map_err(|error| failed_to("move", &self.path, error))?;
+        sync_parent_directory(&self.path).map_err(|error| failed_to("sync the parent of", &self.path, error))
     }
 
-    /// Closes the lock file where it would prevent renaming. If a node then starts, its own lock file prevents it.
+    /// Closes the lock file on systems where an open file prevents renaming its directory. Giving up the lock is safe
+    /// there: if a node starts in the meantime, its own open lock file makes the rename fail.
     fn prepare_rename(&self) {
         if OPEN_FILES_PREVENT_DIRECTORY_RENAME {
             *self.lock.lock().unwrap_or_else(PoisonError::into_inner) = None;
@@ -326,24 +332,29 @@ impl DataDir {
     }
 }
 
+/// Builds the error "cannot `what` `path`", where `what` is a verb.
+fn failed_to(what: &'static str, path: &Path, error: io::Error) -> DataDirError {
+    DataDirError::Io { what, path: path.to_owned(), error }
+}
+
 /// Describes the holder of a lock from the `pid` of [`DataDirError::AlreadyRunning`].
 pub(crate) fn describe_process(pid: &str) -> String {
     if pid == "?" { "another process".to_owned() } else { format!("process {pid}") }
 }
 
-/// Whether the directory holds no more than [`DataDir::open`] writes before the identity.
+/// Whether the directory's creation was interrupted: it holds only files that [`DataDir::open`] writes before the
+/// identity file.
 fn is_unfinished(path: &Path) -> bool {
     let is_temporary = |name: &str| matches!(name, LOCK_FILE | "node.toml.new") || is_file_manager_metadata(name);
-    fs::read_dir(path).is_ok_and(|mut entries| {
-        entries.all(|entry| entry.is_ok_and(|entry| is_temporary(&entry.file_name().to_string_lossy())))
-    })
+    let Ok(mut entries) = fs::read_dir(path) else { return false };
+    entries.all(|entry| entry.is_ok_and(|entry| is_temporary(&entry.file_name().to_string_lossy())))
 }
 
 /// The extension of a directory that is being deleted.
 pub(crate) const TRASH_EXTENSION: &str = "deleted";
 
-/// Deletes a directory, if it exists, and the remains of an interrupted attempt. Its path never holds only a part of it.
-/// Symbolic links are not followed.
+/// Deletes a directory, if it exists, and the remains of an interrupted attempt. Renames the directory first, so that
+/// `path` never holds a partially deleted one. Symbolic links are not followed.
 pub(crate) fn delete_directory(path: &Path) -> Result<(), DataDirError> {
     let trash = path.with_added_extension(TRASH_EXTENSION);
     remove_dir_if_exists(&trash)?;
@@ -358,8 +369,11 @@ pub(crate) fn delete_directory(path: &Path) -> Result<(), DataDirError> {
 fn swap_by_renaming(first: &Path, second: &Path) -> io::Result<()> {
     let temp_path = first.with_added_extension("aside");
     rename(second, &temp_path)?;
-    // Roll back the first rename. If that also fails, report the original error.
-    rename(first, second).inspect_err(|_| _ = rename(&temp_path, second))?;
+    if let Err(error) = rename(first, second) {
+        // Roll back the first rename. If that also fails, report the original error.
+        let _ = rename(&temp_path, second);
+        return Err(error);
+    }
     rename(&temp_path, first)
 }
 
@@ -383,30 +397,26 @@ fn directory_size(directory: &Path) -> io::Result<u64> {
 
 fn acquire_lock(path: &Path) -> Result<File, DataDirError> {
     let file_path = path.join(LOCK_FILE);
-    let io_error = |operation| {
-        let path = file_path.clone();
-        move |error| DataDirError::Io { what: operation, path, error }
-    };
     let mut file = OpenOptions::new()
         .read(true)
         .write(true)
         .create(true)
         .truncate(false)
         .open(&file_path)
-        .map_err(io_error("open"))?;
+        .map_err(|error| failed_to("open", &file_path, error))?;
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
             let mut pid = String::new();
             // The PID is only used in the error message, so ignore read errors.
-            let _ = Read::by_ref(&mut file).take(16).read_to_string(&mut pid);
+            let _ = Read::by_ref(&mut file).take(MAX_PID_BYTES).read_to_string(&mut pid);
             let pid = if pid.trim().is_empty() { "?".to_owned() } else { pid.trim().to_owned() };
             return Err(DataDirError::AlreadyRunning { path: path.to_owned(), pid });
         }
-        Err(TryLockError::Error(error)) => return Err(io_error("lock")(error)),
+        Err(TryLockError::Error(error)) => return Err(failed_to("lock", &file_path, error)),
     }
-    file.set_len(0).map_err(io_error("write"))?;
-    writeln!(file, "{}", std::process::id()).map_err(io_error("write"))?;
+    file.set_len(0).map_err(|error| failed_to("write", &file_path, error))?;
+    writeln!(file, "{}", std::process::id()).map_err(|error| failed_to("write", &file_path, error))?;
     Ok(file)
 }
 
@@ -430,7 +440,7 @@ fn parse_identity_for_node(
 fn parse_identity(path: &Path, identity_path: &Path, text: &str) -> Result<(MemberId, ClusterVersion), DataDirError> {
     let corrupt = |reason: String| DataDirError::Corrupt { path: identity_path.to_owned(), what: reason };
     let DataDirFormatVersion { format } =
-        toml::from_str(&format_line(text)).map_err(|_| corrupt("no format field".to_owned()))?;
+        toml::from_str(&extract_format_line(text)).map_err(|_| corrupt("no format field".to_owned()))?;
     if format > format_for_version(max_supported_version()) {
         return Err(DataDirError::FormatTooNew { path: path.to_owned(), found: format });
     }
@@ -445,15 +455,16 @@ fn parse_identity(path: &Path, identity_path: &Path, text: &str) -> Result<(Memb
 }
 
 /// Extracts only the `format` line, because a newer binary may have written other lines that this one cannot parse.
-fn format_line(text: &str) -> String {
-    text.lines().filter(|line| line.trim_start().starts_with("format")).take(1).collect()
+fn extract_format_line(text: &str) -> String {
+    text.lines().find(|line| line.trim_start().starts_with("format")).unwrap_or_default().to_owned()
 }
 
 fn create_identity(path: &Path, node: NodeId) -> Result<MemberId, DataDirError> {
     let mut random = [0; 8];
     aws_lc_rs::rand::fill(&mut random).map_err(|_| DataDirError::NoRandomness { path: path.to_owned() })?;
     let member = MemberId { node, incarnation: Incarnation(u64::from_be_bytes(random)) };
-    write_identity(path, member, LEGACY_FORMAT).map(|()| member)
+    write_identity(path, member, LEGACY_FORMAT)?;
+    Ok(member)
 }
 
 fn write_identity(path: &Path, MemberId { node, incarnation }: MemberId, format: u32) -> Result<(), DataDirError> {

@@ -1,4 +1,8 @@
-//! This process's [`PauseDetector`], and the arrival of the request that the current task serves.
+//! Detects long pauses of this process, such as Ctrl-Z or a closed laptop lid.
+//!
+//! A write that waited through a pause must be rejected. Its client may have completed it on another node, and the
+//! ledger may since have forgotten the request ID, so the write would be applied twice. This module holds the process's
+//! [`PauseDetector`], and each request's [`Arrival`], from which the detector decides whether the request is that old.
 //!
 //! A write is checked wherever it may have waited:
 //!
@@ -55,7 +59,7 @@ pub fn serve_request<F: Future>(arrival: Arrival, handler: F) -> impl Future<Out
     REQUEST_ARRIVAL.scope(arrival, handler)
 }
 
-/// Returns when the current task's request arrived. Work that the node starts by itself arrives now.
+/// Returns when the current task's request arrived. A task that serves no request gets a fresh arrival.
 pub fn request_arrival() -> Arrival {
     REQUEST_ARRIVAL.try_with(|arrival| *arrival).unwrap_or_else(|_| observe().fresh_arrival())
 }
@@ -79,10 +83,11 @@ impl Process {
         }
     }
 
-    /// The queues are empty by now, unless a server is at its connection limit.
+    /// Closes the connections in the accept queues, which may have waited through the pause. The servers have normally
+    /// accepted them all by now, but a server at its connection limit has not.
     fn close_queued_connections(&self) {
         for listener in self.listeners.iter().filter_map(Weak::upgrade) {
-            // Some kernels queue 1.5 times the requested number.
+            // Some kernels queue 1.5 times the requested number of connections, so allow for twice as many.
             for _ in 0..2 * ACCEPT_QUEUE_LENGTH {
                 match listener.accept() {
                     Ok(connection) => drop(connection),

@@ -20,14 +20,19 @@ use tokio::sync::watch;
 
 /// Holds the first failure of one node. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct Supervisor(watch::Sender<Option<String>>);
+pub struct Supervisor {
+    first_failure: watch::Sender<Option<String>>,
+}
 
 /// What a panic on this thread means.
 #[derive(Clone, Default)]
 enum PanicScope {
+    /// The thread does not belong to a node, so the previous panic hook handles the panic.
     #[default]
     Unsupervised,
+    /// The panic is logged and reported to this supervisor.
     Fatal(Supervisor),
+    /// The panic is only logged.
     Isolated,
 }
 
@@ -50,7 +55,7 @@ impl PanicScope {
 }
 
 impl Supervisor {
-    /// Returns the supervisor of this thread. Outside a node, returns one that is not observed.
+    /// Returns the supervisor of this thread. Outside a node, returns a new one, whose failure has no effect.
     pub fn current() -> Supervisor {
         match PanicScope::current() {
             PanicScope::Fatal(supervisor) => supervisor,
@@ -69,17 +74,21 @@ impl Supervisor {
 
     /// Reports a failure, unless an earlier one was reported.
     pub fn fail(&self, reason: String) {
-        self.0.send_modify(|failure| _ = failure.get_or_insert(reason));
+        self.first_failure.send_modify(|failure| {
+            if failure.is_none() {
+                *failure = Some(reason);
+            }
+        });
     }
 
     pub fn failure(&self) -> Option<String> {
-        self.0.borrow().clone()
+        self.first_failure.borrow().clone()
     }
 
     /// Resolves with the reason of the first failure.
     pub async fn wait_for_failure(&self) -> String {
         // The sender is part of `self`, so the channel cannot close.
-        let _ = self.0.subscribe().wait_for(Option::is_some).await;
+        let _ = self.first_failure.subscribe().wait_for(Option::is_some).await;
         self.failure().unwrap_or_default()
     }
 }
@@ -91,8 +100,13 @@ pub fn install_panic_hook() {
         let previous = panic::take_hook();
         panic::set_hook(Box::new(move |panic| match PanicScope::current() {
             PanicScope::Unsupervised => previous(panic),
-            PanicScope::Fatal(supervisor) => supervisor.fail(log_panic(panic)),
-            PanicScope::Isolated => drop(log_panic(panic)),
+            PanicScope::Fatal(supervisor) => {
+                let description = log_panic(panic);
+                supervisor.fail(description);
+            }
+            PanicScope::Isolated => {
+                log_panic(panic);
+            }
         }));
     });
 }
@@ -114,7 +128,7 @@ pub async fn essential(name: &'static str, task: impl Future<Output = ()>) {
     Supervisor::current().fail(format!("the {name} task ended unexpectedly"));
 }
 
-/// Runs `work` on the blocking pool, where a panic is then as fatal as on this thread. Returns `None` if it panics.
+/// Runs `work` on the blocking pool, under the calling thread's supervisor. Returns `None` if `work` panics.
 pub async fn spawn_essential<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let supervisor = Supervisor::current();
     spawn_blocking(move || supervisor.run_thread(work)).await.ok().flatten()
@@ -128,5 +142,11 @@ pub fn isolate<T>(work: impl FnOnce() -> T) -> Option<T> {
 /// Like [`isolate`], for a future. Tasks that the future spawns are not isolated.
 pub async fn isolate_future<T>(future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
-    poll_fn(|context| isolate(|| future.as_mut().poll(context)).map_or(Poll::Ready(None), |poll| poll.map(Some))).await
+    poll_fn(|context| match isolate(|| future.as_mut().poll(context)) {
+        Some(Poll::Ready(output)) => Poll::Ready(Some(output)),
+        Some(Poll::Pending) => Poll::Pending,
+        // The future panicked.
+        None => Poll::Ready(None),
+    })
+    .await
 }

@@ -1,4 +1,7 @@
 //! Reads a backup file in one pass, so that it can come from a pipe: first the state, then the blobs, if it has any.
+//!
+//! A blob is a stored image file. A plain backup holds only the replicated state. A backup with images is an archive,
+//! which starts with [`MAGIC`] and continues with [`ArchiveRecord`]s.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -50,16 +53,21 @@ impl BackupFile {
     /// Opens a backup file, or stdin if the path is `-`.
     pub fn open(path: &Path) -> Result<BackupFile, DisasterRecoveryError> {
         let invalid = |why| DisasterRecoveryError::NoBackup { path: path.to_owned(), why };
-        let (bytes, input) = open_input(path).and_then(read_state).map_err(|source| match is_damage(&source) {
-            true => invalid(BackupError::Damaged),
-            false => DisasterRecoveryError::Unreadable { path: path.to_owned(), source },
-        })?;
+        let (bytes, input) = match open_input(path).and_then(read_state) {
+            Ok(parts) => parts,
+            Err(error) if is_damage(&error) => return Err(invalid(BackupError::Damaged)),
+            Err(source) => return Err(DisasterRecoveryError::Unreadable { path: path.to_owned(), source }),
+        };
         let is_archive = input.is_some();
-        let (metadata, state) =
-            backup::read(&bytes).map_err(|why| invalid(if is_archive { BackupError::Damaged } else { why }))?;
+        let (metadata, encoded_state) = match backup::read(&bytes) {
+            Ok(parts) => parts,
+            Err(_) if is_archive => return Err(invalid(BackupError::Damaged)),
+            Err(why) => return Err(invalid(why)),
+        };
+
         let members = metadata.members.iter().map(|member| (member.member, member.place.clone())).collect();
-        let state =
-            ExportedState::read(metadata.position, members, state).map_err(|_| invalid(BackupError::OtherRelease))?;
+        let state = ExportedState::read(metadata.position, members, encoded_state)
+            .map_err(|_| invalid(BackupError::OtherRelease))?;
         let referenced = state.ledger().referenced_blobs();
         let blobs = BackupBlobReader { path: path.to_owned(), referenced, input, blobs_read: 0 };
         Ok(BackupFile { metadata, state, blobs })
@@ -81,14 +89,18 @@ fn read_state(mut input: Input) -> io::Result<(Vec<u8>, Option<Input>)> {
     let mut state = Vec::new();
     input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut state)?;
     if state != MAGIC {
+        // This is a plain backup, so the bytes just read already belong to the state.
         input.take(MAX_BACKUP_BYTES as u64).read_to_end(&mut state)?;
         return Ok((state, None));
     }
+
+    // An archive holds the state in chunks, the last of which is empty.
     state.clear();
     loop {
+        let remaining_limit = (MAX_BACKUP_BYTES - state.len()) as u64;
         match ArchiveRecord::read(&mut input)? {
             ArchiveRecord::State { bytes: 0 } => return Ok((state, Some(input))),
-            ArchiveRecord::State { bytes } if bytes <= (MAX_BACKUP_BYTES - state.len()) as u64 => {
+            ArchiveRecord::State { bytes } if bytes <= remaining_limit => {
                 input.by_ref().take(bytes).read_to_end(&mut state)?;
             }
             _ => return Err(ErrorKind::InvalidData.into()),
@@ -111,7 +123,10 @@ impl BackupBlobReader {
                 self.blobs_read += 1;
                 Ok(Some(blob))
             }
-            ArchiveRecord::End { blobs } if blobs == self.blobs_read && input.fill_buf()?.is_empty() => Ok(None),
+            ArchiveRecord::End { blobs } if blobs == self.blobs_read => {
+                let is_end_of_input = input.fill_buf()?.is_empty();
+                if is_end_of_input { Ok(None) } else { Err(ErrorKind::InvalidData.into()) }
+            }
             _ => Err(ErrorKind::InvalidData.into()),
         }
     }

@@ -84,6 +84,7 @@ pub enum NodeError {
     NothingToReset { id: NodeId, path: PathBuf },
     #[error("two of these directories belong to node {node}; hint: inspect them one at a time")]
     SameNode { node: NodeId },
+    /// A restore or rescue, which makes one node the cluster's sole member, was rejected.
     #[error(transparent)]
     SoleMember(#[from] super::restore_error::DisasterRecoveryError),
     #[error(
@@ -123,8 +124,8 @@ fn format_lan_addresses(addresses: &[IpAddr]) -> String {
 
 impl From<DataInUseError> for NodeError {
     fn from(error: DataInUseError) -> NodeError {
-        let (path, pid) = (error.path, "?".to_owned());
-        crate::data_dir::DataDirError::AlreadyRunning { path, pid }.into()
+        // The process that holds the lock is unknown.
+        crate::data_dir::DataDirError::AlreadyRunning { path: error.path, pid: "?".to_owned() }.into()
     }
 }
 
@@ -141,6 +142,10 @@ impl NodeError {
             NotLoopback, NotOfThisMachine, NothingToReset, Secrets,
         };
         use SecretsError::{IsCurrent, NoSuchKey};
+
+        if let NodeError::SoleMember(error) = self {
+            return error.is_usage();
+        }
         matches!(
             self,
             Config(_)
@@ -155,7 +160,7 @@ impl NodeError {
                 | NotConfirmed { .. }
                 | NotConfirmedAll { .. }
                 | Secrets(IsCurrent { .. } | NoSuchKey { .. })
-        ) || matches!(self, NodeError::SoleMember(error) if error.is_usage())
+        )
     }
 
     /// Returns whether the backup or disk used for recovery is corrupt.

@@ -1,7 +1,8 @@
 //! `cloud-node init`: generates the secrets for a multi-machine cluster and prints deployment instructions.
+//!
+//! A bundle is a directory with the secrets of one node, which the operator copies to that node's machine.
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
 use std::path::Path;
 
 use image_cloud_base::cli::format_warning;
@@ -28,7 +29,7 @@ pub fn init(config: &ClusterConfig, out: &Path, action: BundleAction) -> Result<
 /// instructions for the operator.
 pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
     let bundles = bundles::generate(out, std::slice::from_ref(node), BundleAction::Add)?;
-    let (id, http) = (node.id, &node.http);
+    let ConfiguredNode { id, http, .. } = node;
     let path = bundles.nodes.first().map(|(_, path)| path.clone()).unwrap_or_default();
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(format!(
@@ -43,64 +44,75 @@ pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
 }
 
 fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles, action: BundleAction) -> String {
-    let mut text = String::new();
-    let mut line = |message: String| {
-        let _ = writeln!(text, "{message}");
-    };
+    let mut lines = Vec::new();
     let operator = bundles.operator.display();
     let nodes = pluralize(bundles.nodes.len() as u64, "node", "nodes");
     match action {
-        BundleAction::Create => line(format!("Created secrets for a new cluster of {nodes}.")),
+        BundleAction::Create => lines.push(format!("Created secrets for a new cluster of {nodes}.")),
         BundleAction::Renew | BundleAction::Add => {
-            line(format!("Issued new certificates for {nodes}. The cluster key, CA and admin token are unchanged."));
+            lines.push(format!(
+                "Issued new certificates for {nodes}. The cluster key, CA and admin token are unchanged."
+            ));
         }
     }
-    line(format!(
+    lines.push(format!(
         "The certificates are valid for {NODE_VALIDITY_YEARS} years. Renew them with: cloud-node init --renew --out \
          DIR\n"
     ));
-    line(format!(
-        "Copy {} to its own machine only, preserving permissions (on Linux and macOS, 0700 for the directory and 0600 \
-         for its files):",
-        match action {
-            BundleAction::Create => "each directory",
-            // A machine may have cluster keys that its bundle here lacks.
-            BundleAction::Renew | BundleAction::Add =>
-                "node-N.pem and node-N.key, but not the cluster keys, from each directory",
+
+    let files_to_copy = match action {
+        BundleAction::Create => "each directory",
+        // A machine may have cluster keys that its bundle here lacks.
+        BundleAction::Renew | BundleAction::Add => {
+            "node-N.pem and node-N.key, but not the cluster keys, from each directory"
         }
+    };
+    lines.push(format!(
+        "Copy {files_to_copy} to its own machine only, preserving permissions (on Linux and macOS, 0700 for the \
+         directory and 0600 for its files):"
     ));
     for ((id, path), node) in bundles.nodes.iter().zip(&config.nodes) {
-        line(format!(
+        lines.push(format!(
             "  {}  to node {id}'s machine ({}), then on that machine run: cloud-node {id} --secrets {}",
             path.display(),
             node.http.host(),
             path.file_name().unwrap_or_default().to_string_lossy()
         ));
     }
-    line("\nAlso copy the same configuration to every machine, as cluster.toml next to that directory.".to_owned());
-    let ports = config.nodes.iter().flat_map(|node| [node.http.port(), node.peer_address().port()]);
-    let ports = ports.collect::<BTreeSet<_>>().iter().map(u16::to_string).collect::<Vec<_>>();
-    line(format!("Allow incoming TCP ports {} in the firewalls of those machines.", format_list(&ports)));
-    line(format!("Keep {operator} private: its ca.key can issue certificates for new nodes."));
-    line(format!(
+    lines.push(
+        "\nAlso copy the same configuration to every machine, as cluster.toml next to that directory.".to_owned(),
+    );
+
+    let ports: BTreeSet<u16> =
+        config.nodes.iter().flat_map(|node| [node.http.port(), node.peer_address().port()]).collect();
+    lines.push(format!("Allow incoming TCP ports {} in the firewalls of those machines.", format_list(&ports)));
+    lines.push(format!("Keep {operator} private: its ca.key can issue certificates for new nodes."));
+    lines.push(format!(
         "Clients need two files from it: client --ca {operator}/ca.pem --admin-token-file {operator}/admin.token \
          status"
     ));
+
     if let Some(warning) = config.size_warning() {
-        line(format!("\n{}", format_warning(warning)));
+        lines.push(format!("\n{}", format_warning(warning)));
     }
-    let loopback = config.nodes.iter().filter(|node| node.http.is_loopback());
-    let loopback: Vec<String> = loopback.map(|node| node.id.to_string()).collect();
-    if !loopback.is_empty() {
-        let warning = format!(
-            "other machines cannot reach the loopback address of {} {}; hint: configure the real addresses, then run \
-             this command again with --renew, because the certificates include them",
-            if loopback.len() == 1 { "node" } else { "nodes" },
-            format_list(&loopback)
-        );
-        line(format!("\n{}", format_warning(warning)));
+    if let Some(warning) = loopback_warning(config) {
+        lines.push(format!("\n{}", format_warning(warning)));
     }
-    text
+    lines.join("\n") + "\n"
+}
+
+/// Returns a warning that names the nodes with a loopback address, if there are any.
+fn loopback_warning(config: &ClusterConfig) -> Option<String> {
+    let ids: Vec<_> = config.nodes.iter().filter(|node| node.http.is_loopback()).map(|node| node.id).collect();
+    if ids.is_empty() {
+        return None;
+    }
+    let noun = if ids.len() == 1 { "node" } else { "nodes" };
+    Some(format!(
+        "other machines cannot reach the loopback address of {noun} {}; hint: configure the real addresses, then run \
+         this command again with --renew, because the certificates include them",
+        format_list(ids)
+    ))
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! `cloud-node key`: lists, rotates and retires the cluster keys on disk, and prints the operator's next steps.
+//!
+//! The current key encrypts new images. A rotation turns it into an old key, which still decrypts existing images. A
+//! retired key no longer decrypts anything.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -40,11 +43,8 @@ pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     let mut text = format!(
         "Created cluster key {key_id}, which will be used to encrypt new images. Existing images can still be opened.\n"
     );
-    // See `run_key_sync_loop`. Nodes fetch a new current key, but never a retirement on its own.
-    text += &match location {
-        ClusterKeyLocation::Directory(path) => apply_locally(path),
-        ClusterKeyLocation::Bundles(out) => update_bundles(out)?,
-    };
+    text += &publish_keys(location)?;
+    // `run_key_sync_loop` fetches the keys when there is a new current key. A retirement alone does not trigger it.
     text += "Any other member fetches the new key within seconds from a running member that has it. Until then, it \
              rejects images encrypted with that key. If the cluster version is still 0.1.0, members do not fetch keys, \
              so run `cloud-node key import` on each of them.\n";
@@ -56,20 +56,18 @@ pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
 /// # Errors
 /// Fails if they belong to another cluster, or on file errors.
 pub fn import(location: &ClusterKeyLocation, source: &Path) -> Result<String, NodeError> {
-    let (directory, offered) = (location.directory()?, key_ring::list(source)?);
+    let directory = location.directory()?;
+    let source_keys = key_ring::list(source)?;
     let key_id = key_ring::import_directory(&directory, source)?;
     let mut text = format!("Merged the keys in {}. The current cluster key is {key_id}.\n", source.display());
-    let is_retired = |key: &&key_ring::ClusterKeyMetadata| matches!(key.state, key_ring::ClusterKeyState::Retired(_));
-    for key in key_ring::list(&directory)?.iter().filter(is_retired) {
-        if offered.iter().any(|other| other.id == key.id && !is_retired(&other)) {
+    for key in key_ring::list(&directory)? {
+        let is_usable_in_source = source_keys.iter().any(|other| other.id == key.id && !is_retired(other));
+        if is_retired(&key) && is_usable_in_source {
             let _ = writeln!(text, "Key {} stays retired here. To undo that, see docs/security.md.", key.id);
         }
     }
-    Ok(text
-        + &match location {
-            ClusterKeyLocation::Directory(path) => apply_locally(path),
-            ClusterKeyLocation::Bundles(out) => update_bundles(out)?,
-        })
+    text += &publish_keys(location)?;
+    Ok(text)
 }
 
 /// Retires an old key and returns instructions for the operator.
@@ -87,18 +85,18 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
         RetireKeyOutcome::Before => format!("Cluster key {id} is already retired.\n"),
     };
     // Distribute the keys even if this one was already retired, in case the earlier command was interrupted.
-    text += &match location {
+    match location {
         ClusterKeyLocation::Directory(path) => {
-            apply_locally(path)
-                + &format!(
-                    "Run `cloud-node key retire {id}` for each node that has its own directory (--data or --secrets).\n"
-                )
+            text += &apply_locally(path);
+            text += &format!(
+                "Run `cloud-node key retire {id}` for each node that has its own directory (--data or --secrets).\n"
+            );
         }
         ClusterKeyLocation::Bundles(out) => {
             bundles::distribute_keys(out)?;
-            format!("Updated the bundles. On each machine, run `cloud-node key retire {id} --secrets DIR`.\n")
+            text += &format!("Updated the bundles. On each machine, run `cloud-node key retire {id} --secrets DIR`.\n");
         }
-    };
+    }
     text += "Until then, that node still opens images encrypted with the retired key.\n";
     Ok(text)
 }
@@ -115,7 +113,8 @@ pub fn rotate_admin_token(location: &ClusterKeyLocation) -> Result<String, NodeE
         ClusterKeyLocation::Directory(path) => {
             AdminToken::renew(path)?;
             let _ = writeln!(text, "Nodes that use the secrets in {} will pick it up within a second.", path.display());
-            if JoinedNode::exists(&ClusterConfig { secrets: Some(path.clone()), ..ClusterConfig::default() }) {
+            let config = ClusterConfig { secrets: Some(path.clone()), ..ClusterConfig::default() };
+            if JoinedNode::exists(&config) {
                 text += "The other servers accept the old token and join code until you copy admin.token to them. Then \
                          run `cloud-node code`, and repeat `client join` on each client computer.\n";
             }
@@ -148,7 +147,20 @@ pub fn list(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     Ok(text)
 }
 
-/// Waits until the nodes that use the keys in `path` have dropped their cached copy.
+fn is_retired(key: &key_ring::ClusterKeyMetadata) -> bool {
+    matches!(key.state, ClusterKeyState::Retired(_))
+}
+
+/// Makes changed keys available to the nodes, and returns the operator's next steps.
+fn publish_keys(location: &ClusterKeyLocation) -> Result<String, NodeError> {
+    match location {
+        ClusterKeyLocation::Directory(path) => Ok(apply_locally(path)),
+        ClusterKeyLocation::Bundles(out) => update_bundles(out),
+    }
+}
+
+/// Waits until the nodes that use the keys in `path` have dropped their cached copy. Returns a message for the
+/// operator.
 fn apply_locally(path: &Path) -> String {
     std::thread::sleep(KEY_CACHE_TTL);
     format!("Nodes that use the secrets in {} will pick up the change on their next image job.\n", path.display())

@@ -1,9 +1,11 @@
 //! `cloud-node migrate-images`: copies a blob directory to a bucket. The directory is only read, so nodes may be using it.
+//!
+//! A blob is a stored image file, named after its hash.
 
 use std::path::Path;
 use std::{fmt, io};
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use image_cloud_base::config::BucketUrl;
 use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::units::format::pluralize;
@@ -52,11 +54,16 @@ pub fn migrate_images(
     let contents = BlobDirectoryContents::read(source)
         .map_err(|error| NodeError::Images(format!("cannot migrate {}: {error}", source.display())))?;
     let mut report = ImageMigrationReport { copied: 0, present: 0, target: target.clone() };
-    let (mut failed, mut done, total) = (0, 0, contents.blobs.iter().map(|blob| blob.bytes).sum::<u64>());
+    let total_bytes: u64 = contents.blobs.iter().map(|blob| blob.bytes).sum();
+    let mut done_bytes = 0;
+    let mut failed = 0;
+
     let migrate = async {
-        let (bucket, contents, blobs) = (&bucket, &contents, contents.blobs.clone());
+        // Make sure that the target belongs to this cluster before writing to it.
+        let blobs = contents.blobs.clone();
         bucket.claim(contents.cluster, move || blobs).await?;
-        let copy = |blob| async move { migrate_blob(bucket, contents, blob).await.map(|outcome| (blob, outcome)) };
+
+        let copy = |blob| migrate_blob(&bucket, &contents, blob).map_ok(move |outcome| (blob, outcome));
         let mut outcomes = stream::iter(contents.blobs.clone()).map(copy).buffer_unordered(MAX_TRANSFERS);
         while let Some((blob, outcome)) = outcomes.try_next().await? {
             match outcome {
@@ -68,12 +75,13 @@ pub fn migrate_images(
                     failed += 1;
                 }
             }
-            done += blob.bytes;
-            on_progress(done, total);
+            done_bytes += blob.bytes;
+            on_progress(done_bytes, total_bytes);
         }
         io::Result::Ok(())
     };
     bucket.block_on(migrate).map_err(|error| NodeError::Images(bucket.error(error).to_string()))?;
+
     if failed > 0 {
         return Err(NodeError::Images(format!(
             "{} not copied ({} copied, {} already in {target}); hint: run this command on another node's machine, or \

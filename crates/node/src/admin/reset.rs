@@ -22,41 +22,58 @@ use crate::data_dir::{DataDir, DataDirError, TRASH_EXTENSION, delete_directory};
 pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<String, NodeError> {
     // The node may not be in the configuration, because it may have been added to a running cluster and even removed
     // since.
-    let configured = config.node(id).map(|node| node.http.clone());
+    let configured_address = config.node(id).map(|node| node.http.clone());
     let path = config.node_directory(id);
     let _lock = DataLock::shared(&config.data)?;
-    let links = describe_links(&path) + &describe_links(&path.with_extension(TRASH_EXTENSION));
+    let trash = path.with_extension(TRASH_EXTENSION);
+    let links = describe_links(&path) + &describe_links(&trash);
+
     let Some(directory) = DataDir::open_existing(&path, id)? else {
-        let has_remains =
-            [&path, &path.with_extension(TRASH_EXTENSION)].iter().any(|path| path.symlink_metadata().is_ok());
-        return match (has_remains, configured) {
-            (true, _) if !confirmed => Err(NodeError::NotConfirmed { id, path, bytes: 0 }),
-            (true, _) => Ok(delete_directory(&path).map(|()| format!("deleted {}\n{links}", path.display()))?),
-            (false, Ok(_)) => Ok(format!("{} does not exist; nothing to delete\n", path.display())),
-            (false, Err(_)) => Err(NodeError::NothingToReset { id, path }),
-        };
+        // An interrupted start or reset may have left files behind.
+        let has_leftovers = path.symlink_metadata().is_ok() || trash.symlink_metadata().is_ok();
+        if !has_leftovers {
+            return match configured_address {
+                Ok(_) => Ok(format!("{} does not exist; nothing to delete\n", path.display())),
+                Err(_) => Err(NodeError::NothingToReset { id, path }),
+            };
+        }
+        if !confirmed {
+            return Err(NodeError::NotConfirmed { id, path, bytes: 0 });
+        }
+        delete_directory(&path)?;
+        return Ok(format!("deleted {}\n{links}", path.display()));
     };
-    let address = configured.map_or_else(|_| "ADDRESS".to_owned(), |address| address.to_string());
+
     let member = directory.member();
     let bytes = directory.size_bytes()?;
     if !confirmed {
         return Err(NodeError::NotConfirmed { id, path, bytes });
     }
     directory.delete()?;
-    let next_steps = match JoinedNode::exists(config) {
-        true => format!("To rejoin, run: cloud-node join --replace {id}\nIf it was removed, omit --replace."),
-        false => format!(
-            "To rejoin, start it while the other nodes are running, then run: client members replace {id} {address}\n\
-             If it was removed from the cluster, start it with --join and run: client members add {id} {address}\n\
-             To create a new cluster, reset all nodes before starting any of them."
-        ),
+
+    let address = match configured_address {
+        Ok(address) => address.to_string(),
+        Err(_) => "ADDRESS".to_owned(),
     };
+    let next_steps = describe_how_to_rejoin(config, id, &address);
     Ok(format!(
         "deleted {} ({}, incarnation {})\n{links}The cluster no longer recognizes this node. {next_steps}\n",
         path.display(),
         format_size(bytes),
         member.incarnation
     ))
+}
+
+fn describe_how_to_rejoin(config: &ClusterConfig, id: NodeId, address: &str) -> String {
+    if JoinedNode::exists(config) {
+        format!("To rejoin, run: cloud-node join --replace {id}\nIf it was removed, omit --replace.")
+    } else {
+        format!(
+            "To rejoin, start it while the other nodes are running, then run: client members replace {id} {address}\n\
+             If it was removed from the cluster, start it with --join and run: client members add {id} {address}\n\
+             To create a new cluster, reset all nodes before starting any of them."
+        )
+    }
 }
 
 /// Deletes all of the cluster's local data: the node directories, locally generated secrets and the runner's state.
@@ -74,61 +91,89 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
     if !confirmed {
         return Err(NodeError::NotConfirmedAll { data: data.clone(), nodes: nodes.len(), bytes });
     }
-    let entries = fs::read_dir(data).map_err(|error| DataDirError::Io { what: "read", path: data.clone(), error })?;
-    let names: BTreeSet<String> = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    let (mut doomed, mut preserved, mut remains) = (Vec::<PathBuf>::new(), Vec::new(), String::new());
-    // In this order, the secrets go last.
-    for entry in names.iter().rev() {
-        let name = entry.strip_suffix(&format!(".{TRASH_EXTENSION}")).unwrap_or(entry);
-        let is_node = name.strip_prefix("node-").is_some_and(|id| id.parse::<NodeId>().is_ok());
-        if is_node || ["cluster", "cluster.new", "run"].contains(&name) {
-            remains += &describe_links(&data.join(entry));
-            doomed.push(data.join(name));
-        } else if name.starts_with("node-") || name.starts_with("old-") {
-            preserved.insert(0, data.join(entry).display().to_string());
-        }
-    }
+
+    let ResetPlan { to_delete, preserved, link_notes } = plan_reset(data)?;
     let count = format::pluralize(nodes.len() as u64, "node", "nodes");
-    let scope = if remains.is_empty() { "" } else { ", except behind symbolic links" };
-    nodes.into_iter().try_for_each(DataDir::delete)?;
-    doomed.iter().try_for_each(|path| delete_directory(path))?;
+    for node in nodes {
+        node.delete()?;
+    }
+    for path in &to_delete {
+        delete_directory(path)?;
+    }
+
+    let scope = if link_notes.is_empty() { "" } else { ", except behind symbolic links" };
+    let mut notes = link_notes;
     if !preserved.is_empty() {
         let preserved = format::format_list(preserved);
-        remains += &format!("Data preserved by `cloud-node rescue`, `create` or `join` was not deleted: {preserved}\n");
+        notes += &format!("Data preserved by `cloud-node rescue`, `create` or `join` was not deleted: {preserved}\n");
     }
     if let Some(bundle) = config.secrets.as_ref().filter(|bundle| bundle.exists()) {
-        remains += &format!("The secrets bundle was not deleted: {}\n", bundle.display());
+        notes += &format!("The secrets bundle was not deleted: {}\n", bundle.display());
     }
     Ok(format!(
         "deleted the data for {count} ({}) and the cluster secrets{scope}; the next start will create a new cluster\n\
-         {remains}{}",
+         {notes}{}",
         format_size(bytes),
         describe_blobs_left(config)
     ))
 }
 
+/// What [`reset_all`] does with the entries of the data directory.
+#[derive(Default)]
+struct ResetPlan {
+    to_delete: Vec<PathBuf>,
+    /// The paths of data that earlier commands moved aside, in alphabetical order.
+    preserved: Vec<String>,
+    /// One line for each symbolic link in the directories to delete.
+    link_notes: String,
+}
+
+fn plan_reset(data: &Path) -> Result<ResetPlan, DataDirError> {
+    let entries =
+        fs::read_dir(data).map_err(|error| DataDirError::Io { what: "read", path: data.to_owned(), error })?;
+    let names: BTreeSet<String> = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
+
+    let mut plan = ResetPlan::default();
+    // In reverse alphabetical order, the secrets in `cluster` are deleted last.
+    for entry in names.iter().rev() {
+        // `delete_directory` takes the original name, and also deletes the trash of an interrupted attempt.
+        let name = entry.strip_suffix(&format!(".{TRASH_EXTENSION}")).unwrap_or(entry);
+        let is_node = name.strip_prefix("node-").is_some_and(|id| id.parse::<NodeId>().is_ok());
+        if is_node || ["cluster", "cluster.new", "run"].contains(&name) {
+            plan.link_notes += &describe_links(&data.join(entry));
+            plan.to_delete.push(data.join(name));
+        } else if name.starts_with("node-") || name.starts_with("old-") {
+            plan.preserved.insert(0, data.join(entry).display().to_string());
+        }
+    }
+    Ok(plan)
+}
+
 /// Names the target of each symbolic link at or below `path`, because deleting a link leaves its target.
 fn describe_links(path: &Path) -> String {
-    let describe = |link: PathBuf| {
+    let mut text = String::new();
+    for link in find_links(path) {
         let target = fs::canonicalize(&link).or_else(|_| link.read_link()).unwrap_or_default();
-        format!("{} was a symbolic link, and its target was not deleted: {}\n", link.display(), target.display())
-    };
-    find_links(path).into_iter().map(describe).collect()
+        text +=
+            &format!("{} was a symbolic link, and its target was not deleted: {}\n", link.display(), target.display());
+    }
+    text
 }
 
 /// Describes the blob directory, which a reset keeps because a backup may need it and other clusters may share it.
 fn describe_blobs_left(config: &ClusterConfig) -> String {
     let directory = config.blob_directory();
-    match measure_blobs(&directory) {
-        (0, _) => String::new(),
-        (count, bytes) => format!(
-            "Stored images were not deleted: {} ({}, {}). Delete that directory unless a backup or another cluster \
-             needs it.\n",
-            directory.display(),
-            format::pluralize(count, "file", "files"),
-            format_size(bytes)
-        ),
+    let usage = measure_blobs(&directory);
+    if usage.count == 0 {
+        return String::new();
     }
+    format!(
+        "Stored images were not deleted: {} ({}, {}). Delete that directory unless a backup or another cluster \
+         needs it.\n",
+        directory.display(),
+        format::pluralize(usage.count, "file", "files"),
+        format_size(usage.bytes)
+    )
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //!
 //! The node gets a new incarnation and all other members are marked as removed. If an old disk comes back, its node is
 //! notified of its removal and cannot rejoin. The new data directory is built in a staging location and renamed into
-//! place when complete. The cluster keeps its ID, because its images are sealed under that ID, so the caller must first
+//! place when complete. The cluster keeps its ID, because its images are encrypted under that ID. The caller must first
 //! ensure that the cluster is not running anywhere else.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +24,9 @@ use super::restore_images::{BackupImageReport, BackupImages, ImageRestoreOptions
 use crate::data_dir::{DataDir, DataDirError, describe_process};
 use crate::raft::{ExportedState, RaftError};
 
+/// How many characters of the cluster ID the operator is shown.
+const SHORT_CLUSTER_ID_LENGTH: usize = 12;
+
 /// A validated plan for restarting a cluster as a single node.
 #[derive(Debug)]
 pub struct DisasterRecoveryPlan {
@@ -42,11 +45,17 @@ pub struct DisasterRecoveryPlan {
 enum DisasterRecoverySource {
     Backup {
         created_unix_ms: u64,
-        /// Source and destination of the secrets to copy, or `None` if the node already has secrets.
+        /// Source and destination of the secrets to copy, or `None` if the node's own are left unchanged.
         secrets: Option<(PathBuf, PathBuf)>,
     },
     /// The node's existing data directory, with its lock held.
     Disk(DataDir),
+}
+
+/// Another node of the cluster whose data is on this machine.
+struct LocalPeer {
+    member: MemberId,
+    replica: ExportedState,
 }
 
 /// Like [`check_backup`] with the default configuration, but returns a single text.
@@ -71,9 +80,9 @@ pub fn check_backup(
 ) -> Result<(String, BackupImageReport), NodeError> {
     let (metadata, state, images) = open_backup(file, config)?;
     check_keys(&metadata.keys, secrets)?;
-    let images = images.verify(options)?;
+    let report = images.verify(options)?;
     let nodes: Vec<String> = state.members.keys().map(|member| member.node.to_string()).collect();
-    let verdict = match images {
+    let verdict = match report {
         BackupImageReport { damage: Some(_), .. } => "has an intact ledger",
         BackupImageReport { in_directory: 0, missing: 0, .. } => "is intact",
         _ => "is intact, but lacks images",
@@ -86,7 +95,7 @@ pub fn check_backup(
         nodes.join(", "),
         secrets.display()
     );
-    Ok((summary, images))
+    Ok((summary, report))
 }
 
 /// Copies the images of a backup to this machine's blob directory, and leaves the nodes' data unchanged. The nodes may
@@ -111,12 +120,15 @@ fn open_backup(
     config: &ClusterConfig,
 ) -> Result<(BackupMetadata, ExportedState, BackupImages), NodeError> {
     let BackupFile { metadata, state, blobs: reader } = BackupFile::open(file)?;
-    let (cluster, version) = (metadata.cluster, state.state().cluster_version());
-    Ok((
-        metadata,
-        state,
-        BackupImages { reader, root: config.blob_directory(), bucket: config.blob_bucket()?, cluster, version },
-    ))
+    let version = state.state().cluster_version();
+    let images = BackupImages {
+        reader,
+        root: config.blob_directory(),
+        bucket: config.blob_bucket()?,
+        cluster: metadata.cluster,
+        version,
+    };
+    Ok((metadata, state, images))
 }
 
 impl DisasterRecoveryPlan {
@@ -128,32 +140,36 @@ impl DisasterRecoveryPlan {
         config: &ClusterConfig,
         secrets: &Path,
     ) -> Result<DisasterRecoveryPlan, NodeError> {
-        let (description, replica, images) = open_backup(file, config)?;
-        check_keys(&description.keys, secrets)?;
+        let (metadata, replica, images) = open_backup(file, config)?;
+        check_keys(&metadata.keys, secrets)?;
+
         let local_secrets = config.secrets_directory();
+        // Local secrets that share a key with `secrets` belong to the same cluster, so the two are merged. Unrelated
+        // local secrets are left unchanged, so they must already contain the backup's keys.
         let has_local_secrets = local_secrets.join(CLUSTER_KEY_FILE).exists();
-        // The rings of one cluster share a key, and are merged.
-        let is_same_cluster = has_local_secrets && !known_keys(secrets)?.is_disjoint(&known_keys(&local_secrets)?);
-        if has_local_secrets && !is_same_cluster {
-            check_keys(&description.keys, &local_secrets).map_err(|error| match error {
+        let has_unrelated_secrets = has_local_secrets && known_keys(secrets)?.is_disjoint(&known_keys(&local_secrets)?);
+        if has_unrelated_secrets {
+            check_keys(&metadata.keys, &local_secrets).map_err(|error| match error {
                 NodeError::SoleMember(DisasterRecoveryError::MissingKey { path, key }) => {
                     DisasterRecoveryError::ForeignSecrets { path, key }.into()
                 }
                 error => error,
             })?;
         }
+
         let path = config.node_directory(id);
         if DataDir::open_existing(&path, id)?.is_some() {
             return Err(DisasterRecoveryError::HasData { path, id }.into());
         }
         let addresses = resolve_addresses(id, config, &replica.members)?;
-        let secrets = (!has_local_secrets || is_same_cluster).then(|| (secrets.to_owned(), local_secrets));
-        let source = DisasterRecoverySource::Backup { created_unix_ms: description.made_unix_ms, secrets };
+        let secrets_to_copy = if has_unrelated_secrets { None } else { Some((secrets.to_owned(), local_secrets)) };
+        let source =
+            DisasterRecoverySource::Backup { created_unix_ms: metadata.made_unix_ms, secrets: secrets_to_copy };
         Ok(DisasterRecoveryPlan {
             node: id,
             addresses,
             path,
-            cluster: description.cluster,
+            cluster: metadata.cluster,
             replica,
             source,
             images: Some(images),
@@ -197,25 +213,25 @@ impl DisasterRecoveryPlan {
         match &self.source {
             DisasterRecoverySource::Backup { .. } => self.check_backup_is_newest(peers)?,
             DisasterRecoverySource::Disk(directory) => {
-                self.check_rescue_is_safe(directory.member(), directory.stale_data()?.is_none(), peers)?;
+                let is_current = directory.stale_data()?.is_none();
+                self.check_rescue_is_safe(directory.member(), is_current, peers)?;
             }
         }
         Ok(())
     }
 
     /// Loads the state of the cluster's other nodes on this machine, skipping corrupt and stale ones.
-    async fn load_local_peers(&self, config: &ClusterConfig) -> Result<Vec<(MemberId, ExportedState)>, NodeError> {
+    async fn load_local_peers(&self, config: &ClusterConfig) -> Result<Vec<LocalPeer>, NodeError> {
         let mut peers = Vec::new();
         let read_error = |source| DisasterRecoveryError::Unreadable { path: config.data.clone(), source };
-        for (id, path) in config.node_directories().map_err(read_error)?.into_iter().filter(|(id, _)| *id != self.node)
-        {
+        for (id, path) in config.node_directories().map_err(read_error)? {
+            if id == self.node {
+                continue;
+            }
             let directory = match DataDir::open_existing(&path, id) {
                 Ok(Some(directory)) => directory,
                 // This member is running. It did not respond to the earlier check, but could at any moment.
-                Err(DataDirError::AlreadyRunning { pid, .. })
-                    if DataDir::member_at(&path, id)
-                        .is_some_and(|member| self.former_members().contains_key(&member)) =>
-                {
+                Err(DataDirError::AlreadyRunning { pid, .. }) if self.belongs_to_former_member(&path, id) => {
                     let nodes = format!("node {id} is running on this machine as {}", describe_process(&pid));
                     return Err(DisasterRecoveryError::Lives { nodes }.into());
                 }
@@ -224,29 +240,32 @@ impl DisasterRecoveryPlan {
                 // Skip directories without usable data of this cluster.
                 _ => continue,
             };
-            if let (Ok(None), Ok(replica)) =
-                (directory.stale_data(), ExportedState::load_offline(directory.member(), &directory.raft()).await)
-                && replica.cluster_id() == Some(self.cluster)
-            {
-                peers.push((directory.member(), replica));
+            let member = directory.member();
+            let is_current = matches!(directory.stale_data(), Ok(None));
+            let Ok(replica) = ExportedState::load_offline(member, &directory.raft()).await else { continue };
+            if is_current && replica.cluster_id() == Some(self.cluster) {
+                peers.push(LocalPeer { member, replica });
             }
         }
         Ok(peers)
     }
 
+    fn belongs_to_former_member(&self, directory: &Path, id: NodeId) -> bool {
+        DataDir::member_at(directory, id).is_some_and(|member| self.former_members().contains_key(&member))
+    }
+
     /// Rejects the backup if a local node's data is at least as recent.
-    fn check_backup_is_newest(&self, mut peers: Vec<(MemberId, ExportedState)>) -> Result<(), DisasterRecoveryError> {
+    fn check_backup_is_newest(&self, mut peers: Vec<LocalPeer>) -> Result<(), DisasterRecoveryError> {
         // Log positions are comparable only for members known to the backup. Any other member's log may have diverged,
         // so treat it as newer.
-        let is_known = |member: &MemberId| {
-            self.former_members().contains_key(member)
-                || self.replica.state().removed().any(|removed| removed == *member)
-        };
-        peers.retain(|(member, replica)| !is_known(member) || replica.position >= self.replica.position);
-        match peers.is_empty() {
-            true => Ok(()),
-            false => Err(DisasterRecoveryError::NewerThanBackup { nodes: format_node_ids(&peers) }),
+        peers.retain(|peer| {
+            let is_known = self.former_members().contains_key(&peer.member) || has_removed(&self.replica, peer.member);
+            !is_known || peer.replica.position >= self.replica.position
+        });
+        if !peers.is_empty() {
+            return Err(DisasterRecoveryError::NewerThanBackup { nodes: format_node_ids(&peers) });
         }
+        Ok(())
     }
 
     /// Rejects a rescue if a majority is still available or a local node has a more recent log. `is_current` is false
@@ -255,26 +274,33 @@ impl DisasterRecoveryPlan {
         &self,
         local_member: MemberId,
         is_current: bool,
-        mut peers: Vec<(MemberId, ExportedState)>,
+        mut peers: Vec<LocalPeer>,
     ) -> Result<(), DisasterRecoveryError> {
-        let (id, voters) = (self.node, &self.replica.voters);
-        let has_removed = |replica: &ExportedState| replica.state().removed().any(|removed| removed == local_member);
-        if let Some((successor, _)) = peers.iter().find(|(_, replica)| has_removed(replica)) {
-            return Err(DisasterRecoveryError::WentOn { heir: successor.node, id });
+        let id = self.node;
+        let voters = &self.replica.voters;
+        if let Some(successor) = peers.iter().find(|peer| has_removed(&peer.replica, local_member)) {
+            return Err(DisasterRecoveryError::WentOn { heir: successor.member.node, id });
         }
         if *voters == BTreeSet::from([local_member]) {
             return Err(DisasterRecoveryError::IsAlone { id });
         }
-        peers.retain(|(member, _)| voters.contains(member));
-        if peers.len() + usize::from(is_current && voters.contains(&local_member)) >= majority(voters.len()) {
+
+        peers.retain(|peer| voters.contains(&peer.member));
+        let mut available_voters = peers.len();
+        if is_current && voters.contains(&local_member) {
+            available_voters += 1;
+        }
+        if available_voters >= majority(voters.len()) {
             return Err(DisasterRecoveryError::MajorityIsHere { nodes: format_node_ids(&peers), id });
         }
-        match peers.iter().max_by_key(|(_, replica)| replica.position) {
-            Some((member, ExportedState { position, .. })) if *position > self.replica.position => {
-                Err(DisasterRecoveryError::NewerHere { newer: member.node, position: *position, id })
-            }
-            _ => Ok(()),
+
+        if let Some(newest) = peers.iter().max_by_key(|peer| peer.replica.position)
+            && newest.replica.position > self.replica.position
+        {
+            let position = newest.replica.position;
+            return Err(DisasterRecoveryError::NewerHere { newer: newest.member.node, position, id });
         }
+        Ok(())
     }
 
     pub fn cluster(&self) -> ClusterId {
@@ -291,16 +317,19 @@ impl DisasterRecoveryPlan {
     /// # Errors
     /// Fails if a file cannot be read.
     pub fn describe(&self) -> Result<String, NodeError> {
-        let ExportedState { position, .. } = self.replica;
-        let (node, ledger) = (self.node, self.replica.ledger());
-        let (cluster, contents) = (&self.cluster.to_string()[..12], ledger.record_counts().summary());
+        let node = self.node;
+        let ledger = self.replica.ledger();
+        let cluster = &self.cluster.to_string()[..SHORT_CLUSTER_ID_LENGTH];
+        let contents = ledger.record_counts().summary();
         let origin = match &self.source {
             DisasterRecoverySource::Backup { created_unix_ms, .. } => {
                 format!("from the backup taken {}", format_local(*created_unix_ms))
             }
             DisasterRecoverySource::Disk(directory) => {
                 let stale_note = if directory.stale_data()?.is_some() { " (stale data)" } else { "" };
-                let (path, date) = (self.path.display(), format_local(ledger.date().0));
+                let path = self.path.display();
+                let position = self.replica.position;
+                let date = format_local(ledger.date().0);
                 format!("from {path}{stale_note}, with the log ending at {position} on {date}")
             }
         };
@@ -316,7 +345,8 @@ impl DisasterRecoveryPlan {
         &mut self,
         options: &ImageRestoreOptions<'_>,
     ) -> Result<Option<BackupImageReport>, NodeError> {
-        self.images.take().map(|images| images.restore(options)).transpose()
+        let Some(images) = self.images.take() else { return Ok(None) };
+        Ok(Some(images.restore(options)?))
     }
 
     /// Creates the data directory from which the node starts as the only member. An existing directory is preserved
@@ -329,6 +359,7 @@ impl DisasterRecoveryPlan {
         if let DisasterRecoverySource::Backup { secrets: Some((backup_secrets, destination)), .. } = &self.source {
             secrets::restore_backup(backup_secrets, destination)?;
         }
+
         let extension = match &self.source {
             DisasterRecoverySource::Backup { .. } => "new".to_owned(),
             // After the swap below, the old directory has this name.
@@ -338,18 +369,29 @@ impl DisasterRecoveryPlan {
         let addresses = MemberAddresses { since_unix_ms: Some(unix_millis()), ..self.addresses };
         directory.set_cluster_version(self.replica.state().cluster_version())?;
         self.replica.restore_as_sole_member(directory.member(), addresses, &directory.raft()).await?;
+
         match &self.source {
-            DisasterRecoverySource::Backup { .. } => directory.rename(&self.path).map(|()| None),
-            DisasterRecoverySource::Disk(old) => directory.swap_names(old).map(|()| Some(directory.path().to_owned())),
+            DisasterRecoverySource::Backup { .. } => {
+                directory.rename(&self.path)?;
+                Ok(None)
+            }
+            DisasterRecoverySource::Disk(old) => {
+                directory.swap_names(old)?;
+                Ok(Some(directory.path().to_owned()))
+            }
         }
-        .map_err(NodeError::from)
     }
 }
 
+/// Whether `replica` records that `member` was removed from the cluster.
+fn has_removed(replica: &ExportedState, member: MemberId) -> bool {
+    replica.state().removed().any(|removed| removed == member)
+}
+
 /// Returns e.g. `node 1` or `nodes 1 and 2`.
-fn format_node_ids(peers: &[(MemberId, ExportedState)]) -> String {
+fn format_node_ids(peers: &[LocalPeer]) -> String {
     let noun = if peers.len() == 1 { "node" } else { "nodes" };
-    format!("{noun} {}", format::format_list(peers.iter().map(|(member, _)| member.node)))
+    format!("{noun} {}", format::format_list(peers.iter().map(|peer| peer.member.node)))
 }
 
 /// Checks that the secrets contain every required key. Keys retired since the backup are accepted, because the secrets
@@ -380,11 +422,14 @@ fn resolve_addresses(
 ) -> Result<MemberAddresses, NodeError> {
     let configured = config.node(id).map(ConfiguredNode::addresses);
     let previous = members.iter().find(|(member, _)| member.node == id).map(|(_, addresses)| addresses.clone());
-    match (configured, previous) {
-        (_, Some(addresses)) if !config.has_explicit_nodes() => Ok(addresses),
-        (Ok(addresses), _) if !addresses.http.is_unspecified() => Ok(addresses),
-        (_, Some(addresses)) => Ok(addresses),
-        (Ok(addresses), None) => Err(NodeError::FoundNowhere { address: addresses.http }),
-        (Err(error), None) => Err(NodeError::Config(error)),
+    let usable_configured = match configured {
+        Ok(addresses) if addresses.http.is_unspecified() => Err(NodeError::FoundNowhere { address: addresses.http }),
+        Ok(addresses) => Ok(addresses),
+        Err(error) => Err(NodeError::Config(error)),
+    };
+    let Some(previous) = previous else { return usable_configured };
+    if !config.has_explicit_nodes() {
+        return Ok(previous);
     }
+    Ok(usable_configured.unwrap_or(previous))
 }

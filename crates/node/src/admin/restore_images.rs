@@ -1,4 +1,6 @@
 //! Verifies or restores the blobs of a backup, and counts the referenced blobs that a restored cluster would lack.
+//!
+//! A blob is a stored image file, named after its hash. The ledger (the replicated state) only references blobs.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -52,23 +54,27 @@ pub struct BackupImageReport {
 impl BackupImageReport {
     /// Returns a warning for each reason why the backup alone cannot restore every image.
     pub fn warnings(&self) -> Vec<String> {
-        let (directory, files) = (self.directory.display(), |count| pluralize(count, "image file", "image files"));
-        let damage = self.damage.iter().map(|damage| format!("the backup is damaged: {damage}"));
-        let missing = (self.missing > 0).then(|| {
-            format!(
+        let directory = self.directory.display();
+        let files = |count| pluralize(count, "image file", "image files");
+        let mut warnings = Vec::new();
+        if let Some(damage) = &self.damage {
+            warnings.push(format!("the backup is damaged: {damage}"));
+        }
+        if self.missing > 0 {
+            warnings.push(format!(
                 "the backup and {directory} both lack {}, which recipients cannot open after a restore; hint: copy \
                  another node's `kept` directory there, or use a backup created with `client backup --with-images`",
                 files(self.missing)
-            )
-        });
-        let omitted = (self.in_directory > 0).then(|| {
-            format!(
+            ));
+        }
+        if self.in_directory > 0 {
+            warnings.push(format!(
                 "the backup omits {} stored in {directory}; hint: keep that directory, or create a complete backup \
                  with `client backup --with-images`",
                 files(self.in_directory)
-            )
-        });
-        damage.chain(missing).chain(omitted).collect()
+            ));
+        }
+        warnings
     }
 }
 
@@ -105,7 +111,8 @@ impl BackupImages {
             return self.verify(options);
         }
         if let Some(url) = &self.bucket {
-            let (bucket, referenced) = (Bucket::connect(url)?, self.reader.referenced.clone());
+            let bucket = Bucket::connect(url)?;
+            let referenced = self.reader.referenced.clone();
             let claim = bucket.claim(self.cluster, move || referenced);
             bucket.block_on(claim).map_err(|error| bucket_error(url, &error))?;
             return self.read_all(options, |reader, blob| {
@@ -114,6 +121,7 @@ impl BackupImages {
                 bucket.block_on(writer.finish()).map_err(BlobCopyError::Write)
             });
         }
+
         let path = self.root.clone();
         let write_error = |source| DisasterRecoveryError::ImagesUnwritable { path: path.clone(), source };
         let directory = claim_blob_directory(&self.root, self.cluster, self.version, &self.reader.referenced)
@@ -123,15 +131,18 @@ impl BackupImages {
         Ok(report)
     }
 
+    /// Calls `copy` for each blob in the backup, then looks for other referenced blobs in the directory or bucket.
     fn read_all(
         self,
         options: &ImageRestoreOptions<'_>,
         copy: impl Fn(&mut BackupBlobReader, BlobRef) -> Result<(), BlobCopyError>,
     ) -> Result<BackupImageReport, NodeError> {
         let BackupImages { mut reader, root, bucket, cluster, .. } = self;
+        // The referenced blobs that have not been found intact in the backup.
         let mut absent = std::mem::take(&mut reader.referenced);
         let total_bytes = absent.iter().map(|blob| blob.bytes).fold(0, u64::saturating_add);
-        let (mut in_backup, mut corrupt, mut bytes_read) = (0, 0, 0);
+        let mut counts = BlobCounts { referenced: absent.len() as u64, intact: 0, corrupt: 0 };
+        let mut bytes_read = 0;
         let read_error = loop {
             let blob = match reader.next_blob() {
                 Ok(Some(blob)) => blob,
@@ -139,8 +150,13 @@ impl BackupImages {
                 Err(error) => break Some(error),
             };
             match copy(&mut reader, blob) {
-                Ok(()) => in_backup += u64::from(absent.remove(&blob)),
-                Err(BlobCopyError::Corrupt) => corrupt += 1,
+                Ok(()) => {
+                    let was_needed = absent.remove(&blob);
+                    if was_needed {
+                        counts.intact += 1;
+                    }
+                }
+                Err(BlobCopyError::Corrupt) => counts.corrupt += 1,
                 Err(BlobCopyError::Read(error)) => break Some(error),
                 Err(BlobCopyError::Write(source)) => {
                     return Err(match &bucket {
@@ -153,39 +169,67 @@ impl BackupImages {
             (options.on_progress)(bytes_read, total_bytes);
         };
 
-        let path = reader.path;
-        let ending = match read_error {
-            Some(error) if error.kind() == ErrorKind::UnexpectedEof => Some("the file is truncated".to_owned()),
-            Some(error) if is_damage(&error) => Some("the rest of the file is corrupt".to_owned()),
-            Some(error) if options.skip_damaged => Some(format!("the rest of the file is unreadable: {error}")),
-            Some(source) => return Err(DisasterRecoveryError::Unreadable { path, source }.into()),
-            None => None,
+        let damage = check_damage(reader.path, &counts, read_error, options)?;
+        let in_directory = match &bucket {
+            Some(url) => count_in_bucket(url, &absent)?,
+            None => count_on_disk(&root, cluster, &absent),
         };
-        let corruption = (corrupt > 0).then(|| pluralize(corrupt, "image file is corrupt", "image files are corrupt"));
-        let faults: Vec<String> = corruption.into_iter().chain(ending).collect();
-        let damage = (!faults.is_empty()).then(|| {
-            format!(
-                "{}, leaving {in_backup} of {} image files intact",
-                faults.join(" and "),
-                in_backup + absent.len() as u64
-            )
-        });
-        if let Some(what) = damage.clone().filter(|_| !options.skip_damaged) {
-            return Err(DisasterRecoveryError::ImagesDamaged { path, what }.into());
-        }
-
-        let directories = blob_search_path(&root, cluster);
-        let has_copy = |directory: &Path, blob: &BlobRef| {
-            directory.join(blob.hash.to_string()).metadata().is_ok_and(|metadata| metadata.len() == blob.bytes)
-        };
-        let is_on_disk = |blob: &&BlobRef| directories.iter().any(|directory| has_copy(directory, blob));
-        let (in_directory, directory) = match &bucket {
-            Some(url) => (count_in_bucket(url, &absent)?, url.to_string().into()),
-            None => (absent.iter().filter(is_on_disk).count() as u64, root),
-        };
+        let directory = bucket.map_or(root, |url| url.to_string().into());
         let missing = absent.len() as u64 - in_directory;
-        Ok(BackupImageReport { in_backup, in_directory, missing, directory, damage })
+        Ok(BackupImageReport { in_backup: counts.intact, in_directory, missing, directory, damage })
     }
+}
+
+/// How many blobs a backup references, and how many were read from it.
+struct BlobCounts {
+    referenced: u64,
+    intact: u64,
+    corrupt: u64,
+}
+
+/// Describes the damage to the backup at `path`, if any. Damage is an error unless `options` allow skipping it.
+fn check_damage(
+    path: PathBuf,
+    counts: &BlobCounts,
+    read_error: Option<io::Error>,
+    options: &ImageRestoreOptions<'_>,
+) -> Result<Option<String>, DisasterRecoveryError> {
+    let mut faults = Vec::new();
+    if counts.corrupt > 0 {
+        faults.push(pluralize(counts.corrupt, "image file is corrupt", "image files are corrupt"));
+    }
+    if let Some(error) = read_error {
+        if error.kind() == ErrorKind::UnexpectedEof {
+            faults.push("the file is truncated".to_owned());
+        } else if is_damage(&error) {
+            faults.push("the rest of the file is corrupt".to_owned());
+        } else if options.skip_damaged {
+            faults.push(format!("the rest of the file is unreadable: {error}"));
+        } else {
+            return Err(DisasterRecoveryError::Unreadable { path, source: error });
+        }
+    }
+    if faults.is_empty() {
+        return Ok(None);
+    }
+
+    let damage =
+        format!("{}, leaving {} of {} image files intact", faults.join(" and "), counts.intact, counts.referenced);
+    if !options.skip_damaged {
+        return Err(DisasterRecoveryError::ImagesDamaged { path, what: damage });
+    }
+    Ok(Some(damage))
+}
+
+fn count_on_disk(root: &Path, cluster: ClusterId, blobs: &BTreeSet<BlobRef>) -> u64 {
+    let directories = blob_search_path(root, cluster);
+    let on_disk = blobs.iter().filter(|blob| directories.iter().any(|directory| has_copy(directory, blob)));
+    on_disk.count() as u64
+}
+
+/// Whether `directory` has a file with the blob's name and size.
+fn has_copy(directory: &Path, blob: &BlobRef) -> bool {
+    directory.join(blob.hash.to_string()).metadata().is_ok_and(|metadata| metadata.len() == blob.bytes)
 }
 
 fn count_in_bucket(url: &BucketUrl, blobs: &BTreeSet<BlobRef>) -> Result<u64, NodeError> {
@@ -204,10 +248,14 @@ fn bucket_error(url: &BucketUrl, error: &io::Error) -> NodeError {
 
 /// Writes the current blob under its name, replacing any existing copy, which may be corrupt.
 fn write_blob(reader: &mut BackupBlobReader, blob: BlobRef, directory: &Path) -> Result<(), BlobCopyError> {
+    // The callback can only return an `io::Error`, so it saves the real error here and aborts with a placeholder.
     let mut copy_error = None;
     let result = replace_file_with(&directory.join(blob.hash.to_string()), Staging::Shared, |file| {
-        copy_error = reader.copy_content(blob, file).err();
-        copy_error.as_ref().map_or(Ok(()), |_| Err(io::ErrorKind::Other.into()))
+        if let Err(error) = reader.copy_content(blob, file) {
+            copy_error = Some(error);
+            return Err(ErrorKind::Other.into());
+        }
+        Ok(())
     });
     result.map_err(|error| copy_error.unwrap_or(BlobCopyError::Write(error)))
 }

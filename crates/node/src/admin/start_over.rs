@@ -1,4 +1,5 @@
-//! Makes room for a new cluster in the data directory, without deleting the old one.
+//! Makes room for a new cluster in the data directory, without deleting the old one, which moves to a subdirectory
+//! named `old-N`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,16 +22,22 @@ pub struct StoppedCluster<'a> {
 }
 
 impl<'a> StoppedCluster<'a> {
+    /// Locks the data directory, and the directory of each node in it.
+    ///
     /// # Errors
     /// Fails if the data directory is in use, or a node's directory is damaged.
     pub fn open(config: &'a ClusterConfig) -> Result<Self, NodeError> {
-        let lock = DataLock::exclusive(&config.data);
-        // The error for a running node is the better one, because it names the process.
+        // A failure to lock is reported last. If a node is running, the error from the node's own directory is more
+        // useful, because it names the process.
+        let lock_result = DataLock::exclusive(&config.data);
         let mut nodes = Vec::new();
         for (id, path) in config.node_directories().map_err(NodeError::system)? {
-            nodes.extend(DataDir::open_existing(&path, id)?);
+            if let Some(directory) = DataDir::open_existing(&path, id)? {
+                nodes.push(directory);
+            }
         }
-        Ok(StoppedCluster { config, nodes, lock: lock? })
+        let lock = lock_result?;
+        Ok(StoppedCluster { config, nodes, lock })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -42,14 +49,22 @@ impl<'a> StoppedCluster<'a> {
         self.nodes.iter().map(DataDir::member).collect()
     }
 
-    /// Whether other computers may depend on it, because it has members there or stores shared images.
+    /// Whether other computers may depend on this cluster, because it has members there or stores shared images. Also
+    /// true if the data directory alone cannot rule that out.
     pub fn may_be_needed(&self) -> bool {
-        JoinedNode::exists(self.config)
-            || self.config.data.join("link-address").exists()
-            || self.config.blob_directory() != self.config.data.join("kept")
-            || !self.config.secrets_directory().exists()
-            || !matches!(self.config.blob_bucket(), Ok(None))
-            || measure_blobs(&self.config.blob_directory()).0 > 0
+        let config = self.config;
+        if JoinedNode::exists(config) {
+            return true;
+        }
+        let has_public_share_links = config.data.join("link-address").exists();
+        let has_custom_blob_directory = config.blob_directory() != config.data.join("kept");
+        if has_public_share_links || has_custom_blob_directory || !config.secrets_directory().exists() {
+            return true;
+        }
+        match config.blob_bucket() {
+            Ok(None) => measure_blobs(&config.blob_directory()).count > 0,
+            Ok(Some(_)) | Err(_) => true,
+        }
     }
 
     /// Moves the cluster to a new subdirectory, which is a complete data directory, and returns its path.
@@ -58,15 +73,16 @@ impl<'a> StoppedCluster<'a> {
     /// Fails on an I/O error, after moving the files back.
     pub fn move_aside(&mut self) -> Result<PathBuf, NodeError> {
         let data = &self.config.data;
-        // The images come first, because they may be a mount point. The secrets mark the directory as occupied.
-        let mut paths = ["kept", "run", "link-address", "Caddyfile"].map(|name| data.join(name)).to_vec();
-        // This releases the nodes' own locks, without which Windows renames nothing.
+        // Release the nodes' own locks, because Windows cannot rename a directory that contains an open file.
         self.nodes.clear();
-        paths.extend(
-            self.config.node_directories().map_err(NodeError::system)?.into_values().chain([data.join("cluster")]),
-        );
-        let is_fragile = |link: &PathBuf| !link.exists() || link.read_link().is_ok_and(|target| target.is_relative());
-        if let Some(link) = paths.iter().flat_map(|path| find_links(path)).find(is_fragile) {
+        let node_directories = self.config.node_directories().map_err(NodeError::system)?;
+
+        // The images in `kept` move first, because they may be a mount point, which cannot be renamed. The secrets in
+        // `cluster` move last, because they mark the target as complete.
+        let mut paths = ["kept", "run", "link-address", "Caddyfile"].map(|name| data.join(name)).to_vec();
+        paths.extend(node_directories.into_values());
+        paths.push(data.join("cluster"));
+        if let Some(link) = paths.iter().flat_map(|path| find_links(path)).find(|link| is_dangling_or_relative(link)) {
             return Err(NodeError::System(format!(
                 "cannot move {}, a symbolic link whose target is relative or missing; hint: make it absolute and connect \
                  its disk, or run this command in another directory",
@@ -74,23 +90,57 @@ impl<'a> StoppedCluster<'a> {
             )));
         }
         paths.retain(|path| path.exists());
-        let inside = |directory: &Path, path: &Path| directory.join(path.file_name().unwrap_or_default());
-        // This also completes the directory of an attempt that was killed.
-        let is_free =
-            |old: &PathBuf| !old.join("cluster").exists() && paths.iter().all(|path| !inside(old, path).exists());
-        let target = (1..u32::MAX).map(|number| data.join(format!("old-{number}"))).find(is_free).unwrap_or_default();
-        let move_all = || -> io::Result<()> {
-            create_directory(&target)?;
-            paths.iter().try_for_each(|path| rename(path, &inside(&target, path)))?;
-            sync_directory(&target).and_then(|()| sync_directory(data))
-        };
-        let Err(error) = move_all() else { return Ok(target) };
-        paths.iter().filter(|path| !path.exists()).for_each(|path| drop(rename(&inside(&target, path), path)));
-        Err(NodeError::System(format!(
-            "cannot move the previous cluster to {}: {error}; hint: run this command in another directory",
-            target.display()
-        )))
+
+        let target = choose_target(data, &paths);
+        if let Err(error) = move_all(&paths, data, &target) {
+            move_back(&paths, &target);
+            return Err(NodeError::System(format!(
+                "cannot move the previous cluster to {}: {error}; hint: run this command in another directory",
+                target.display()
+            )));
+        }
+        Ok(target)
     }
+}
+
+fn is_dangling_or_relative(link: &Path) -> bool {
+    !link.exists() || link.read_link().is_ok_and(|target| target.is_relative())
+}
+
+/// Returns the first `old-N` directory that can take `paths`. This may be the incomplete target of an interrupted move,
+/// so that the old cluster's files stay together.
+fn choose_target(data: &Path, paths: &[PathBuf]) -> PathBuf {
+    let mut candidates = (1..u32::MAX).map(|number| data.join(format!("old-{number}")));
+    candidates.find(|target| can_take(target, paths)).unwrap_or_default()
+}
+
+fn can_take(target: &Path, paths: &[PathBuf]) -> bool {
+    let is_complete = target.join("cluster").exists();
+    !is_complete && paths.iter().all(|path| !moved_path(path, target).exists())
+}
+
+/// Durably moves `paths` from the directory `source` into the directory `target`.
+fn move_all(paths: &[PathBuf], source: &Path, target: &Path) -> io::Result<()> {
+    create_directory(target)?;
+    for path in paths {
+        rename(path, &moved_path(path, target))?;
+    }
+    sync_directory(target)?;
+    sync_directory(source)
+}
+
+/// Undoes a failed [`move_all`] as far as possible.
+fn move_back(paths: &[PathBuf], target: &Path) {
+    for path in paths {
+        if !path.exists() {
+            let _ = rename(&moved_path(path, target), path);
+        }
+    }
+}
+
+/// Returns where `path` is after moving into the directory `target`.
+fn moved_path(path: &Path, target: &Path) -> PathBuf {
+    target.join(path.file_name().unwrap_or_default())
 }
 
 /// Returns the symbolic links at or below `path`, without following them.
@@ -98,18 +148,33 @@ pub(super) fn find_links(path: &Path) -> Vec<PathBuf> {
     if path.is_symlink() {
         return vec![path.to_owned()];
     }
-    std::fs::read_dir(path).into_iter().flatten().flatten().flat_map(|entry| find_links(&entry.path())).collect()
+    let Ok(entries) = std::fs::read_dir(path) else { return Vec::new() };
+    entries.flatten().flat_map(|entry| find_links(&entry.path())).collect()
 }
 
-/// Returns the number and total size of the blobs in a directory and its subdirectories.
-pub(super) fn measure_blobs(directory: &Path) -> (u64, u64) {
-    let measure = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => measure_blobs(&entry.path()),
-        Ok(metadata) if entry.file_name().to_string_lossy().parse::<FileHash>().is_ok() => (1, metadata.len()),
-        _ => (0, 0),
-    };
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.map(measure).fold((0, 0), |total, entry| (total.0 + entry.0, total.1 + entry.1))
+/// The number and total size of blobs, which are stored image files named after their hash.
+#[derive(Default)]
+pub(super) struct BlobUsage {
+    pub count: u64,
+    pub bytes: u64,
+}
+
+/// Measures the blobs in a directory and its subdirectories, skipping unreadable entries.
+pub(super) fn measure_blobs(directory: &Path) -> BlobUsage {
+    let mut usage = BlobUsage::default();
+    let Ok(entries) = std::fs::read_dir(directory) else { return usage };
+    for entry in entries.flatten() {
+        let Ok(metadata) = entry.metadata() else { continue };
+        if metadata.is_dir() {
+            let nested = measure_blobs(&entry.path());
+            usage.count += nested.count;
+            usage.bytes += nested.bytes;
+        } else if entry.file_name().to_string_lossy().parse::<FileHash>().is_ok() {
+            usage.count += 1;
+            usage.bytes += metadata.len();
+        }
+    }
+    usage
 }
 
 #[cfg(test)]

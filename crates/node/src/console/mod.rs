@@ -19,6 +19,9 @@ use parking_lot::Mutex;
 
 use self::activity::Activity;
 
+const TIME_WIDTH: usize = "HH:MM:SS".len();
+const DEFAULT_COLUMNS: usize = 80;
+
 pub static IS_TERMINAL: AtomicBool = AtomicBool::new(false);
 static ACTIVITY: LazyLock<Mutex<Activity>> = LazyLock::new(Mutex::default);
 
@@ -39,21 +42,31 @@ pub(crate) use detail;
 /// Formats a record with a short time, and without the node's own name. The logger strips the colors if necessary.
 pub fn format_record(record: &Record<'_>) -> String {
     let message = split_hints(record.args());
-    let is_own_name =
-        |name: &str| name.starts_with("node ") && name.split(' ').nth(2).is_none_or(|word| word == "term");
-    let message = message.split_once(": ").filter(|(name, _)| is_own_name(name)).map_or(&*message, |(_, rest)| rest);
+    let message = strip_node_prefix(&message);
     let (label, style) = match record.level() {
         Level::Error => ("error: ", AnsiColor::Red.on_default()),
         Level::Warn => ("warning: ", AnsiColor::Yellow.on_default()),
         _ => ("", Style::new()),
     };
-    let (time, dimmed) = (format_local_time(unix_millis()), Style::new().dimmed());
-    let lines = narration::align(&time[..8], &format!("{label}{message}"), terminal_width().map_or(80, usize::from));
-    let (time, text) = lines.split_at_checked(8).unwrap_or_default();
+    let full_time = format_local_time(unix_millis());
+    let columns = terminal_width().map_or(DEFAULT_COLUMNS, usize::from);
+    let lines = narration::align(&full_time[..TIME_WIDTH], &format!("{label}{message}"), columns);
+
+    // Colors are added after the alignment, so that their escape codes do not count as columns.
+    let (time, text) = lines.split_at_checked(TIME_WIDTH).unwrap_or_default();
+    let dimmed = Style::new().dimmed();
     format!("{dimmed}{time}{dimmed:#}{style}{text}{style:#}")
 }
 
-/// Shows one of `node`'s events, unless the actor's narrator says the same.
+/// Removes a prefix such as `node 1: ` or `node 1 term 3: `, but not one that says more, such as `node 1 failed: `.
+fn strip_node_prefix(message: &str) -> &str {
+    let Some((prefix, rest)) = message.split_once(": ") else { return message };
+    let word_after_id = prefix.split(' ').nth(2);
+    let is_node_name = prefix.starts_with("node ") && matches!(word_after_id, None | Some("term"));
+    if is_node_name { rest } else { message }
+}
+
+/// Shows one of `node`'s events. Skips the kinds, such as elections, that the node's actor already describes.
 pub fn show_event(node: NodeId, level: Level, event: &NodeEventKind) {
     use NodeEventKind::{
         CampaignRefused, CoordinatorKnown, Elected, HandedOver, PeerBack, PeerSilent, Recovered, StateChanged,
@@ -77,9 +90,14 @@ pub fn show_event(node: NodeId, level: Level, event: &NodeEventKind) {
     log::log!(level, "{text}");
 }
 
-/// Shows a job that was placed on a node, or else finished here, unless there are too many.
+/// Shows a job that was placed on a node, or that finished here if `placed_on` is `None`. Under load, the job is only
+/// counted for [`summarize_jobs`].
 pub fn show_job(placed_on: Option<NodeId>, describe: impl FnOnce() -> String) {
-    if is_concise() && ACTIVITY.lock().record(placed_on) {
+    if !is_concise() {
+        return;
+    }
+    let has_own_line = ACTIVITY.lock().record(placed_on);
+    if has_own_line {
         log::info!("{}", describe());
     }
 }
@@ -87,5 +105,7 @@ pub fn show_job(placed_on: Option<NodeId>, describe: impl FnOnce() -> String) {
 /// Shows the jobs that had no lines of their own, once per second.
 pub fn summarize_jobs(now: MonotonicTime, load: NodeLoad) {
     let summary = ACTIVITY.lock().summarize(now, load);
-    summary.inspect(|summary| log::info!("{summary}"));
+    if let Some(summary) = summary {
+        log::info!("{summary}");
+    }
 }

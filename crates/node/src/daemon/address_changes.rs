@@ -1,4 +1,7 @@
 //! Watches for members that advertise other addresses than the membership records, and reports them to the leader.
+//!
+//! A member's *recorded* addresses are those in the Raft membership. Its *advertised* addresses are those that it uses
+//! now (`shared.place` for this node). The member has *moved* if the two differ.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,54 +17,77 @@ use super::discovery::CONTACT_WINDOW;
 use super::own_address::network_host;
 use crate::admin::NodeError;
 use crate::services::MembershipService;
+use crate::state::SharedNodeState;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Backoff after the leader has declined every move, e.g. because a member has two host names.
 const DECLINED_DELAY: Duration = Duration::from_secs(5);
 
+/// Periodically reports moved members, and tells the peer pool at which hosts to search for unreachable ones.
+///
 /// `via` lists hosts at which to look for peers until this node is back in the cluster.
 pub async fn track_address_changes(members: MembershipService, mut via: Vec<IpAddr>) {
-    let (shared, memberships) = (&members.ledger.shared, members.ledger.raft.memberships());
+    let shared = &members.ledger.shared;
+    let memberships = members.ledger.raft.memberships();
     let mut ticker = Ticker::new(CHECK_INTERVAL);
     loop {
         let recorded = memberships.borrow().places.get(&shared.member).map(|recorded| recorded.peer.clone());
-        let previous = recorded.filter(|recorded| *recorded != shared.place.peer);
-        // After a restart, the coordinator is known from the log before any contact.
-        let is_heard = |node| shared.reachable_members(CONTACT_WINDOW).iter().any(|member| member.node == node);
-        if previous.is_none() && shared.view().coordinator.is_some_and(|coordinator| is_heard(coordinator.node)) {
+        let moved_from = recorded.filter(|recorded| *recorded != shared.place.peer);
+        if moved_from.is_none() && is_coordinator_reachable(shared) {
             via.clear();
         }
-        // After a swap, a peer has this node's previous address. A peer on this computer has its new one.
-        let own_hosts = previous.iter().flat_map(|previous| [previous, &shared.place.peer]).filter_map(network_host);
-        members.links.set_search_hosts(via.iter().copied().chain(own_hosts).collect());
+        let mut search_hosts = via.clone();
+        if let Some(previous) = &moved_from {
+            // If two computers have swapped addresses, a peer is now at this node's previous host.
+            search_hosts.extend(network_host(previous));
+            // A peer on this computer has moved to the same host as this node.
+            search_hosts.extend(network_host(&shared.place.peer));
+        }
+        members.links.set_search_hosts(search_hosts);
         ticker.tick().await;
 
-        let report = async |(member, advertised): (MemberId, MemberAddresses)| {
-            let result = members.report_move(member, advertised).await;
-            result.inspect_err(|error| verbose!("node {}: cannot record the move of {member}: {error}", shared.node()))
-        };
-        let results = join_all(find_moved_members(&members).into_iter().map(report)).await;
-        if !results.is_empty() && results.iter().all(|result| *result == Ok(false)) {
+        let moved = find_moved_members(&members);
+        let reports = moved.into_iter().map(|(member, advertised)| report_move(&members, member, advertised));
+        let results = join_all(reports).await;
+        let were_all_declined = !results.is_empty() && results.iter().all(|result| *result == Ok(false));
+        if were_all_declined {
             tokio::time::sleep(DECLINED_DELAY).await;
         }
     }
 }
 
-/// Resolves if this node is a copy after all, because the original, which was silent at first, responds at the recorded
-/// address.
+/// Knowing the coordinator does not prove contact with it, because a restarted node learns it from its own log.
+fn is_coordinator_reachable(shared: &SharedNodeState) -> bool {
+    let Some(coordinator) = shared.view().coordinator else { return false };
+    shared.reachable_members(CONTACT_WINDOW).iter().any(|member| member.node == coordinator.node)
+}
+
+/// Reports a move to the leader, and logs a failure. Returns `Ok(false)` if the leader declines the move.
+async fn report_move(
+    members: &MembershipService,
+    member: MemberId,
+    advertised: MemberAddresses,
+) -> Result<bool, String> {
+    let result = members.report_move(member, advertised).await;
+    if let Err(error) = &result {
+        verbose!("node {}: cannot record the move of {member}: {error}", members.ledger.shared.node());
+    }
+    result
+}
+
+/// Resolves with an error if this node turns out to run on a copy of another node's data directory.
+///
+/// While the original node is unreachable, a copy looks like a node that has moved. The copy is detected once the
+/// original responds at the recorded address.
 pub async fn wait_for_original(members: &MembershipService) -> NodeError {
-    let (shared, memberships) = (&members.ledger.shared, members.ledger.raft.memberships());
+    let shared = &members.ledger.shared;
+    let memberships = members.ledger.raft.memberships();
     let mut ticker = Ticker::new(CHECK_INTERVAL);
     loop {
         ticker.tick().await;
         let recorded = memberships.borrow().places.get(&shared.member).cloned();
-        // Any other address may lead to this process.
-        let is_elsewhere = |recorded: &MemberAddresses| {
-            recorded.peer != shared.place.peer
-                && network_host(&shared.place.peer).is_some()
-                && network_host(&recorded.peer).is_some_and(|host| !net::is_local(host))
-        };
-        if let Some(recorded) = recorded.filter(is_elsewhere)
+        if let Some(recorded) = recorded
+            && is_on_other_computer(&recorded, &shared.place)
             && members.links.is_at(shared.member, &recorded.peer).await
         {
             return copy_error(shared.node(), &recorded);
@@ -69,6 +95,16 @@ pub async fn wait_for_original(members: &MembershipService) -> NodeError {
     }
 }
 
+/// Whether `recorded` certainly leads to another computer. With a host name, a wildcard or a local IP address, this
+/// process could reach itself and mistake the response for the original's.
+fn is_on_other_computer(recorded: &MemberAddresses, own: &MemberAddresses) -> bool {
+    if recorded.peer == own.peer || network_host(&own.peer).is_none() {
+        return false;
+    }
+    network_host(&recorded.peer).is_some_and(|host| !net::is_local(host))
+}
+
+/// Builds the error for a node that was started on a copy of a running node's data directory.
 pub fn copy_error(node: NodeId, original: &MemberAddresses) -> NodeError {
     NodeError::Config(ConfigError::Contradiction(format!(
         "node {node} is already running at {}, so this data directory is a copy; hint: delete the copy, and add this \
@@ -81,16 +117,18 @@ pub fn copy_error(node: NodeId, original: &MemberAddresses) -> NodeError {
 fn find_moved_members(members: &MembershipService) -> Vec<(MemberId, MemberAddresses)> {
     let shared = &members.ledger.shared;
     let places = members.ledger.raft.memberships().borrow().places.clone();
-    let moved = places.into_iter().filter_map(|(member, recorded)| {
-        let advertised = match member == shared.member {
-            true => shared.place.clone(),
-            false => members.links.verified_addresses(member)?,
-        };
+    let mut moved = Vec::new();
+    for (member, recorded) in places {
+        let advertised =
+            if member == shared.member { Some(shared.place.clone()) } else { members.links.verified_addresses(member) };
+        let Some(advertised) = advertised else { continue };
         // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
         // the new address.
         let is_routable =
             !advertised.http.is_unspecified() && advertised.http.is_loopback() == recorded.http.is_loopback();
-        (is_routable && !recorded.has_same_addresses(&advertised)).then_some((member, advertised))
-    });
-    moved.collect()
+        if is_routable && !recorded.has_same_addresses(&advertised) {
+            moved.push((member, advertised));
+        }
+    }
+    moved
 }

@@ -6,22 +6,31 @@ use crate::admin::NodeError;
 
 /// Rejects non-loopback addresses if the node has only single-machine secrets. Returns a warning if HTTP is not encrypted.
 pub(super) fn check(config: &ClusterConfig, node: &ConfiguredNode) -> Result<Option<String>, NodeError> {
-    let addresses =
-        [(node.http.clone(), "nodes.http", "--listen"), (node.peer_address(), "nodes.peer", "--peer-listen")];
-    let non_loopback = addresses.into_iter().find(|(address, ..)| !address.is_loopback());
-    if let (Some((address, key, flag)), None) = (non_loopback, &config.secrets)
-        && !JoinedNode::exists(config)
-    {
-        return Err(NodeError::NotLoopback { address, key, flag });
+    if let Err(error) = require_loopback(node) {
+        let has_shared_secrets = config.secrets.is_some() || JoinedNode::exists(config);
+        if !has_shared_secrets {
+            return Err(error);
+        }
     }
-    let is_plaintext = config.http.tls == HttpTlsMode::Never;
-    Ok(is_plaintext.then(|| {
-        let http = &node.http;
-        format!(
-            "HTTP on {http} is not encrypted (--insecure-http or http.tls = \"never\") and must be reachable only by \
-             a local TLS proxy. Every request requires the admin token, which is sent in plaintext"
-        )
-    }))
+    if config.http.tls != HttpTlsMode::Never {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "HTTP on {} is not encrypted (--insecure-http or http.tls = \"never\") and must be reachable only by \
+         a local TLS proxy. Every request requires the admin token, which is sent in plaintext",
+        node.http
+    )))
+}
+
+fn require_loopback(node: &ConfiguredNode) -> Result<(), NodeError> {
+    let peer = node.peer_address();
+    if !node.http.is_loopback() {
+        return Err(NodeError::NotLoopback { address: node.http.clone(), key: "nodes.http", flag: "--listen" });
+    }
+    if !peer.is_loopback() {
+        return Err(NodeError::NotLoopback { address: peer, key: "nodes.peer", flag: "--peer-listen" });
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Data loss handling. A node with stale data stays out of the cluster. If fewer than a quorum of members still have
 //! their data, every node that detects this reports the recovery steps to the operator.
+//!
+//! Data is stale if its log lacks entries that the node once acknowledged, e.g. because it is an old copy.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,18 +30,19 @@ pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Inf
     let mut local_status = node.membership.links.membership_status();
     let result = local_status.wait_for(|status| status.stale_data().is_some()).await;
     if let Some(stale_data) = result.ok().and_then(|status| status.stale_data()) {
-        let caller = directory.member();
+        let member = directory.member();
         let directory = directory.clone();
-        let marked = spawn_blocking(move || directory.mark_stale(stale_data));
+        let marker_write = spawn_blocking(move || directory.mark_stale(stale_data));
         node.ledger.raft.shutdown().await;
-        if let Ok(Err(error)) = marked.await {
+        if let Ok(Err(error)) = marker_write.await {
             log::error!(
                 "node {}: cannot persist the stale data marker, so it will be lost on restart: {error}",
-                caller.node
+                member.node
             );
         }
+
         let StaleData { has, had } = stale_data;
-        let reason = HandshakeRejection::OldCopy { caller, has, had }.to_string();
+        let reason = HandshakeRejection::OldCopy { caller: member, has, had }.to_string();
         // A closed mailbox means that the node is already stopping.
         let _ = node.actor.send(NodeCoreInput::Election(election::ElectionInput::OldCopy { why: reason })).await;
     }
@@ -50,11 +53,14 @@ pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Inf
 /// because a member that was unreachable may still be discovering its peers' new incarnations.
 pub async fn monitor_quorum_loss(node: &Node) -> Infallible {
     let shared = &node.shared;
-    let (mut previous, mut reported) = (Vec::new(), Vec::new());
+    let mut previous = Vec::new();
+    let mut reported = Vec::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        // The voters that lost their data. The list is empty while the others still form a quorum.
         let nodes = lost_majority(&node.membership.links, &node.ledger.raft, shared);
-        if nodes == previous && nodes != reported {
+        let is_confirmed = nodes == previous;
+        if is_confirmed && nodes != reported {
             if !nodes.is_empty() {
                 let text = format_quorum_loss(&nodes, shared.node());
                 shared.record(log::Level::Error, NodeEventKind::Alarm { text });

@@ -1,9 +1,16 @@
 //! Finds out which address of a computer with several networks its peers can reach.
 //!
-//! The node's own address is a guess until another computer has used it. So the node also listens on the other
-//! plausible ones: for clients while a join code is valid, and for peers too while it has lost them. Both turn to these
-//! listeners only if the recorded address does not respond, so the node then moves to the one that they have reached.
-//! The peer listeners close once the peers are back, which lets the leader record the move (invariant 38).
+//! The node's own address is a guess until another computer has used it. The node therefore also listens on the
+//! computer's other plausible addresses:
+//!
+//! - For clients, while a join code is valid or the node has lost contact with its peers.
+//! - For peers, only while it has lost contact with them.
+//!
+//! Clients and peers try these listeners only if the node's recorded address does not respond. So when one of the
+//! listeners is reached, the node moves to that address.
+//!
+//! The additional peer listeners close once contact is restored, because the leader does not record a move while the
+//! member still responds at its old address (invariant 38 in ARCHITECTURE.md).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -28,10 +35,11 @@ use crate::services::Node;
 use crate::transport::lan_addresses::plausible_addresses;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer counts as lost after this long without a heartbeat. A muted leader sends one per second.
+/// A peer counts as lost after this long without a heartbeat. This allows for a leader that sends only one per second.
 pub const CONTACT_WINDOW: Duration = Duration::from_secs(2);
 /// The limit of each additional listener, which only has to serve joins and status queries.
 const MAX_CONNECTIONS: u16 = 32;
+const HTTP_THREADS: usize = 1;
 
 /// The listeners on the computer's other addresses.
 pub struct Discovery {
@@ -40,6 +48,7 @@ pub struct Discovery {
     http: HttpServerSettings,
     peer_server: PeerServer,
     for_clients: BTreeMap<IpAddr, Vec<RunningHttpServer>>,
+    /// Each set holds the task of one listener, and aborts it when dropped.
     for_peers: BTreeMap<IpAddr, JoinSet<()>>,
 }
 
@@ -53,7 +62,9 @@ impl Discovery {
 
     /// Opens and closes the listeners as needed. Resolves with the address that the node must move to.
     pub async fn run(&mut self) -> IpAddr {
-        let (shared, started_at, mut ticker) = (self.node.shared.clone(), now(), Ticker::new(CHECK_INTERVAL));
+        let shared = self.node.shared.clone();
+        let started_at = now();
+        let mut ticker = Ticker::new(CHECK_INTERVAL);
         let mut reached_at = shared.reachability.reached_at.subscribe();
         loop {
             tokio::select! {
@@ -62,26 +73,33 @@ impl Discovery {
                 _ = reached_at.changed() => {}
             }
             let is_serving = matches!(shared.view().state, NodeState::Active | NodeState::Recovering);
-            if let Some(host) = reached_at.borrow().filter(|_| is_serving) {
+            let reached_host = *reached_at.borrow();
+            if is_serving && let Some(host) = reached_host {
                 return host;
             }
-            let is_lost = is_serving && now().since(started_at) >= CONTACT_WINDOW && self.has_lost_peers();
+
+            let has_had_time_to_connect = now().since(started_at) >= CONTACT_WINDOW;
+            let is_isolated = is_serving && has_had_time_to_connect && self.has_lost_peers();
             let mut hosts = Vec::new();
-            if is_lost || self.node.has_join_code(&self.http.access.token.token()) {
+            if is_isolated || self.node.has_join_code(&self.http.access.token.token()) {
                 hosts = spawn_blocking(plausible_addresses).await.unwrap_or_default();
             }
             hosts.retain(|host| *host != shared.address.ip());
-            self.listen_on(&hosts, is_lost).await;
+            self.listen_on(&hosts, is_isolated).await;
         }
     }
 
-    /// Whether the node hears no majority, or none of the members on other computers.
+    /// Whether the node lacks contact with a majority of the voters, or has lost all members on other computers.
     fn has_lost_peers(&self) -> bool {
-        let (heard, voters) =
-            (self.node.shared.reachable_members(CONTACT_WINDOW), self.node.ledger.raft.group().membership().voters);
+        let shared = &self.node.shared;
+        let reachable = shared.reachable_members(CONTACT_WINDOW);
+        let voters = self.node.ledger.raft.group().membership().voters;
         let remote = self.node.remote_members();
-        let present = voters.iter().filter(|voter| **voter == self.node.shared.member || heard.contains(voter)).count();
-        present < majority(voters.len()) || (!remote.is_empty() && !remote.iter().any(|member| heard.contains(member)))
+
+        let reachable_voters = voters.iter().filter(|voter| **voter == shared.member || reachable.contains(voter));
+        let has_lost_majority = reachable_voters.count() < majority(voters.len());
+        let has_lost_all_remote = !remote.is_empty() && remote.iter().all(|member| !reachable.contains(member));
+        has_lost_majority || has_lost_all_remote
     }
 
     /// Closes all listeners.
@@ -89,6 +107,7 @@ impl Discovery {
         self.listen_on(&[], false).await;
     }
 
+    /// Listens on `hosts` for clients, and also for peers if `is_for_peers` is set. Closes all other listeners.
     async fn listen_on(&mut self, hosts: &[IpAddr], is_for_peers: bool) {
         self.for_peers.retain(|host, _| is_for_peers && hosts.contains(host));
         let obsolete = self.for_clients.extract_if(.., |host, _| !hosts.contains(host));
@@ -100,20 +119,26 @@ impl Discovery {
         }
     }
 
+    /// Opens the listeners on `host` that are not open yet.
     async fn open(&mut self, host: IpAddr, is_for_peers: bool) -> io::Result<()> {
         let bind = |port| spawn_blocking(move || net::listen(SocketAddr::new(host, port), MAX_CONNECTIONS.into()));
         let own = &self.node.shared.place;
         if let Entry::Vacant(entry) = self.for_clients.entry(host) {
-            let listener = HttpListener { listener: bind(own.http.port()).await??, settings: self.http.clone() };
-            entry.insert(http::serve(vec![listener], self.node.clone(), 1)?);
+            let socket = bind(own.http.port()).await??;
+            let listener = HttpListener { listener: socket, settings: self.http.clone() };
+            let servers = http::serve(vec![listener], self.node.clone(), HTTP_THREADS)?;
+            entry.insert(servers);
             log::info!(
                 "node {}: also listening on {host} for now, so that other computers find it",
                 self.node.shared.node()
             );
         }
         if is_for_peers && let Entry::Vacant(entry) = self.for_peers.entry(host) {
-            let server = self.peer_server.serve(bind(own.peer.port()).await??, Some(host))?;
-            entry.insert(JoinSet::new()).spawn(server);
+            let socket = bind(own.peer.port()).await??;
+            let server = self.peer_server.serve(socket, Some(host))?;
+            let mut task = JoinSet::new();
+            task.spawn(server);
+            entry.insert(task);
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ const MIN_CONNECTIONS: u32 = 1024;
 pub fn connection_limit(requested: u32) -> u32 {
     let available = raise_open_file_limit();
     let allowed = clamp_connections(requested, available);
-    // The default exceeds what common limits allow, and what most clusters need.
+    // The default exceeds what common file limits allow and most clusters need, so falling short of it is normal.
     let needed = if requested == HttpConfig::default().connections { MIN_CONNECTIONS } else { requested };
     if allowed < needed {
         log::warn!(
@@ -29,8 +29,8 @@ pub fn connection_limit(requested: u32) -> u32 {
 
 fn clamp_connections(requested: u32, available: u64) -> u32 {
     // Under a low limit, connections get at least half, so that neither use is starved.
-    let available = available.saturating_sub(RESERVED_FDS).max(available / 2);
-    requested.min(u32::try_from(available / FDS_PER_CONNECTION).unwrap_or(u32::MAX))
+    let connection_fds = available.saturating_sub(RESERVED_FDS).max(available / 2);
+    requested.min(u32::try_from(connection_fds / FDS_PER_CONNECTION).unwrap_or(u32::MAX))
 }
 
 #[cfg(test)]

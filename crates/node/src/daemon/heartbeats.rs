@@ -30,10 +30,12 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
         if views.has_changed().is_err() {
             return;
         }
-        // The cluster version never decreases, so the replicated state need not be locked again once it is reached.
+        // Reading the cluster version locks the replicated state. The version never decreases, so stop reading it once
+        // it allows sparse heartbeats.
         if version < ClusterVersion::SPARSE_HEARTBEATS {
             version = raft.cluster_version();
         }
+
         let sample = node.desk.sample_load();
         let view = node.shared.view();
         let last_log = views.borrow().last_log;
@@ -55,13 +57,17 @@ pub async fn send_heartbeats(node: Arc<Node>, period: Duration, suspicion: Durat
         let Some(OutgoingHeartbeat { heartbeat, report, acks, plan }) = next_heartbeat(&mut filter, inputs) else {
             continue;
         };
+
         let disk_headroom_bytes = Some(raft.disk_headroom());
-        let report = report.map(|report| LoadReport { disk_headroom_bytes, ..report });
         let links = &node.membership.links;
-        match (report, acks) {
-            (Some(report), Some(acks)) => links.heartbeat_with_acks(heartbeat, report, acks, &plan),
-            (Some(report), None) => links.heartbeat_with_load(heartbeat, report),
-            (None, _) => links.heartbeat(heartbeat),
+        let Some(report) = report else {
+            links.heartbeat(heartbeat);
+            continue;
+        };
+        let report = LoadReport { disk_headroom_bytes, ..report };
+        match acks {
+            Some(acks) => links.heartbeat_with_acks(heartbeat, report, acks, &plan),
+            None => links.heartbeat_with_load(heartbeat, report),
         }
     }
 }

@@ -33,36 +33,6 @@ use crate::transport::NodeTlsConfig;
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Loads the node's secrets. `lan_addresses` lists this machine's LAN addresses.
-///
-/// # Errors
-/// Fails if the secrets are unreadable or invalid.
-pub fn load_secrets(options: &NodeOptions, lan_addresses: &[IpAddr]) -> Result<NodeSecrets, SecretsError> {
-    let directory = options.config.secrets_directory();
-    match (&options.secrets_from, &options.config.secrets) {
-        (Some(cluster), _) => secrets::join_local_cluster(cluster, &directory, options.id),
-        (None, Some(bundle)) => secrets::load_bundle(bundle, options.id),
-        (None, None) => {
-            let addresses: Vec<IpAddr> =
-                lan_addresses.iter().copied().chain(network_host(&options.place.http)).collect();
-            secrets::load_or_create_with_addresses(&directory, options.id, &addresses)
-        }
-    }
-}
-
-/// Warns if the node's bundle was issued for another address.
-pub fn check_certificate_address(options: &NodeOptions, credentials: &NodeTlsCredentials) {
-    let NodeOptions { id, place, config, .. } = options;
-    if config.http.is_tls(&place.http) && network_host(&place.http).is_some_and(|ip| !credentials.is_valid_for(ip)) {
-        log::warn!(
-            "node {id}: the certificate does not list {0}, so curl, browsers and clients before 0.4.0 reject it; \
-             hint: run `cloud-node init --out secrets --add {id}={0}`, and copy node-{id}.pem and node-{id}.key \
-             from secrets/node-{id} to this computer",
-            place.http
-        );
-    }
-}
-
 /// State for reloading the certificate while the node runs.
 pub struct CertificateReloader {
     /// This machine's LAN addresses.
@@ -82,13 +52,14 @@ pub async fn run_housekeeping(
 ) {
     let mut sighup = if stdin().is_terminal() { None } else { Signal::listen(SignalKind::Hangup).ok() };
     let mut interval = Ticker::new(HEALTH_CHECK_INTERVAL);
+    let mut last_reload = now();
+    let secrets = options.config.secrets_directory();
     // All file access runs on the blocking pool, because this task shares its thread with Raft.
-    let (mut last_reload, secrets) = (now(), options.config.secrets_directory());
     let auto_renews = spawn_blocking(move || has_ca_key(&secrets)).await.unwrap_or_default();
     loop {
         let got_sighup = tokio::select! {
             () = interval.tick() => false,
-            Some(()) = async { sighup.as_mut()?.recv().await; Some(()) } => true,
+            () = wait_for_signal(sighup.as_mut()) => true,
         };
         if got_sighup {
             log::info!("node {}: received SIGHUP, reloading the certificate and log level", options.id);
@@ -106,7 +77,15 @@ pub async fn run_housekeeping(
     }
 }
 
-/// Resolves once the data directory is deleted, moved or replaced. It shares the wakeups of the health check. The log
+/// Resolves when the signal arrives, or never if there is no listener.
+async fn wait_for_signal(listener: Option<&mut Signal>) {
+    let Some(listener) = listener else { return std::future::pending().await };
+    listener.recv().await;
+}
+
+/// Resolves once the data directory is deleted, moved or replaced.
+///
+/// It polls at the interval of the health check, so that both share their wakeups. The delay is safe: the Raft log
 /// checks its own file at each sync, so no write is acknowledged in the meantime.
 pub async fn wait_until_data_is_gone(directory: Arc<DataDir>) -> DataDirError {
     let mut interval = Ticker::new(HEALTH_CHECK_INTERVAL);
@@ -116,6 +95,38 @@ pub async fn wait_until_data_is_gone(directory: Arc<DataDir>) -> DataDirError {
         if let Ok(Err(error)) = spawn_blocking(move || directory.check_in_place()).await {
             return error;
         }
+    }
+}
+
+/// Loads the node's secrets. `lan_addresses` lists this machine's LAN addresses.
+///
+/// # Errors
+/// Fails if the secrets are unreadable or invalid.
+pub fn load_secrets(options: &NodeOptions, lan_addresses: &[IpAddr]) -> Result<NodeSecrets, SecretsError> {
+    let directory = options.config.secrets_directory();
+    if let Some(cluster) = &options.secrets_from {
+        return secrets::join_local_cluster(cluster, &directory, options.id);
+    }
+    if let Some(bundle) = &options.config.secrets {
+        return secrets::load_bundle(bundle, options.id);
+    }
+    let addresses: Vec<IpAddr> = lan_addresses.iter().copied().chain(network_host(&options.place.http)).collect();
+    secrets::load_or_create_with_addresses(&directory, options.id, &addresses)
+}
+
+/// Warns if the node's bundle was issued for another address.
+pub fn check_certificate_address(options: &NodeOptions, credentials: &NodeTlsCredentials) {
+    let NodeOptions { id, place, config, .. } = options;
+    if config.http.is_tls(&place.http)
+        && let Some(ip) = network_host(&place.http)
+        && !credentials.is_valid_for(ip)
+    {
+        log::warn!(
+            "node {id}: the certificate does not list {0}, so curl, browsers and clients before 0.4.0 reject it; \
+             hint: run `cloud-node init --out secrets --add {id}={0}`, and copy node-{id}.pem and node-{id}.key \
+             from secrets/node-{id} to this computer",
+            place.http
+        );
     }
 }
 
@@ -131,7 +142,8 @@ fn reload_secrets(options: &NodeOptions, lan_addresses: &[IpAddr]) -> Result<Nod
 /// Installs the certificate on disk if it has changed. A node that holds the CA key first reissues the certificate if
 /// renewal is due.
 async fn reload_certificate(options: &NodeOptions, reloader: &mut CertificateReloader) -> Result<(), String> {
-    let (options, lan_addresses) = (options.clone(), reloader.lan_addresses.clone());
+    let options = options.clone();
+    let lan_addresses = reloader.lan_addresses.clone();
     let node = options.id;
     let result =
         spawn_blocking(move || reload_secrets(&options, &lan_addresses).map_err(|error| error.to_string())).await;
@@ -139,11 +151,8 @@ async fn reload_certificate(options: &NodeOptions, reloader: &mut CertificateRel
     if credentials.certificate == reloader.credentials.certificate {
         return Ok(());
     }
-    reloader
-        .tls
-        .renew(&credentials)
-        .and_then(|()| reloader.certificate.renew(&credentials))
-        .map_err(|error| error.to_string())?;
+    reloader.tls.renew(&credentials).map_err(|error| error.to_string())?;
+    reloader.certificate.renew(&credentials).map_err(|error| error.to_string())?;
     reloader.credentials = credentials;
     log::info!("node {node}: loaded a new certificate");
     Ok(())
@@ -165,8 +174,9 @@ async fn measure_resources(
 ) -> NodeResources {
     let data_dir = data_dir.to_owned();
     let disk = spawn_blocking(move || disk_space(&data_dir).ok()).await.unwrap_or_default();
+    let (_, ledger_bytes) = node.ledger.raft.read(|ledger| ledger.footprint_bytes());
     NodeResources {
-        ledger_bytes: node.ledger.raft.read(|ledger| ledger.footprint_bytes()).1,
+        ledger_bytes,
         ledger_limit_bytes: config.limits.ledger_mib << 20,
         disk_free_bytes: disk.as_ref().map_or(0, |disk| disk.free_bytes),
         disk_bytes: disk.as_ref().map_or(0, |disk| disk.total_bytes),
@@ -174,38 +184,48 @@ async fn measure_resources(
     }
 }
 
-/// Warns if the ledger rejects new images as expired, because it cannot follow a clock correction.
+/// Returns a warning if the ledger's expiry floor is in the future. The ledger rejects new images that expire at or
+/// before the floor, and the floor does not follow when the clocks are set back.
 fn expiry_floor_warning(floor: UnixMillis, cluster_time: UnixMillis) -> Option<(ResourceWarningKind, String)> {
-    (floor.0 > cluster_time.0.saturating_add(MAX_SIGNATURE_SKEW_MS)).then(|| {
-        let text = format!(
-            "the cluster's clocks moved back, so new images and share links that expire before {} are rejected as \
-             expired; hint: check the clocks, and share with a later --expires until then",
-            format_utc(floor.0)
-        );
-        (ResourceWarningKind::Ledger, text)
-    })
+    let latest_plausible_ms = cluster_time.0.saturating_add(MAX_SIGNATURE_SKEW_MS);
+    if floor.0 <= latest_plausible_ms {
+        return None;
+    }
+    let text = format!(
+        "the cluster's clocks moved back, so new images and share links that expire before {} are rejected as \
+         expired; hint: check the clocks, and share with a later --expires until then",
+        format_utc(floor.0)
+    );
+    Some((ResourceWarningKind::Ledger, text))
 }
 
 /// Stores the current warnings for the node status, and records an event for each new one.
 fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
     let now = unix_millis();
-    let previous = node.shared.signs.lock().1.clone();
+    let previous = {
+        let (_, warnings) = &*node.shared.signs.lock();
+        warnings.clone()
+    };
     let raft = &node.ledger.raft;
     let slow_disk = slow_disk_warning(raft.sustained_sync_latency(), raft.disk_wait_time());
+    let (_, floor) = raft.read(|ledger| ledger.expiry_floor());
+    let early_expiry = expiry_floor_warning(floor, raft.cluster_time());
+    let warnings = health_warnings(node.shared.node(), &usage, now, auto_renews).chain(slow_disk).chain(early_expiry);
+
     let mut current = Vec::new();
-    let expiry_floor = expiry_floor_warning(raft.read(|ledger| ledger.expiry_floor()).1, raft.cluster_time());
-    for (about, text) in
-        health_warnings(node.shared.node(), &usage, now, auto_renews).chain(slow_disk).chain(expiry_floor)
-    {
-        // A disk can be both full and slow.
-        let is_same_problem = |old: &&NodeHealthWarning| {
-            old.about == about && (old.text == SLOW_DISK_WARNING) == (text == SLOW_DISK_WARNING)
-        };
-        let since = previous.iter().find(is_same_problem).map(|old| old.since_unix_ms);
+    for (about, text) in warnings {
+        let since = previous.iter().find(|old| is_same_problem(old, about, &text)).map(|old| old.since_unix_ms);
         if since.is_none() {
             node.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: text.clone() });
         }
         current.push(NodeHealthWarning { about, text, since_unix_ms: since.unwrap_or(now) });
     }
     *node.shared.signs.lock() = (usage, current);
+}
+
+/// Whether a warning continues `old`. A full disk and a slow disk have the same kind, so their texts tell them apart.
+fn is_same_problem(old: &NodeHealthWarning, kind: ResourceWarningKind, text: &str) -> bool {
+    let was_slow_disk = old.text == SLOW_DISK_WARNING;
+    let is_slow_disk = text == SLOW_DISK_WARNING;
+    old.about == kind && was_slow_disk == is_slow_disk
 }

@@ -1,4 +1,7 @@
-//! Keeps the record of a node from `cloud-node create` or `join` up to date.
+//! Keeps the [`JoinedNode`] record up to date.
+//!
+//! A node that was set up with `cloud-node create` or `join` saves the members' addresses and the progress of its join
+//! in this record, for its next start. Other nodes have no record, so nothing is saved for them.
 
 use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
@@ -14,7 +17,8 @@ use crate::admin::NodeError;
 /// Saves each membership, until Raft stops.
 pub async fn save_memberships(options: NodeOptions, member: MemberId, mut memberships: watch::Receiver<Membership>) {
     loop {
-        let (options, membership) = (options.clone(), memberships.borrow_and_update().clone());
+        let options = options.clone();
+        let membership = memberships.borrow_and_update().clone();
         if let Ok(Err(error)) = spawn_blocking(move || save(&options, member, &membership)).await {
             log::warn!("node {}: cannot save the members' addresses: {error}", member.node);
         }
@@ -28,30 +32,33 @@ pub async fn save_memberships(options: NodeOptions, member: MemberId, mut member
 pub fn prefer_current_address(options: &NodeOptions) -> Result<(), NodeError> {
     let Some(mut joined) = JoinedNode::load(&options.config)? else { return Ok(()) };
     joined.preferred = options.config.node(options.id)?.clone();
-    Ok(joined.save(&SecretDirectory::open(&options.config.secrets_directory())?)?)
+    let directory = SecretDirectory::open(&options.config.secrets_directory())?;
+    joined.save(&directory)?;
+    Ok(())
 }
 
 fn save(options: &NodeOptions, member: MemberId, membership: &Membership) -> Result<(), String> {
     let Some(saved) = JoinedNode::load(&options.config).map_err(|error| error.to_string())? else { return Ok(()) };
-    let node_at = |id: NodeId, addresses: &MemberAddresses| ConfiguredNode {
-        id,
-        http: addresses.http.clone(),
-        peer: Some(addresses.peer.clone()),
-    };
     let mut updated = saved.clone();
-    // While the node catches up, it passes through memberships from before it joined.
+    // While the node catches up, it passes through memberships from before it joined. Ignore those.
     if membership.places.contains_key(&member) {
         let recorded = |id| Some(node_at(id, membership.addresses_of(id)?));
         updated.nodes = membership.nodes().into_iter().filter_map(recorded).collect();
     }
+    // This node comes first, with the addresses that it uses now.
     updated.nodes.retain(|node| node.id != member.node);
     updated.nodes.insert(0, node_at(member.node, &options.place));
     if membership.voters.contains(&member) && !membership.is_changing() {
         updated.stage = JoinStage::Done;
     }
+
     if updated == saved {
         return Ok(());
     }
-    let directory = SecretDirectory::open(&options.config.secrets_directory());
-    directory.and_then(|directory| updated.save(&directory)).map_err(|error| error.to_string())
+    let directory = SecretDirectory::open(&options.config.secrets_directory()).map_err(|error| error.to_string())?;
+    updated.save(&directory).map_err(|error| error.to_string())
+}
+
+fn node_at(id: NodeId, addresses: &MemberAddresses) -> ConfiguredNode {
+    ConfiguredNode { id, http: addresses.http.clone(), peer: Some(addresses.peer.clone()) }
 }

@@ -27,12 +27,16 @@ pub fn lan_addresses(config: &ClusterConfig, requested: &[IpAddr]) -> Result<Vec
         return Err(NodeError::HomeWithBundle { path: bundle.clone() });
     }
     let detected = lan_addresses::addresses();
-    match requested.iter().find(|address| !net::is_local(**address)) {
-        Some(address) => Err(NodeError::NotOfThisMachine { address: *address, found: detected }),
-        None if !requested.is_empty() => Ok(requested.to_vec()),
-        None if detected.is_empty() => Err(NodeError::NoHomeNetwork),
-        None => Ok(detected),
+    if let Some(address) = requested.iter().find(|address| !net::is_local(**address)) {
+        return Err(NodeError::NotOfThisMachine { address: *address, found: detected });
     }
+    if !requested.is_empty() {
+        return Ok(requested.to_vec());
+    }
+    if detected.is_empty() {
+        return Err(NodeError::NoHomeNetwork);
+    }
+    Ok(detected)
 }
 
 /// Returns the LAN addresses to listen on at startup. An offline machine is not an error, because the other nodes
@@ -58,8 +62,11 @@ pub(super) fn bind_listeners(
     base_settings: &HttpServerSettings,
     certificate: &Arc<ServerCertificate>,
 ) -> Result<Vec<HttpListener>, NodeError> {
-    let bind_one = |address: &IpAddr| -> Result<HttpListener, NodeError> {
-        let listener = bind(node.id, &SocketAddr::new(*address, node.http.port()).into(), "--home")?.remove(0);
+    let mut listeners = Vec::new();
+    for ip in addresses {
+        let address = SocketAddr::new(*ip, node.http.port());
+        // Unlike a host name, an IP address yields exactly one socket.
+        let listener = bind(node.id, &address.into(), "--home")?.remove(0);
         // Do not expose local paths to remote clients.
         let token_file = format!("data/cluster/{ADMIN_TOKEN_FILE}");
         let access = HttpAccessPolicy { every_call: true, token_file, ..base_settings.access.clone() };
@@ -68,7 +75,7 @@ pub(super) fn bind_listeners(
             tls: Some(http::server_config(certificate.clone())?),
             ..base_settings.clone()
         };
-        Ok(HttpListener { listener, settings })
-    };
-    addresses.iter().map(bind_one).collect()
+        listeners.push(HttpListener { listener, settings });
+    }
+    Ok(listeners)
 }

@@ -28,12 +28,16 @@ pub async fn report_presence(node: Arc<Node>) {
         };
         // Every node tracks the changes, so that a new coordinator resumes where the previous one stopped.
         let events = presence.step(now(), &observation);
-        if shared.view().coordinator.is_none_or(|coordinator| coordinator.node != shared.node()) {
+        let is_coordinator = shared.view().coordinator.is_some_and(|coordinator| coordinator.node == shared.node());
+        if !is_coordinator {
             continue;
         }
         for event in events {
-            let is_warning = matches!(event, NodeEventKind::PeerSilent { .. });
-            shared.record(if is_warning { log::Level::Warn } else { log::Level::Info }, event);
+            let level = match event {
+                NodeEventKind::PeerSilent { .. } => log::Level::Warn,
+                _ => log::Level::Info,
+            };
+            shared.record(level, event);
         }
     }
 }

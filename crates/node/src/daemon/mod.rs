@@ -1,5 +1,5 @@
 //! The node process: options, startup, shutdown and standby. This is the only module that depends on all of a node's
-//! components.
+//! components. This file sets up logging, and `startup.rs` has the entry point.
 
 mod address_changes;
 mod bind_policy;
@@ -48,15 +48,19 @@ pub use startup::{run, run_roaming};
 pub fn init_logging(level: Option<LevelFilter>) {
     let mut logger = new_logger();
     logger.target(Target::Pipe(Box::new(QueuedStderr)));
-    // `env_logger` cannot detect the terminal behind the queue.
-    if accepts_color(&std::io::stderr()) && std::env::var_os("RUST_LOG_STYLE").is_none_or(|style| style != "never") {
+    // `env_logger` writes to the queue instead of stderr, so it cannot detect by itself whether to use colors.
+    let is_color_disabled = std::env::var_os("RUST_LOG_STYLE").is_some_and(|style| style == "never");
+    if accepts_color(&std::io::stderr()) && !is_color_disabled {
         logger.write_style(WriteStyle::Always);
     }
     if std::io::stderr().is_terminal() && !has_module_filters() {
         console::IS_TERMINAL.store(true, Ordering::Relaxed);
-        logger.format(|out, record| match console::is_concise() {
-            true => writeln!(out, "{}", console::format_record(record)),
-            false => writeln!(out, "[{} {:<5}] {}", out.timestamp_millis(), record.level(), record.args()),
+        logger.format(|out, record| {
+            if console::is_concise() {
+                writeln!(out, "{}", console::format_record(record))
+            } else {
+                writeln!(out, "[{} {:<5}] {}", out.timestamp_millis(), record.level(), record.args())
+            }
         });
     }
     configure_filters(&mut logger);
@@ -80,6 +84,7 @@ pub fn init_command_logging(level: Option<LevelFilter>) {
     set_initial_level(level);
 }
 
+/// Returns the level in `RUST_LOG`, if the variable holds only a level, such as `debug`.
 fn env_level() -> Option<LevelFilter> {
     std::env::var("RUST_LOG").ok()?.trim().parse().ok()
 }
@@ -88,7 +93,8 @@ fn has_module_filters() -> bool {
     is_rust_log_set() && env_level().is_none()
 }
 
-/// Leaves `RUST_LOG` to [`configure_filters`], because `env_logger` can panic while it warns of an invalid filter.
+/// Creates a logger that ignores `RUST_LOG`, because `env_logger` can panic while it warns of an invalid filter.
+/// [`configure_filters`] applies the variable instead.
 fn new_logger() -> env_logger::Builder {
     let mut logger = env_logger::Builder::new();
     logger.parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or_default());
@@ -96,10 +102,15 @@ fn new_logger() -> env_logger::Builder {
 }
 
 fn configure_filters(logger: &mut env_logger::Builder) {
-    // Show module names only if `RUST_LOG` filters by module.
     let has_module_filters = has_module_filters();
-    // Otherwise the level can change at run time (`set_log_level`), so the filter passes all of our own records.
-    logger.parse_filters(&if has_module_filters { filters_from_env("info") } else { quiet_libraries("trace") });
+    let filters = if has_module_filters {
+        filters_from_env("info")
+    } else {
+        // The level can change at run time (`set_log_level`), so the filter must pass all of our own records.
+        quiet_libraries("trace")
+    };
+    logger.parse_filters(&filters);
+    // Show module names only if `RUST_LOG` filters by module.
     logger.format_timestamp_millis().format_target(has_module_filters);
 }
 

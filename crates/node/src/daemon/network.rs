@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
+use image_cloud_base::config::{ConfiguredNode, ElectionConfig, JoinStage, JoinedNode};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::membership::MemberAddresses;
@@ -25,6 +25,10 @@ use crate::transport::{
     CONNECT_TIMEOUT, FailureGate, NetworkFaults, NodeTlsConfig, PeerPool, RpcError, TransportConfig,
 };
 
+/// Added to the node's seed, so that network faults get their own random sequence.
+const NETWORK_FAULT_SEED_OFFSET: u64 = 3;
+
+/// A node's Raft instance and its connections to its peers.
 pub struct NodeNetworkStack {
     /// The nodes listed in the configuration. Empty for a joining node.
     pub configured: Vec<ConfiguredNode>,
@@ -50,13 +54,14 @@ impl NodeNetworkStack {
         let other_nodes = configured.iter().filter(|node| node.id != *id);
         let peer_addresses: BTreeMap<NodeId, HostAndPort> =
             other_nodes.map(|node| (node.id, node.peer_address())).collect();
-        let (gate, weak_raft) = (FailureGate::default(), Arc::new(WeakRaftHandle::new(directory.cluster_version())));
-        let faults = NetworkFaults::new(peer_addresses.keys().copied(), seed.wrapping_add(3));
+
+        let gate = FailureGate::default();
+        let weak_raft = Arc::new(WeakRaftHandle::new(directory.cluster_version()));
+        let faults = NetworkFaults::new(peer_addresses.keys().copied(), seed.wrapping_add(NETWORK_FAULT_SEED_OFFSET));
         let transport_config = TransportConfig {
             me: member,
             peers: peer_addresses,
-            // Timeouts that were raised for a slow network make this three of its round trips.
-            connect_timeout: CONNECT_TIMEOUT.max(Duration::from_millis(config.election.raft_election_max_ms) / 4),
+            connect_timeout: connect_timeout(&config.election),
             tls: tls.clone(),
             logs: weak_raft.clone(),
         };
@@ -64,9 +69,11 @@ impl NodeNetworkStack {
         if let Some(stale_data) = directory.stale_data()? {
             peers.mark_stale(stale_data);
         }
+
         let transport = Arc::new(PeerRaftTransport(peers.clone()));
         let raft = Arc::new(RaftNode::open(raft_settings(config, member, directory), transport).await?);
         weak_raft.open(&raft);
+
         // The membership in the log supersedes the configuration.
         let membership = raft.group().membership();
         if let Err(error) = check_move(&membership, member, place, &peers).await {
@@ -81,22 +88,34 @@ impl NodeNetworkStack {
                 raft.shutdown().await;
                 return Err(NodeError::FoundNowhere { address: http.clone() });
             }
-            if let Some(joined) = JoinedNode::load(config)? {
-                if joined.stage == JoinStage::Done {
-                    log::warn!(
-                        "node {id}: its data is missing; hint: stop it, and run `cloud-node join --replace {id}`"
-                    );
-                }
-            } else if !has_static_peers {
-                let http = if http.is_unspecified() { format!("HOST:{}", http.port()) } else { http.to_string() };
-                log::info!(
-                    "node {id}: waiting to be added with `client members add {id} {http}` (use `replace` if node \
-                     {id} existed before)"
-                );
-            }
+            log_how_to_join(options)?;
         }
         Ok(NodeNetworkStack { configured, gate, faults, peers, weak_raft, raft })
     }
+}
+
+/// Scales the timeout for connecting, which takes 3 round trips, to a slow network. There, the maximum election timeout
+/// should be 12 round trips (docs/configuration.md), so a quarter of it is enough.
+fn connect_timeout(election: &ElectionConfig) -> Duration {
+    CONNECT_TIMEOUT.max(Duration::from_millis(election.raft_election_max_ms) / 4)
+}
+
+/// Logs the operator's next step, if there is one, for a node whose log has no membership.
+fn log_how_to_join(options: &NodeOptions) -> Result<(), NodeError> {
+    let id = options.id;
+    if let Some(joined) = JoinedNode::load(&options.config)? {
+        if joined.stage == JoinStage::Done {
+            log::warn!("node {id}: its data is missing; hint: stop it, and run `cloud-node join --replace {id}`");
+        }
+    } else if options.first_start == BootstrapMode::Never {
+        let http = &options.place.http;
+        let address = if http.is_unspecified() { format!("HOST:{}", http.port()) } else { http.to_string() };
+        log::info!(
+            "node {id}: waiting to be added with `client members add {id} {address}` (use `replace` if node \
+             {id} existed before)"
+        );
+    }
+    Ok(())
 }
 
 /// If this node's addresses differ from the membership, checks that it has moved and is not a copy. Two processes with
@@ -107,16 +126,15 @@ async fn check_move(
     advertised: &MemberAddresses,
     peers: &PeerPool,
 ) -> Result<(), NodeError> {
-    let has_moved = |recorded: &&MemberAddresses| !recorded.has_same_addresses(advertised);
-    let Some(recorded) = membership.places.get(&member).filter(has_moved) else { return Ok(()) };
-    if advertised.http.is_unspecified() {
+    let Some(recorded) = membership.places.get(&member) else { return Ok(()) };
+    if recorded.has_same_addresses(advertised) || advertised.http.is_unspecified() {
         return Ok(());
     }
     let node = member.node;
     if recorded.peer != advertised.peer && peers.is_at(member, &recorded.peer).await {
         return Err(copy_error(node, recorded));
     }
-    // A sole member records its move at once.
+    // A sole member records its own move immediately, so no warning is needed.
     if membership.places.len() == 1 && recorded.http.port() == advertised.http.port() {
         return Ok(());
     }

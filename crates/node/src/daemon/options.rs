@@ -33,13 +33,18 @@ pub struct NodeOptions {
     pub exit_with_parent: bool,
 }
 
-/// Binds `address`. A host name gets a listener on each of its local IP addresses, so the result is never empty.
+/// Binds `address`. A host name gets a listener on each of its local IP addresses. The result is never empty.
+/// `flag` is the command-line flag that sets the address, for error messages.
 pub(super) fn bind(node: NodeId, address: &HostAndPort, flag: &'static str) -> Result<Vec<TcpListener>, NodeError> {
     let mut candidates =
         resolve_blocking(address).map_err(|source| NodeError::NoAddress { address: address.clone(), flag, source })?;
-    let (mut seen, mut sockets, mut source) = (BTreeSet::new(), Vec::new(), io::ErrorKind::AddrNotAvailable.into());
+    // Remove duplicates, and put loopback addresses last, because the first socket has the node's main address.
+    let mut seen = BTreeSet::new();
     candidates.retain(|candidate| seen.insert(*candidate));
     candidates.sort_by_key(|candidate| candidate.ip().is_loopback());
+
+    let mut sockets = Vec::new();
+    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for candidate in candidates {
         match net::listen(candidate, crate::pause::ACCEPT_QUEUE_LENGTH) {
             Ok(socket) => sockets.push(socket),
@@ -47,10 +52,13 @@ pub(super) fn bind(node: NodeId, address: &HostAndPort, flag: &'static str) -> R
                 return Err(NodeError::PortInUse { address: address.clone(), flag, source });
             }
             // The address may belong to another computer, or to a protocol that is turned off here.
-            Err(error) => source = error,
+            Err(error) => last_error = error,
         }
     }
-    let socket = sockets.first().ok_or_else(|| NodeError::PortInUse { address: address.clone(), flag, source })?;
+    let Some(socket) = sockets.first() else {
+        return Err(NodeError::PortInUse { address: address.clone(), flag, source: last_error });
+    };
+
     // Some systems map their own host name to a loopback address in /etc/hosts.
     if !address.is_loopback()
         && let Ok(local_addr) = socket.local_addr()

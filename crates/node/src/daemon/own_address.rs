@@ -1,4 +1,7 @@
-//! Follows this computer to a new IP address. The node restarts in place there, so the rest of it sees one fixed address.
+//! Lets a node follow its computer to a new IP address.
+//!
+//! When the address changes, the node restarts within the same process. All other components can therefore assume that
+//! the node's address is fixed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -49,17 +52,22 @@ impl AddressChooser {
     pub fn new(options: &NodeOptions, roaming: &RoamingOptions, joined: Option<&JoinedNode>) -> Option<AddressChooser> {
         let node = options.config.node(options.id).ok()?;
         let configured = network_host(&node.http).filter(IpAddr::is_ipv4)?;
-        let can_move =
-            network_host(&node.peer_address()) == Some(configured) && options.config.http.tls != HttpTlsMode::Never;
+        let has_single_host = network_host(&node.peer_address()) == Some(configured);
+        let allows_tls = options.config.http.tls != HttpTlsMode::Never;
+        let can_move = roaming.follows_computer && has_single_host && allows_tls;
+        if !can_move {
+            return None;
+        }
+
         let nodes = joined.map_or(&options.config.nodes, |joined| &joined.nodes);
         let peers = roaming.via.iter().copied().chain(nodes.iter().filter_map(|node| network_host(&node.http)));
-        let [is_discoverable, is_restricted] =
-            [false, true].map(|flag| joined.is_some_and(|joined| joined.has_one_address == Some(flag)));
-        (roaming.follows_computer && can_move).then(|| AddressChooser {
+        // Records from before release 0.5.0 lack this setting. Such a node is neither discoverable nor restricted.
+        let has_one_address = joined.and_then(|joined| joined.has_one_address);
+        Some(AddressChooser {
             node: options.id,
             configured,
-            is_discoverable,
-            is_restricted,
+            is_discoverable: has_one_address == Some(false),
+            is_restricted: has_one_address == Some(true),
             peers: peers.collect(),
         })
     }
@@ -67,11 +75,12 @@ impl AddressChooser {
     /// Returns the best address at the moment, or `None` if the computer is offline. The `current` one is kept as long as
     /// it leads to one of `members`, even if a VPN or a second network has come up.
     pub fn choose(&self, current: Option<IpAddr>, members: &[IpAddr]) -> Option<IpAddr> {
-        let is_other_computer = |host: &IpAddr| host.is_ipv4() && !net::is_local(*host);
         let peers = if members.is_empty() { &self.peers } else { members };
-        let mut sources = peers.iter().filter(|host| is_other_computer(host)).map(|host| net::route_source(*host));
-        if current.is_some() && current != Some(self.configured) && sources.any(|source| source == current) {
-            return current;
+        if let Some(current) = current
+            && current != self.configured
+            && routes_to_any(current, peers)
+        {
+            return Some(current);
         }
         if net::is_local(self.configured) {
             return Some(self.configured);
@@ -79,7 +88,8 @@ impl AddressChooser {
         if self.is_restricted {
             return None;
         }
-        address_toward(&members.iter().chain(&self.peers).copied().filter(is_other_computer).collect::<Vec<_>>())
+        let remote_hosts: Vec<IpAddr> = members.iter().chain(&self.peers).copied().filter(is_remote_ipv4).collect();
+        address_toward(&remote_hosts)
     }
 
     /// Resolves with the best address once it differs from `current`. `members` returns the members' hosts, if known.
@@ -87,8 +97,9 @@ impl AddressChooser {
         let mut was_offline = false;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let (chooser, members) = (self.clone(), members());
-            let Ok(best) = spawn_blocking(move || chooser.choose(current, &members)).await else { continue };
+            let chooser = self.clone();
+            let hosts = members();
+            let Ok(best) = spawn_blocking(move || chooser.choose(current, &hosts)).await else { continue };
             match best {
                 Some(best) if Some(best) != current => return best,
                 None if !was_offline => self.warn_offline(),
@@ -121,16 +132,27 @@ impl AddressChooser {
     }
 }
 
+/// Whether this computer sends from `source` to reach any of the remote `hosts`.
+fn routes_to_any(source: IpAddr, hosts: &[IpAddr]) -> bool {
+    hosts.iter().any(|host| is_remote_ipv4(host) && net::route_source(*host) == Some(source))
+}
+
+fn is_remote_ipv4(host: &IpAddr) -> bool {
+    host.is_ipv4() && !net::is_local(*host)
+}
+
 /// Returns the IP address of `address`, unless it is a host name, a loopback address or a wildcard.
 pub(super) fn network_host(address: &HostAndPort) -> Option<IpAddr> {
-    Some(address.to_socket_addr()?.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified())
+    let ip = address.to_socket_addr()?.ip();
+    if ip.is_loopback() || ip.is_unspecified() { None } else { Some(ip) }
 }
 
 /// Makes the node listen on, and advertise, `host`.
 pub(super) fn move_to(options: &mut NodeOptions, host: IpAddr) {
     let on_host = |address: &HostAndPort| HostAndPort::from(SocketAddr::new(host, address.port()));
     for node in options.config.nodes.iter_mut().filter(|node| node.id == options.id) {
-        (node.http, node.peer) = (on_host(&node.http), node.peer.as_ref().map(on_host));
+        node.http = on_host(&node.http);
+        node.peer = node.peer.as_ref().map(on_host);
         options.place = node.addresses();
     }
 }

@@ -32,12 +32,15 @@ pub struct PeerServer {
 }
 
 impl PeerServer {
-    /// Returns the task that accepts connections. `other_host` is the socket's address, unless that is the node's own.
+    /// Returns the task that accepts connections. `other_host` is `None` for a socket on the node's own address. For an
+    /// additional socket that `discovery.rs` opens, it is that socket's IP address.
     pub fn serve(&self, socket: TcpListener, other_host: Option<IpAddr>) -> io::Result<BoxFuture<'static, ()>> {
         socket.set_nonblocking(true)?;
         let PeerServer { node, config, gate } = self.clone();
-        let (faults, handler) = (node.faults.clone(), Arc::new(InboundPeerHandler { node, other_host }));
-        Ok(Box::pin(listener::serve(tokio::net::TcpListener::from_std(socket)?, config, gate, faults, handler)))
+        let faults = node.faults.clone();
+        let handler = Arc::new(InboundPeerHandler { node, other_host });
+        let socket = tokio::net::TcpListener::from_std(socket)?;
+        Ok(Box::pin(listener::serve(socket, config, gate, faults, handler)))
     }
 }
 
@@ -48,8 +51,9 @@ struct InboundPeerHandler {
 
 impl InboundPeerHandler {
     /// Logs a message dropped because the actor's mailbox is full. Dropping is safe: senders already retry to tolerate
-    /// network loss. After a pause, all messages of that time arrive at once, and the pause is already reported.
+    /// network loss.
     fn log_dropped(&self, description: &str) {
+        // After the process was paused, the queued messages arrive in a burst. The pause has its own warning.
         if pause::observe().is_draining() {
             return;
         }
@@ -66,6 +70,7 @@ impl InboundPeerHandler {
         acks: Option<HeartbeatAcks>,
         sparse_interval: Option<Duration>,
     ) {
+        // If another computer reaches this node at an additional address, tell discovery to move the node there.
         if self.other_host.is_some() && self.node.remote_members().contains(&heartbeat.member) {
             self.node.shared.reachability.reached_at.send_replace(self.other_host);
         }
@@ -130,6 +135,7 @@ impl PeerMessageHandler for InboundPeerHandler {
         self.node.ledger.raft.receive(from, request).await
     }
 
+    /// Handles a request about blobs, the stored image files.
     async fn kept(&self, from: MemberId, request: BlobRequest) -> BlobResponse {
         self.node.kept.handle_request(from, request).await
     }

@@ -33,6 +33,7 @@ impl WeakRaftHandle {
         let _ = self.raft.set(Arc::downgrade(raft));
     }
 
+    /// Waits until Raft is open. Never resolves if Raft has been dropped.
     async fn raft(&self) -> Arc<RaftNode> {
         match self.raft.wait().await.upgrade() {
             Some(raft) => raft,

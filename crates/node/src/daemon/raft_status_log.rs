@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
+use image_cloud_base::id::{MemberId, NodeId, Term};
 use image_cloud_base::protocol::status::RaftRole;
 use image_cloud_base::time::{MonotonicTime, now};
 use image_cloud_base::timer::Ticker;
@@ -24,57 +24,91 @@ pub async fn log_progress(local_member: MemberId, raft: RaftNode) {
     let views = raft.views();
     let mut interval = Ticker::new(POLL_INTERVAL);
     let mut last_line = String::new();
-    let mut last_logged: Option<(_, MonotonicTime, Duration)> = None;
+    let mut last_logged: Option<LoggedStatus> = None;
     while views.has_changed().is_ok() {
         interval.tick().await;
-        let (line, term, leader) = {
+        let Status { line, leadership } = {
             let view = views.borrow();
-            (format_status(local_member, &view, raft.forwarded_calls()), view.term, view.leader)
+            Status {
+                line: format_status(local_member, &view, raft.forwarded_calls()),
+                leadership: Leadership { term: view.term, leader: view.leader },
+            }
         };
         // In term 0 the cluster is not bootstrapped yet, so there is nothing to report.
-        if line == last_line || term.0 == 0 {
+        if line == last_line || leadership.term == Term(0) {
             continue;
         }
-        let backoff = match last_logged {
-            Some((role, logged_at, backoff)) if role == (term, leader) => {
-                (now().since(logged_at) >= backoff).then(|| (backoff * 2).min(MAX_LOG_INTERVAL))
-            }
+
+        let next_backoff = match &last_logged {
+            Some(last) if last.leadership == leadership => last.next_backoff_if_due(),
             _ => Some(MIN_LOG_INTERVAL),
         };
-        match backoff {
-            Some(next_backoff) => {
-                detail!(Info, "{line}");
-                last_logged = Some(((term, leader), now(), next_backoff));
-            }
-            None => verbose!("{line}"),
+        if let Some(backoff) = next_backoff {
+            detail!(Info, "{line}");
+            last_logged = Some(LoggedStatus { leadership, logged_at: now(), backoff });
+        } else {
+            verbose!("{line}");
         }
         last_line = line;
+    }
+}
+
+struct Status {
+    line: String,
+    leadership: Leadership,
+}
+
+/// The part of the status whose changes are logged immediately.
+#[derive(PartialEq)]
+struct Leadership {
+    term: Term,
+    leader: Option<NodeId>,
+}
+
+/// The last status that was logged at the info level.
+struct LoggedStatus {
+    leadership: Leadership,
+    logged_at: MonotonicTime,
+    /// The time until the next line is due.
+    backoff: Duration,
+}
+
+impl LoggedStatus {
+    /// Returns the backoff that follows the next line, or `None` if that line is not due yet.
+    fn next_backoff_if_due(&self) -> Option<Duration> {
+        if now().since(self.logged_at) < self.backoff {
+            return None;
+        }
+        Some((self.backoff * 2).min(MAX_LOG_INTERVAL))
     }
 }
 
 /// Formats the role, term, log length and forwarding counts: entries replicated to each follower on the leader, calls
 /// forwarded to the leader on other nodes.
 fn format_status(local_member: MemberId, view: &RaftView, forwarded_calls: u64) -> String {
-    let entries = |n: u64| pluralize(n, "entry", "entries");
-    let (role, forwarded) = match view.leader {
-        Some(leader) if leader == local_member.node => {
-            let followers = view.matched.iter().filter(|(member, _)| **member != local_member);
-            let followers: Vec<String> =
-                followers.map(|(member, log)| format!("{} to node {}", log.length, member.node)).collect();
-            ("leader".to_owned(), if followers.is_empty() { "none".to_owned() } else { followers.join(", ") })
-        }
+    let role = match view.leader {
+        Some(leader) if leader == local_member.node => "leader".to_owned(),
         Some(leader) => {
             let role = if view.voters.contains(&local_member) { RaftRole::Follower } else { RaftRole::Learner };
-            (format!("{role} of node {leader}"), pluralize(forwarded_calls, "call", "calls") + " to the leader")
+            format!("{role} of node {leader}")
         }
-        None => ("no leader".to_owned(), pluralize(forwarded_calls, "call", "calls")),
+        None => "no leader".to_owned(),
     };
-    format!(
-        "node {} term {}: {role}, {}, forwarded {forwarded}",
-        local_member.node,
-        view.term,
-        entries(view.last_log.length)
-    )
+    let forwarded = match view.leader {
+        Some(leader) if leader == local_member.node => format_replication(local_member, view),
+        Some(_) => pluralize(forwarded_calls, "call", "calls") + " to the leader",
+        None => pluralize(forwarded_calls, "call", "calls"),
+    };
+    let entries = pluralize(view.last_log.length, "entry", "entries");
+    format!("node {} term {}: {role}, {entries}, forwarded {forwarded}", local_member.node, view.term)
+}
+
+/// Lists how many entries each follower has received, e.g. `9 to node 2, 8 to node 3`.
+fn format_replication(leader: MemberId, view: &RaftView) -> String {
+    let followers = view.matched.iter().filter(|(member, _)| **member != leader);
+    let counts: Vec<String> =
+        followers.map(|(member, log)| format!("{} to node {}", log.length, member.node)).collect();
+    if counts.is_empty() { "none".to_owned() } else { counts.join(", ") }
 }
 
 #[cfg(test)]

@@ -9,10 +9,11 @@ use image_cloud_base::units::format::pluralize;
 use log::{Level, Log, Metadata, Record};
 use parking_lot::Mutex;
 
-/// A person can follow one line per second.
+/// The time between two lines about the same warning, long enough for a person to follow them.
 const REPEAT_WINDOW: Duration = Duration::from_secs(1);
 
-/// Bounds the memory. It allows eight different warnings about each peer in a cluster of 31; further ones are all printed.
+/// Bounds the memory use, while allowing for eight different warnings about each peer in a cluster of 31. Warnings
+/// beyond this limit are printed every time.
 const MAX_TRACKED_WARNINGS: usize = 256;
 
 static LOGGER: OnceLock<SummarizingLogger> = OnceLock::new();
@@ -65,6 +66,7 @@ struct Warning {
     text: String,
 }
 
+/// How often a warning has recurred since it was last printed.
 struct Repeats {
     printed_at: MonotonicTime,
     count: u64,
@@ -75,31 +77,34 @@ impl Repeats {
         now.since(self.printed_at) >= REPEAT_WINDOW
     }
 
+    /// Whether a whole window has passed without a repeat.
     fn has_ended(&self, now: MonotonicTime) -> bool {
         self.count == 0 && self.is_window_over(now)
     }
 }
 
 #[derive(Default)]
-struct RepeatCounter(BTreeMap<Warning, Repeats>);
+struct RepeatCounter {
+    warnings: BTreeMap<Warning, Repeats>,
+}
 
 impl RepeatCounter {
     /// Returns `true` if the warning must be printed, and `false` if it was counted as a repeat.
     fn record(&mut self, now: MonotonicTime, warning: Warning) -> bool {
-        self.0.retain(|_, repeats| !repeats.has_ended(now));
-        if let Some(repeats) = self.0.get_mut(&warning) {
+        self.warnings.retain(|_, repeats| !repeats.has_ended(now));
+        if let Some(repeats) = self.warnings.get_mut(&warning) {
             repeats.count += 1;
             return false;
         }
-        if self.0.len() < MAX_TRACKED_WARNINGS {
-            self.0.insert(warning, Repeats { printed_at: now, count: 0 });
+        if self.warnings.len() < MAX_TRACKED_WARNINGS {
+            self.warnings.insert(warning, Repeats { printed_at: now, count: 0 });
         }
         true
     }
 
     fn take_summaries(&mut self, now: MonotonicTime) -> Vec<Warning> {
         let mut summaries = Vec::new();
-        for (warning, repeats) in &mut self.0 {
+        for (warning, repeats) in &mut self.warnings {
             if repeats.count > 0 && repeats.is_window_over(now) {
                 let without_hint = warning.text.split("; hint: ").next().unwrap_or_default();
                 let text = format!("{without_hint} (repeated {})", pluralize(repeats.count, "time", "times"));

@@ -97,7 +97,8 @@ pub fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> node_lifecy
 }
 
 pub fn raft_settings(config: &ClusterConfig, member: MemberId, directory: &DataDir) -> RaftConfig {
-    let (election_config, log) = (&config.election, &config.log);
+    let election_config = &config.election;
+    let log = &config.log;
     RaftConfig {
         heartbeat: Duration::from_millis(election_config.raft_heartbeat_ms),
         election_min: Duration::from_millis(election_config.raft_election_min_ms),

@@ -17,7 +17,8 @@ fn share_link_port(http_port: u16) -> Option<u16> {
 /// Starts the share link server. If the port is in use, the node runs without it.
 pub fn serve(node: &Arc<Node>, config: &ClusterConfig) -> Result<Option<http::RunningHttpServer>, NodeError> {
     let Some(port) = share_link_port(node.shared.address.port()) else { return Ok(None) };
-    match TcpListener::bind((config.links.listen.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)) {
+    let host = config.links.listen.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    match TcpListener::bind((host, port)) {
         Ok(listener) => http::serve_share_links(listener, node.clone()).map(Some).map_err(NodeError::system),
         Err(error) => {
             log::warn!(

@@ -36,6 +36,8 @@ const READINESS_PROBE_WINDOW: Duration = Duration::from_secs(15);
 /// connected to it.
 const PENDING_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
+const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 const TERMINATION_REASON: &str = "termination requested";
 
 /// Shuts the node down gracefully. Returns whether the process must exit: either `is_exiting` was set or a signal
@@ -45,7 +47,8 @@ const TERMINATION_REASON: &str = "termination requested";
 pub async fn shut_down(
     node: &Node,
     reason: &'static str,
-    (finish_timeout, drain_delay): (Duration, Duration),
+    finish_timeout: Duration,
+    drain_delay: Duration,
     signals: &mut ShutdownSignalListener,
     mut is_exiting: bool,
 ) -> bool {
@@ -55,10 +58,13 @@ pub async fn shut_down(
     loop {
         tokio::select! {
             _ = &mut shutdown => return is_exiting,
-            _ = signals.next() => if std::mem::replace(&mut is_exiting, true) {
-                log::info!("node {}: received another signal, stopping without finishing jobs", node.shared.node());
-                return true;
-            },
+            _ = signals.next() => {
+                if is_exiting {
+                    log::info!("node {}: received another signal, stopping without finishing jobs", node.shared.node());
+                    return true;
+                }
+                is_exiting = true;
+            }
         }
     }
 }
@@ -78,20 +84,24 @@ async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Dura
     if node.shared.view().state == NodeState::Failed {
         return;
     }
-    let (node_id, raft) = (node.shared.node(), &node.ledger.raft);
+    let node_id = node.shared.node();
+    let raft = &node.ledger.raft;
     let mut views = raft.views();
     let transfer = async {
         // If the mailbox is closed or Raft has stopped, this node is not the leader.
-        if node.actor.send(StopNode(reason)).await.unwrap_or(false) {
+        let is_leader = node.actor.send(StopNode(reason)).await.unwrap_or(false);
+        if is_leader {
             let _ = views.wait_for(|view| view.leader.is_some_and(|leader| leader != node_id)).await;
         }
     };
     tokio::select! {
         result = tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, transfer) => if result.is_err() {
-            log::warn!("node {node_id}: leadership transfer timed out after {} ms, stopping as leader", LEADERSHIP_TRANSFER_TIMEOUT.as_millis());
+            let timeout_ms = LEADERSHIP_TRANSFER_TIMEOUT.as_millis();
+            log::warn!("node {node_id}: leadership transfer timed out after {timeout_ms} ms, stopping as leader");
         },
         () = wait_until_last_voter(raft) => log::info!("node {node_id}: all other nodes have stopped"),
     }
+
     if tokio::time::timeout(PENDING_WRITES_TIMEOUT, raft.wait_for_pending_writes()).await.is_err() {
         log::warn!(
             "node {node_id}: writes still pending after {} ms; clients will retry on the next leader",
@@ -106,8 +116,9 @@ async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Dura
 /// Resolves when no other voter responds, e.g. during a cluster-wide shutdown. Leadership cannot be transferred then.
 async fn wait_until_last_voter(raft: &RaftNode) {
     loop {
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(VOTER_POLL_INTERVAL).await;
         let voters = raft.group().membership().voters;
+        // The reachable members include this node.
         if raft.group().reachable_members(&voters).await.len() <= 1 {
             return;
         }

@@ -26,9 +26,9 @@ use crate::services::Node;
 pub enum NodeRunOutcome {
     /// The process exits.
     Stopped,
-    /// The node continues at this address, in standby if it has that state.
-    Moved(IpAddr, Option<Arc<StandbyState>>),
-    /// The node continues at this address, and prefers it from now on.
+    /// The computer's address changed to `host`, where the node continues. If `standby` is set, it stays in standby.
+    Moved { host: IpAddr, standby: Option<Arc<StandbyState>> },
+    /// Another computer could reach the node only at this address. The node moves there and prefers it from now on.
     Reached(IpAddr),
     /// The node leaves standby, and keeps these listeners.
     Restart(Vec<TcpListener>),
@@ -60,17 +60,20 @@ pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError>
         peers: Vec::new(),
         ..status
     };
+
+    // Collect the node's host names, from both its advertised address and the one in the membership.
     let recorded = node.ledger.raft.memberships().borrow().places.get(&shared.member).cloned();
-    let names =
-        [Some(shared.place.clone()), recorded].into_iter().flatten().filter_map(|addresses| match addresses.http {
-            HostAndPort::Name(name, _) => Some(name),
-            HostAndPort::Ip(_) => None,
-        });
+    let mut names = Vec::new();
+    for addresses in std::iter::once(shared.place.clone()).chain(recorded) {
+        if let HostAndPort::Name(name, _) = addresses.http {
+            names.push(name);
+        }
+    }
     Ok(Arc::new(StandbyState {
         status,
         shared: shared.clone(),
         address: shared.address,
-        names: names.collect(),
+        names,
         restart: Notify::new(),
     }))
 }
@@ -87,15 +90,24 @@ pub(super) async fn wait_for_restart(
     parent: Option<ParentProcess>,
     chooser: Option<AddressChooser>,
 ) -> Result<NodeRunOutcome, NodeError> {
-    let (node, host) = (standby.status.node, sockets[0].local_addr().map_err(NodeError::system)?.ip());
-    let address_change = async { Some(chooser?.wait_for_change(Some(host), Vec::new).await) };
-    let serve = |socket| http::serve_standby(socket, settings.clone(), standby.clone()).map_err(NodeError::system);
-    let servers = super::options::duplicate(&sockets)?.into_iter().map(serve).collect::<Result<Vec<_>, _>>()?;
+    let node = standby.status.node;
+    let current_host = sockets[0].local_addr().map_err(NodeError::system)?.ip();
+    let address_change = async {
+        let Some(chooser) = chooser else { return std::future::pending().await };
+        // Raft is stopped, so the members' current hosts are unknown.
+        chooser.wait_for_change(Some(current_host), Vec::new).await
+    };
+    let mut servers = Vec::new();
+    for socket in super::options::duplicate(&sockets)? {
+        let server = http::serve_standby(socket, settings.clone(), standby.clone()).map_err(NodeError::system)?;
+        servers.push(server);
+    }
+
     let mut signals = ShutdownSignalListener::listen().map_err(NodeError::system)?;
     log::info!("node {node}: in standby; run `client restart {node}` to rejoin the cluster");
     let outcome = tokio::select! {
         error = wait_until_data_is_gone(directory) => Err(error.into()),
-        Some(host) = address_change => Ok(NodeRunOutcome::Moved(host, Some(standby.clone()))),
+        host = address_change => Ok(NodeRunOutcome::Moved { host, standby: Some(standby.clone()) }),
         reason = wait_for_exit_request(&mut signals, parent.as_ref(), async || ()) => {
             log::info!("node {node}: {reason}, stopping");
             Ok(NodeRunOutcome::Stopped)
@@ -105,6 +117,7 @@ pub(super) async fn wait_for_restart(
             Ok(NodeRunOutcome::Restart(sockets))
         }
     };
+
     futures::future::join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
     // A pending signal takes precedence over a restart request.
     if signals.next().now_or_never().is_some() { Ok(NodeRunOutcome::Stopped) } else { outcome }

@@ -1,5 +1,8 @@
 //! The node's entry point: locks the data directory, binds the ports, loads the secrets, and alternates between active
 //! and standby modes.
+//!
+//! In each active period, the node runs as a cluster member (`wiring.rs`) in a new actor system. A period ends when the
+//! process exits, the node enters standby (`standby.rs`), or it moves to another address (`own_address.rs`).
 
 use std::net::{IpAddr, TcpListener};
 use std::sync::{Arc, Once, OnceLock};
@@ -56,61 +59,38 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     start_clock_thread();
     let _lock = DataLock::shared(&options.config.data)?;
     let joined = JoinedNode::load(&options.config)?;
-    let exposure_warning = bind_policy::check(&options.config, options.config.node(options.id)?)?;
-    let file_warning = options.config.origins.warning().map(str::to_owned);
-    let size_warning = options.config.size_warning().filter(|_| joined.is_none());
-    for warning in [exposure_warning, file_warning, size_warning].into_iter().flatten() {
-        log::warn!("node {}: {warning}", options.id);
-    }
+    check_config(&options, joined.as_ref())?;
     set_log_level(options.config.log_level.map(log::LevelFilter::from));
     image_cloud_base::config::secrets::disable_core_dumps();
-    let bucket = options.config.blob_bucket()?.as_ref().map(Bucket::connect).transpose()?;
-    let mut chooser = AddressChooser::new(&options, roaming, joined.as_ref());
-    let data_path = options.config.node_directory(options.id);
-    // An existing directory is locked before any wait. A new one is created only once the ports are bound.
-    let open_directory = |id| DataDir::open(&data_path, id);
-    let existing = data_path.exists().then(|| open_directory(options.id)).transpose()?;
-    let parent = options.exit_with_parent.then(ParentProcess::listen);
-    // Moves to `host`, or to the best address. Returns `false` if the process must exit while the computer is offline.
-    let relocate = |options: &mut NodeOptions, chooser: Option<&AddressChooser>, host: Option<IpAddr>| {
-        let Some(chooser) = chooser else { return Ok::<_, NodeError>(true) };
-        let host = match host.filter(|host| net::is_local(*host)).or_else(|| chooser.choose(None, &[])) {
-            None => run_in_system(chooser.clone().wait_for_network(parent.clone()))?,
-            host => host,
-        };
-        Ok(host.map(|host| move_to(options, host)).is_some())
+    let bucket = match options.config.blob_bucket()? {
+        Some(url) => Some(Bucket::connect(&url)?),
+        None => None,
     };
-    // On the first start, a configured address that this computer lacks is a mistake.
-    if (joined.is_some() || existing.is_some()) && !relocate(&mut options, chooser.as_ref(), None)? {
-        return Ok(());
+    let mut chooser = AddressChooser::new(&options, roaming, joined.as_ref());
+
+    // An existing directory is locked before any wait. A new one is created only once the ports are bound.
+    let data_path = options.config.node_directory(options.id);
+    let existing = if data_path.exists() { Some(DataDir::open(&data_path, options.id)?) } else { None };
+    let parent = options.exit_with_parent.then(ParentProcess::listen);
+    // On the first start, a configured address that this computer lacks is a mistake, so binding it should fail.
+    let is_first_start = joined.is_none() && existing.is_none();
+    if !is_first_start && let Some(chooser) = &chooser {
+        let Some(host) = choose_host(chooser, None, parent.as_ref())? else { return Ok(()) };
+        move_to(&mut options, host);
     }
-    let (mut http_sockets, mut peer_sockets) = (bind_http_sockets(&options)?, bind_peer_sockets(&options)?);
-    let directory = Arc::new(existing.map_or_else(|| open_directory(options.id), Ok)?);
+    let mut http_sockets = bind_http_sockets(&options)?;
+    let mut peer_sockets = bind_peer_sockets(&options)?;
+    let directory = match existing {
+        Some(directory) => Arc::new(directory),
+        None => Arc::new(DataDir::open(&data_path, options.id)?),
+    };
+
     let mut on_start = roaming.on_start;
     // One iteration per active period. After standby or a move, the node starts like a new process.
     loop {
         directory.check_in_place()?;
-        let configured = options.config.node(options.id)?.clone();
-        let lan_addresses = lan::startup_addresses(&options)?;
-        let secrets = load_secrets(&options, &lan_addresses)?;
-        check_certificate_address(&options, &secrets.credentials);
-        let worker_context = Arc::new(build_worker_context(
-            &options.config,
-            ClusterKeyFileCache::open(&options.config.secrets_directory())?,
-        )?);
-        let tls = NodeTlsConfig::new(&secrets.credentials)?;
-        let certificate = Arc::new(http::ServerCertificate::new(&secrets.credentials)?);
-        let mut http = http_settings(&options.config, &configured, &secrets, &lan_addresses, &certificate)?;
-        http.connections = http.connections.div_ceil(http_sockets.len() as u32);
-        let lan_listeners = lan::bind_listeners(&configured, &lan_addresses, &http, &certificate)?;
-        let reloader = CertificateReloader {
-            lan_addresses,
-            certificate,
-            tls: tls.clone(),
-            credentials: secrets.credentials.clone(),
-        };
-        let listeners =
-            NodeListeners { http_sockets, http: http.clone(), lan: lan_listeners, peer_sockets, tls, reloader };
+        let (worker_context, listeners) = prepare_active_period(&options, http_sockets, peer_sockets)?;
+        let http = listeners.http.clone();
         let process = ProcessContext {
             options: options.clone(),
             directory: directory.clone(),
@@ -120,34 +100,115 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
             via: roaming.via.clone(),
             on_start: on_start.take(),
         };
-        let mut outcome = run_in_system(run_member(process, worker_context, listeners))?;
-        http_sockets = loop {
-            match outcome {
-                NodeRunOutcome::Stopped => return Ok(()),
-                NodeRunOutcome::Restart(socket) => break socket,
-                NodeRunOutcome::Standby(standby, socket) => {
-                    let (http, parent, chooser) = (http.clone(), parent.clone(), chooser.clone());
-                    let wait = standby::wait_for_restart(standby, directory.clone(), http, socket, parent, chooser);
-                    outcome = run_in_system(wait)?;
-                }
-                NodeRunOutcome::Reached(host) => {
-                    chooser.iter_mut().for_each(|chooser| chooser.configured = host);
-                    move_to(&mut options, host);
-                    joined_node::prefer_current_address(&options)?;
-                    outcome = NodeRunOutcome::Moved(host, None);
-                }
-                NodeRunOutcome::Moved(host, standby) => {
-                    if !relocate(&mut options, chooser.as_ref(), Some(host))? {
-                        return Ok(());
-                    }
-                    let socket = bind_http_sockets(&options)?;
-                    let Some(standby) = standby else { break socket };
-                    outcome = NodeRunOutcome::Standby(standby, socket);
-                }
-            }
-        };
+        let outcome = run_in_system(run_member(process, worker_context, listeners))?;
+
+        match wait_for_next_period(outcome, &mut options, &mut chooser, &directory, &http, parent.as_ref())? {
+            Some(sockets) => http_sockets = sockets,
+            None => return Ok(()),
+        }
         peer_sockets = bind_peer_sockets(&options)?;
     }
+}
+
+/// Validates the listen addresses, and logs any warnings about the configuration.
+fn check_config(options: &NodeOptions, joined: Option<&JoinedNode>) -> Result<(), NodeError> {
+    let exposure_warning = bind_policy::check(&options.config, options.config.node(options.id)?)?;
+    let file_warning = options.config.origins.warning().map(str::to_owned);
+    let size_warning = if joined.is_none() { options.config.size_warning() } else { None };
+    for warning in [exposure_warning, file_warning, size_warning].into_iter().flatten() {
+        log::warn!("node {}: {warning}", options.id);
+    }
+    Ok(())
+}
+
+/// Loads the secrets, and builds what depends on them: the context of the image workers, and the listeners.
+fn prepare_active_period(
+    options: &NodeOptions,
+    http_sockets: Vec<TcpListener>,
+    peer_sockets: Vec<TcpListener>,
+) -> Result<(Arc<WorkerContext>, NodeListeners), NodeError> {
+    let configured = options.config.node(options.id)?;
+    let lan_addresses = lan::startup_addresses(options)?;
+    let secrets = load_secrets(options, &lan_addresses)?;
+    check_certificate_address(options, &secrets.credentials);
+    let keys = ClusterKeyFileCache::open(&options.config.secrets_directory())?;
+    let worker_context = Arc::new(build_worker_context(&options.config, keys)?);
+
+    let tls = NodeTlsConfig::new(&secrets.credentials)?;
+    let certificate = Arc::new(http::ServerCertificate::new(&secrets.credentials)?);
+    let mut http = http_settings(&options.config, configured, &secrets, &lan_addresses, &certificate)?;
+    // A host name can have several sockets, which share the connection limit.
+    http.connections = http.connections.div_ceil(http_sockets.len() as u32);
+    let lan = lan::bind_listeners(configured, &lan_addresses, &http, &certificate)?;
+    let reloader =
+        CertificateReloader { lan_addresses, certificate, tls: tls.clone(), credentials: secrets.credentials };
+    Ok((worker_context, NodeListeners { http_sockets, http, lan, peer_sockets, tls, reloader }))
+}
+
+/// Handles standby and address changes after an active period ended with `outcome`. Returns the HTTP sockets for the
+/// next period, or `None` if the process must exit.
+fn wait_for_next_period(
+    mut outcome: NodeRunOutcome,
+    options: &mut NodeOptions,
+    chooser: &mut Option<AddressChooser>,
+    directory: &Arc<DataDir>,
+    http: &http::HttpServerSettings,
+    parent: Option<&ParentProcess>,
+) -> Result<Option<Vec<TcpListener>>, NodeError> {
+    loop {
+        match outcome {
+            NodeRunOutcome::Stopped => return Ok(None),
+            NodeRunOutcome::Restart(sockets) => return Ok(Some(sockets)),
+            NodeRunOutcome::Standby(standby, sockets) => {
+                let wait = standby::wait_for_restart(
+                    standby,
+                    directory.clone(),
+                    http.clone(),
+                    sockets,
+                    parent.cloned(),
+                    chooser.clone(),
+                );
+                outcome = run_in_system(wait)?;
+            }
+            NodeRunOutcome::Reached(host) => {
+                if let Some(chooser) = chooser {
+                    chooser.configured = host;
+                }
+                move_to(options, host);
+                joined_node::prefer_current_address(options)?;
+                outcome = NodeRunOutcome::Moved { host, standby: None };
+            }
+            NodeRunOutcome::Moved { host, standby } => {
+                if let Some(chooser) = chooser {
+                    let Some(chosen) = choose_host(chooser, Some(host), parent)? else { return Ok(None) };
+                    move_to(options, chosen);
+                }
+                let sockets = bind_http_sockets(options)?;
+                match standby {
+                    Some(standby) => outcome = NodeRunOutcome::Standby(standby, sockets),
+                    None => return Ok(Some(sockets)),
+                }
+            }
+        }
+    }
+}
+
+/// Returns `preferred` if this computer has that address, and otherwise its best one. Waits while the computer is
+/// offline, and returns `None` if the process must exit in the meantime.
+fn choose_host(
+    chooser: &AddressChooser,
+    preferred: Option<IpAddr>,
+    parent: Option<&ParentProcess>,
+) -> Result<Option<IpAddr>, NodeError> {
+    if let Some(host) = preferred
+        && net::is_local(host)
+    {
+        return Ok(Some(host));
+    }
+    if let Some(host) = chooser.choose(None, &[]) {
+        return Ok(Some(host));
+    }
+    run_in_system(chooser.clone().wait_for_network(parent.cloned()))
 }
 
 fn bind_http_sockets(options: &NodeOptions) -> Result<Vec<TcpListener>, NodeError> {
@@ -158,20 +219,21 @@ fn bind_peer_sockets(options: &NodeOptions) -> Result<Vec<TcpListener>, NodeErro
     bind(options.id, &options.config.node(options.id)?.peer_address(), "--peer-listen")
 }
 
-/// Starts the periodic work of the whole process. It has its own thread, because it also runs between the actor systems,
-/// and a slow start must not look like a pause.
+/// Starts the thread that detects pauses of the process and prints the counts of repeated warnings. A task could not do
+/// this: it would not run between two actor systems, so a slow start would look like a pause.
 fn start_clock_thread() {
     static START: Once = Once::new();
-    let run = || {
-        loop {
-            pause::observe();
-            repeated_warnings::print_summaries();
-            thread::sleep(OBSERVATION_INTERVAL);
-        }
-    };
     START.call_once(|| {
-        thread::Builder::new().name("clock".to_owned()).spawn(run).expect("failed to start the clock thread");
+        thread::Builder::new().name("clock".to_owned()).spawn(run_clock).expect("failed to start the clock thread");
     });
+}
+
+fn run_clock() {
+    loop {
+        pause::observe();
+        repeated_warnings::print_summaries();
+        thread::sleep(OBSERVATION_INTERVAL);
+    }
 }
 
 /// Runs `task` in a dedicated, supervised actor system. Everything that it spawned is dropped with the system.
@@ -183,7 +245,9 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
     install_panic_hook();
     let supervisor = Supervisor::default();
     let observer = supervisor.clone();
-    let task = async move {
+
+    // After a failure, `task` has a limited time to stop. It is then abandoned, and has no result.
+    let bounded_task = async move {
         let overdue_failure = async {
             observer.wait_for_failure().await;
             tokio::time::sleep(FAILURE_STOP_TIMEOUT).await;
@@ -195,16 +259,20 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
     };
     let result = supervisor.run_thread(|| {
         // Spawn the task, because the future passed to `block_on` is polled whenever any actor wakes.
-        System::with_tokio_rt(|| runtime.clone()).block_on(async { actix::spawn(task).await.ok().flatten() })
+        System::with_tokio_rt(|| runtime.clone()).block_on(async { actix::spawn(bounded_task).await.ok().flatten() })
     });
+
     if supervisor.failure().is_some()
         && let Some(runtime) = Arc::into_inner(runtime)
     {
         // Dropping the runtime would wait for its blocking tasks, which a stalled disk holds indefinitely.
         runtime.shutdown_timeout(FAILURE_STOP_TIMEOUT);
     }
-    let failure = || supervisor.failure().unwrap_or_else(|| "the main task panicked".to_owned());
-    result.flatten().unwrap_or_else(|| Err(internal_error(&failure())))
+    if let Some(task_result) = result.flatten() {
+        return task_result;
+    }
+    let failure = supervisor.failure().unwrap_or_else(|| "the main task panicked".to_owned());
+    Err(internal_error(&failure))
 }
 
 fn http_settings(
@@ -215,7 +283,8 @@ fn http_settings(
     certificate: &Arc<http::ServerCertificate>,
 ) -> Result<http::HttpServerSettings, NodeError> {
     let is_tls = config.http.is_tls(&node.http);
-    let tls = is_tls.then(|| http::server_config(certificate.clone())).transpose()?;
+    let tls = if is_tls { Some(http::server_config(certificate.clone())?) } else { None };
+
     // Error responses name the token file. Local clients get the full path. Remote clients keep the file elsewhere and
     // should not see local paths.
     let auth_required = config.http.needs_token(&node.http);
@@ -227,7 +296,8 @@ fn http_settings(
     };
     let hosts = config.http.hosts.clone();
     // The configured connection limit is split evenly across all listeners.
-    let connections = fd_limit::connection_limit(config.http.connections) / (1 + lan_addresses.len() as u32);
+    let listener_count = 1 + lan_addresses.len() as u32;
+    let connections = fd_limit::connection_limit(config.http.connections) / listener_count;
     let access = http::HttpAccessPolicy {
         cluster: credentials.cluster.clone(),
         token: Arc::new(http::AdminTokenFile::new(

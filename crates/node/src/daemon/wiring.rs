@@ -4,7 +4,7 @@ use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix::Actor;
+use actix::{Actor, Addr};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use image_cloud_base::config::ClusterConfig;
@@ -48,7 +48,15 @@ use crate::state::SharedNodeState;
 use crate::state::quorum::NO_QUORUM_TIMEOUT;
 use crate::supervisor::{Supervisor, essential};
 use crate::transport::listener::PeerListenerConfig;
-use crate::transport::{NodeTlsConfig, OwnMembershipStatus};
+use crate::transport::{NodeTlsConfig, OwnMembershipStatus, PeerPool};
+
+const MAX_PEER_CONNECTIONS: usize = 256;
+
+/// Added to the node's seed, so that the services get their own random sequence.
+const SERVICE_SEED_OFFSET: u64 = 2;
+
+/// The time constant of the smoothed load.
+const LOAD_SMOOTHING: Duration = Duration::from_millis(500);
 
 /// Process state that outlives standby periods.
 pub struct ProcessContext {
@@ -109,16 +117,17 @@ pub async fn run_member(
     let network = NodeNetworkStack::open(&process.options, &process.directory, &tls).await?;
     let node = Arc::new(start_node(&process, &network, worker_context, &http_sockets[0])?);
     let peer_server = peer_server(&network, &node, tls);
-    let peer_listeners: Result<Vec<_>, _> =
-        peer_sockets.into_iter().map(|socket| peer_server.serve(socket, None)).collect();
-    let peer_listener = futures::future::select_all(peer_listeners.map_err(NodeError::system)?).map(drop).boxed();
+    let peer_listener = serve_peers(&peer_server, peer_sockets)?;
     let tasks = start_tasks(&process, &network, &node, peer_listener, reloader);
     let is_discoverable = process.chooser.as_ref().is_some_and(|chooser| chooser.is_discoverable);
     let mut discovery = is_discoverable.then(|| Discovery::new(node.clone(), &http, peer_server));
+
     let listeners =
         http_sockets.into_iter().map(|listener| HttpListener { listener, settings: http.clone() }).chain(lan).collect();
     let mut servers = http::serve(listeners, node.clone(), http_threads()).map_err(NodeError::system)?;
-    servers.extend(share_link_listener::serve(&node, &process.options.config)?);
+    if let Some(server) = share_link_listener::serve(&node, &process.options.config)? {
+        servers.push(server);
+    }
     if let Some(on_start) = process.on_start {
         let config = process.options.config.clone();
         let _ = image_cloud_base::task::spawn_blocking(move || on_start(&config)).await;
@@ -126,22 +135,28 @@ pub async fn run_member(
 
     let supervisor = Supervisor::current();
     let outcome = tokio::select! {
-        // A panic may also stop Raft, but only the supervisor knows its message.
+        // Check the supervisor first. A panic may also stop Raft, but only the supervisor has the panic's message.
         biased;
         reason = supervisor.wait_for_failure() => Err(internal_error(&reason)),
         error = housekeeping::wait_until_data_is_gone(process.directory.clone()) => Err(error.into()),
         fault = wait_for_raft_fault(&network.raft) => Err(fault.into()),
         outcome = run_until_stopped(&process, &node, &mut signals, standby_sockets, discovery.as_mut()) => outcome,
     };
+
     // Stop the peer listener and heartbeats first, so that peers detect the shutdown immediately.
-    tasks.iter().for_each(JoinHandle::abort);
-    OptionFuture::from(discovery.map(Discovery::close)).await;
+    for task in &tasks {
+        task.abort();
+    }
+    if let Some(discovery) = discovery {
+        discovery.close().await;
+    }
     join_all(servers.into_iter().map(http::RunningHttpServer::stop)).await;
     network.raft.shutdown().await;
     if matches!(outcome, Err(NodeError::Raft(_))) {
         // To Raft, a deleted directory looks like a disk fault.
         process.directory.check_in_place()?;
     }
+    // A pending signal takes precedence over standby or a move.
     if signals.next().now_or_never().is_some() {
         return outcome.map(|_| NodeRunOutcome::Stopped);
     }
@@ -177,7 +192,8 @@ fn log_start(
     Ok(())
 }
 
-/// Checks on a detached thread, so that a hung blob disk delays neither the start nor the exit.
+/// Warns if the blob directory is not durable. The check runs on a detached thread, so that a hung disk delays neither
+/// the start nor the exit.
 fn check_blob_directory(guard: BlobDiskGuard, config: &ClusterConfig) -> Result<(), NodeError> {
     let directory = config.blob_directory();
     let thread = std::thread::Builder::new().name("blob-check".to_owned());
@@ -192,33 +208,14 @@ fn start_node(
     worker_context: Arc<WorkerContext>,
     http_socket: &TcpListener,
 ) -> Result<Node, NodeError> {
-    let NodeOptions { id, config, seed, place, .. } = &process.options;
-    let NodeNetworkStack { configured, gate, faults, peers, raft, .. } = network;
+    let NodeOptions { config, seed, place, .. } = &process.options;
+    let NodeNetworkStack { configured, faults, peers, raft, .. } = network;
     let member = process.directory.member();
     let address = http_socket.local_addr().map_err(NodeError::system)?;
     let shared = Arc::new(SharedNodeState::new(member, address, place.clone()));
     let workers = worker_count(config);
     let job_queue = build_job_queue(config, workers, &worker_context);
-    let core_settings = node_core::NodeCoreSettings {
-        election: election_settings(&process.options, member),
-        liveness: liveness_settings(config, *id),
-        recovery: recovery_settings(config, *id),
-        failures: failure_settings(config),
-        configured: configured.iter().map(|node| (node.id, node.http.clone())).collect(),
-    };
-    let dependencies = NodeActorComponents {
-        shared: shared.clone(),
-        tools: worker_context.clone(),
-        desk: job_queue.clone(),
-        links: peers.clone(),
-        gate: gate.clone(),
-        raft: raft.as_ref().clone(),
-        workers,
-        tick: Duration::from_millis(config.election.tick_ms),
-        cores: NodeCore::new(time::now(), *seed, core_settings)
-            .with_heartbeat_timer(Duration::from_millis(config.election.heartbeat_ms), Duration::ZERO),
-    };
-    let actor = NodeActor::new(dependencies).start();
+    let actor = start_actor(process, network, &shared, &worker_context, &job_queue, workers);
 
     let ledger = LedgerService {
         raft: raft.as_ref().clone(),
@@ -228,18 +225,8 @@ fn start_node(
         first_nodes: configured.iter().map(|node| node.id).collect(),
         lost_after: NO_QUORUM_TIMEOUT.max(Duration::from_millis(config.election.suspicion_ms)),
     };
-    let blobs = BlobService::new(
-        BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB },
-        peers.clone(),
-        ledger.clone(),
-        worker_context.keys.clone(),
-        config.limits.sealed_mib * MIB + MIB,
-        config.limits.kept_user_mib * MIB,
-    );
-    // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
-    let guard = BlobDiskGuard { data: config.data.clone(), marker: process.directory.raft().join("kept.path") };
-    check_blob_directory(guard.clone(), config)?;
-    let blobs = Arc::new(blobs.with_storage(guard, process.bucket.clone()));
+    let blobs = build_blob_service(process, peers, &ledger, &worker_context)?;
+    let service_seed = seed.wrapping_add(SERVICE_SEED_OFFSET) ^ member.incarnation.0;
     Ok(Node {
         membership: MembershipService {
             node: actor.clone(),
@@ -261,9 +248,76 @@ fn start_node(
         kept: blobs,
         link_place: share_link_listener::base_url(config, address.port()),
         ledger,
-        random: Mutex::new(SmallRng::seed_from_u64(seed.wrapping_add(2) ^ member.incarnation.0)),
+        random: Mutex::new(SmallRng::seed_from_u64(service_seed)),
         stand_by: Arc::new(Notify::new()),
     })
+}
+
+/// Starts the actor that runs elections, failure detection and recovery.
+fn start_actor(
+    process: &ProcessContext,
+    network: &NodeNetworkStack,
+    shared: &Arc<SharedNodeState>,
+    worker_context: &Arc<WorkerContext>,
+    job_queue: &JobQueue,
+    workers: u32,
+) -> Addr<NodeActor> {
+    let NodeOptions { id, config, seed, .. } = &process.options;
+    let NodeNetworkStack { configured, gate, peers, raft, .. } = network;
+    let member = process.directory.member();
+    let core_settings = node_core::NodeCoreSettings {
+        election: election_settings(&process.options, member),
+        liveness: liveness_settings(config, *id),
+        recovery: recovery_settings(config, *id),
+        failures: failure_settings(config),
+        configured: configured.iter().map(|node| (node.id, node.http.clone())).collect(),
+    };
+    let dependencies = NodeActorComponents {
+        shared: shared.clone(),
+        tools: worker_context.clone(),
+        desk: job_queue.clone(),
+        links: peers.clone(),
+        gate: gate.clone(),
+        raft: raft.as_ref().clone(),
+        workers,
+        tick: Duration::from_millis(config.election.tick_ms),
+        cores: NodeCore::new(time::now(), *seed, core_settings)
+            .with_heartbeat_timer(Duration::from_millis(config.election.heartbeat_ms), Duration::ZERO),
+    };
+    NodeActor::new(dependencies).start()
+}
+
+/// Builds the service for blobs, the stored image files. The configuration calls them `kept`.
+fn build_blob_service(
+    process: &ProcessContext,
+    peers: &PeerPool,
+    ledger: &LedgerService,
+    worker_context: &WorkerContext,
+) -> Result<Arc<BlobService>, NodeError> {
+    let config = &process.options.config;
+    let max_blob_bytes = config.limits.sealed_mib * MIB + MIB;
+    let max_user_bytes = config.limits.kept_user_mib * MIB;
+    let blobs = BlobService::new(
+        BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB },
+        peers.clone(),
+        ledger.clone(),
+        worker_context.keys.clone(),
+        max_blob_bytes,
+        max_user_bytes,
+    );
+    // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
+    let guard = BlobDiskGuard { data: config.data.clone(), marker: process.directory.raft().join("kept.path") };
+    check_blob_directory(guard.clone(), config)?;
+    Ok(Arc::new(blobs.with_storage(guard, process.bucket.clone())))
+}
+
+/// Returns one task that accepts peer connections on all `sockets`. It ends as soon as any of the listeners does.
+fn serve_peers(server: &PeerServer, sockets: Vec<TcpListener>) -> Result<BoxFuture<'static, ()>, NodeError> {
+    let mut listeners = Vec::new();
+    for socket in sockets {
+        listeners.push(server.serve(socket, None).map_err(NodeError::system)?);
+    }
+    Ok(futures::future::select_all(listeners).map(drop).boxed())
 }
 
 fn peer_server(network: &NodeNetworkStack, node: &Arc<Node>, tls: NodeTlsConfig) -> PeerServer {
@@ -275,7 +329,7 @@ fn peer_server(network: &NodeNetworkStack, node: &Arc<Node>, tls: NodeTlsConfig)
         membership: raft.memberships(),
         own_status: peers.membership_status(),
         logs: logs.clone(),
-        connections: 256,
+        connections: MAX_PEER_CONNECTIONS,
         greeting_timeout: crate::transport::HANDSHAKE_TIMEOUT,
         tls,
     };
@@ -290,43 +344,41 @@ fn start_tasks(
     peer_listener: BoxFuture<'static, ()>,
     reloader: CertificateReloader,
 ) -> Vec<JoinHandle<()>> {
-    let (config, raft) = (&process.options.config, &network.raft);
-    let local_member = process.directory.member();
-
-    let [interval, suspicion] = [config.election.heartbeat_ms, config.election.suspicion_ms].map(Duration::from_millis);
-    let (directory, blobs, keys) = (&process.directory, node.kept.clone(), node.kept.clone());
+    let ProcessContext { options, directory, via, .. } = process;
+    let config = &options.config;
+    let raft = &network.raft;
+    let local_member = directory.member();
+    let interval = Duration::from_millis(config.election.heartbeat_ms);
+    let suspicion = Duration::from_millis(config.election.suspicion_ms);
+    let blobs_for_repair = node.kept.clone();
+    let blobs_for_key_sync = node.kept.clone();
 
     let heartbeats = heartbeats::send_heartbeats(node.clone(), interval, suspicion, worker_count(config));
     let version = persist_cluster_version::persist_cluster_version(directory.clone(), raft.as_ref().clone());
-    let chores = housekeeping::run_housekeeping(process.options.clone(), directory.clone(), node.clone(), reloader);
+    let chores = housekeeping::run_housekeeping(options.clone(), directory.clone(), node.clone(), reloader);
     let tasks = [
         ("peer listener", peer_listener),
         ("heartbeat", heartbeats.boxed()),
         ("status log", raft_status_log::log_progress(local_member, raft.as_ref().clone()).boxed()),
         ("member event", member_events::report_presence(node.clone()).boxed()),
         ("cluster version", version.boxed()),
-        (
-            "address tracking",
-            address_changes::track_address_changes(node.membership.clone(), process.via.clone()).boxed(),
-        ),
-        (
-            "member list",
-            joined_node::save_memberships(process.options.clone(), local_member, raft.memberships()).boxed(),
-        ),
-        ("blob repair", async move { blobs.run_resync_loop().await }.boxed()),
-        ("key sync", async move { keys.run_key_sync_loop().await }.boxed()),
+        ("address tracking", address_changes::track_address_changes(node.membership.clone(), via.clone()).boxed()),
+        ("member list", joined_node::save_memberships(options.clone(), local_member, raft.memberships()).boxed()),
+        ("blob repair", async move { blobs_for_repair.run_resync_loop().await }.boxed()),
+        ("key sync", async move { blobs_for_key_sync.run_key_sync_loop().await }.boxed()),
         ("housekeeping", chores.boxed()),
     ];
     tasks.into_iter().map(|(name, task)| spawn_essential(name, task, raft)).collect()
 }
 
-/// Spawns a task that may end only after Raft has stopped. Raft reports its own faults, and a node with stale data runs
-/// without it.
+/// Spawns a task whose end counts as a failure of the node, unless Raft has stopped. In that case, either Raft reports
+/// its own fault, or the node has stale data and must keep running without Raft.
 fn spawn_essential(name: &'static str, task: BoxFuture<'static, ()>, raft: &RaftNode) -> JoinHandle<()> {
     let views = raft.views();
     spawn(essential(name, async move {
         task.await;
-        if views.has_changed().is_err() {
+        let has_raft_stopped = views.has_changed().is_err();
+        if has_raft_stopped {
             std::future::pending::<()>().await;
         }
     }))
@@ -346,15 +398,19 @@ async fn run_until_stopped(
         let _ = node.actor.send(NodeCoreInput::Failure(failure_injection::FailureInjectorInput::End)).await;
     };
     let memberships = node.ledger.raft.memberships();
-    let members = || memberships.borrow().places.values().filter_map(|member| network_host(&member.peer)).collect();
-    let address_change =
-        async { Some(process.chooser.as_ref()?.wait_for_change(Some(node.shared.address.ip()), members).await) };
+    let member_hosts =
+        || memberships.borrow().places.values().filter_map(|member| network_host(&member.peer)).collect();
+    let address_change = async {
+        let Some(chooser) = &process.chooser else { return std::future::pending().await };
+        chooser.wait_for_change(Some(node.shared.address.ip()), member_hosts).await
+    };
+
     let reason = tokio::select! {
         error = address_changes::wait_for_original(&node.membership) => return Err(error),
         // The old address leads to no peer, so a graceful shutdown would only delay the move.
-        Some(host) = address_change => {
+        host = address_change => {
             log::info!("node {id}: this computer's address changed to {host}, restarting there");
-            return Ok(NodeRunOutcome::Moved(host, None));
+            return Ok(NodeRunOutcome::Moved { host, standby: None });
         }
         Some(host) = OptionFuture::from(discovery.map(Discovery::run)) => {
             log::info!("node {id}: another computer reaches this one only at {host}, restarting there");
@@ -363,20 +419,22 @@ async fn run_until_stopped(
         never = data_loss::stop_if_data_is_stale(directory, node) => match never {},
         never = data_loss::monitor_quorum_loss(node) => match never {},
         () = wait_for_removal(node) => StopReason::Removed,
-        description = wait_for_exit_request(signals, parent.as_ref(), end_simulated_failure) => StopReason::ProcessExit(description),
+        description = wait_for_exit_request(signals, parent.as_ref(), end_simulated_failure) => {
+            StopReason::ProcessExit(description)
+        }
         () = node.stand_by.notified() => StopReason::ShutdownCommand,
     };
+
     let description = match reason {
         StopReason::Removed => "this incarnation was removed from the cluster",
         StopReason::ProcessExit(description) => description,
         StopReason::ShutdownCommand => "shutdown requested",
     };
     log::info!("node {id}: {description}, stopping");
-    let (finish_timeout, drain_timeout) =
-        (Duration::from_secs_f64(config.jobs.finish_s), Duration::from_secs_f64(config.http.drain_s));
+    let finish_timeout = Duration::from_secs_f64(config.jobs.finish_s);
+    let drain_delay = Duration::from_secs_f64(config.http.drain_s);
     let is_exiting = matches!(reason, StopReason::ProcessExit(_));
-    let should_exit =
-        shutdown::shut_down(node, description, (finish_timeout, drain_timeout), signals, is_exiting).await;
+    let should_exit = shutdown::shut_down(node, description, finish_timeout, drain_delay, signals, is_exiting).await;
     match reason {
         StopReason::Removed => Err(NodeError::Removed { node: *id, directory: directory.path().to_owned() }),
         StopReason::ShutdownCommand if !should_exit => {
@@ -398,13 +456,16 @@ async fn wait_for_raft_fault(raft: &RaftNode) -> RaftError {
 /// Resolves when the local log or a peer reports that this incarnation was removed from the cluster.
 async fn wait_for_removal(node: &Node) {
     let local_member = node.shared.member;
-    let (mut local_status, mut memberships) =
-        (node.membership.links.membership_status(), node.ledger.raft.memberships());
+    let mut local_status = node.membership.links.membership_status();
+    let mut memberships = node.ledger.raft.memberships();
     let reported_by_peer = local_status.wait_for(|status| *status == OwnMembershipStatus::Removed);
     let applied_locally = memberships.wait_for(|membership| membership.removed.contains(&local_member));
     // Both futures fail only if the peer pool and Raft have stopped, which is handled elsewhere.
-    let is_removed =
-        tokio::select! { Ok(_) = reported_by_peer => true, Ok(_) = applied_locally => true, else => false };
+    let is_removed = tokio::select! {
+        Ok(_) = reported_by_peer => true,
+        Ok(_) = applied_locally => true,
+        else => false,
+    };
     if !is_removed {
         std::future::pending::<()>().await;
     }
@@ -417,7 +478,7 @@ fn build_job_queue(config: &ClusterConfig, workers: u32, worker_context: &Arc<Wo
         transfer_bytes: config.limits.transfer_memory_mib * MIB,
         repeat_bytes: config.jobs.repeats_mib * MIB,
         simulated_load: config.jobs.simulated_load,
-        smoothing: Duration::from_millis(500),
+        smoothing: LOAD_SMOOTHING,
     };
     let decode_bytes = config.limits.decode_memory_mib * MIB;
     JobQueue::new(

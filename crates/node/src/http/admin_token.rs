@@ -46,24 +46,25 @@ impl AdminTokenFile {
         self.token_within(Duration::ZERO)
     }
 
+    /// Returns the token, after reading the file again if the last attempt was at least `max_age` ago.
     fn token_within(&self, max_age: Duration) -> AdminToken {
         let mut cached = self.cached.lock();
         let now = now();
         if now.since(cached.checked_at) >= max_age {
             cached.checked_at = now;
-            let read_error = match AdminToken::read(&self.path) {
+            match AdminToken::read(&self.path) {
                 Ok(token) => {
                     cached.token = token;
-                    None
+                    cached.read_error = None;
                 }
-                Err(error) => Some(error.to_string()),
-            };
-            if let Some(read_error) =
-                read_error.as_ref().filter(|read_error| cached.read_error.as_ref() != Some(read_error))
-            {
-                log::warn!("cannot reload the admin token, keeping the current one: {read_error}");
+                Err(error) => {
+                    let message = error.to_string();
+                    if cached.read_error.as_ref() != Some(&message) {
+                        log::warn!("cannot reload the admin token, keeping the current one: {message}");
+                    }
+                    cached.read_error = Some(message);
+                }
             }
-            cached.read_error = read_error;
         }
         cached.token.clone()
     }

@@ -81,32 +81,35 @@ pub struct HttpAccessPolicy {
 impl HttpAccessPolicy {
     /// Wraps a route in the middleware that enforces `required`.
     pub(super) fn protect(&self, route: Route, required: RequiredAuth, verifier: SignatureCheckStage) -> Route {
-        match required {
-            RequiredAuth::Token => route.wrap(from_fn(require_admin)),
-            _ if required == RequiredAuth::Public || verifier == SignatureCheckStage::Handler || !self.every_call => {
-                route
-            }
-            _ => route.wrap(from_fn(move |request: ServiceRequest, next: Next<_>| async move {
-                match authorize(&request, required, verifier).await {
-                    Ok(()) => next.call(request).await,
-                    Err(error) => Ok(request.error_response(error)),
-                }
-            })),
+        if required == RequiredAuth::Token {
+            return route.wrap(from_fn(require_admin));
         }
+        let needs_credentials = self.every_call && required != RequiredAuth::Public;
+        if !needs_credentials || verifier == SignatureCheckStage::Handler {
+            return route;
+        }
+        route.wrap(from_fn(move |request: ServiceRequest, next: Next<_>| async move {
+            match authorize(&request, required, verifier).await {
+                Ok(()) => next.call(request).await,
+                Err(error) => Ok(request.error_response(error)),
+            }
+        }))
     }
 
     fn is_valid_token(&self, credentials: &str, required: RequiredAuth) -> bool {
         let token = self.token.token();
-        token.matches(credentials)
-            || required == RequiredAuth::ReadTokenIfRemote && token.to_read_only().matches(credentials)
+        if token.matches(credentials) {
+            return true;
+        }
+        required == RequiredAuth::ReadTokenIfRemote && token.to_read_only().matches(credentials)
     }
 
     /// Rejects a request that lacks a valid token.
     pub(super) fn check(&self, request: &HttpRequest, required: RequiredAuth) -> Result<(), ApiError> {
         let file = &self.token_file;
         match extract_token(request) {
-            Some((token, _)) if self.is_valid_token(token.trim(), required) => Ok(()),
-            Some((_, error_code)) => {
+            Some(PresentedToken { token, .. }) if self.is_valid_token(token.trim(), required) => Ok(()),
+            Some(PresentedToken { code_if_invalid, .. }) => {
                 if let Some(node) = request.app_data::<web::Data<Node>>() {
                     node.shared.record_auth_failure(peer_ip(request));
                 }
@@ -115,7 +118,7 @@ impl HttpAccessPolicy {
                      {file}; after `cloud-node key new-token`, copy the new file to every server and run `client \
                      join` with a new code on the other computers"
                 );
-                Err(ApiError::new(error_code, detail))
+                Err(ApiError::new(code_if_invalid, detail))
             }
             None if required.accepts_signature() => {
                 let detail = format!(
@@ -143,50 +146,61 @@ impl HttpAccessPolicy {
     }
 }
 
-/// Extracts the bearer token or the Basic auth password. Also returns the error code for an invalid token, which
-/// depends on the scheme because browsers prompt again only after a 401.
-fn extract_token(request: &HttpRequest) -> Option<(String, ProblemCode)> {
-    let (scheme, credentials) = request.headers().get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+/// A token from a request, not yet verified.
+struct PresentedToken {
+    token: String,
+    /// The error code depends on the authentication scheme, because browsers prompt again only after a 401.
+    code_if_invalid: ProblemCode,
+}
+
+/// Extracts the bearer token or the Basic auth password.
+fn extract_token(request: &HttpRequest) -> Option<PresentedToken> {
+    let header = request.headers().get(AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, credentials) = header.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
-        return Some((credentials.to_owned(), ProblemCode::Forbidden));
+        return Some(PresentedToken { token: credentials.to_owned(), code_if_invalid: ProblemCode::Forbidden });
     }
     if !scheme.eq_ignore_ascii_case("basic") {
         return None;
     }
     let decoded = String::from_utf8(BASE64_STANDARD.decode(credentials.trim()).ok()?).ok()?;
-    decoded.split_once(':').map(|(_, password)| (password.to_owned(), ProblemCode::Unauthorized))
+    let (_user, password) = decoded.split_once(':')?;
+    Some(PresentedToken { token: password.to_owned(), code_if_invalid: ProblemCode::Unauthorized })
 }
 
 /// A response extension that describes an admin request for the event log, if its effect depends on the request body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AdminAction(pub String);
 
-/// A response extension that keeps an admin request out of the event log, because it is one of thousands.
+/// A response extension that keeps an admin request out of the event log, for requests that come by the thousand.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UnloggedAdminRequest;
 
-/// Middleware for admin routes: rejects requests without the admin token.
+/// Middleware for admin routes: rejects requests without the admin token, and records successful ones in the event log.
 async fn require_admin(
     access: web::Data<HttpAccessPolicy>,
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
     let node = request.app_data::<web::Data<Node>>().cloned();
-    let (action, client_ip) = (describe_action(&request), peer_ip(request.request()));
-    match access.check(request.request(), RequiredAuth::Token) {
-        Ok(()) => {
-            let response = next.call(request).await?;
-            let is_logged = !response.response().extensions().contains::<UnloggedAdminRequest>();
-            if let Some(node) = node.filter(|_| is_logged && response.status().is_success()) {
-                let reported = response.response().extensions().get::<AdminAction>().cloned();
-                let what = reported.map_or(action, |AdminAction(text)| text);
-                node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: client_ip });
-            }
-            Ok(response.map_into_left_body())
-        }
+    let action = describe_action(&request);
+    let client_ip = peer_ip(request.request());
+    if let Err(error) = access.check(request.request(), RequiredAuth::Token) {
         // Return a response instead of `Err`: `pre_routing` propagates errors with `?` and would not add its headers.
-        Err(error) => Ok(request.error_response(error).map_into_right_body()),
+        return Ok(request.error_response(error).map_into_right_body());
     }
+
+    let response = next.call(request).await?;
+    let is_logged = !response.response().extensions().contains::<UnloggedAdminRequest>();
+    if is_logged
+        && response.status().is_success()
+        && let Some(node) = node
+    {
+        let reported = response.response().extensions().get::<AdminAction>().cloned();
+        let what = reported.map_or(action, |AdminAction(text)| text);
+        node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: client_ip });
+    }
+    Ok(response.map_into_left_body())
 }
 
 /// Describes an admin request for the event log.
@@ -199,18 +213,23 @@ fn describe_action(request: &ServiceRequest) -> String {
         job::route::FAIL => "failure injected",
         job::route::SHUTDOWN => "node shut down",
         job::route::RESTART => "node restarted",
-        _ => match path.strip_prefix(sharing_api::route::USERS) {
-            Some(user) => {
-                let user: String = user.trim_start_matches('/').chars().take(12).collect();
-                return match *request.method() {
-                    Method::DELETE => format!("user {user} banned"),
-                    _ => format!("keys reset for user {user}"),
-                };
-            }
-            None => return format!("{} {path} called", request.method()),
-        },
+        _ => return describe_other_action(request.method(), path),
     };
     action.to_owned()
+}
+
+/// Describes a request about a user by its effect, and any other request by its method and path.
+fn describe_other_action(method: &Method, path: &str) -> String {
+    const MAX_USER_CHARS: usize = 12;
+
+    let Some(user) = path.strip_prefix(sharing_api::route::USERS) else {
+        return format!("{method} {path} called");
+    };
+    let user: String = user.trim_start_matches('/').chars().take(MAX_USER_CHARS).collect();
+    match *method {
+        Method::DELETE => format!("user {user} banned"),
+        _ => format!("keys reset for user {user}"),
+    }
 }
 
 pub(super) fn peer_ip(request: &HttpRequest) -> String {
@@ -224,18 +243,20 @@ async fn authorize(
     required: RequiredAuth,
     verifier: SignatureCheckStage,
 ) -> Result<(), ApiError> {
-    let access = request.app_data::<web::Data<HttpAccessPolicy>>();
-    let access =
-        access.ok_or_else(|| ApiError::new(ProblemCode::Internal, "access policy is missing from the server state"))?;
-    match (signature_auth::parse_claim(request.request())?, request.app_data::<web::Data<Node>>()) {
-        (Some(claim), Some(node)) if required.accepts_signature() => {
-            if verifier == SignatureCheckStage::Middleware {
-                signature_auth::check_timestamp(node, &claim)?;
-            }
-            let signer = node.rights.authenticate(claim).await?;
-            request.extensions_mut().insert(signer);
-            Ok(())
+    let Some(access) = request.app_data::<web::Data<HttpAccessPolicy>>() else {
+        return Err(ApiError::new(ProblemCode::Internal, "access policy is missing from the server state"));
+    };
+    let claim = signature_auth::parse_claim(request.request())?;
+    if required.accepts_signature()
+        && let Some(claim) = claim
+        && let Some(node) = request.app_data::<web::Data<Node>>()
+    {
+        if verifier == SignatureCheckStage::Middleware {
+            signature_auth::check_timestamp(node, &claim)?;
         }
-        _ => access.check(request.request(), required),
+        let signer = node.rights.authenticate(claim).await?;
+        request.extensions_mut().insert(signer);
+        return Ok(());
     }
+    access.check(request.request(), required)
 }

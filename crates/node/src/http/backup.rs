@@ -1,5 +1,6 @@
 //! The backup endpoints, which stream the replicated state as a single file, and each blob that it references.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use actix_web::http::header::{HeaderName, HeaderValue};
@@ -64,17 +65,27 @@ pub async fn backup(
         let detail = "another backup is in progress on this node; hint: retry later or use another node";
         return Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into());
     };
+
     let (state, referenced) = backup::start_backup_with_references(&node).await?;
     let blob_count = HeaderValue::from(referenced.len());
-    let list = stream::iter(query.blobs.then_some(referenced).into_iter().flatten()).chunks(REFERENCES_PER_CHUNK);
-    let list = list.map(|blobs| Ok(blobs.into_iter().flat_map(encode_blob_ref).collect::<Bytes>()));
-    let chunks: BackupStream = list.chain(state).boxed();
+    let listed = if query.blobs { referenced } else { BTreeSet::new() };
+    let chunks = encode_blob_list(listed).chain(state).boxed();
+
     // The stream holds the permit until the last chunk is sent or the client disconnects.
-    let next = |(mut chunks, permit): (BackupStream, _)| async { Some((chunks.next().await?, (chunks, permit))) };
-    let chunks = stream::unfold((chunks, permit), next);
+    let chunks = stream::unfold((chunks, permit), |(mut chunks, permit)| async {
+        let chunk = chunks.next().await?;
+        Some((chunk, (chunks, permit)))
+    });
     let mut response = chunked_body::stream("application/octet-stream", chunks, &request);
     response.headers_mut().insert(HeaderName::from_static(BLOB_COUNT), blob_count);
     Ok(response)
+}
+
+fn encode_blob_list(blobs: BTreeSet<BlobRef>) -> BackupStream {
+    stream::iter(blobs)
+        .chunks(REFERENCES_PER_CHUNK)
+        .map(|chunk| Ok(chunk.into_iter().flat_map(encode_blob_ref).collect::<Bytes>()))
+        .boxed()
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -1,4 +1,6 @@
 //! Endpoints for blobs: the encrypted images that the cluster stores for their recipients.
+//!
+//! The handlers call the blob service, `node.kept`.
 
 use std::io;
 use std::sync::Arc;
@@ -41,8 +43,10 @@ pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload
     // The signature covers the body hash, which is also the blob's content address.
     let hash = FileHash(claim.authorization.body.0);
     let signer = signature_auth::authenticate(&node, &request, claim).await?;
-    let bytes = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    let bytes = bytes.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "the Content-Length header is required"))?;
+
+    let Some(bytes) = content_length(&request) else {
+        return Err(ApiError::new(ProblemCode::BadRequest, "the Content-Length header is required"));
+    };
     let blob = BlobRef { hash, bytes };
     let reservation = node.kept.reserve_upload(signer, blob).await?;
     let (mut writer, _permit) = node.kept.start_upload(blob).await?;
@@ -50,6 +54,11 @@ pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload
     receive_body(&mut writer, counter.count(body)).await?;
     node.kept.finish_upload(reservation, writer).await?;
     Ok(HttpResponse::Ok().json(blob))
+}
+
+fn content_length(request: &HttpRequest) -> Option<u64> {
+    let header = request.headers().get(CONTENT_LENGTH)?;
+    header.to_str().ok()?.parse().ok()
 }
 
 /// Writes the body to `writer`. `None` means that the node already has the blob, so the body is discarded.
@@ -99,13 +108,13 @@ pub async fn get(
     query: web::Query<BlobDownloadQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
-    let BlobDownloadQuery { offer: letter, offset: from } = query.into_inner();
-    node.rights.check_offer_not_ended(signer.user, letter).await?;
-    let download = node.kept.open_offer(signer.user, letter).await?;
-    download_response(download, from, node.into_inner())
+    let BlobDownloadQuery { offer, offset } = query.into_inner();
+    node.rights.check_offer_not_ended(signer.user, offer).await?;
+    let download = node.kept.open_offer(signer.user, offer).await?;
+    download_response(download, offset, node.into_inner())
 }
 
-/// Streams a blob from `offset`, aborting if the node fails.
+/// Streams a blob from `offset`, aborting if a simulated failure of the node starts.
 pub(super) fn download_response(
     download: BlobDownload,
     offset: u64,
@@ -119,10 +128,13 @@ pub(super) fn download_response(
     let chunks = download.into_stream(offset);
     let chunks =
         chunks.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the image: {error}")))?;
-    let failures = node.shared.failures();
-    let chunks = chunks.map(move |chunk| match node.shared.failures() == failures {
-        true => chunk,
-        false => Err(io::Error::other("the node failed during the download")),
+
+    let failures_at_start = node.shared.failures();
+    let chunks = chunks.map(move |chunk| {
+        if node.shared.failures() != failures_at_start {
+            return Err(io::Error::other("the node failed during the download"));
+        }
+        chunk
     });
     Ok(HttpResponse::Ok().content_type("application/octet-stream").body(SizedStream::new(remaining, chunks)))
 }
@@ -136,7 +148,8 @@ pub(super) fn download_response(
     responses((status = 200, description = "The counts for this node", body = BlobStatus), CommonErrors))]
 pub async fn status(node: web::Data<Node>, request: HttpRequest) -> HttpResponse {
     let is_cached = request.query_string().split('&').any(|parameter| parameter == "cached=true");
-    HttpResponse::Ok().json(if is_cached { node.kept.cached_status() } else { node.kept.status().await })
+    let status = if is_cached { node.kept.cached_status() } else { node.kept.status().await };
+    HttpResponse::Ok().json(status)
 }
 
 /// List the caller's offers and share links whose stored images are lost

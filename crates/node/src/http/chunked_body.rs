@@ -20,7 +20,8 @@ use super::error::ApiError;
 /// Responses up to this size are not charged, because the connection's buffer is just as large.
 const MAX_UNTRACKED_BYTES: usize = 16 << 10;
 
-/// The server copies each chunk into the connection's buffer, which stays allocated if the client stops reading.
+/// Chunks are small, because the server copies each one into the connection's buffer, which stays allocated if the
+/// client stops reading.
 const CHUNK_SIZE: usize = 64 << 10;
 
 /// Images use larger chunks, because they are large and every chunk wakes the receiver.
@@ -43,13 +44,12 @@ impl ChunkedBody {
     /// # Errors
     /// Returns `Overloaded` if the budget is exhausted.
     pub fn new(remaining: Bytes, budget: &BodyMemoryBudget) -> Result<ChunkedBody, ApiError> {
-        let permit =
-            (remaining.len() > MAX_UNTRACKED_BYTES).then(|| budget.reserve_response(remaining.len())).transpose()?;
-        Ok(ChunkedBody {
-            remaining,
-            chunk_size: CHUNK_SIZE,
-            guard: permit.map(|permit| Box::new(permit) as MemoryReservationGuard),
-        })
+        let mut body = ChunkedBody { remaining, chunk_size: CHUNK_SIZE, guard: None };
+        if body.remaining.len() > MAX_UNTRACKED_BYTES {
+            let permit = budget.reserve_response(body.remaining.len())?;
+            body.guard = Some(Box::new(permit));
+        }
+        Ok(body)
     }
 
     /// Creates the body for a job's output image, whose memory is tracked by the job queue.
@@ -98,7 +98,11 @@ impl MessageBody for ChunkedBody {
 
     fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Infallible>>> {
         let length = self.remaining.len().min(self.chunk_size);
-        Poll::Ready((length > 0).then(|| Ok(self.remaining.split_to(length))))
+        if length == 0 {
+            return Poll::Ready(None);
+        }
+        let chunk = self.remaining.split_to(length);
+        Poll::Ready(Some(Ok(chunk)))
     }
 
     /// Lets actix-web send a small response in one write, together with its headers.

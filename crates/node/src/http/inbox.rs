@@ -39,7 +39,8 @@ pub async fn list(
     query: web::Query<InboxPageUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
-    let (after, limit) = (query.after.unwrap_or_default(), query.limit.unwrap_or(MAX_INBOX_PAGE_SIZE));
+    let after = query.after.unwrap_or_default();
+    let limit = query.limit.unwrap_or(MAX_INBOX_PAGE_SIZE);
     json(&node.rights.list_inbox(signer, after, limit).await?, &request)
 }
 

@@ -1,6 +1,12 @@
 //! Join code endpoints.
+//!
+//! An administrator creates a join code, which holds a secret and the addresses of some nodes. Another computer redeems
+//! the code for the cluster's secret files, including the admin token. A code is therefore valid only as long as the
+//! admin token under which it was issued.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -61,7 +67,32 @@ pub async fn create_code(
         return Err(ApiError::new(ProblemCode::BadRequest, "the lifetime of a join code must be between 1ms and 7d"));
     }
     node.ledger.read_barrier().await?;
-    let mut nodes = lan_addresses::external_addresses(&node, &access);
+    let mut nodes = member_addresses(&node, &access)?;
+    if node.shared.reachability.is_discoverable.load(Ordering::Relaxed) {
+        // The joining computer may be on the network of another of this machine's interfaces.
+        let local_ips = spawn_blocking(plausible_addresses).await.unwrap_or_default();
+        let own_address = node.shared.address;
+        for ip in local_ips {
+            if ip != own_address.ip() {
+                nodes.push(HostAndPort::from(SocketAddr::new(ip, own_address.port())));
+            }
+        }
+    }
+
+    // The middleware checked the caller against a cached admin token. Check again with the token file, or the holder of
+    // a token that was just replaced could create a code and redeem it for the new token.
+    let token = access.token.reload();
+    access.check(&http_request, RequiredAuth::Token)?;
+    let (secret, until) = node.create_join_code(&token, request.0.for_ms).await?;
+    let code = JoinCode { secret, until, authority: access.authority, nodes }.to_string();
+    let mut response = HttpResponse::Ok();
+    response.extensions_mut().insert(AdminAction("join code created".to_owned()));
+    Ok(response.json(JoinCodeResponse { code }))
+}
+
+/// Returns the members' addresses for a join code, starting with this node's.
+fn member_addresses(node: &Node, access: &HttpAccessPolicy) -> Result<Vec<HostAndPort>, ApiError> {
+    let mut nodes = lan_addresses::external_addresses(node, access);
     if nodes.is_empty() {
         nodes.extend(node.ledger.addresses().into_iter().filter(|address| node.ledger.rules.is_tls(address)));
     }
@@ -70,26 +101,18 @@ pub async fn create_code(
                       new directory";
         return Err(ApiError::new(ProblemCode::Conflict, detail));
     }
-    // A move may not have been recorded yet.
-    let own = &node.shared.place.http;
-    if !own.is_loopback() && !own.is_unspecified() && !nodes.contains(own) {
-        nodes.push(own.clone());
+
+    // If this node's address has just changed, the membership may still list the old one.
+    let own_address = &node.shared.place.http;
+    let is_routable = !own_address.is_loopback() && !own_address.is_unspecified();
+    if is_routable && !nodes.contains(own_address) {
+        nodes.push(own_address.clone());
     }
-    // A code lists only the first few nodes, and this one is known to be running.
-    nodes.sort_by_key(|address| address != own);
-    if node.shared.reachability.is_discoverable.load(Ordering::Relaxed) {
-        let (hosts, own) = (spawn_blocking(plausible_addresses).await.unwrap_or_default(), node.shared.address);
-        let others = hosts.into_iter().filter(|host| *host != own.ip());
-        nodes.extend(others.map(|host| HostAndPort::from(SocketAddr::new(host, own.port()))));
-    }
-    // The caller was admitted with a cached token. If that has been replaced, its code must not yield the new one.
-    let token = access.token.reload();
-    access.check(&http_request, RequiredAuth::Token)?;
-    let (secret, until) = node.create_join_code(&token, request.0.for_ms).await?;
-    let code = JoinCode { secret, until, authority: access.authority, nodes }.to_string();
-    let mut response = HttpResponse::Ok();
-    response.extensions_mut().insert(AdminAction("join code created".to_owned()));
-    Ok(response.json(JoinCodeResponse { code }))
+
+    // A code lists only the first few addresses. This node is known to be running, so it goes first (`false` sorts
+    // before `true`).
+    nodes.sort_by_key(|address| address != own_address);
+    Ok(nodes)
 }
 
 /// Revoke the join code
@@ -121,20 +144,8 @@ pub async fn join(
     if !node.is_join_secret(&secret) {
         guesses.admit()?;
     }
-    // The file is read, because it is the file that the caller would receive.
-    let check_token = || match node.is_code_of_other_token(&secret, &access.token.reload()) {
-        true => Err(ApiError::new(
-            ProblemCode::Denied,
-            format!(
-                "the join code was issued under a different admin token than that of node {}; hint: copy the current \
-                 admin.token to every server, then run `cloud-node code` on one of them for a new code",
-                node.shared.node()
-            ),
-        )),
-        false => Ok(()),
-    };
-    // This check needs no quorum.
-    check_token()?;
+    // Check the token before the read barrier, so that a mismatch is reported even without a quorum.
+    check_issued_under_current_token(&node, &access, &secret)?;
     node.ledger.read_barrier().await.map_err(|mut problem| {
         problem.detail += "; hint: start the stopped nodes with `cloud-node N` on their computers, and try again";
         problem
@@ -144,29 +155,55 @@ pub async fn join(
         let detail = format!("the join code {cause}; hint: run `cloud-node code` on a server for a new one");
         return Err(ApiError::new(ProblemCode::Denied, detail));
     }
-    let (directory, is_node) = (access.token.directory(), joining.is_some());
-    let read_secrets = move || match is_node && !has_ca_key(&directory) {
-        true => Err(ApiError::new(
-            ProblemCode::Conflict,
-            "this cluster uses bundles, so its nodes cannot admit others; hint: create a bundle with `cloud-node init \
-             --out secrets --add N=HOST:PORT` on the computer that has the CA key",
-        )),
-        false => shared_files::read(&directory, if is_node { NODE_FILES } else { CLIENT_FILES })
-            .map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string())),
+
+    let directory = access.token.directory();
+    let is_node = joining.is_some();
+    let secrets = match spawn_blocking(move || read_secrets(&directory, is_node)).await {
+        Ok(secrets) => secrets?,
+        Err(error) => return Err(ApiError::new(ProblemCode::Internal, error.to_string())),
     };
-    let secrets = spawn_blocking(read_secrets).await;
-    let secrets = secrets.map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))??;
-    // The token may have been replaced meanwhile, or this replica may only now have learned of the code.
-    check_token()?;
+    // Check again: the token may have been replaced meanwhile, or the code may only now have reached this node.
+    check_issued_under_current_token(&node, &access, &secret)?;
+
     let id = match &joining {
         Some(joining) => Some(node.admit_joining_node(joining).await?),
         None => None,
     };
     let members = node.membership.list().await?.members;
-    let what = id.map_or_else(|| "join code used".to_owned(), |id| format!("secrets for node {id} fetched"));
+    let what = match id {
+        Some(id) => format!("secrets for node {id} fetched"),
+        None => "join code used".to_owned(),
+    };
     node.shared.record(log::Level::Info, NodeEventKind::Administered { what, from: peer_ip(&request) });
     if let Some(source) = request.peer_addr() {
         node.record_join_address(source.ip(), request.app_config().local_addr().ip());
     }
     Ok(HttpResponse::Ok().json(JoinResponse { node: id, secrets, members }))
+}
+
+/// Rejects a code that was issued under another admin token. This reads the token file instead of the cache, because
+/// the caller would receive the file.
+fn check_issued_under_current_token(node: &Node, access: &HttpAccessPolicy, secret: &str) -> Result<(), ApiError> {
+    if node.is_code_of_other_token(secret, &access.token.reload()) {
+        let detail = format!(
+            "the join code was issued under a different admin token than that of node {}; hint: copy the current \
+             admin.token to every server, then run `cloud-node code` on one of them for a new code",
+            node.shared.node()
+        );
+        return Err(ApiError::new(ProblemCode::Denied, detail));
+    }
+    Ok(())
+}
+
+/// Returns the contents of the secret files that a joining node or client needs, by file name.
+fn read_secrets(directory: &Path, is_node: bool) -> Result<BTreeMap<String, String>, ApiError> {
+    if is_node && !has_ca_key(directory) {
+        return Err(ApiError::new(
+            ProblemCode::Conflict,
+            "this cluster uses bundles, so its nodes cannot admit others; hint: create a bundle with `cloud-node init \
+             --out secrets --add N=HOST:PORT` on the computer that has the CA key",
+        ));
+    }
+    let names = if is_node { NODE_FILES } else { CLIENT_FILES };
+    shared_files::read(directory, names).map_err(|error| ApiError::new(ProblemCode::Internal, error.to_string()))
 }

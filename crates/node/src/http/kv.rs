@@ -105,9 +105,10 @@ pub async fn get(
     let result = node.ledger.read(KvQuery::Key(key.clone()), query.stale).await?;
     let Some(item) = result.items.into_iter().next() else {
         let detail = format!("key {:?} not found", String::from_utf8_lossy(&key));
-        let mut error = ApiError::new(ProblemCode::NotFound, detail);
-        (error.0.commit, error.0.revision) = (Some(result.commit), Some(result.revision));
-        return Err(error);
+        let mut problem = ProblemDetails::new(ProblemCode::NotFound, detail);
+        problem.commit = Some(result.commit);
+        problem.revision = Some(result.revision);
+        return Err(ApiError(problem));
     };
     let mut response = HttpResponse::Ok();
     if let Some(expires) = item.expires {
@@ -152,11 +153,13 @@ pub async fn list(
 /// Returns the number of items that fit in [`MAX_PAGE_BYTES`], but at least one.
 fn page_length(items: &[VersionedKeyValue]) -> usize {
     let mut bytes = 0;
-    let fits = |item: &&VersionedKeyValue| {
+    for (index, item) in items.iter().enumerate() {
         bytes += item.key.len() + item.value.len();
-        bytes <= MAX_PAGE_BYTES
-    };
-    items.iter().take_while(fits).count().max(1).min(items.len())
+        if bytes > MAX_PAGE_BYTES {
+            return index.max(1);
+        }
+    }
+    items.len()
 }
 
 /// Set a key
@@ -183,13 +186,15 @@ pub async fn put(
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_key(&request, &node.limits)?;
     let KvPutUrlQuery { expires_in_ms, if_present, if_mod_revision } = query.into_inner();
-    let conditions = [
-        if_present.map(|present| if present { KvPrecondition::Present } else { KvPrecondition::Absent }),
-        if_mod_revision.map(KvPrecondition::ModRevision),
-    ];
     let mut operations = parse_preconditions(&request, &key)?;
     let precondition_count = operations.len();
-    operations.extend(conditions.into_iter().flatten().map(|expect| KvOperation::Require { key: key.clone(), expect }));
+    if let Some(must_exist) = if_present {
+        let expect = if must_exist { KvPrecondition::Present } else { KvPrecondition::Absent };
+        operations.push(KvOperation::Require { key: key.clone(), expect });
+    }
+    if let Some(revision) = if_mod_revision {
+        operations.push(KvOperation::Require { key: key.clone(), expect: KvPrecondition::ModRevision(revision) });
+    }
     operations.push(KvOperation::Put { key, value: value.0, expires_in_ms });
     write(&node, &request, operations, precondition_count).await
 }
@@ -252,7 +257,9 @@ pub async fn batch(
     request: HttpRequest,
     batch: LargeJsonBody<KvAtomicBatch>,
 ) -> Result<HttpResponse, ApiError> {
-    write(&node, &request, parse_operations(batch.0.operations)?, 0).await
+    let operations = parse_operations(batch.0.operations)?;
+    let precondition_count = 0;
+    write(&node, &request, operations, precondition_count).await
 }
 
 /// Converts the operations of a batch to their log representation.
@@ -307,13 +314,16 @@ async fn write(
     check_operations(&operations, &node.limits)?;
     let id = request_id(node, request)?;
     let result = node.ledger.write(LedgerWriteCommand::kv(id, operations)).await?.answer;
-    to_write_response(&result, id).map(|response| HttpResponse::Ok().json(response)).map_err(|mut problem| {
-        let failed = result.kv().err().map_or(usize::MAX, |failed| failed.operation as usize);
-        if problem.code == ProblemCode::Conflict && failed < precondition_count {
-            problem.status = StatusCode::PRECONDITION_FAILED.as_u16();
+    match to_write_response(&result, id) {
+        Ok(response) => Ok(HttpResponse::Ok().json(response)),
+        Err(mut problem) => {
+            let precondition_failed = result.kv().is_err_and(|error| (error.operation as usize) < precondition_count);
+            if problem.code == ProblemCode::Conflict && precondition_failed {
+                problem.status = StatusCode::PRECONDITION_FAILED.as_u16();
+            }
+            Err(problem.into())
         }
-        problem.into()
-    })
+    }
 }
 
 /// Converts a command result to the client's response, or to the error that rejected the write.
@@ -365,9 +375,10 @@ pub(super) fn check_key(key: &[u8], limits: &RequestLimits) -> Result<(), ApiErr
 
 fn too_large(subject: &str, size: usize, limit: usize, config_key: &str) -> ApiError {
     let detail = format!("{subject} is {size} bytes, which exceeds the limit of {limit}{config_key}");
-    let mut error = ApiError::new(ProblemCode::TooLarge, detail);
-    (error.0.need, error.0.have) = (Some(size as u64), Some(limit as u64));
-    error
+    let mut problem = ProblemDetails::new(ProblemCode::TooLarge, detail);
+    problem.need = Some(size as u64);
+    problem.have = Some(limit as u64);
+    ApiError(problem)
 }
 
 /// Extracts, percent-decodes and validates the key in the request path.

@@ -3,7 +3,7 @@
 
 use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse, web};
-use futures::future::{OptionFuture, join};
+use futures::future::join;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::kv::{
     KvBatchOperation, KvBulkItemResult, KvBulkRequest, KvBulkRequestItem, KvBulkResponse, KvItem, MAX_OPERATIONS, route,
@@ -48,58 +48,85 @@ pub async fn bulk(
         let detail = format!("a bulk request must contain 1 to {MAX_OPERATIONS} requests, found {}", requests.len());
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let mut writes = Vec::new();
-    let validate = |request| match request {
-        KvBulkRequestItem::Read { key, stale } => match kv::check_key(key.as_bytes(), &node.limits) {
-            Ok(()) => ValidatedBulkItem::Read { key, stale },
-            Err(ApiError(problem)) => ValidatedBulkItem::Rejected(RequestMetricLabel::Read, problem),
-        },
-        KvBulkRequestItem::Write { id, operations } => match build_write(id, operations, &node.limits) {
-            Ok(write) => {
-                writes.push(write);
-                ValidatedBulkItem::Write(id)
-            }
-            Err(ApiError(problem)) => ValidatedBulkItem::Rejected(RequestMetricLabel::Write, problem),
-        },
-    };
-    let requests: Vec<ValidatedBulkItem> = requests.into_iter().map(validate).collect();
+
+    let (items, writes) = validate(requests, &node.limits);
     kv::check_size(writes.iter().map(LedgerWriteCommand::size_bytes).sum(), &node.limits)?;
     let has_writes = !writes.is_empty();
-    let needs_barrier = requests.iter().any(|request| matches!(request, ValidatedBulkItem::Read { stale: false, .. }));
-    let barrier = OptionFuture::from(needs_barrier.then(|| node.ledger.read_barrier()));
-    let (write_results, barrier) = join(node.ledger.write_each(writes), barrier).await;
 
-    let (mut write_results, mut remaining_bytes) = (write_results.into_iter(), MAX_RESPONSE_VALUE_BYTES);
-    let mut responses = Vec::with_capacity(requests.len());
-    for request in requests {
-        let (kind, result) = match request {
-            ValidatedBulkItem::Rejected(kind, problem) => (kind, Err(problem)),
+    // All linearizable reads share one read barrier, which runs concurrently with the writes.
+    let needs_barrier = items.iter().any(|item| matches!(item, ValidatedBulkItem::Read { stale: false, .. }));
+    let barrier = async { if needs_barrier { node.ledger.read_barrier().await } else { Ok(()) } };
+    let (write_results, barrier_result) = join(node.ledger.write_each(writes), barrier).await;
+
+    let mut write_results = write_results.into_iter();
+    let mut remaining_bytes = MAX_RESPONSE_VALUE_BYTES;
+    let mut responses = Vec::with_capacity(items.len());
+    for item in items {
+        let (label, result) = match item {
+            ValidatedBulkItem::Rejected(label, problem) => (label, Err(problem)),
             ValidatedBulkItem::Write(id) => {
                 let result = write_results.next().expect("one result per write");
-                (
-                    RequestMetricLabel::Write,
-                    result.and_then(|result| kv::to_write_response(&result, id)).map(KvBulkItemResult::Written),
-                )
+                let response = result.and_then(|result| kv::to_write_response(&result, id));
+                (RequestMetricLabel::Write, response.map(KvBulkItemResult::Written))
             }
-            ValidatedBulkItem::Read { key, stale } => match &barrier {
-                Some(Err(problem)) if !stale => (RequestMetricLabel::Read, Err(problem.clone())),
+            ValidatedBulkItem::Read { key, stale } => match &barrier_result {
+                Err(problem) if !stale => (RequestMetricLabel::Read, Err(problem.clone())),
                 _ => (RequestMetricLabel::Read, read_key(&node, key, &mut remaining_bytes).await),
             },
         };
-        let status = result.as_ref().err().and_then(|problem| StatusCode::from_u16(problem.status).ok());
-        metrics.record(kind, now().since(start), status.unwrap_or(StatusCode::OK));
+        metrics.record(label, now().since(start), http_status(&result));
         responses.push(result.unwrap_or_else(KvBulkItemResult::Refused));
     }
+
     if let Some(problem) = find_retryable_error(&responses) {
         return Err(problem.clone().into());
     }
-    chunked_body::json(&KvBulkResponse { answers: responses }, &request).map_err(|error| {
-        let detail = format!(
-            "{}, but the writes were still processed; hint: retry them with the same request IDs within 30 s",
-            error.0.detail
-        );
-        if has_writes { ApiError::new(ProblemCode::OutcomeUnknown, detail) } else { error }
-    })
+    match chunked_body::json(&KvBulkResponse { answers: responses }, &request) {
+        Err(ApiError(problem)) if has_writes => Err(lost_write_results_error(&problem)),
+        response => response,
+    }
+}
+
+/// Validates each request. Returns one item per request, and one command per valid write, both in request order.
+fn validate(
+    requests: Vec<KvBulkRequestItem>,
+    limits: &RequestLimits,
+) -> (Vec<ValidatedBulkItem>, Vec<LedgerWriteCommand>) {
+    let mut items = Vec::with_capacity(requests.len());
+    let mut writes = Vec::new();
+    for request in requests {
+        match request {
+            KvBulkRequestItem::Read { key, stale } => match kv::check_key(key.as_bytes(), limits) {
+                Ok(()) => items.push(ValidatedBulkItem::Read { key, stale }),
+                Err(ApiError(problem)) => items.push(ValidatedBulkItem::Rejected(RequestMetricLabel::Read, problem)),
+            },
+            KvBulkRequestItem::Write { id, operations } => match build_write(id, operations, limits) {
+                Ok(write) => {
+                    writes.push(write);
+                    items.push(ValidatedBulkItem::Write(id));
+                }
+                Err(ApiError(problem)) => items.push(ValidatedBulkItem::Rejected(RequestMetricLabel::Write, problem)),
+            },
+        }
+    }
+    (items, writes)
+}
+
+/// Returns the status under which an item is counted in the metrics.
+fn http_status(result: &Result<KvBulkItemResult, ProblemDetails>) -> StatusCode {
+    match result {
+        Ok(_) => StatusCode::OK,
+        Err(problem) => StatusCode::from_u16(problem.status).unwrap_or(StatusCode::OK),
+    }
+}
+
+/// Returns the error for a request whose writes were processed, but whose response cannot be sent.
+fn lost_write_results_error(cause: &ProblemDetails) -> ApiError {
+    let detail = format!(
+        "{}, but the writes were still processed; hint: retry them with the same request IDs within 30 s",
+        cause.detail
+    );
+    ApiError::new(ProblemCode::OutcomeUnknown, detail)
 }
 
 /// Returns an error for the whole bulk request if every item failed and a retry may help, so that the client fails over
@@ -128,15 +155,19 @@ fn build_write(
 
 /// Reads a key from the local applied state. `remaining_bytes` is the response's remaining budget for values, in bytes.
 async fn read_key(node: &Node, key: String, remaining_bytes: &mut usize) -> Result<KvBulkItemResult, ProblemDetails> {
-    let result = node.ledger.read(KvQuery::Key(key.into()), true).await?;
+    // If the read must be linearizable, the caller has already waited for the read barrier.
+    let stale = true;
+    let result = node.ledger.read(KvQuery::Key(key.into()), stale).await?;
     let item = result.items.into_iter().next();
-    *remaining_bytes =
-        remaining_bytes.checked_sub(item.as_ref().map_or(0, |item| item.value.len())).ok_or_else(|| {
-            let detail = format!(
-                "the values in one response are limited to {MAX_RESPONSE_VALUE_BYTES} bytes; hint: read this key in \
-                 a separate request"
-            );
-            ProblemDetails::new(ProblemCode::TooLarge, detail)
-        })?;
+
+    let value_bytes = item.as_ref().map_or(0, |item| item.value.len());
+    if value_bytes > *remaining_bytes {
+        let detail = format!(
+            "the values in one response are limited to {MAX_RESPONSE_VALUE_BYTES} bytes; hint: read this key in \
+             a separate request"
+        );
+        return Err(ProblemDetails::new(ProblemCode::TooLarge, detail));
+    }
+    *remaining_bytes -= value_bytes;
     Ok(KvBulkItemResult::Read { commit: result.commit, revision: result.revision, item: item.map(KvItem::from) })
 }

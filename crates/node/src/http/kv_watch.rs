@@ -68,6 +68,7 @@ pub struct KvWatchUrlQuery {
 struct KvWatcher {
     node: Arc<Node>,
     prefix: Bytes,
+    /// The revision up to which all changes have been sent.
     cursor: u64,
     /// The node's failure count when the stream started. A new failure ends the stream, because changes are lost while
     /// the node is Failed and the client must resubscribe.
@@ -105,7 +106,9 @@ pub async fn watch(
             node.ledger.revision()
         }
     };
+    // If the changes after the cursor have been compacted, fail now, while an error response is still possible.
     node.ledger.changes_after(cursor, prefix.as_bytes(), 1)?;
+
     let Ok(permit) = slots.0.clone().try_acquire_owned() else {
         let detail = format!(
             "this node has reached its limit of {MAX_WATCHERS} watchers; hint: use another node or retry later"
@@ -126,12 +129,13 @@ pub async fn watch(
 
 fn last_event_id(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
     let Some(id) = request.headers().get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else { return Ok(None) };
-    id.to_str().ok().and_then(|id| id.parse().ok()).map(Some).ok_or_else(|| {
+    let Ok(revision) = id.to_str().unwrap_or_default().parse() else {
         let detail = format!(
             "{LAST_EVENT_ID} {id:?} is not a revision; hint: send the last id from the stream, or omit the header"
         );
-        ApiError::new(ProblemCode::BadRequest, detail)
-    })
+        return Err(ApiError::new(ProblemCode::BadRequest, detail));
+    };
+    Ok(Some(revision))
 }
 
 fn event_stream(watcher: KvWatcher) -> impl Stream<Item = Result<Bytes, Infallible>> {
@@ -163,12 +167,12 @@ impl KvWatcher {
             tokio::select! {
                 () = self.node.ledger.wait_for_revision_after(cursor) => {}
                 () = self.node.shared.until_stopping() => return None,
-                result = idle(&self.node) => {
-                    self.has_ended = result.is_err();
-                    return Some(Bytes::from(match result {
-                        Ok(()) => format!("id: {cursor}\n: still here\n\n"),
-                        Err(_) => format!("id: {cursor}\n: {}\n\n", route::WATCH_WITHOUT_QUORUM),
-                    }));
+                result = wait_until_keep_alive_is_due(&self.node) => {
+                    if result.is_err() {
+                        self.has_ended = true;
+                        return Some(Bytes::from(format!("id: {cursor}\n: {}\n\n", route::WATCH_WITHOUT_QUORUM)));
+                    }
+                    return Some(Bytes::from(format!("id: {cursor}\n: still here\n\n")));
                 }
             }
         }
@@ -176,21 +180,27 @@ impl KvWatcher {
 }
 
 /// Waits until a keep-alive is due, and fails if a quorum does not confirm that the node is up to date.
-async fn idle(node: &Node) -> Result<(), ProblemDetails> {
-    let (start, mut failed_checks) = (now(), 0);
+async fn wait_until_keep_alive_is_due(node: &Node) -> Result<(), ProblemDetails> {
+    let start = now();
+    let mut failed_checks = 0;
+    // After a failed check, the keep-alive is delayed until a check succeeds.
     while failed_checks > 0 || now().since(start) < KEEP_ALIVE_INTERVAL {
         tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
         match node.ledger.read_barrier().await {
             Ok(()) => failed_checks = 0,
-            Err(problem) if failed_checks + 1 == MAX_FAILED_QUORUM_CHECKS => return Err(problem),
-            Err(_) => failed_checks += 1,
+            Err(problem) => {
+                failed_checks += 1;
+                if failed_checks == MAX_FAILED_QUORUM_CHECKS {
+                    return Err(problem);
+                }
+            }
         }
     }
     Ok(())
 }
 
 /// Encodes as many complete revisions as fit in a chunk, but at least one. If changes remain, also returns the last
-/// revision encoded.
+/// revision encoded. Returns `None` if a change cannot be serialized.
 ///
 /// Only the last change of a revision carries an `id`, so a client that disconnects mid-revision receives the entire
 /// revision again.
@@ -204,13 +214,13 @@ fn encode_chunk(changes: Vec<KvChange>) -> Option<(String, Option<u64>)> {
             KvChange::Written(entry) => Some(KvItem::from(entry)),
             KvChange::Gone { .. } => None,
         };
-        let changed = KvWatchEvent { revision, key, item };
-        let is_last = changes.peek().is_none_or(|next| next.revision() != revision);
-        if is_last {
+        let event = KvWatchEvent { revision, key, item };
+        let ends_revision = changes.peek().is_none_or(|next| next.revision() != revision);
+        if ends_revision {
             chunk += &format!("id: {revision}\n");
         }
-        chunk += &format!("data: {}\n\n", serde_json::to_string(&changed).ok()?);
-        if is_last && chunk.len() >= TARGET_CHUNK_BYTES && changes.peek().is_some() {
+        chunk += &format!("data: {}\n\n", serde_json::to_string(&event).ok()?);
+        if ends_revision && chunk.len() >= TARGET_CHUNK_BYTES && changes.peek().is_some() {
             return Some((chunk, Some(revision)));
         }
     }

@@ -15,22 +15,32 @@ use crate::services::Node;
 pub fn to_lan_address(request: &HttpRequest, address: &str) -> Option<SocketAddr> {
     let access = request.app_data::<web::Data<HttpAccessPolicy>>()?;
     let local_ip = request.app_config().local_addr().ip();
-    let address = address.parse::<HostAndPort>().ok().filter(HostAndPort::is_loopback)?;
-    access.home.contains(&local_ip).then(|| SocketAddr::new(local_ip, address.port()))
+    let address: HostAndPort = address.parse().ok()?;
+    let arrived_on_lan = access.home.contains(&local_ip);
+    if address.is_loopback() && arrived_on_lan { Some(SocketAddr::new(local_ip, address.port())) } else { None }
 }
 
 /// Rewrites `url`, the URL that members use, so that this client can reach it.
 pub fn url_for_client(request: &HttpRequest, url: String) -> String {
-    let lan_address = url.split_once("://").and_then(|(_, address)| to_lan_address(request, address));
-    lan_address.map_or(url, |lan_address| format!("https://{lan_address}"))
+    if let Some((_scheme, address)) = url.split_once("://")
+        && let Some(lan_address) = to_lan_address(request, address)
+    {
+        return format!("https://{lan_address}");
+    }
+    url
 }
 
 /// Returns the members' TLS addresses that are reachable from other machines. Empty if all members are loopback-only.
 pub fn external_addresses(node: &Node, access: &HttpAccessPolicy) -> Vec<HostAndPort> {
     let (loopback, remote): (Vec<_>, Vec<_>) = node.ledger.addresses().into_iter().partition(HostAndPort::is_loopback);
-    let ports = || loopback.iter().map(HostAndPort::port);
-    let lan = access.home.iter().flat_map(|ip| ports().map(|port| SocketAddr::new(*ip, port).into()));
-    lan.chain(remote.into_iter().filter(|address| node.ledger.rules.is_tls(address))).collect()
+    let mut addresses = Vec::new();
+    for &lan_ip in &access.home {
+        for member in &loopback {
+            addresses.push(SocketAddr::new(lan_ip, member.port()).into());
+        }
+    }
+    addresses.extend(remote.into_iter().filter(|address| node.ledger.rules.is_tls(address)));
+    addresses
 }
 
 #[cfg(test)]

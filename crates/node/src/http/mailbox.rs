@@ -1,4 +1,5 @@
-//! The mailbox endpoint. Messages are not replicated, so it works without a quorum.
+//! The mailbox endpoint, through which load generators on different machines exchange short-lived messages. Messages
+//! stay in this node's memory and are not replicated, so the mailbox works without a quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,32 +21,49 @@ const MAX_BYTES: usize = 6 << 20;
 /// What a message costs in addition to its key and text.
 const MESSAGE_OVERHEAD_BYTES: usize = 1024;
 
-/// Each text and the time at which it was stored, by key.
+/// The stored messages, by key.
 #[derive(Default)]
-pub struct Mailbox(BTreeMap<String, (String, MonotonicTime)>);
+pub struct Mailbox(BTreeMap<String, StoredMessage>);
+
+struct StoredMessage {
+    text: String,
+    stored_at: MonotonicTime,
+}
 
 impl Mailbox {
+    /// Stores the messages in `put`, then returns those whose keys start with the prefix `read` or `take`. The messages
+    /// that match `take` are removed.
     fn exchange(&mut self, now: MonotonicTime, request: MailboxRequest) -> Result<Vec<MailboxMessage>, ProblemDetails> {
         let MailboxRequest { put, read, take } = request;
-        self.0.retain(|_, (_, stored_at)| now.since(*stored_at) < MESSAGE_LIFETIME);
-        let kept = self.0.iter().filter(|(key, _)| !put.contains_key(*key)).map(|(key, (text, _))| (key, text));
-        let bytes: usize = kept.chain(&put).map(|(key, text)| key.len() + text.len() + MESSAGE_OVERHEAD_BYTES).sum();
-        if bytes > MAX_BYTES {
+        self.0.retain(|_, message| now.since(message.stored_at) < MESSAGE_LIFETIME);
+
+        if self.size_after_storing(&put) > MAX_BYTES {
             return Err(ProblemDetails::new(ProblemCode::Overloaded, "the mailbox is full; hint: retry later"));
         }
-        self.0.extend(put.into_iter().map(|(key, text)| (key, (text, now))));
-        let has_prefix =
-            |key: &str, prefix: &Option<String>| prefix.as_ref().is_some_and(|prefix| key.starts_with(prefix));
-        let mut messages = Vec::new();
-        self.0.retain(|key, (text, stored_at)| {
-            let is_taken = has_prefix(key, &take);
-            if is_taken || has_prefix(key, &read) {
-                let age_ms = now.since(*stored_at).as_millis() as u64;
-                messages.push(MailboxMessage { key: key.clone(), text: text.clone(), age_ms });
+        for (key, text) in put {
+            self.0.insert(key, StoredMessage { text, stored_at: now });
+        }
+
+        let mut fetched = Vec::new();
+        for (key, message) in &self.0 {
+            if has_prefix(key, take.as_deref()) || has_prefix(key, read.as_deref()) {
+                let age_ms = now.since(message.stored_at).as_millis() as u64;
+                fetched.push(MailboxMessage { key: key.clone(), text: message.text.clone(), age_ms });
             }
-            !is_taken
-        });
-        Ok(messages)
+        }
+        self.0.retain(|key, _| !has_prefix(key, take.as_deref()));
+        Ok(fetched)
+    }
+
+    fn size_after_storing(&self, new_texts: &BTreeMap<String, String>) -> usize {
+        let mut bytes = new_texts.iter().map(|(key, text)| message_size(key, text)).sum();
+        for (key, message) in &self.0 {
+            let is_replaced = new_texts.contains_key(key);
+            if !is_replaced {
+                bytes += message_size(key, &message.text);
+            }
+        }
+        bytes
     }
 }
 
@@ -64,6 +82,14 @@ pub async fn exchange(
     let mut response = HttpResponse::Ok();
     response.extensions_mut().insert(UnloggedAdminRequest);
     Ok(response.json(messages))
+}
+
+fn message_size(key: &str, text: &str) -> usize {
+    key.len() + text.len() + MESSAGE_OVERHEAD_BYTES
+}
+
+fn has_prefix(key: &str, prefix: Option<&str>) -> bool {
+    prefix.is_some_and(|prefix| key.starts_with(prefix))
 }
 
 #[cfg(test)]

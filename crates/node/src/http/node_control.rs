@@ -27,6 +27,9 @@ use super::upload_progress;
 use crate::services::{Node, ReadinessKind};
 use crate::state::SharedNodeState;
 
+/// `Retry-After` value for a restart while the node is still shutting down, in milliseconds.
+const RETRY_AFTER_MS: u64 = 1000;
+
 /// Get the node's status
 #[utoipa::path(get, path = route::STATUS, operation_id = "status", tag = "node",
     responses((status = 200, description = "State, load, log position and peers, as seen by this node", body = NodeStatus, headers(
@@ -44,9 +47,12 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpR
     Ok(status_response().insert_header((NODE_COUNTERS, counters)).json(status))
 }
 
-/// The time lets a client convert the node's event times to its own clock.
+/// Starts a status response. A header carries the node's wall-clock time, so that a client can convert the node's event
+/// times to its own clock.
 pub(super) fn status_response() -> HttpResponseBuilder {
-    HttpResponse::Ok().insert_header((route::UNIX_MS, image_cloud_base::time::unix_millis())).take()
+    let mut response = HttpResponse::Ok();
+    response.insert_header((route::UNIX_MS, image_cloud_base::time::unix_millis()));
+    response
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -87,6 +93,7 @@ fn is_legacy_client(request: &HttpRequest) -> bool {
         && headers.get(ACCEPT).is_some_and(|accept| accept == "*/*")
 }
 
+/// Whether client 0.1.0 knows this kind of event.
 fn is_legacy_event(kind: &NodeEventKind) -> bool {
     matches!(
         kind,
@@ -141,20 +148,24 @@ pub async fn fail(
     responses((status = 200, description = "The load is in effect", body = AddLoadRequest), CommandErrors))]
 pub async fn add_load(node: web::Data<Node>, command: SmallJsonBody<AddLoadRequest>) -> Result<HttpResponse, ApiError> {
     let AddLoadRequest { load, duration_ms } = command.0;
-    let (duration, is_clearing) = (Duration::from_millis(duration_ms), load == AddLoadRequest::CLEAR.load);
+    let duration = Duration::from_millis(duration_ms);
+    let is_clearing = load == AddLoadRequest::CLEAR.load;
     if load > AddLoadRequest::MAX_LOAD {
         let detail = format!("load must be at most {}, found {load}", AddLoadRequest::MAX_LOAD);
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    if (duration.is_zero() && !is_clearing) || duration > AddLoadRequest::MAX_DURATION {
+    let lacks_duration = duration.is_zero() && !is_clearing;
+    if lacks_duration || duration > AddLoadRequest::MAX_DURATION {
         let max_ms = AddLoadRequest::MAX_DURATION.as_millis();
         let detail = format!("duration_ms must be between 1 and {max_ms}, found {duration_ms}");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
+
     node.desk.set_added_load(load, duration);
-    let action = match is_clearing {
-        true => "added load cleared".to_owned(),
-        false => format!("load {load} added for {}", format_duration(duration)),
+    let action = if is_clearing {
+        "added load cleared".to_owned()
+    } else {
+        format!("load {load} added for {}", format_duration(duration))
     };
     let mut response = HttpResponse::Ok().json(command.0);
     response.extensions_mut().insert(AdminAction(action));
@@ -181,7 +192,7 @@ pub async fn restart(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
     let id = node.shared.node();
     if node.status().await?.state == NodeState::Stopping {
         let detail = format!("node {id} is still shutting down; hint: retry once it is in standby");
-        return Err(ProblemDetails::new(ProblemCode::NotActive, detail).retry_after(1000).into());
+        return Err(ProblemDetails::new(ProblemCode::NotActive, detail).retry_after(RETRY_AFTER_MS).into());
     }
     Ok(HttpResponse::Accepted().json(NodeControlResponse { node: id, stood_by: false }))
 }

@@ -7,7 +7,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::kv::KvWatchEvent;
 use image_cloud_base::protocol::problem_details::ProblemDetails;
-use utoipa::openapi::OpenApi as Description;
+use utoipa::openapi::OpenApi as OpenApiDocument;
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::{Modify, OpenApi};
 
@@ -27,16 +27,31 @@ use super::{
              `code`, and include `Retry-After` if a retry may succeed."
     ),
     paths(
-        kv::list, kv::batch, kv::get, kv::put, kv::delete, kv::add, kv_bulk::bulk, kv::hash, kv_watch::watch,
-        image_jobs::seal, image_jobs::label, announcements::announcements,
+        kv::list, kv::batch, kv::get, kv::put, kv::delete, kv::add,
+        kv_bulk::bulk,
+        kv::hash,
+        kv_watch::watch,
+        image_jobs::seal, image_jobs::label,
+        announcements::announcements,
         users::identity, users::list, users::register, users::rotate, users::invite, users::expel, users::reset,
         rights::rights, rights::rights_by_id, rights::look, rights::images, rights::header,
-        inbox::list, inbox::write, share_links::list, share_links::make, share_links::put, share_links::close, blobs::put, blobs::get, relay::joint,
+        inbox::list, inbox::write,
+        share_links::list, share_links::make, share_links::put, share_links::close,
+        blobs::put, blobs::get,
+        relay::joint,
         blobs::status, blobs::lost,
-        log_tail::log, members::members, members::change, join::create_code, join::revoke_code, join::join,
-        backup::backup, backup::blob, upgrade::finish, mailbox::exchange,
-        node_control::elections, node_control::status, node_control::events, node_control::faults, node_control::set_faults, node_control::fail,
-        node_control::add_load, node_control::shutdown, node_control::restart, document, metrics::metrics, node_control::livez, node_control::readyz,
+        log_tail::log,
+        members::members, members::change,
+        join::create_code, join::revoke_code, join::join,
+        backup::backup, backup::blob,
+        upgrade::finish,
+        mailbox::exchange,
+        node_control::elections, node_control::status, node_control::events, node_control::faults,
+        node_control::set_faults, node_control::fail, node_control::add_load, node_control::shutdown,
+        node_control::restart,
+        document,
+        metrics::metrics,
+        node_control::livez, node_control::readyz,
     ),
     components(schemas(ProblemDetails, KvWatchEvent)),
     security((), ("admin_token" = [])),
@@ -56,8 +71,8 @@ struct ApiDoc;
 struct SecuritySchemes;
 
 impl Modify for SecuritySchemes {
-    fn modify(&self, spec: &mut Description) {
-        let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
+    fn modify(&self, spec: &mut OpenApiDocument) {
+        let admin_token = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
             "The cluster's admin token. Admin requests always require it. On non-loopback addresses, all requests \
              require it unless they are marked as public.",
         ));
@@ -69,7 +84,7 @@ impl Modify for SecuritySchemes {
         ));
         let components = spec.components.get_or_insert_default();
         components.add_security_scheme("signature", SecurityScheme::ApiKey(signature));
-        components.add_security_scheme("admin_token", SecurityScheme::Http(scheme.build()));
+        components.add_security_scheme("admin_token", SecurityScheme::Http(admin_token.build()));
     }
 }
 
@@ -80,6 +95,9 @@ pub fn openapi_json() -> String {
     format!("{document:#}")
 }
 
+/// The entity tag is this many digits of the document's hash.
+const ETAG_HEX_DIGITS: usize = 32;
+
 struct RenderedOpenApiSpec {
     json: String,
     etag: EntityTag,
@@ -87,7 +105,8 @@ struct RenderedOpenApiSpec {
 
 static RENDERED: LazyLock<RenderedOpenApiSpec> = LazyLock::new(|| {
     let json = openapi_json();
-    let etag = EntityTag::new_strong(blake3::hash(json.as_bytes()).to_hex()[..32].to_owned());
+    let hash = blake3::hash(json.as_bytes()).to_hex();
+    let etag = EntityTag::new_strong(hash[..ETAG_HEX_DIGITS].to_owned());
     RenderedOpenApiSpec { json, etag }
 });
 
@@ -106,7 +125,7 @@ pub async fn document(request: HttpRequest) -> HttpResponse {
     let RenderedOpenApiSpec { json, etag } = &*RENDERED;
     let is_cached = match IfNoneMatch::parse(&request) {
         Ok(IfNoneMatch::Any) => true,
-        Ok(IfNoneMatch::Items(etags)) => etags.iter().any(|etags| etags.weak_eq(etag)),
+        Ok(IfNoneMatch::Items(etags)) => etags.iter().any(|cached| cached.weak_eq(etag)),
         // A malformed header matches nothing.
         Err(_) => false,
     };

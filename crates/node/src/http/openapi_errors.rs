@@ -10,6 +10,8 @@ use utoipa::openapi::{ContentBuilder, Header, Ref, RefOr, Response, ResponseBuil
 const COMMON_CODES: [ProblemCode; 4] =
     [ProblemCode::Unauthorized, ProblemCode::Forbidden, ProblemCode::Dropped, ProblemCode::Internal];
 
+/// For each `Name [codes];`, defines a type `Name` that a handler lists in its `responses(..)`. The type documents
+/// these problem codes and the [`COMMON_CODES`].
 macro_rules! error_responses {
     ($($(#[$doc:meta])* $name:ident [$($code:ident),*];)+) => {$(
         $(#[$doc])*
@@ -62,31 +64,35 @@ error_responses! {
 
 /// Builds one response per HTTP status, described by the problem codes that map to it.
 fn responses_by_status(codes: &[ProblemCode]) -> BTreeMap<String, RefOr<Response>> {
-    let mut names: BTreeMap<u16, Vec<String>> = BTreeMap::new();
+    let mut names_by_status: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     for code in codes.iter().chain(&COMMON_CODES) {
-        names.entry(code.status()).or_default().push(format!("`{}`", code.name()));
+        names_by_status.entry(code.status()).or_default().push(format!("`{}`", code.name()));
     }
-    names
-        .into_iter()
-        .map(|(status, names)| (status.to_string(), RefOr::T(error_response(status, &names.join(", ")))))
-        .collect()
+
+    let mut responses = BTreeMap::new();
+    for (status, names) in names_by_status {
+        let response = error_response(status, &names.join(", "));
+        responses.insert(status.to_string(), RefOr::T(response));
+    }
+    responses
 }
 
 fn error_response(status: u16, codes: &str) -> Response {
     let problem = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
     let response = ResponseBuilder::new().description(codes).content("application/problem+json", problem);
-    let header = |description: &str| {
-        let mut header = Header::default();
-        header.description = Some(description.to_owned());
-        header
-    };
-    match status {
+    let response = match status {
         307 => response.header("location", header("URL of the same request on the leader")),
         401 => {
             response.header("www-authenticate", header("The authentication scheme: `Bearer`, `Basic` or `Image-Cloud`"))
         }
         503 => response.header("retry-after", header("Seconds to wait before retrying, if a retry may succeed")),
         _ => response,
-    }
-    .build()
+    };
+    response.build()
+}
+
+fn header(description: &str) -> Header {
+    let mut header = Header::default();
+    header.description = Some(description.to_owned());
+    header
 }

@@ -1,4 +1,7 @@
 //! Rewrites the schemas that utoipa derives into equivalent ones that client generators support.
+//!
+//! An enum is a `oneOf` of its variants, and a struct with a flattened field is an `allOf` of that field and the other
+//! fields. Generators cannot name a variant that is defined inline, and cannot handle a `oneOf` inside an `allOf`.
 
 use serde_json::{Map, Value, json};
 
@@ -10,20 +13,29 @@ pub(super) fn adapt_for_generators(document: &mut Value) {
     adapt_operations(&mut document["paths"]);
     if let Some(schemas) = document["components"]["schemas"].as_object_mut() {
         let names: Vec<String> = schemas.keys().cloned().collect();
-        names.iter().for_each(|name| name_variants(schemas, name));
-        names.iter().for_each(|name| distribute_common_fields(schemas, name));
+        for name in &names {
+            name_variants(schemas, name);
+        }
+        for name in &names {
+            distribute_common_fields(schemas, name);
+        }
     }
 }
 
+/// Rewrites the schemas of all binary bodies and parameters under `value`, recursively.
 fn adapt_operations(value: &mut Value) {
-    for (key, child) in value.as_object_mut().into_iter().flatten() {
+    let Some(object) = value.as_object_mut() else { return };
+    for (key, child) in object {
         match key.as_str() {
             // utoipa describes a `[u8]` body as an array of integers.
             "application/octet-stream" | "image/png" => {
                 child["schema"] = json!({ "type": "string", "format": "binary" });
             }
             "parameters" => {
-                child.as_array_mut().into_iter().flatten().for_each(|parameter| remove_null(&mut parameter["schema"]));
+                let Some(parameters) = child.as_array_mut() else { continue };
+                for parameter in parameters {
+                    remove_null(&mut parameter["schema"]);
+                }
             }
             _ => adapt_operations(child),
         }
@@ -32,14 +44,20 @@ fn adapt_operations(value: &mut Value) {
 
 /// An optional parameter can be absent, but not null. Generated clients fail to convert a nullable header to text.
 fn remove_null(schema: &mut Value) {
-    let other_than_null = |choices: &Value| match choices.as_array()?.as_slice() {
-        [null, other] | [other, null] if null == "null" || null["type"] == "null" => Some(other.clone()),
-        _ => None,
-    };
     if let Some(only_type) = other_than_null(&schema["type"]) {
         schema["type"] = only_type;
     } else if let Some(only_schema) = other_than_null(&schema["oneOf"]) {
         *schema = only_schema;
+    }
+}
+
+/// If `choices` is a list of two types or schemas, one of which is null, returns the other one.
+fn other_than_null(choices: &Value) -> Option<Value> {
+    let is_null = |choice: &Value| choice == "null" || choice["type"] == "null";
+    match choices.as_array()?.as_slice() {
+        [first, second] if is_null(first) => Some(second.clone()),
+        [first, second] if is_null(second) => Some(first.clone()),
+        _ => None,
     }
 }
 
@@ -49,7 +67,8 @@ fn name_variants(schemas: &mut Schemas, name: &str) {
     for variant in &mut variants {
         if let Some(tag) = variant_tag(variant) {
             let variant_name = format!("{name}{}", pascal_case(tag));
-            *variant = add_schema(schemas, variant_name, variant.take());
+            let inline_schema = variant.take();
+            *variant = add_schema(schemas, variant_name, inline_schema);
         }
     }
     schemas[name]["oneOf"] = variants.into();
@@ -59,15 +78,22 @@ fn name_variants(schemas: &mut Schemas, name: &str) {
 fn distribute_common_fields(schemas: &mut Schemas, name: &str) {
     let Some([flattened, fields]) = schemas[name]["allOf"].as_array().map(Vec::as_slice) else { return };
     let Some(variants) = resolve(schemas, flattened)["oneOf"].as_array() else { return };
-    let extend = |variant: &Value| {
-        let tag = variant_tag(resolve(schemas, variant))?;
-        Some((format!("{name}{}", pascal_case(tag)), json!({ "allOf": [variant, fields] })))
-    };
-    let Some(extended) = variants.iter().map(extend).collect::<Option<Vec<_>>>() else { return };
-    let variants: Value = extended.into_iter().map(|(name, schema)| add_schema(schemas, name, schema)).collect();
+
+    let mut extended_variants = Vec::new();
+    for variant in variants {
+        let Some(tag) = variant_tag(resolve(schemas, variant)) else { return };
+        let variant_name = format!("{name}{}", pascal_case(tag));
+        extended_variants.push((variant_name, json!({ "allOf": [variant, fields] })));
+    }
+
+    let mut references = Vec::new();
+    for (variant_name, schema) in extended_variants {
+        let reference = add_schema(schemas, variant_name, schema);
+        references.push(reference);
+    }
     if let Some(schema) = schemas[name].as_object_mut() {
         schema.remove("allOf");
-        schema.insert("oneOf".to_owned(), variants);
+        schema.insert("oneOf".to_owned(), references.into());
     }
 }
 
@@ -77,16 +103,25 @@ fn variant_tag(variant: &Value) -> Option<&str> {
         return parts.iter().rev().find_map(variant_tag);
     }
     let fields = variant["properties"].as_object()?;
-    let tag = fields.values().find_map(|field| match field["enum"].as_array()?.as_slice() {
+    if let Some(tag) = fields.values().find_map(constant_value) {
+        return Some(tag);
+    }
+    if fields.len() == 1 { fields.keys().next().map(String::as_str) } else { None }
+}
+
+/// Returns the value of a field that allows only one string, as a tag field does.
+fn constant_value(field: &Value) -> Option<&str> {
+    match field["enum"].as_array()?.as_slice() {
         [only] => only.as_str(),
         _ => None,
-    });
-    tag.or_else(|| fields.keys().next().filter(|_| fields.len() == 1).map(String::as_str))
+    }
 }
 
 /// Returns the schema that `schema` refers to, or `schema` itself if it is not a reference.
 fn resolve<'a>(schemas: &'a Schemas, schema: &'a Value) -> &'a Value {
-    schema["$ref"].as_str().and_then(|target| schemas.get(target.strip_prefix(SCHEMA_PREFIX)?)).unwrap_or(schema)
+    let Some(reference) = schema["$ref"].as_str() else { return schema };
+    let Some(name) = reference.strip_prefix(SCHEMA_PREFIX) else { return schema };
+    schemas.get(name).unwrap_or(schema)
 }
 
 /// Adds a schema without replacing another, and returns a reference to it.
@@ -100,9 +135,10 @@ fn add_schema(schemas: &mut Schemas, mut name: String, schema: Value) -> Value {
 }
 
 fn pascal_case(snake_case: &str) -> String {
-    let capitalize = |word: &str| {
-        let (first, rest) = word.split_at_checked(1).unwrap_or(("", word));
-        first.to_uppercase() + rest
-    };
     snake_case.split('_').map(capitalize).collect()
+}
+
+fn capitalize(word: &str) -> String {
+    let (first, rest) = word.split_at_checked(1).unwrap_or(("", word));
+    first.to_uppercase() + rest
 }

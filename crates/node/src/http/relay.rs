@@ -17,7 +17,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState, RELAY_WAIT_TIMEOUT_MS, route};
+use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, RELAY_WAIT_TIMEOUT_MS, route};
 use image_cloud_base::protocol::job;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{MonotonicTime, now};
@@ -49,6 +49,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_BYTES_PER_SECOND: u64 = 256 << 20;
 /// Chunks buffered in each direction. A chunk from actix-web is at most 32 KiB.
 const CHANNEL_CAPACITY: usize = 8;
+/// `Retry-After` value when a connection limit is reached, in milliseconds.
+const RETRY_AFTER_MS: u64 = 1000;
 
 /// The relay state of this node.
 #[derive(Default)]
@@ -100,6 +102,7 @@ impl RelayState {
     async fn take_owner(&self, user: UserId) -> Option<WaitingRelayConnection> {
         let acquire = async {
             loop {
+                // Subscribe before checking the table, so that an owner who connects in between is not missed.
                 let owner_connected = self.owner_connected.notified();
                 let connection = self.table().waiting.remove(&user);
                 match connection.filter(WaitingRelayConnection::is_open) {
@@ -125,7 +128,7 @@ impl RelayState {
 
 fn overloaded_error() -> ApiError {
     let detail = "too many relay connections on this node; hint: retry later";
-    ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(1000).into()
+    ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(RETRY_AFTER_MS).into()
 }
 
 /// A recipient's relay slot, released on drop.
@@ -139,7 +142,9 @@ impl Drop for RelaySlot {
         let active = &mut self.relays.table().active;
         match active.get_mut(&self.user) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => _ = active.remove(&self.user),
+            _ => {
+                active.remove(&self.user);
+            }
         }
     }
 }
@@ -180,6 +185,7 @@ pub async fn joint(
     Ok(response)
 }
 
+/// Upgrades the connection of a recipient, who passes an offer number, or of an owner, who does not.
 async fn open_relay(
     node: &web::Data<Node>,
     relays: &Arc<RelayState>,
@@ -187,8 +193,7 @@ async fn open_relay(
     offer_number: Option<u64>,
     payload: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let protocol = request.headers().get(UPGRADE).and_then(|protocol| protocol.to_str().ok());
-    if !request.head().upgrade() || !protocol.is_some_and(|protocol| protocol.eq_ignore_ascii_case(UPGRADE_PROTOCOL)) {
+    if !requests_upgrade(request) {
         let detail = format!("this route requires the headers `connection: upgrade` and `upgrade: {UPGRADE_PROTOCOL}`");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
@@ -198,34 +203,56 @@ async fn open_relay(
     if let Some(key) = request.headers().get(SEC_WEBSOCKET_KEY) {
         response.insert_header((SEC_WEBSOCKET_ACCEPT, websocket_accept(key.as_bytes())));
     }
+
     let Some(number) = offer_number else {
-        let (to_recipient, from_owner) = mpsc::channel(CHANNEL_CAPACITY);
-        let (to_owner, from_recipient) = mpsc::channel(CHANNEL_CAPACITY);
-        relays.register_owner(signer.user, WaitingRelayConnection { since: now(), from_owner, to_owner })?;
-        rt::spawn(forward(payload, to_recipient));
-        let body = stream::unfold(from_recipient, |mut receiver: mpsc::Receiver<Bytes>| async {
-            receiver.recv().await.map(|chunk| (Ok::<_, Infallible>(chunk), receiver))
-        });
-        return Ok(response.streaming(body));
+        let from_recipient = connect_owner(relays, signer.user, payload)?;
+        return Ok(response.streaming(from_recipient));
     };
+
+    // Look up the offer by listing the one inbox item that follows the previous number.
     let page = node.rights.list_inbox(signer, number.saturating_sub(1), 1).await?;
-    let offer = page.letters.into_iter().find(|item| {
-        item.number == number
-            && item.from.id != signer.user
-            && matches!(item.matter, InboxItemKind::Offer { .. })
-            && matches!(item.state, InboxItemState::Open | InboxItemState::Fetched)
-    });
+    let offer = page.letters.into_iter().find(|item| item.number == number && is_active_offer_to(item, signer.user));
     let not_found = |detail: String| ApiError::new(ProblemCode::NotFound, detail);
     let offer = offer.ok_or_else(|| not_found(format!("offer {number} not found among your offers")))?;
     let owner = offer.from;
     let owner_not_connected = || not_found(format!("{} is not connected to this node", owner.name));
-    if offer.presence.and_then(|presence| presence.node) != Some(node.shared.node()) {
+    let owner_node = offer.presence.and_then(|presence| presence.node);
+    if owner_node != Some(node.shared.node()) {
         return Err(owner_not_connected());
     }
+
     let slot = relays.reserve_slot(signer.user)?;
     let connection = relays.take_owner(owner.id).await.ok_or_else(owner_not_connected)?;
     rt::spawn(forward(payload, connection.to_owner));
     Ok(response.streaming(throttle(connection.from_owner, node.clone().into_inner(), slot)))
+}
+
+fn requests_upgrade(request: &HttpRequest) -> bool {
+    let protocol = request.headers().get(UPGRADE).and_then(|protocol| protocol.to_str().ok());
+    request.head().upgrade() && protocol.is_some_and(|protocol| protocol.eq_ignore_ascii_case(UPGRADE_PROTOCOL))
+}
+
+/// Registers an owner's connection as waiting, and returns the stream of bytes that a recipient will send to it.
+fn connect_owner(
+    relays: &RelayState,
+    owner: UserId,
+    payload: web::Payload,
+) -> Result<impl Stream<Item = Result<Bytes, Infallible>> + use<>, ApiError> {
+    let (to_recipient, from_owner) = mpsc::channel(CHANNEL_CAPACITY);
+    let (to_owner, from_recipient) = mpsc::channel(CHANNEL_CAPACITY);
+    relays.register_owner(owner, WaitingRelayConnection { since: now(), from_owner, to_owner })?;
+    rt::spawn(forward(payload, to_recipient));
+    Ok(stream::unfold(from_recipient, |mut receiver| async {
+        let chunk = receiver.recv().await?;
+        Some((Ok(chunk), receiver))
+    }))
+}
+
+/// Whether an item in the inbox of `user` is an open or fetched offer from another user.
+fn is_active_offer_to(item: &InboxItem, user: UserId) -> bool {
+    item.from.id != user
+        && matches!(item.matter, InboxItemKind::Offer { .. })
+        && matches!(item.state, InboxItemState::Open | InboxItemState::Fetched)
 }
 
 /// Computes `Sec-WebSocket-Accept`, which confirms the upgrade to proxies (RFC 6455, section 4.2.2). It has no security
@@ -258,21 +285,40 @@ fn throttle(
     node: Arc<Node>,
     slot: RelaySlot,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> {
-    let failures = node.shared.failures();
-    let state = (from_owner, now(), 0_u64, slot);
-    stream::unfold(state, move |(mut from_owner, start, sent, slot)| {
-        let node = node.clone();
-        async move {
-            let delay =
-                Duration::from_micros(sent * 1_000_000 / MAX_BYTES_PER_SECOND).saturating_sub(now().since(start));
-            if delay > Duration::from_millis(1) {
-                sleep(delay).await;
-            }
-            let chunk = timeout(IDLE_TIMEOUT, from_owner.recv()).await.ok()??;
-            let sent = sent + chunk.len() as u64;
-            (node.shared.failures() == failures).then_some((Ok(chunk), (from_owner, start, sent, slot)))
-        }
+    let failures_at_start = node.shared.failures();
+    let transfer =
+        ThrottledTransfer { node, from_owner, failures_at_start, started_at: now(), sent_bytes: 0, _slot: slot };
+    stream::unfold(transfer, |mut transfer| async {
+        let chunk = transfer.next_chunk().await?;
+        Some((Ok(chunk), transfer))
     })
+}
+
+struct ThrottledTransfer {
+    node: Arc<Node>,
+    from_owner: mpsc::Receiver<Bytes>,
+    /// The node's number of simulated failures when the transfer started.
+    failures_at_start: u64,
+    started_at: MonotonicTime,
+    sent_bytes: u64,
+    _slot: RelaySlot,
+}
+
+impl ThrottledTransfer {
+    async fn next_chunk(&mut self) -> Option<Bytes> {
+        let time_at_max_rate = Duration::from_micros(self.sent_bytes * 1_000_000 / MAX_BYTES_PER_SECOND);
+        let delay = time_at_max_rate.saturating_sub(now().since(self.started_at));
+        if delay > Duration::from_millis(1) {
+            sleep(delay).await;
+        }
+
+        let Ok(Some(chunk)) = timeout(IDLE_TIMEOUT, self.from_owner.recv()).await else { return None };
+        self.sent_bytes += chunk.len() as u64;
+        if self.node.shared.failures() != self.failures_at_start {
+            return None;
+        }
+        Some(chunk)
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Endpoints for rights to sealed images: views, grants and leases. Clients send only an image's header, never the
-//! image.
+//! Endpoints for the permissions ("rights") of encrypted ("sealed") images: views, grants and leases. Clients send only
+//! an image's header, never the image.
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::id::{ImageId, RequestId};
@@ -41,7 +41,8 @@ pub async fn rights(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, ImageRightsActionRequest { header, action }) =
         signature_auth::parse_signed_command(&node, &request, &body).await?;
-    json(&node.rights.apply_action(signature_auth::decode_signed_header(signer, &header)?, action).await?, &request)
+    let signed_header = signature_auth::decode_signed_header(signer, &header)?;
+    json(&node.rights.apply_action(signed_header, action).await?, &request)
 }
 
 /// Change permissions by image ID
@@ -78,7 +79,8 @@ pub async fn look(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, ImageRightsLookupRequest { header, after }) =
         signature_auth::parse_signed_query(&node, &request, &body).await?;
-    json(&node.rights.rights_info(signature_auth::decode_signed_header(signer, &header)?, after).await?, &request)
+    let signed_header = signature_auth::decode_signed_header(signer, &header)?;
+    json(&node.rights.rights_info(signed_header, after).await?, &request)
 }
 
 /// List the caller's images

@@ -8,9 +8,11 @@ use super::error::ApiError;
 use crate::services::Node;
 use crate::state::quorum::time_without_quorum;
 
-/// Succeeds if the node can serve share links. Like those requests, it waits during a simulated failure.
+/// Succeeds if the node can serve share links. During a simulated failure, the check waits until the node recovers, as
+/// requests for share links do.
 ///
-/// This port is public, so the response has no details and, unlike the API's probe, does not delay a shutdown.
+/// This port is public, so the response has no details. For the same reason, calling this check does not delay a
+/// shutdown, whereas calling the API's readiness check does.
 pub(super) async fn readyz(node: web::Data<Node>) -> Result<&'static str, ApiError> {
     if let Some(recovery) = node.shared.until_failure_ends() {
         recovery.await;

@@ -25,7 +25,8 @@ use crate::services::Node;
 pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_read(&node, &request).await?;
     let links = node.rights.links(signer).await?;
-    let (lists, is_editable) = (node.rights.link_lists(signer.user), node.rights.are_links_editable());
+    let lists = node.rights.link_lists(signer.user);
+    let is_editable = node.rights.are_links_editable();
     json(&ShareLinkListResponse { address: node.link_place.address.clone(), links, lists, is_editable }, &request)
 }
 
@@ -64,7 +65,8 @@ pub async fn put(
     let claim = signature_auth::require_claim(&request)?;
     signature_auth::check_body(&claim, &body.0)?;
     let signer = signature_auth::authenticate(&node, &request, claim).await?;
-    let committed = node.rights.put_link(signer, signature_auth::parse_json(&body.0)?).await?;
+    let link_request = signature_auth::parse_json(&body.0)?;
+    let committed = node.rights.put_link(signer, link_request).await?;
     json(&node.link_place.to_create_response(committed.number.unwrap_or_default()), &request)
 }
 

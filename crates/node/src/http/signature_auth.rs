@@ -1,4 +1,6 @@
 //! Request authentication: verifies the user signature in the headers and checks the body against the signed hash.
+//!
+//! A *claim* is a signature that has been parsed from the headers, but not yet verified.
 
 use actix_web::http::header::AUTHORIZATION;
 use actix_web::{HttpMessage, HttpRequest, web};
@@ -29,19 +31,23 @@ pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<Reque
 /// Fails if the signature is malformed or the request has no ID.
 pub fn parse_claim(request: &HttpRequest) -> Result<Option<UnverifiedSignature>, ApiError> {
     let signature_error = |detail: String| ApiError::new(ProblemCode::SignatureRefused, detail);
-    let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let Some((_, parameters)) =
-        header.and_then(|text| text.split_once(' ')).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(AUTH_SCHEME))
-    else {
+    let Some(header) = header_text(request, AUTHORIZATION.as_str()) else { return Ok(None) };
+    let Some((scheme, parameters)) = header.split_once(' ') else { return Ok(None) };
+    if !scheme.eq_ignore_ascii_case(AUTH_SCHEME) {
         return Ok(None);
-    };
+    }
+
     let authorization = AuthorizationHeader::parse(parameters).map_err(|error| signature_error(error.to_string()))?;
-    let id = request.headers().get(route::REQUEST_ID).and_then(|value| value.to_str().ok()?.parse().ok());
+    let id = header_text(request, route::REQUEST_ID).and_then(|text| text.parse().ok());
     let id = id.ok_or_else(|| {
         signature_error(format!("a signed request requires a unique ID in the {} header", route::REQUEST_ID))
     })?;
     let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
     Ok(Some(UnverifiedSignature { authorization, id, method: request.method().to_string(), path }))
+}
+
+fn header_text<'a>(request: &'a HttpRequest, name: &str) -> Option<&'a str> {
+    request.headers().get(name)?.to_str().ok()
 }
 
 /// Like [`parse_claim`], but rejects unsigned requests.
@@ -116,7 +122,7 @@ pub async fn authenticate(
     request: &HttpRequest,
     claim: UnverifiedSignature,
 ) -> Result<AuthenticatedUser, ApiError> {
-    // If the listener requires authentication on every route, `access::authorize` has already verified the signature.
+    // If the listener requires authentication on every route, the middleware has already verified the signature.
     let cached = request.extensions().get::<AuthenticatedUser>().copied();
     match cached {
         Some(signer) => Ok(signer),
@@ -124,10 +130,11 @@ pub async fn authenticate(
     }
 }
 
-/// Rejects a signature whose timestamp is too far from the current time. Used for requests that create no log entry to
-/// compare it with.
+/// Rejects a signature whose timestamp is too far from the current time. The ledger does this for requests
+/// that create a log entry, so only other requests need this check.
 pub fn check_timestamp(node: &web::Data<Node>, claim: &UnverifiedSignature) -> Result<(), ApiError> {
-    let (signed_at, now) = (claim.authorization.at.0, node.rights.date().0);
+    let signed_at = claim.authorization.at.0;
+    let now = node.rights.date().0;
     if signed_at.abs_diff(now) <= MAX_SIGNATURE_SKEW_MS {
         return Ok(());
     }

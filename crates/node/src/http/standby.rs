@@ -43,7 +43,8 @@ pub fn serve_standby(
     standby: Arc<StandbyState>,
 ) -> io::Result<RunningHttpServer> {
     let HttpServerSettings { access, tls, connections, connection_time } = settings;
-    let (access, standby) = (web::Data::new(access), web::Data::from(standby));
+    let access = web::Data::new(access);
+    let standby = web::Data::from(standby);
     let app = move || {
         let get_or_head = || web::route().guard(Any(Get()).or(Head()));
         let protect = |route: Route, auth| access.protect(route, auth, SignatureCheckStage::Middleware);
@@ -85,13 +86,18 @@ async fn events(
     node_control::events_response(&standby.shared, &request, &query)
 }
 
+/// Does nothing, because the node is already in standby.
 async fn shutdown(standby: web::Data<StandbyState>) -> HttpResponse {
-    HttpResponse::Accepted().json(NodeControlResponse { node: standby.status.node, stood_by: true })
+    accepted_response(&standby)
 }
 
 async fn restart(standby: web::Data<StandbyState>) -> HttpResponse {
     standby.restart.notify_one();
-    shutdown(standby).await
+    accepted_response(&standby)
+}
+
+fn accepted_response(standby: &StandbyState) -> HttpResponse {
+    HttpResponse::Accepted().json(NodeControlResponse { node: standby.status.node, stood_by: true })
 }
 
 async fn not_active(standby: web::Data<StandbyState>) -> Result<HttpResponse, ApiError> {

@@ -88,7 +88,8 @@ pub async fn register(
     check_name(&registration.name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
     // If the listener is reachable from other machines, directly or through a proxy, registration requires an
     // invitation.
-    json(&node.rights.register(claim, registration, access.every_call).await?, &request)
+    let requires_invitation = access.every_call;
+    json(&node.rights.register(claim, registration, requires_invitation).await?, &request)
 }
 
 /// Rotate the caller's keys
@@ -123,10 +124,12 @@ pub async fn invite(
 ) -> Result<HttpResponse, ApiError> {
     let InvitationRequest { for_ms, name } = invitation_request.0;
     if for_ms == 0 || for_ms > MAX_INVITATION_TTL_MS {
-        let [max_ttl, requested] = [MAX_INVITATION_TTL_MS, for_ms].map(|ms| format_duration(Duration::from_millis(ms)));
+        let max_ttl = format_duration(Duration::from_millis(MAX_INVITATION_TTL_MS));
+        let requested = format_duration(Duration::from_millis(for_ms));
         let detail = format!("the invitation lifetime must be between 1ms and {max_ttl}, found {requested}");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
+
     let id = request_id(&node, &request)?;
     let nodes = lan_addresses::external_addresses(&node, &access);
     if let Some(name) = &name {
@@ -138,10 +141,11 @@ pub async fn invite(
             return Err(ApiError::new(ProblemCode::Conflict, detail));
         }
     }
+
     let (secret, until) = node.rights.invite(id, for_ms, name.as_deref()).await?;
     let authority = access.authority;
-    let line = name.map(|name| InvitationCode { name, secret, until, authority, nodes }.to_string());
-    json(&InvitationResponse { invitation: encode_secret(&secret), until, line }, &request)
+    let code = name.map(|name| InvitationCode { name, secret, until, authority, nodes }.to_string());
+    json(&InvitationResponse { invitation: encode_secret(&secret), until, line: code }, &request)
 }
 
 /// Remove a user

@@ -11,8 +11,8 @@ use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;
 
-/// Number of changes after which older log entries are evicted. With typical entries, the buffer still fits in a
-/// capacity of 8,192.
+/// Number of changes after which older log entries are evicted. The buffer holds slightly more, because only
+/// whole entries are evicted. With typical entries, it still fits in an allocation of 8,192 changes.
 const RETAINED_CHANGES: usize = 7_000;
 
 /// Total size of the keys and values after which older log entries are evicted: 16 MiB.
@@ -35,61 +35,6 @@ pub struct RevisionCompacted {
 pub(crate) struct ChangeFeed {
     recent: Arc<Mutex<RecentChanges>>,
     revision: Arc<watch::Sender<u64>>,
-}
-
-#[derive(Default)]
-struct RecentChanges {
-    changes: VecDeque<KvChange>,
-    /// The log entries that `changes` came from, oldest first.
-    entries: VecDeque<RetainedEntry>,
-    /// The sum of the entries' weights.
-    weight: Weight,
-    /// The buffer holds all changes after this revision.
-    complete_after: u64,
-}
-
-struct RetainedEntry {
-    revision: u64,
-    change_count: usize,
-    weight: Weight,
-}
-
-/// How much entries count toward the limits.
-#[derive(Clone, Copy, Default)]
-struct Weight {
-    changes: usize,
-    bytes: usize,
-}
-
-impl RecentChanges {
-    fn push(&mut self, revision: u64, changes: Vec<KvChange>) {
-        let bytes: usize = changes.iter().map(KvChange::size_bytes).sum();
-        let weight = Weight {
-            changes: changes.len().min(RETAINED_CHANGES / MIN_RETAINED_ENTRIES),
-            bytes: bytes.min(RETAINED_BYTES / MIN_RETAINED_ENTRIES),
-        };
-        self.weight = Weight { changes: self.weight.changes + weight.changes, bytes: self.weight.bytes + weight.bytes };
-        self.entries.push_back(RetainedEntry { revision, change_count: changes.len(), weight });
-        self.changes.extend(changes);
-    }
-
-    /// Evicts whole entries, so that a watcher never mistakes a partial revision for a complete one.
-    fn evict(&mut self) {
-        while let Some(&RetainedEntry { revision, change_count, weight }) = self.entries.front() {
-            let rest =
-                Weight { changes: self.weight.changes - weight.changes, bytes: self.weight.bytes - weight.bytes };
-            if rest.changes < RETAINED_CHANGES && rest.bytes < RETAINED_BYTES {
-                break;
-            }
-            self.entries.pop_front();
-            self.changes.drain(..change_count);
-            (self.weight, self.complete_after) = (rest, revision);
-        }
-        // Release the memory of a large entry.
-        if self.changes.capacity() > 4 * self.changes.len().max(RETAINED_CHANGES) {
-            self.changes.shrink_to_fit();
-        }
-    }
 }
 
 impl ChangeFeed {
@@ -149,6 +94,67 @@ impl ChangeFeed {
     /// Subscribes to the revision of the latest change.
     pub fn revision(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
+    }
+}
+
+#[derive(Default)]
+struct RecentChanges {
+    changes: VecDeque<KvChange>,
+    /// The log entries that `changes` came from, oldest first.
+    entries: VecDeque<RetainedEntry>,
+    /// The sum of the entries' weights.
+    weight: Weight,
+    /// The buffer holds all changes after this revision.
+    complete_after: u64,
+}
+
+struct RetainedEntry {
+    revision: u64,
+    change_count: usize,
+    weight: Weight,
+}
+
+/// How much entries count toward the limits. One entry's weight is capped at a fraction of each limit, so that it takes
+/// at least [`MIN_RETAINED_ENTRIES`] entries to reach a limit.
+#[derive(Clone, Copy, Default)]
+struct Weight {
+    changes: usize,
+    bytes: usize,
+}
+
+impl RecentChanges {
+    fn push(&mut self, revision: u64, changes: Vec<KvChange>) {
+        let bytes: usize = changes.iter().map(KvChange::size_bytes).sum();
+        let weight = Weight {
+            changes: changes.len().min(RETAINED_CHANGES / MIN_RETAINED_ENTRIES),
+            bytes: bytes.min(RETAINED_BYTES / MIN_RETAINED_ENTRIES),
+        };
+        self.weight.changes += weight.changes;
+        self.weight.bytes += weight.bytes;
+        self.entries.push_back(RetainedEntry { revision, change_count: changes.len(), weight });
+        self.changes.extend(changes);
+    }
+
+    /// Evicts the oldest entry as long as the rest still reach one of the limits. Only whole entries are evicted, so
+    /// that a watcher never mistakes a partial revision for a complete one.
+    fn evict(&mut self) {
+        while let Some(&RetainedEntry { revision, change_count, weight }) = self.entries.front() {
+            let rest =
+                Weight { changes: self.weight.changes - weight.changes, bytes: self.weight.bytes - weight.bytes };
+            if rest.changes < RETAINED_CHANGES && rest.bytes < RETAINED_BYTES {
+                break;
+            }
+            self.entries.pop_front();
+            self.changes.drain(..change_count);
+            self.weight = rest;
+            self.complete_after = revision;
+        }
+
+        // A large entry leaves the buffer mostly unused once it is evicted. Release that memory.
+        let needed_capacity = self.changes.len().max(RETAINED_CHANGES);
+        if self.changes.capacity() > 4 * needed_capacity {
+            self.changes.shrink_to_fit();
+        }
     }
 }
 

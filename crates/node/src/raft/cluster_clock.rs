@@ -37,7 +37,8 @@ impl ClusterClock {
     /// Returns the cluster time, or `None` until a majority has reported its clocks. `last_applied` is the timestamp of
     /// the last applied entry. See [`MajorityClock::cluster_time`].
     pub fn now(&self, last_applied: UnixMillis) -> Option<UnixMillis> {
-        let (now, membership) = (time::now(), self.memberships.borrow());
+        let now = time::now();
+        let membership = self.memberships.borrow();
         let mut clocks = self.clocks();
         clocks.observe(self.local_member, UnixMillis(time::unix_millis()), now);
         clocks.cluster_time(now, &membership.voters, last_applied)
@@ -45,8 +46,8 @@ impl ClusterClock {
 
     /// Returns the members whose clocks are persistently skewed. Empty while the cluster time is unknown.
     pub fn skewed_clocks(&self, last_applied: UnixMillis) -> Vec<ClockSkew> {
-        let cluster_time = self.now(last_applied);
-        cluster_time.map_or_else(Vec::new, |cluster_time| self.clocks().skewed_clocks(time::now(), cluster_time))
+        let Some(cluster_time) = self.now(last_applied) else { return Vec::new() };
+        self.clocks().skewed_clocks(time::now(), cluster_time)
     }
 
     fn clocks(&self) -> MutexGuard<'_, MajorityClock> {

@@ -1,5 +1,5 @@
 //! Log compaction: triggers a snapshot when the log is too large or the last snapshot too old, then purges the entries
-//! that it covers. `core::compaction` holds the policy.
+//! that it covers. `core::log_compaction` holds the policy.
 //!
 //! This bounds a node's disk usage to the log size that triggers a snapshot, the entries written while the snapshot is
 //! built, and two snapshots, because the new one is written before the old one is removed.
@@ -42,34 +42,55 @@ pub(crate) async fn run_compaction(
     limits: SnapshotThresholds,
     keep_bytes: u64,
 ) {
-    let measure = || {
-        let LogDiskUsage { on_disk: held, total_written: written } = disk.size()?;
-        let metrics = group.raft().data_metrics().borrow_watched().clone();
-        let (applied, snapshot) = (log_position(metrics.last_applied).length, log_position(metrics.snapshot).length);
-        let state_bytes = group.machine().applied().state.ledger().footprint_bytes();
-        Some((
-            LogCompactionStats { held, written, state: state_bytes, applied, snapshot },
-            log_position(metrics.purged).length,
-        ))
-    };
-    let Some((stats, _)) = measure() else { return };
-    let mut compaction = SnapshotScheduler::new(limits, time::now(), stats);
-    let (mut ticker, mut metrics) = (Ticker::new(CHECK_INTERVAL), group.raft().data_metrics());
+    let Some(initial) = measure(&group, &disk) else { return };
+    let mut scheduler = SnapshotScheduler::new(limits, time::now(), initial.stats);
+    let mut ticker = Ticker::new(CHECK_INTERVAL);
+    let mut metrics = group.raft().data_metrics();
     loop {
+        // Wait until the log changes or the idle interval ends. The ticker limits the rate of checks on a busy log.
         let _ = tokio::time::timeout(IDLE_CHECK_INTERVAL, metrics.changed()).await;
         ticker.tick().await;
         group.expire_partial_snapshot();
-        let Some((stats, purged)) = measure() else { return };
-        if compaction.step(time::now(), stats) && group.raft().trigger().snapshot().await.is_err() {
-            return;
+        let Some(log) = measure(&group, &disk) else { return };
+
+        let is_snapshot_due = scheduler.step(time::now(), log.stats);
+        if is_snapshot_due {
+            let Ok(()) = group.raft().trigger().snapshot().await else { return };
         }
-        let snapshot = stats.snapshot.checked_sub(1);
-        let up_to =
-            snapshot.filter(|_| stats.held > keep_bytes).and_then(|last| disk.last_purgeable_index(keep_bytes, last));
-        if let Some(up_to) = up_to.filter(|up_to| *up_to >= purged)
-            && group.raft().trigger().purge_log(up_to).await.is_err()
-        {
-            return;
+        if let Some(index) = last_index_to_purge(&disk, &log, keep_bytes) {
+            let Ok(()) = group.raft().trigger().purge_log(index).await else { return };
         }
     }
+}
+
+struct LogMeasurement {
+    stats: LogCompactionStats,
+    purged_entries: u64,
+}
+
+/// Measures the log. Returns `None` if the log is closed.
+fn measure(group: &RaftGroup<Tokio>, disk: &WeakLogStore) -> Option<LogMeasurement> {
+    let LogDiskUsage { on_disk, total_written } = disk.size()?;
+    let metrics = group.raft().data_metrics().borrow_watched().clone();
+    let ledger_bytes = group.machine().applied().state.ledger().footprint_bytes();
+    let stats = LogCompactionStats {
+        held: on_disk,
+        written: total_written,
+        state: ledger_bytes,
+        applied: log_position(metrics.last_applied).length,
+        snapshot: log_position(metrics.snapshot).length,
+    };
+    Some(LogMeasurement { stats, purged_entries: log_position(metrics.purged).length })
+}
+
+/// Returns the index up to which the log should be purged, if any. Only entries in the snapshot can be purged.
+fn last_index_to_purge(disk: &WeakLogStore, log: &LogMeasurement, keep_bytes: u64) -> Option<u64> {
+    let log_bytes = log.stats.held;
+    let snapshot_entries = log.stats.snapshot;
+    if snapshot_entries == 0 || log_bytes <= keep_bytes {
+        return None;
+    }
+    let index = disk.last_purgeable_index(keep_bytes, snapshot_entries - 1)?;
+    let is_already_purged = index < log.purged_entries;
+    if is_already_purged { None } else { Some(index) }
 }

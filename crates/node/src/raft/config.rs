@@ -88,13 +88,17 @@ impl RaftConfig {
 /// so that a new leader is elected within the maximum timeout.
 pub(super) fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolicy) -> Result<Config, RaftError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
-    // Tests use very short timings, which the lower bounds keep consistent.
+    // openraft requires heartbeat < minimum timeout < maximum timeout, in whole milliseconds. The bounds below preserve
+    // that order even for the very short timings of tests.
     let min_timeout = (settings.election_min / 2).max(Duration::from_millis(3));
-    Config {
+    let heartbeat = settings.heartbeat.min(min_timeout / 2);
+    let max_timeout_ms = millis(settings.lease()).max(millis(min_timeout) + 1);
+
+    let config = Config {
         cluster_name: format!("node {}", settings.member.node),
-        heartbeat_interval: millis(settings.heartbeat.min(min_timeout / 2)),
+        heartbeat_interval: millis(heartbeat),
         election_timeout_min: millis(min_timeout),
-        election_timeout_max: millis(settings.lease()).max(millis(min_timeout) + 1),
+        election_timeout_max: max_timeout_ms,
         enable_elect: settings.native_elections,
         enable_pre_vote: Some(true),
         // A restarted leader must campaign like any other node. It may have lost unsynced entries that it sent in the
@@ -106,7 +110,6 @@ pub(super) fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolic
         // Minimize the per-entry timing buffer, which only a disabled openraft feature uses.
         log_stage_capacity: Some(1),
         ..Config::default()
-    }
-    .validate()
-    .map_err(|error| RaftError::Settings { node: settings.member, error: error.to_string() })
+    };
+    config.validate().map_err(|error| RaftError::Settings { node: settings.member, error: error.to_string() })
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -24,9 +24,9 @@ pub fn reserved_bytes(disk_bytes: u64) -> u64 {
     RESERVED_BYTES.min(disk_bytes / 4)
 }
 
-/// Interval between measurements. Writes that were admitted since the last one are deducted from it.
+/// Minimum interval between measurements. In between, each admitted write is deducted from the measured space.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
-/// The further wait for the next measurement, unless the log is written.
+/// Additional delay between measurements while the log is idle. [`DiskSpace::refresh`] ends it early.
 const IDLE_DELAY: Duration = Duration::from_millis(200);
 
 /// Monitors the free space on the disks that hold the members' logs.
@@ -35,6 +35,7 @@ pub struct DiskSpace {
     /// Free space above the reserve.
     spare_bytes: AtomicU64,
     peers: Mutex<PeerDiskHeadroom>,
+    /// The thread that measures the local disk.
     sampler: OnceLock<thread::Thread>,
 }
 
@@ -47,23 +48,20 @@ impl DiskSpace {
             peers: Mutex::default(),
             sampler: OnceLock::new(),
         });
-        let (weak, supervisor) = (Arc::downgrade(&space), Supervisor::current());
-        let sample = move || {
-            while let Some(space) = weak.upgrade() {
-                space.spare_bytes.store(measure(&directory), Ordering::Relaxed);
-                thread::sleep(SAMPLE_INTERVAL);
-                thread::park_timeout(IDLE_DELAY);
-            }
-        };
-        let sampler =
-            thread::Builder::new().name("disk-space".to_owned()).spawn(move || supervisor.run_thread(sample))?;
+        let weak_space = Arc::downgrade(&space);
+        let supervisor = Supervisor::current();
+        let sampler = thread::Builder::new()
+            .name("disk-space".to_owned())
+            .spawn(move || supervisor.run_thread(move || sample_until_dropped(&weak_space, &directory)))?;
         space.sampler.get_or_init(|| sampler.thread().clone());
         Ok(space)
     }
 
     /// Requests a new measurement, because the log may grow.
     pub fn refresh(&self) {
-        self.sampler.get().inspect(|sampler| sampler.unpark());
+        if let Some(sampler) = self.sampler.get() {
+            sampler.unpark();
+        }
     }
 
     /// Returns how much the log can grow on this node. The next snapshot, of about `ledger_bytes`, is written before
@@ -77,16 +75,34 @@ impl DiskSpace {
         self.peers.lock().observe(now(), member, bytes);
     }
 
-    /// Whether this node, and with it a majority of `voters`, can write `bytes` without using reserved space.
+    /// Whether this node, and with it a majority of `voters`, can write `bytes` without using reserved space. If this
+    /// node can, `bytes` is deducted from its spare space.
     pub fn admit(&self, bytes: u64, ledger_bytes: u64, voters: &BTreeSet<MemberId>) -> bool {
         self.refresh();
-        let deduct = |spare: u64| (spare.saturating_sub(ledger_bytes) > bytes).then(|| spare - bytes);
-        self.spare_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, deduct).is_ok()
-            && self.peers.lock().admit(now(), voters, bytes)
+        let deducted = self.spare_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spare| {
+            let headroom = spare.saturating_sub(ledger_bytes);
+            if headroom > bytes { Some(spare - bytes) } else { None }
+        });
+        if deducted.is_err() {
+            return false;
+        }
+        self.peers.lock().admit(now(), voters, bytes)
     }
 }
 
-/// Returns the free space above the reserve. If measuring fails, the log is left to detect a full disk.
+fn sample_until_dropped(space: &Weak<DiskSpace>, directory: &Path) {
+    while let Some(space) = space.upgrade() {
+        space.spare_bytes.store(measure(directory), Ordering::Relaxed);
+        thread::sleep(SAMPLE_INTERVAL);
+        thread::park_timeout(IDLE_DELAY);
+    }
+}
+
+/// Returns the free space above the reserve.
 fn measure(directory: &Path) -> u64 {
-    disk_space(directory).map_or(u64::MAX, |disk| disk.free_bytes.saturating_sub(reserved_bytes(disk.total_bytes)))
+    match disk_space(directory) {
+        Ok(disk) => disk.free_bytes.saturating_sub(reserved_bytes(disk.total_bytes)),
+        // Assume unlimited space. A full disk is then detected only when a write to the log fails.
+        Err(_) => u64::MAX,
+    }
 }

@@ -29,22 +29,15 @@ fn view_from_metrics<R: AsyncRuntime>(
     server: &RaftServerMetrics<TypeConfig<R>>,
 ) -> RaftView {
     let voters: Vec<_> = server.membership_config.voter_ids().collect();
-    let is_leader = server.state == ServerState::Leader && server.vote.is_committed();
-    // `server.vote` is the persisted vote, and `term` may be ahead of it. A restarted leader still has its committed
-    // vote but is no longer the leader.
-    let has_committed_vote = server.vote.is_committed() && server.vote.leader_id().term == term.0;
-    // Views identify nodes, not incarnations, so reporting another incarnation of this node as leader would be
-    // ambiguous. While that incarnation is the leader, this one is at most a learner and does not need to know the
-    // leader.
-    let is_local_node = |leader: MemberId| leader.node == server.id.node;
-    let leader = Some(server.vote.leader_id().voted_for)
-        .filter(|leader| has_committed_vote && (!is_local_node(*leader) || (*leader == server.id && is_leader)));
+    let leader = current_leader(term, server);
     let is_leader = leader == Some(server.id);
 
+    // Only a leader knows who voted for it, and how far each voter's log matches its own.
     let mut votes: Vec<NodeId> = Vec::new();
     let mut matched = BTreeMap::new();
     if is_leader {
-        votes = group.votes().voters(term).into_iter().chain([server.id]).map(|voter| voter.node).collect();
+        votes.extend(group.votes().voters(term).into_iter().map(|voter| voter.node));
+        votes.push(server.id.node);
         votes.sort_unstable();
         votes.dedup();
         for (member, progress) in data.replication.iter().flatten() {
@@ -64,4 +57,26 @@ fn view_from_metrics<R: AsyncRuntime>(
         votes,
         matched,
     }
+}
+
+/// Returns the leader of `term`, if this node knows it.
+fn current_leader<R: AsyncRuntime>(term: Term, server: &RaftServerMetrics<TypeConfig<R>>) -> Option<MemberId> {
+    // A vote is committed once a quorum has granted it. `server.vote` is the persisted vote, so `term` may be later.
+    let has_committed_vote = server.vote.is_committed() && server.vote.leader_id().term == term.0;
+    if !has_committed_vote {
+        return None;
+    }
+
+    let elected = server.vote.leader_id().voted_for;
+    if elected == server.id && server.state != ServerState::Leader {
+        // A restarted leader still has its committed vote, but is no longer the leader.
+        return None;
+    }
+    let is_other_incarnation = elected.node == server.id.node && elected != server.id;
+    if is_other_incarnation {
+        // A view holds only the leader's node ID, so this node would mistake itself for the leader. While another
+        // incarnation with its node ID leads, this node is at most a learner and does not need to know the leader.
+        return None;
+    }
+    Some(elected)
 }

@@ -14,12 +14,15 @@ use crate::raft::types::{Entry, Payload, RaftCommand, log_position};
 /// Maximum number of characters shown of a key or value.
 const MAX_DISPLAY_CHARS: usize = 32;
 
+/// Maximum length of a character in UTF-8.
+const MAX_BYTES_PER_CHAR: usize = 4;
+
 /// Maximum number of changes listed per entry.
 const MAX_LISTED_CHANGES: usize = 5;
 
 /// Describes an entry. Returns `None` for an entry that only advances ledger time, unless `include_ticks` is set.
 pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<RaftLogEntrySummary> {
-    let log_position = log_position(Some(entry.log_id));
+    let position = log_position(Some(entry.log_id));
     let description = match &entry.payload {
         Payload::Blank => "new leader started its term".to_owned(),
         Payload::Membership(membership) => {
@@ -38,7 +41,7 @@ pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<RaftLogEntry
         Payload::Normal(RaftCommand::Ledger { .. }) if include_ticks => "ledger time advanced".to_owned(),
         Payload::Normal(RaftCommand::Ledger { .. }) => return None,
     };
-    Some(RaftLogEntrySummary { entry: log_position.length, term: log_position.term, does: description })
+    Some(RaftLogEntrySummary { entry: position.length, term: position.term, does: description })
 }
 
 /// Describes the request, never an outcome: the ledger accepts or rejects a request only when it applies the entry.
@@ -79,9 +82,9 @@ const fn describe_image_action(action: &ImageRightsAction) -> &'static str {
 }
 
 /// Joins the first few changes and appends the count of the rest.
-fn join_truncated(mut changes: impl ExactSizeIterator<Item = String>, separator: &str) -> String {
+fn join_truncated(changes: impl ExactSizeIterator<Item = String>, separator: &str) -> String {
     let more = changes.len().saturating_sub(MAX_LISTED_CHANGES);
-    let first = changes.by_ref().take(MAX_LISTED_CHANGES).collect::<Vec<_>>().join(separator);
+    let first = changes.take(MAX_LISTED_CHANGES).collect::<Vec<_>>().join(separator);
     if more > 0 { format!("{first} and {more} more") } else { first }
 }
 
@@ -110,20 +113,30 @@ fn describe_operation(operation: &KvOperation) -> String {
 /// Formats a truncated key or value, quoted unless it is a single word. Invisible characters are escaped, because they
 /// could reorder the surrounding text or control the terminal.
 fn format_bytes(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4 * MAX_DISPLAY_CHARS)]);
-    let is_invisible = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
-    };
-    let escape = |c: char| match c {
-        '"' | '\\' => format!("\\{c}"),
-        _ if is_invisible(c) => c.escape_default().to_string(),
-        _ => c.into(),
-    };
+    let decoded_length = bytes.len().min(MAX_BYTES_PER_CHAR * MAX_DISPLAY_CHARS);
+    let text = String::from_utf8_lossy(&bytes[..decoded_length]);
     let is_word = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "-_./:@+".contains(c));
     let prefix: String = text.chars().take(MAX_DISPLAY_CHARS).map(escape).collect();
     let prefix = if is_word { prefix } else { format!("\"{prefix}\"") };
     if text.chars().count() > MAX_DISPLAY_CHARS { format!("{prefix}… ({} bytes)", bytes.len()) } else { prefix }
+}
+
+fn escape(c: char) -> String {
+    match c {
+        '"' | '\\' => format!("\\{c}"),
+        _ if is_invisible(c) => c.escape_default().to_string(),
+        _ => c.into(),
+    }
+}
+
+fn is_invisible(c: char) -> bool {
+    match c {
+        // The soft hyphen, the Arabic letter mark and the byte order mark.
+        '\u{ad}' | '\u{61c}' | '\u{feff}' => true,
+        // Zero-width characters, line and paragraph separators, and text direction controls.
+        '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' => true,
+        _ => c.is_control(),
+    }
 }
 
 #[cfg(test)]

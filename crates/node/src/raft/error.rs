@@ -79,28 +79,11 @@ pub enum StateHashError {
     Codec(#[from] CodecError),
 }
 
-fn full_message(limit: u64) -> String {
-    match limit {
-        0 => "not enough disk space on the coordinator or its followers; hint: free up space on the nodes that \
-             `client status` names, or delete keys"
-            .to_owned(),
-        limit => format!(
-            "the ledger has reached its limit of {} MiB (limits.ledger_mib); hint: delete keys or remove images",
-            limit >> 20
-        ),
-    }
-}
-
-/// Returns the error for a write that may have waited through a pause. Another copy of it may have been applied.
-pub(super) fn stale_write_error() -> ProposeError {
-    ProposeError::Unknown("the node was paused, and the request may be out of date".to_owned())
-}
-
 /// A proposed command was rejected, or its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
     /// This node is not the leader. The command was not accepted.
-    #[error("{}", .leader.map_or_else(|| "there is currently no leader".to_owned(), |leader| format!("node {leader} is the leader")))]
+    #[error("{}", not_leader_message(*.leader))]
     NotLeader {
         /// The leader, if known.
         leader: Option<MemberId>,
@@ -127,4 +110,30 @@ pub enum ProposeError {
     /// Raft has stopped.
     #[error(transparent)]
     Stopped(#[from] RaftError),
+}
+
+fn not_leader_message(leader: Option<MemberId>) -> String {
+    match leader {
+        Some(leader) => format!("node {leader} is the leader"),
+        None => "there is currently no leader".to_owned(),
+    }
+}
+
+/// Describes [`ProposeError::Full`], whose `limit` is 0 if the disk is full.
+fn full_message(limit: u64) -> String {
+    match limit {
+        0 => "not enough disk space on the coordinator or its followers; hint: free up space on the nodes that \
+             `client status` names, or delete keys"
+            .to_owned(),
+        limit => format!(
+            "the ledger has reached its limit of {} MiB (limits.ledger_mib); hint: delete keys or remove images",
+            limit >> 20
+        ),
+    }
+}
+
+/// Returns the error for a write that may have waited through a pause of this process. The outcome is unknown, because
+/// the client may have retried the write on another node.
+pub(super) fn stale_write_error() -> ProposeError {
+    ProposeError::Unknown("the node was paused, and the request may be out of date".to_owned())
 }

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::error::ProposeError;
 
-/// The result of a write, with the caller's keys as of the time it was applied or later. Secrets in the result are
-/// sealed only to these keys.
+/// The result of a write, with the caller's public keys, which the leader reads after applying the write. Secrets in
+/// the result are encrypted only for these keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Written")]
 pub struct AppliedWrite {

@@ -39,6 +39,7 @@ pub trait ForwardingHost: Clone + Send + Sync + 'static {
     /// Waits until [`has_other_leader`] holds. Returns `false` if Raft stops first.
     fn wait_for_other_leader(&self, leader: NodeId) -> BoxFuture<'_, bool>;
 
+    /// Counts a request that is sent to the leader.
     fn count_forwarded_call(&self) {}
 }
 
@@ -102,13 +103,18 @@ pub async fn read_barrier(node: &impl ForwardingHost) -> Result<(), ProposeError
 /// Opens the connection for forwarded requests, so that the first one does not take three more round trips.
 pub(super) fn connect_to_leader(group: RaftGroup<Tokio>, leader: MemberId) {
     spawn(async move {
-        let (lane, request) = (RaftConnectionKind::Write, RaftRpcRequest::Position);
-        // If this fails, the first request connects.
-        let _ = network::call(group.transport(), group.me(), leader, lane, request, REQUEST_TIMEOUT).await;
+        // Any request opens the connection, and this one has no side effects.
+        let request = RaftRpcRequest::Position;
+        // If this fails, the first forwarded request opens the connection.
+        let _ =
+            network::call(group.transport(), group.me(), leader, RaftConnectionKind::Write, request, REQUEST_TIMEOUT)
+                .await;
     });
 }
 
 /// Sends a request to the leader. Aborts on a leader change, because the old leader may be unresponsive.
+///
+/// The outer error reports that leader change. The inner result is that of the RPC.
 async fn call_leader(
     node: &impl ForwardingHost,
     leader: MemberId,
@@ -118,7 +124,8 @@ async fn call_leader(
     let group = node.raft();
     let call = network::call(node.transport(), group.me(), leader, RaftConnectionKind::Write, request, REQUEST_TIMEOUT);
     tokio::select! {
-        // A response is worth more than an unknown outcome. The fixed order also keeps simulations deterministic.
+        // If both are ready, prefer the response to an unknown outcome. The fixed order also keeps simulations
+        // deterministic.
         biased;
         response = call => Ok(response),
         true = node.wait_for_other_leader(leader.node) => Err(ProposeError::LeaderLost),

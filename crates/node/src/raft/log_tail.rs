@@ -1,4 +1,7 @@
 //! Human-readable tail of the Raft log, read from a running node or from a data directory.
+//!
+//! Entries are shown with numbers that start at 1, while Raft's indexes start at 0. Entries that only advance the
+//! ledger time are omitted unless `include_all` is set.
 
 use std::io;
 use std::path::Path;
@@ -26,16 +29,19 @@ pub(super) async fn tail_from_running_node(
     include_all: bool,
 ) -> io::Result<LogTail> {
     let length = view.last_log.length;
-    let (mut from, mut entries) = (length, Vec::new());
-    while entries.len() < limit && length - from < MAX_SCANNED_ENTRIES {
-        let batch = log.entries(from.saturating_sub(READ_BATCH_SIZE)..from).await?;
-        // Earlier entries have been compacted into a snapshot.
+    // Scan backward from the end of the log.
+    let mut first_scanned_index = length;
+    let mut entries = Vec::new();
+    while entries.len() < limit && length - first_scanned_index < MAX_SCANNED_ENTRIES {
+        let batch_start = first_scanned_index.saturating_sub(READ_BATCH_SIZE);
+        let batch = log.entries(batch_start..first_scanned_index).await?;
+        // An empty batch means that there are no earlier entries, or that they have been compacted into a snapshot.
         let Some(first) = batch.first() else { break };
-        from = first.log_id.index();
+        first_scanned_index = first.log_id.index();
         entries.extend(batch.iter().rev().filter_map(|entry| describe_entry(entry, include_all)));
     }
     // Applied entries are known to be committed. Later entries may conflict with the majority's log.
-    Ok(build_tail(node, view.applied, from, length, entries, limit))
+    Ok(build_tail(node, view.applied, first_scanned_index, length, entries, limit))
 }
 
 /// Describes up to `limit` of the most recent log entries in a data directory. Read-only, and safe to call while the
@@ -48,8 +54,10 @@ pub fn tail_from_directory(directory: &Path, node: NodeId, limit: usize, include
     let last_log_id = entries.last().map(|entry: &Entry| entry.log_id).or(purged);
     let descriptions =
         entries.iter().rev().filter_map(|entry| describe_entry(entry, include_all)).take(limit).collect();
-    let from = log_position(purged).length;
-    Ok(build_tail(node, log_position(committed).length, from, log_position(last_log_id).length, descriptions, limit))
+    let commit = log_position(committed).length;
+    let first_scanned_index = log_position(purged).length;
+    let length = log_position(last_log_id).length;
+    Ok(build_tail(node, commit, first_scanned_index, length, descriptions, limit))
 }
 
 /// Describes the term and vote stored in a data directory. Read-only, and safe to call while the node is running.
@@ -57,17 +65,17 @@ pub(crate) fn describe_stored_vote(directory: &Path) -> io::Result<String> {
     // Bootstrapping stores a placeholder vote in term 0.
     let vote = read_stored_vote(&directory.join("log"))?.filter(|vote| vote.leader_id().term > 0);
     let Some(vote) = vote else { return Ok("term 0, no vote".to_owned()) };
-    let (term, node) = (vote.leader_id().term, vote.leader_id().voted_for.node);
+    let term = vote.leader_id().term;
+    let node = vote.leader_id().voted_for.node;
     let outcome = if vote.is_committed() { "elected leader" } else { "candidate" };
     Ok(format!("term {term}, vote for node {node} ({outcome})"))
 }
 
-/// Builds the result from `entries`, which is ordered newest first and may exceed the limit. The scan covered all
-/// entries after `from`.
+/// Builds the result from `entries`, which is ordered newest first and may exceed the limit.
 fn build_tail(
     node: NodeId,
     commit: u64,
-    from: u64,
+    first_scanned_index: u64,
     length: u64,
     mut entries: Vec<RaftLogEntrySummary>,
     limit: usize,
@@ -75,7 +83,11 @@ fn build_tail(
     let is_full = entries.len() >= limit;
     entries.truncate(limit);
     entries.reverse();
-    let from = entries.first().filter(|_| is_full).map_or(from + 1, |first| first.entry);
+    let from = match entries.first() {
+        // The limit may have cut off scanned entries, so the tail covers nothing before its oldest entry.
+        Some(oldest) if is_full => oldest.entry,
+        _ => first_scanned_index + 1,
+    };
     LogTail { node, commit, from, length, entries }
 }
 

@@ -1,4 +1,7 @@
 //! Raft membership changes, one step at a time. `core::membership` decides which changes are allowed.
+//!
+//! A membership is a log entry. It is *effective* as soon as it is in the log, and is committed and applied later. A
+//! change of voters may take two entries. The first is a *joint configuration* of the old and the new voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +34,7 @@ const JOINT_CONFIG_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembershipError {
     /// This node is not the leader. Nothing was changed.
-    #[error("{}", .leader.map_or_else(|| "there is currently no leader".to_owned(), |leader| format!("node {leader} is the leader")))]
+    #[error("{}", describe_leader(*.leader))]
     NotLeader { leader: Option<MemberId> },
     #[error(
         "the membership changed concurrently, so nothing was done; hint: check the current membership and try again"
@@ -46,6 +49,13 @@ pub enum MembershipError {
     Unknown(String),
     #[error(transparent)]
     Stopped(#[from] RaftError),
+}
+
+fn describe_leader(leader: Option<MemberId>) -> String {
+    match leader {
+        Some(leader) => format!("node {leader} is the leader"),
+        None => "there is currently no leader".to_owned(),
+    }
 }
 
 impl<R: AsyncRuntime> RaftGroup<R> {
@@ -70,9 +80,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// derived from these three and changes only when one of them does.
     pub fn membership_positions(&self) -> [u64; 3] {
         let server_metrics = self.raft().server_metrics().borrow_watched().clone();
+        let effective = *server_metrics.membership_config.log_id();
+        let committed = *server_metrics.committed_membership_config.log_id();
         let applied = *self.machine().applied().membership.log_id();
-        [*server_metrics.membership_config.log_id(), *server_metrics.committed_membership_config.log_id(), applied]
-            .map(|id| log_position(id).length)
+        [effective, committed, applied].map(|id| log_position(id).length)
     }
 
     /// Returns the number of entries replicated to `member` and the length of the log. Leader only.
@@ -102,7 +113,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// # Errors
     /// Returns [`MembershipError::Behind`] on timeout, or [`MembershipError::NotLeader`].
     pub async fn wait_until_caught_up(&self, member: MemberId, timeout: Duration) -> Result<(), MembershipError> {
-        let mut progress = (0, 0);
+        let mut matched = 0;
+        let mut log_length = 0;
         let poll = async {
             loop {
                 let server_metrics = self.raft().server_metrics().borrow_watched().clone();
@@ -110,8 +122,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                     let leader = server_metrics.current_leader.filter(|leader| *leader != self.me());
                     return Err(MembershipError::NotLeader { leader });
                 }
-                progress = self.progress(member).unwrap_or(progress);
-                let (matched, log_length) = progress;
+                if let Some(progress) = self.progress(member) {
+                    (matched, log_length) = progress;
+                }
                 if matched > 0 && matched + MAX_CATCH_UP_LAG >= log_length {
                     return Ok(());
                 }
@@ -120,7 +133,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         };
         match TypeConfig::<R>::timeout(timeout, poll).await {
             Ok(result) => result,
-            Err(_) => Err(MembershipError::Behind { member, has: progress.0, of: progress.1, limit: timeout }),
+            Err(_) => Err(MembershipError::Behind { member, has: matched, of: log_length, limit: timeout }),
         }
     }
 
@@ -148,6 +161,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Completes a joint consensus change started by a previous leader. Leader only.
     pub async fn finish_change(&self, membership: &Membership) -> Result<(), MembershipError> {
+        // An empty change makes openraft leave the joint configuration and keep only the new voters.
         self.propose_membership_change(membership, ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
@@ -157,7 +171,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         loop {
             let membership = self.membership();
             if !membership.is_changing() {
-                if !changes.next().await {
+                let is_running = changes.next().await;
+                if !is_running {
                     return;
                 }
                 continue;
@@ -176,6 +191,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         }
     }
 
+    /// Commits `changes`, provided that `membership` is still the effective one. If this leader's lease has expired,
+    /// renews it and retries.
     async fn propose_membership_change(
         &self,
         membership: &Membership,
@@ -189,22 +206,29 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         if log_position(*current.log_id()).length != membership.log_length {
             return Err(MembershipError::Changed);
         }
-        let (last_membership_log_id, lease_deadline) = (*current.log_id(), self.lease_deadline());
+
+        let last_membership_log_id = *current.log_id();
+        let lease_deadline = self.lease_deadline();
+        let keep_removed_as_learners = false;
         let request = async {
             loop {
                 let precondition = Precondition::LastMembershipLogId { last_membership_log_id };
-                let forward = match self.raft().change_membership_if(changes.clone(), false, [precondition]).await {
+                let attempt =
+                    self.raft().change_membership_if(changes.clone(), keep_removed_as_learners, [precondition]);
+                let forward = match attempt.await {
                     Ok(_) => return Ok(()),
                     Err(ApiError::Fatal(fatal)) => return Err(self.to_raft_error(&fatal).into()),
                     Err(ApiError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward,
                     Err(ApiError::APIError(error)) => return Err(Self::to_membership_error(error)),
                 };
-                // A joint change can be rejected at its second entry, and is then completed later.
+                // If the membership has changed, the rejection may concern only the second entry of a joint change.
+                // `finish_abandoned_changes` completes such a change later.
                 let effective = self.raft().with_raft_state(|state| *state.membership_state.effective().log_id()).await;
                 if effective != Ok(last_membership_log_id) {
                     return Err(MembershipError::Unknown("the change was interrupted".to_owned()));
                 }
-                if !self.lacks_only_lease(&forward) || TypeConfig::<R>::now() >= lease_deadline {
+                let can_retry = self.lacks_only_lease(&forward) && TypeConfig::<R>::now() < lease_deadline;
+                if !can_retry {
                     return Err(MembershipError::NotLeader { leader: self.leader_hint(&forward) });
                 }
                 self.renew_lease().await;

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::raft::forward_response::{AppliedWrite, ForwardError};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 
-/// A request addressed to a specific incarnation of a node. Any other incarnation at the same address must reject it.
+/// A request addressed to a specific incarnation of a node. A node whose disk was wiped is a new incarnation, and must
+/// reject the requests for the old one.
 #[derive(Serialize, Deserialize)]
 pub struct RaftRequestEnvelope {
     pub from: MemberId,
@@ -138,10 +139,13 @@ impl<R: AsyncRuntime> From<AppendRequest> for AppendEntriesRequest<TypeConfig<R>
     }
 }
 
-/// The ends of an append. openraft's result repeats them, but the wire format does not.
+/// The log positions before and after an append. openraft's result contains them but [`AppendResponse`] does not, so
+/// they are remembered from the request to convert between the two.
 #[derive(Clone, Copy)]
 pub(super) struct AppendRange {
+    /// The entry preceding the appended ones. `None` is the start of the log, and sorts before every entry.
     previous: Option<LogId>,
+    /// The last appended entry, or `previous` if the request has no entries.
     last: Option<LogId>,
 }
 
@@ -164,8 +168,15 @@ impl AppendRange {
     pub fn to_result<R: AsyncRuntime>(self, response: AppendResponse) -> Option<AppendResult<TypeConfig<R>>> {
         match response {
             AppendResponse::All => Some(Ok(self.last)),
-            AppendResponse::UpTo(accepted) => (self.previous..=self.last).contains(&accepted).then_some(Ok(accepted)),
-            AppendResponse::Conflict => Some(Err(AppendError::Conflict { log_id: self.previous?, hint: None })),
+            AppendResponse::UpTo(accepted) => {
+                let is_within_request = (self.previous..=self.last).contains(&accepted);
+                if is_within_request { Some(Ok(accepted)) } else { None }
+            }
+            AppendResponse::Conflict => {
+                // An append at the start of the log cannot conflict.
+                let log_id = self.previous?;
+                Some(Err(AppendError::Conflict { log_id, hint: None }))
+            }
             AppendResponse::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote))),
         }
     }
@@ -178,7 +189,8 @@ impl<R: AsyncRuntime> From<VoteRequest<TypeConfig<R>>> for RequestVoteRequest {
     }
 }
 
-/// Yields an ordinary request. The wire format does not name the leader that authorized a transfer, so the voter adds it.
+/// Ignores `is_transfer`. openraft needs the leader that authorized the transfer, which the wire format does not name,
+/// so the voter fills in that leader after this conversion.
 impl<R: AsyncRuntime> From<RequestVoteRequest> for VoteRequest<TypeConfig<R>> {
     fn from(request: RequestVoteRequest) -> Self {
         VoteRequest::new(request.vote, request.last_log)

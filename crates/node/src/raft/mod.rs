@@ -7,10 +7,14 @@
 //!          └─ proposal queue (batches pending writes into one entry)
 //! ```
 //!
-//! `election_view` converts openraft's metrics for the election. `vote_tracker` records the votes granted to this node.
-//! `membership_changes` changes the membership. `state_export` exports
-//! the state for backups and restores a cluster from one. `compaction` bounds the log size. `stall_timer` detects a
-//! stalled disk or quorum. `cluster_clock` provides the cluster time. `writes` describes the path of a write.
+//! - `writes` describes the path of a write.
+//! - `election_view` converts openraft's metrics into a *view*: the Raft state that the election uses.
+//! - `vote_tracker` records the votes granted to this node.
+//! - `membership_changes` changes the membership.
+//! - `state_export` exports the state for backups and restores a cluster from one.
+//! - `compaction` bounds the log size.
+//! - `stall_timer` detects a stalled disk or quorum.
+//! - `cluster_clock` provides the cluster time.
 //!
 //! `handle`, `forward_to_leader`, `proposals`, `network` and `state_machine` are runtime-agnostic. The simulator runs
 //! them with in-memory stores.
@@ -151,8 +155,8 @@ impl RaftNode {
 
     /// Returns the log position that each member has acknowledged. Empty if this node is not the leader.
     pub fn replication_progress(&self) -> AckedLogPositions {
-        let metrics = self.group.raft().metrics();
-        let metrics = metrics.borrow_watched();
+        let receiver = self.group.raft().metrics();
+        let metrics = receiver.borrow_watched();
         if metrics.state != ServerState::Leader {
             return AckedLogPositions::default();
         }
@@ -182,7 +186,8 @@ impl RaftNode {
 
     /// Returns the timestamp of the last locally applied entry.
     fn last_applied_time(&self) -> UnixMillis {
-        self.read(Ledger::date).1
+        let (_, date) = self.read(Ledger::date);
+        date
     }
 
     /// Records the clock reading from another member's heartbeat.
@@ -192,7 +197,8 @@ impl RaftNode {
 
     /// Returns how much the local log can grow before it uses reserved disk space.
     pub(crate) fn disk_headroom(&self) -> u64 {
-        self.disk_space.headroom(self.read(Ledger::footprint_bytes).1)
+        let (_, ledger_bytes) = self.read(Ledger::footprint_bytes);
+        self.disk_space.headroom(ledger_bytes)
     }
 
     /// Records the disk headroom from another member's heartbeat.
@@ -306,7 +312,7 @@ impl RaftNode {
         self.sync_timer.elapsed(time::now())
     }
 
-    /// Returns how long each of the last few fsyncs took at least. Zero if the log has been idle for a minute.
+    /// Returns the shortest duration among the last few fsyncs. Zero if the log has been idle for a minute.
     pub(crate) fn sustained_sync_latency(&self) -> Duration {
         self.sync_timer.sustained_latency(time::now())
     }

@@ -1,4 +1,8 @@
 //! The openraft network adapter. Converts openraft's RPCs to the wire format and sends them over a [`RaftTransport`].
+//!
+//! Appends, heartbeats, votes and snapshots each use their own kind of connection, called a *lane*. Heartbeats use the
+//! `Lease` lane, because their acknowledgments renew the leader's lease. A leader that has lost its quorum can be
+//! *muted*: it then sends no appends, heartbeats or snapshots, so that the others can elect a new leader.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -44,8 +48,9 @@ pub(crate) const MAX_APPEND_ENTRIES: u64 = 32;
 /// slow disk is not mistaken for a dead peer, whose connection closes immediately anyway.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many heartbeat intervals a response may take. By default that is three leases, so a round trip that is too long
-/// for the lease is still measured. Waiting delays nothing, because the heartbeat is repeated in every interval.
+/// How many heartbeat intervals to wait for a heartbeat's response. By default this is three times the leader lease,
+/// so that even a round trip longer than the lease can be measured. The wait does not delay later heartbeats, because
+/// a copy is sent in every interval.
 const MAX_HEARTBEAT_INTERVALS: u32 = 9;
 
 /// Timeout for a vote, which the voter must sync first. It exceeds the election timeout, or a cluster with slow disks
@@ -97,6 +102,7 @@ pub enum TransportError {
 pub(crate) struct RaftClientFactory {
     pub local_id: MemberId,
     pub transport: Arc<dyn RaftTransport>,
+    /// Records the votes that this node receives and counts the election messages that it sends.
     pub ballot: Arc<VoteTracker>,
     /// While set, this node sends no appends. See `RaftGroup::set_muted`.
     pub is_muted: Arc<AtomicBool>,
@@ -157,6 +163,7 @@ impl<R: AsyncRuntime> RaftNetworkFactory<TypeConfig<R>> for RaftClientFactory {
 pub(crate) struct RaftPeerClient {
     local_id: MemberId,
     target: MemberId,
+    /// The lane for this client's appends, which also identifies its job: replication, heartbeats or snapshots.
     append_lane: RaftConnectionKind,
     transport: Arc<dyn RaftTransport>,
     ballot: Arc<VoteTracker>,
@@ -259,6 +266,38 @@ impl RaftPeerClient {
         Ok((response, start.elapsed()))
     }
 
+    /// Sends a snapshot chunk by chunk, and waits until the peer has installed it.
+    async fn send_snapshot<R: AsyncRuntime>(
+        &self,
+        vote: Vote,
+        snapshot: &Snapshot,
+    ) -> Result<SnapshotResponse<TypeConfig<R>>, StreamingError<TypeConfig<R>>> {
+        let data = &snapshot.snapshot;
+        let mut offset = 0;
+        loop {
+            let end = data.len().min(offset + SNAPSHOT_CHUNK_BYTES);
+            let chunk = SnapshotChunk {
+                vote,
+                meta: snapshot.meta.clone(),
+                offset: offset as u64,
+                total: data.len() as u64,
+                bytes: OpaqueBytes(data[offset..end].to_vec()),
+            };
+            let is_last = end == data.len();
+            let install_time = if is_last { max_install_time(data.len()) } else { Duration::ZERO };
+            let timeout = self.response_timeout(end - offset) + install_time;
+            match self.call(RaftConnectionKind::Snapshot, RaftRpcRequest::Chunk(chunk), timeout).await {
+                Ok(RaftRpcResponse::Installed { vote }) => return Ok(SnapshotResponse::new(vote)),
+                Ok(RaftRpcResponse::Chunk) if !is_last => offset = end,
+                Ok(_) => {
+                    let error = self.unexpected_response();
+                    return Err(self.to_rpc_error(error, RPCTypes::InstallSnapshot, timeout).into());
+                }
+                Err(error) => return Err(self.to_rpc_error(error, RPCTypes::InstallSnapshot, timeout).into()),
+            }
+        }
+    }
+
     /// Returns the timeout for a request of this size.
     fn response_timeout(&self, bytes: usize) -> Duration {
         let round_trip = self.replication_health.lock().get(&self.target).map(|health| health.round_trip);
@@ -271,26 +310,33 @@ impl RaftPeerClient {
         if self.is_muted.load(Ordering::Relaxed) {
             return Err(RaftRpcError::Muted);
         }
-        if self.is_unreachable
-            && let Err(error) = self.call(self.append_lane, RaftRpcRequest::Position, self.response_timeout(0)).await
-            && error.is_unreachable()
-        {
-            return Err(error);
+        if !self.is_unreachable {
+            return Ok(());
         }
-        Ok(())
+        // Probe the connection with a small request.
+        match self.call(self.append_lane, RaftRpcRequest::Position, self.response_timeout(0)).await {
+            Err(error) if error.is_unreachable() => Err(error),
+            _ => Ok(()),
+        }
     }
 
+    /// Updates the link's health after an append or a heartbeat. `latency` is `None` if the request failed.
     fn record_append_result(&self, sent_at: MonotonicTime, has_entries: bool, latency: Option<Duration>) {
         let mut health_by_member = self.replication_health.lock();
         let health = health_by_member.entry(self.target).or_default();
         if self.append_lane == RaftConnectionKind::Lease {
             health.round_trip = latency.unwrap_or_default();
         }
-        match (has_entries, latency.is_some()) {
-            (true, true) => health.last_append_loss = None,
-            (true, false) if health.last_heartbeat_ack > sent_at => health.last_append_loss = Some(time::now()),
-            (false, true) => health.last_heartbeat_ack = time::now(),
-            (_, false) => {}
+        let has_succeeded = latency.is_some();
+        if has_succeeded {
+            if has_entries {
+                health.last_append_loss = None;
+            } else {
+                health.last_heartbeat_ack = time::now();
+            }
+        } else if has_entries && health.last_heartbeat_ack > sent_at {
+            // The member acknowledged a heartbeat in the meantime, so it is running and the link lost the append.
+            health.last_append_loss = Some(time::now());
         }
     }
 
@@ -322,33 +368,46 @@ impl RaftPeerClient {
 /// The follower's response to an append, or why there was none.
 type AppendOutcome<R> = Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
 
-/// Coalesces the requests without entries, which only notify the follower of a commit. Each is held for `delay`. A
+/// Coalesces the requests without entries, which only notify the follower of a commit. Each is held briefly. A
 /// request that arrives in that time carries the same or a later commit index and replaces it.
 fn coalesce_commit_notifications<R, S>(
     requests: S,
-    delay: impl Fn() -> Duration + Clone + Send + 'static,
+    latency_micros: Arc<AtomicU64>,
 ) -> BoxStream<'static, AppendEntriesRequest<TypeConfig<R>>>
 where
     R: AsyncRuntime,
     S: Stream<Item = AppendEntriesRequest<TypeConfig<R>>> + OptionalSend + Unpin + 'static,
 {
-    let next = move |requests: Option<S>| {
-        let delay = delay.clone();
+    // The state between two items is the input stream, or `None` once it has ended.
+    let coalesced = futures::stream::unfold(Some(requests), move |remaining: Option<S>| {
+        let latency_micros = latency_micros.clone();
         async move {
-            let mut requests = requests?;
+            let mut requests = remaining?;
             let mut request = requests.next().await?;
-            let deadline = TypeConfig::<R>::now() + delay();
+            let deadline = TypeConfig::<R>::now() + commit_notify_delay(&latency_micros);
             while request.entries.is_empty() {
                 match TypeConfig::<R>::timeout_at(deadline, requests.next()).await {
                     Ok(Some(newer)) => request = newer,
                     Ok(None) => return Some((request, None)),
-                    Err(_) => break,
+                    Err(_timeout) => break,
                 }
             }
             Some((request, Some(requests)))
         }
-    };
-    futures::stream::unfold(Some(requests), next).boxed()
+    });
+    coalesced.boxed()
+}
+
+/// Returns how long to hold a commit notification. See [`COMMIT_NOTIFY_DELAY`].
+fn commit_notify_delay(latency_micros: &AtomicU64) -> Duration {
+    let quarter_of_latency = Duration::from_micros(latency_micros.load(Ordering::Relaxed) / 4);
+    COMMIT_NOTIFY_DELAY.max(quarter_of_latency)
+}
+
+/// Returns how long a follower may take to install a snapshot of this size.
+fn max_install_time(snapshot_bytes: usize) -> Duration {
+    let millis = snapshot_bytes * 1000 / MIN_INSTALL_BYTES_PER_SEC;
+    Duration::from_millis(millis as u64)
 }
 
 impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
@@ -370,14 +429,18 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
             RaftRequestEnvelope { from: self.local_id, to: self.target, request: RaftRpcRequest::Append(request) };
         let bytes =
             codec::encode(&envelope).map_err(|error| self.to_rpc_error(error.into(), action, Duration::ZERO))?;
-        let (timeout, sent_at) = (self.response_timeout(bytes.len()), time::now());
+
+        let timeout = self.response_timeout(bytes.len());
+        let sent_at = time::now();
         let response = match self.append_lane {
             // openraft passes the heartbeat interval as the timeout.
             RaftConnectionKind::Lease => self.send_heartbeat::<R>(bytes, option.hard_ttl()).await,
             _ => self.send_timed::<R>(bytes, timeout).await,
         };
         self.is_unreachable = response.as_ref().is_err_and(RaftRpcError::is_unreachable);
-        self.record_append_result(sent_at, has_entries, response.as_ref().ok().map(|(_, latency)| *latency));
+        let latency = response.as_ref().ok().map(|(_, latency)| *latency);
+        self.record_append_result(sent_at, has_entries, latency);
+
         match response {
             Ok((RaftRpcResponse::Append(append_response), latency)) => {
                 self.latency_micros.store(latency.as_micros() as u64, Ordering::Relaxed);
@@ -399,12 +462,12 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig<R>>> + OptionalSend + Unpin + 'static,
     {
         let latency_micros = self.latency_micros.clone();
-        let delay = move || COMMIT_NOTIFY_DELAY.max(Duration::from_micros(latency_micros.load(Ordering::Relaxed) / 4));
         Box::pin(async move {
             if let Err(error) = self.check_can_append().await {
                 return Err(self.to_rpc_error(error, RPCTypes::AppendEntries, RESPONSE_TIMEOUT));
             }
-            stream_append_sequential(self, coalesce_commit_notifications::<R, S>(requests, delay), option).await
+            let coalesced = coalesce_commit_notifications::<R, S>(requests, latency_micros);
+            stream_append_sequential(self, coalesced, option).await
         })
     }
 
@@ -427,7 +490,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         }
     }
 
-    // openraft's default implementation grants every pre-vote.
+    // This method must be overridden, because openraft's default implementation grants every pre-vote.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig<R>>,
@@ -452,33 +515,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         if self.is_muted.load(Ordering::Relaxed) {
             return Err(self.to_rpc_error(RaftRpcError::Muted, RPCTypes::InstallSnapshot, Duration::ZERO).into());
         }
-        let send = async {
-            let data = &snapshot.snapshot;
-            let mut offset = 0;
-            loop {
-                let end = data.len().min(offset + SNAPSHOT_CHUNK_BYTES);
-                let chunk = SnapshotChunk {
-                    vote,
-                    meta: snapshot.meta.clone(),
-                    offset: offset as u64,
-                    total: data.len() as u64,
-                    bytes: OpaqueBytes(data[offset..end].to_vec()),
-                };
-                let is_last = end == data.len();
-                let install_ms = if is_last { data.len() * 1000 / MIN_INSTALL_BYTES_PER_SEC } else { 0 };
-                let timeout = self.response_timeout(end - offset) + Duration::from_millis(install_ms as u64);
-                match self.call(RaftConnectionKind::Snapshot, RaftRpcRequest::Chunk(chunk), timeout).await {
-                    Ok(RaftRpcResponse::Installed { vote }) => return Ok(SnapshotResponse::new(vote)),
-                    Ok(RaftRpcResponse::Chunk) if !is_last => offset = end,
-                    Ok(_) => {
-                        let error = self.unexpected_response();
-                        return Err(self.to_rpc_error(error, RPCTypes::InstallSnapshot, timeout).into());
-                    }
-                    Err(error) => return Err(self.to_rpc_error(error, RPCTypes::InstallSnapshot, timeout).into()),
-                }
-            }
-        };
-        let send = std::pin::pin!(send);
+        let send = std::pin::pin!(self.send_snapshot::<R>(vote, &snapshot));
         let cancel = std::pin::pin!(cancel);
         match futures::future::select(send, cancel).await {
             futures::future::Either::Left((result, _)) => result,
@@ -506,6 +543,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient {
         } else {
             UNREACHABLE_RETRY_DELAY
         };
+        // The delay doubles after each attempt, up to `max_delay`.
         let delays =
             std::iter::successors(Some(UNREACHABLE_RETRY_DELAY), move |delay| Some((*delay * 2).min(max_delay)));
         Some(Backoff::new(delays))

@@ -8,18 +8,22 @@ use image_cloud_base::time::MonotonicTime;
 
 use crate::raft::messages::SnapshotChunk;
 use crate::raft::network::SNAPSHOT_CHUNK_BYTES;
-use crate::raft::types::{Snapshot, Vote};
+use crate::raft::types::{Snapshot, SnapshotMeta, Vote};
 
 /// Maximum size of a snapshot accepted from a leader.
 const MAX_SNAPSHOT_BYTES: u64 = codec::MAX_SNAPSHOT_BYTES as u64;
 
-/// By this time after a chunk, the leader has given up on the next one.
+/// How long to wait for the next chunk. After this time, the leader's request for that chunk has timed out.
 const CHUNK_TIMEOUT: Duration = max_transfer_time(2 * SNAPSHOT_CHUNK_BYTES);
 
+/// Receives one snapshot at a time.
 #[derive(Default)]
-pub(super) struct SnapshotReceiver(Option<PartialSnapshot>);
+pub(super) struct SnapshotReceiver {
+    partial: Option<PartialSnapshot>,
+}
 
 struct PartialSnapshot {
+    /// The vote of the leader that sends the snapshot.
     vote: Vote,
     received: Snapshot,
     last_chunk_at: MonotonicTime,
@@ -32,25 +36,36 @@ impl SnapshotReceiver {
         if total > MAX_SNAPSHOT_BYTES {
             return Err(format!("the snapshot size of {total} bytes exceeds the limit of {MAX_SNAPSHOT_BYTES}"));
         }
-        let is_contiguous = |PartialSnapshot { vote: sender, received, .. }: &PartialSnapshot| {
-            *sender == vote && received.meta == meta && received.snapshot.len() as u64 == offset
-        };
-        let mut received = match self.0.take().filter(is_contiguous) {
-            Some(partial) => partial.received,
-            None if offset == 0 => Snapshot { meta, snapshot: Vec::new() },
-            None => return Err(format!("snapshot chunk at offset {offset} is out of sequence")),
+
+        // A chunk that does not continue the partial snapshot discards it.
+        let mut received = match self.partial.take() {
+            Some(partial) if partial.is_continued_by(vote, &meta, offset) => partial.received,
+            _ if offset == 0 => Snapshot { meta, snapshot: Vec::new() },
+            _ => return Err(format!("snapshot chunk at offset {offset} is out of sequence")),
         };
         received.snapshot.extend_from_slice(&bytes.0);
         if received.snapshot.len() as u64 >= total {
             return Ok(Some((vote, received)));
         }
-        self.0 = Some(PartialSnapshot { vote, received, last_chunk_at: now });
+        self.partial = Some(PartialSnapshot { vote, received, last_chunk_at: now });
         Ok(None)
     }
 
     /// Frees a snapshot whose next chunk is overdue.
     pub fn expire(&mut self, now: MonotonicTime) {
-        self.0.take_if(|partial| now.since(partial.last_chunk_at) >= CHUNK_TIMEOUT);
+        if let Some(partial) = &self.partial
+            && now.since(partial.last_chunk_at) >= CHUNK_TIMEOUT
+        {
+            self.partial = None;
+        }
+    }
+}
+
+impl PartialSnapshot {
+    /// Returns whether a chunk with these properties is the next one of this snapshot.
+    fn is_continued_by(&self, vote: Vote, meta: &SnapshotMeta, offset: u64) -> bool {
+        let is_same_transfer = self.vote == vote && self.received.meta == *meta;
+        is_same_transfer && self.received.snapshot.len() as u64 == offset
     }
 }
 
@@ -81,6 +96,6 @@ mod tests {
 
         receiver.append(now, chunk(0)).unwrap();
         receiver.expire(now + CHUNK_TIMEOUT);
-        assert!(receiver.0.is_none() && receiver.append(now, chunk(1)).is_err());
+        assert!(receiver.partial.is_none() && receiver.append(now, chunk(1)).is_err());
     }
 }

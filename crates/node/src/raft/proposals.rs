@@ -10,6 +10,11 @@
 //! Backpressure (`limits.waiting_writes`) counts only queued proposals, not those being committed. Otherwise the
 //! in-flight entry would hold every slot and the next batch could not fill, which reduces throughput under overload
 //! from 90% of capacity to 60-80%. A separate byte limit covers both queued and in-flight writes.
+//!
+//! The ledger caches each write's result by request ID, so that a retry is not applied twice. It has one such
+//! *deduplication table* for key-value writes and one for other commands. Results are evicted as the entries'
+//! timestamps advance, so a write that has waited through a long pause of this process is *stale*: the ledger may no
+//! longer recognize it as a duplicate.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -48,11 +53,14 @@ const MAX_ENTRY_BYTES: u64 = 512 << 10;
 const MAX_COMMAND_DEDUP_BYTES: u64 = 64 << 20;
 
 /// If an entry takes longer than this to commit, the writes queued after it are rejected with "no quorum". They were
-/// never proposed. A slow disk extends this timeout, and so do slow links: the lease takes up to two round trips, and
-/// the entry one.
+/// never proposed. A slow disk or slow network links extend this timeout.
 const COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval at which an idle leader checks for expired keys, images, offers and links. Under load, regular entries trigger expiry.
+/// A commit takes up to two round trips to renew the leader lease, and one to replicate the entry.
+const MAX_ROUND_TRIPS_PER_COMMIT: u32 = 3;
+
+/// Interval at which an idle leader checks for expired keys, images, offers and links. Under load, regular entries
+/// trigger expiry.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval at which a stopping node checks for pending writes.
@@ -67,7 +75,7 @@ pub trait ProposalClocks: Send + Sync + 'static {
     /// Returns the wall-clock time of a majority, once it is known. `last_applied` is the date of the last applied entry.
     fn quorum_time(&self, last_applied: UnixMillis) -> Option<UnixMillis>;
 
-    /// Records that the process is running, and returns what it knows of its pauses.
+    /// Records that the process is running, and returns the detector that tracks its pauses.
     fn observe_pauses(&self) -> PauseDetector;
 }
 
@@ -89,6 +97,14 @@ struct WriteProposal {
     arrival: Arrival,
     reservation: ProposalByteReservation,
     reply_tx: oneshot::Sender<Result<Vec<LedgerCommandResult>, ProposeError>>,
+}
+
+/// What remains of a proposal while its writes are being committed.
+struct CommitWaiter {
+    reply_tx: oneshot::Sender<Result<Vec<LedgerCommandResult>, ProposeError>>,
+    write_count: usize,
+    /// Held until the response is sent.
+    _reservation: ProposalByteReservation,
 }
 
 /// A proposal's share of the in-flight byte count, released on drop.
@@ -113,7 +129,8 @@ impl ProposalQueue {
         max_dedup_bytes: u64,
     ) -> ProposalQueue {
         let (queue, receiver) = mpsc::channel(capacity);
-        drop(R::spawn(ProposalBatcher::new(group, Box::new(clocks), receiver, max_dedup_bytes).run()));
+        let batcher = ProposalBatcher::new(group, Box::new(clocks), receiver, max_dedup_bytes);
+        let _detached = R::spawn(batcher.run());
         ProposalQueue { queue, slots: Arc::new(Semaphore::new(capacity)), in_flight_bytes: Arc::default() }
     }
 
@@ -152,21 +169,27 @@ impl ProposalQueue {
 }
 
 /// Returns an upper bound on the encoded size of a write.
-///
-/// An operation consists of its key and value, a tag, two lengths and two integers of up to 9 bytes. The write adds the
-/// request ID, the caller and a length. A user or image command takes less than 512 bytes, excluding the user name or
-/// the image's rights. Each right takes less than 64 bytes.
 fn max_encoded_size(write: &LedgerWriteCommand) -> u64 {
-    let operations = write.operations().iter().map(|operation| operation.size_bytes() as u64 + 32);
+    /// The request ID, the caller and a length.
+    const WRITE_OVERHEAD_BYTES: u64 = 64;
+    /// What an operation adds to its key and value: a tag, two lengths and two integers of up to 9 bytes.
+    const OPERATION_OVERHEAD_BYTES: u64 = 32;
+    /// A command without its variable parts, such as the user name or the image's rights.
+    const COMMAND_BYTES: u64 = 512;
+    /// One right to an image.
+    const RIGHT_BYTES: u64 = 64;
+
+    let operation_bytes: u64 =
+        write.operations().iter().map(|operation| operation.size_bytes() as u64 + OPERATION_OVERHEAD_BYTES).sum();
     let command_bytes = match &write.request {
         LedgerRequest::Kv(_) => 0,
-        LedgerRequest::User { .. } => 512 + MAX_NAME_BYTES as u64,
-        LedgerRequest::ReserveUpload { .. } => 512,
-        LedgerRequest::Image(command) => 512 + 64 * command.rights_count() as u64,
-        LedgerRequest::Letter(command) => 512 + 2 * command.size_bytes() as u64,
-        LedgerRequest::Link(command) => 512 + 2 * command.size_bytes() as u64,
+        LedgerRequest::User { .. } => COMMAND_BYTES + MAX_NAME_BYTES as u64,
+        LedgerRequest::ReserveUpload { .. } => COMMAND_BYTES,
+        LedgerRequest::Image(command) => COMMAND_BYTES + RIGHT_BYTES * command.rights_count() as u64,
+        LedgerRequest::Letter(command) => COMMAND_BYTES + 2 * command.size_bytes() as u64,
+        LedgerRequest::Link(command) => COMMAND_BYTES + 2 * command.size_bytes() as u64,
     };
-    64 + operations.sum::<u64>() + command_bytes
+    WRITE_OVERHEAD_BYTES + operation_bytes + command_bytes
 }
 
 /// The task that batches proposals into log entries and returns their results.
@@ -214,11 +237,13 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     /// Commits one batch at a time until all senders are dropped.
     async fn run(mut self) {
         loop {
-            match self.recv_timeout(if self.is_expiring { Duration::ZERO } else { EXPIRY_CHECK_INTERVAL }).await {
+            let timeout = if self.is_expiring { Duration::ZERO } else { EXPIRY_CHECK_INTERVAL };
+            match self.recv_timeout(timeout).await {
                 Some(first) => {
                     let mut batch = self.collect_batch(first).await;
                     let timestamps = self.admit_batch(&mut batch);
-                    // A pause after this check is harmless, because the entry's earlier timestamp evicts no result.
+                    // A pause after this check is harmless. The entry's timestamps were taken before it, so they do not
+                    // advance the ledger time far enough to evict the cached results of these writes.
                     reject_stale_writes(&mut batch, self.clocks.observe_pauses());
                     if batch.is_empty() {
                         // Every write was rejected. If the deduplication table is full, only advancing time evicts its
@@ -236,7 +261,11 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
 
     /// Dequeues the next proposal without waiting.
     fn try_recv(&mut self) -> Option<WriteProposal> {
-        self.carry_over.take().or_else(|| self.queue.try_recv().ok().map(|(proposal, _)| proposal))
+        if self.carry_over.is_some() {
+            return self.carry_over.take();
+        }
+        let (proposal, _slot) = self.queue.try_recv().ok()?;
+        Some(proposal)
     }
 
     /// Waits up to `timeout` for a proposal. Returns `None` immediately if the queue is closed.
@@ -244,25 +273,30 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         if let Some(proposal) = self.try_recv() {
             return Some(proposal);
         }
-        let received = TypeConfig::<R>::timeout(timeout, self.queue.recv()).await;
-        received.ok().flatten().map(|(proposal, _)| proposal)
+        match TypeConfig::<R>::timeout(timeout, self.queue.recv()).await {
+            Ok(Some((proposal, _slot))) => Some(proposal),
+            Ok(None) | Err(_) => None,
+        }
     }
 
     /// Collects a batch: `first`, all queued proposals, and any that arrive within the group commit window.
     async fn collect_batch(&mut self, first: WriteProposal) -> Vec<WriteProposal> {
-        let (mut write_count, mut bytes) = (first.writes.len(), first.reservation.bytes);
+        let mut write_count = first.writes.len();
+        let mut bytes = first.reservation.bytes;
         let mut batch = vec![first];
         let start = TypeConfig::<R>::now();
         while write_count < MAX_WRITES_PER_ENTRY && bytes < MAX_ENTRY_BYTES {
-            let next = match (self.try_recv(), self.group_commit.wait(batch.len(), start.elapsed())) {
-                (Some(next), _) => next,
-                (None, Some(wait)) => match self.recv_timeout(wait).await {
-                    Some(next) => next,
-                    None => break,
-                },
-                (None, None) => break,
-            };
-            (write_count, bytes) = (write_count + next.writes.len(), bytes + next.reservation.bytes);
+            let mut next = self.try_recv();
+            let remaining_window = self.group_commit.wait(batch.len(), start.elapsed());
+            if next.is_none()
+                && let Some(timeout) = remaining_window
+            {
+                next = self.recv_timeout(timeout).await;
+            }
+            let Some(next) = next else { break };
+
+            write_count += next.writes.len();
+            bytes += next.reservation.bytes;
             if write_count > MAX_WRITES_PER_ENTRY || bytes > MAX_ENTRY_BYTES {
                 self.carry_over = Some(next);
                 break;
@@ -277,13 +311,13 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     fn admit_batch(&mut self, batch: &mut Vec<WriteProposal>) -> EntryTimestamps {
         let max_dedup_bytes = self.max_dedup_bytes;
         self.with_ledger(|ledger, timestamps, is_leader| {
-            let is_full = ledger.dedup_bytes() > max_dedup_bytes;
-            let are_commands_full = ledger.unrecorded_dedup_bytes() > MAX_COMMAND_DEDUP_BYTES;
-            if is_leader && (is_full || are_commands_full) {
+            let is_kv_table_full = ledger.dedup_bytes() > max_dedup_bytes;
+            let is_command_table_full = ledger.unrecorded_dedup_bytes() > MAX_COMMAND_DEDUP_BYTES;
+            if is_leader && (is_kv_table_full || is_command_table_full) {
                 reject_new_writes(batch, |write| {
                     let exceeds_limit = match &write.request {
-                        LedgerRequest::Kv(_) => is_full,
-                        _ => are_commands_full && !is_exempt_from_dedup_limit(write),
+                        LedgerRequest::Kv(_) => is_kv_table_full,
+                        _ => is_command_table_full && !is_exempt_from_dedup_limit(write),
                     };
                     !exceeds_limit || ledger.is_duplicate(write)
                 });
@@ -303,6 +337,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
             // Reset the clock now, because the metrics may still show the old term when this node next becomes leader.
             self.leader_clock = LeaderClock::default();
         }
+
         let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();
         let quorum_time = self.clocks.quorum_time(ledger.date());
@@ -311,7 +346,8 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         let wall_time = quorum_time.unwrap_or_else(|| self.clocks.wall_time());
         let stamp =
             self.leader_clock.stamp(term, self.clocks.monotonic_time(), LedgerTime(wall_time.0), ledger.stamp());
-        read(ledger, EntryTimestamps { stamp, date: quorum_time.unwrap_or(ledger.date()) }, is_leader)
+        let date = quorum_time.unwrap_or(ledger.date());
+        read(ledger, EntryTimestamps { stamp, date }, is_leader)
     }
 
     /// Commits a batch as one entry and sends the results. An empty batch only advances the ledger time.
@@ -320,40 +356,64 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
         let mut writes = Vec::new();
         let mut waiters = Vec::with_capacity(batch.len());
         for proposal in batch {
-            waiters.push((proposal.reply_tx, proposal.writes.len(), proposal.reservation));
+            waiters.push(CommitWaiter {
+                reply_tx: proposal.reply_tx,
+                write_count: proposal.writes.len(),
+                _reservation: proposal.reservation,
+            });
             writes.extend(proposal.writes);
         }
+
         let start = TypeConfig::<R>::now();
         let group = self.group.clone();
-        let mut commit =
-            pin!(group.propose_timed(RaftCommand::Ledger { stamp, date, writes: writes.into() }, bytes as usize));
-        let stall_timeout = || COMMIT_STALL_TIMEOUT + group.slow_disk_delay() + 3 * group.slowest_round_trip();
+        let command = RaftCommand::Ledger { stamp, date, writes: writes.into() };
+        let mut commit = pin!(group.propose_timed(command, bytes as usize));
         let applied = loop {
             match TypeConfig::<R>::timeout(COMMIT_STALL_TIMEOUT, &mut commit).await {
                 Ok(applied) => break applied,
-                Err(_) if start.elapsed() < stall_timeout() => {}
-                Err(_) => self.reject_queued(),
+                Err(_timeout) => {
+                    if start.elapsed() >= self.stall_timeout() {
+                        self.reject_queued();
+                    }
+                }
             }
         };
+
         self.is_expiring = waiters.is_empty() && applied.is_ok();
         if !waiters.is_empty() {
-            let queued = self.queue.len() + usize::from(self.carry_over.is_some());
+            let mut queued = self.queue.len();
+            if self.carry_over.is_some() {
+                queued += 1;
+            }
             self.group_commit.entry_done(waiters.len(), start.elapsed(), queued);
         }
-        match applied.map(|applied| applied.outcome) {
+        self.send_results(waiters, applied.map(|applied| applied.outcome));
+    }
+
+    /// Returns how long an entry may take to commit before it counts as stalled.
+    fn stall_timeout(&self) -> Duration {
+        let disk_delay = self.group.slow_disk_delay();
+        let network_delay = MAX_ROUND_TRIPS_PER_COMMIT * self.group.slowest_round_trip();
+        COMMIT_STALL_TIMEOUT + disk_delay + network_delay
+    }
+
+    /// Sends each waiter its share of the entry's results, or the entry's error.
+    fn send_results(&self, waiters: Vec<CommitWaiter>, outcome: Result<RaftCommandOutcome, ProposeError>) {
+        match outcome {
             Ok(RaftCommandOutcome::Answered(results)) => {
                 let mut results = results.into_iter();
-                for (waiter, write_count, _) in waiters {
+                for waiter in waiters {
+                    let own_results = results.by_ref().take(waiter.write_count).collect();
                     // The caller may have dropped the receiver.
-                    let _ = waiter.send(Ok(results.by_ref().take(write_count).collect()));
+                    let _ = waiter.reply_tx.send(Ok(own_results));
                 }
             }
             Ok(RaftCommandOutcome::Recorded) => {
                 log::error!("node {}: batch of writes was applied without producing results", self.group.me());
             }
             Err(error) => {
-                for (waiter, ..) in waiters {
-                    let _ = waiter.send(Err(error.clone()));
+                for waiter in waiters {
+                    let _ = waiter.reply_tx.send(Err(error.clone()));
                 }
             }
         }
@@ -361,7 +421,10 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
 
     /// Rejects all queued proposals because the in-flight entry is stalled.
     fn reject_queued(&mut self) {
-        let error = self.group.ensure_leader().err().unwrap_or(ProposeError::NoQuorum);
+        let error = match self.group.ensure_leader() {
+            Ok(()) => ProposeError::NoQuorum,
+            Err(error) => error,
+        };
         while let Some(proposal) = self.try_recv() {
             // The caller may have dropped the receiver.
             let _ = proposal.reply_tx.send(Err(error.clone()));
@@ -382,15 +445,17 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     /// something depends on the ledger time and it is at least [`IDLE_TICK_INTERVAL_MS`] old.
     fn empty_entry_timestamps(&mut self) -> Option<EntryTimestamps> {
         self.with_ledger(|ledger, timestamps, is_leader| {
-            let is_idle = ledger.has_pending_expiry() && timestamps.stamp.0 >= ledger.stamp().0 + IDLE_TICK_INTERVAL_MS;
-            let is_due = ledger.has_expired_keys(timestamps.stamp) || ledger.is_expiry_due(timestamps.date);
-            (is_leader && (is_idle || is_due)).then_some(timestamps)
+            let EntryTimestamps { stamp, date } = timestamps;
+            let is_tick_due = ledger.has_pending_expiry() && stamp.0 >= ledger.stamp().0 + IDLE_TICK_INTERVAL_MS;
+            let is_expiry_due = ledger.has_expired_keys(stamp) || ledger.is_expiry_due(date);
+            if is_leader && (is_tick_due || is_expiry_due) { Some(timestamps) } else { None }
         })
     }
 }
 
-/// Whether a command is admitted although the table of command results is full. Views are, because their results are not
-/// stored there. So is whatever ends access, so that a flood of commands cannot prevent a revocation or a ban.
+/// Returns whether a command is admitted although the table of command results is full. Image views are exempt because
+/// their results are not stored there. Commands that end access are exempt so that a flood of other commands cannot
+/// prevent a revocation or a ban.
 fn is_exempt_from_dedup_limit(write: &LedgerWriteCommand) -> bool {
     match &write.request {
         LedgerRequest::Image(command) => command.action.is_allowed_when_dedup_full(),
@@ -398,7 +463,7 @@ fn is_exempt_from_dedup_limit(write: &LedgerWriteCommand) -> bool {
     }
 }
 
-/// Rejects and removes the proposals that would grow the deduplication table.
+/// Rejects and removes the proposals that contain a write for which `is_admissible` returns `false`.
 fn reject_new_writes(batch: &mut Vec<WriteProposal>, is_admissible: impl Fn(&LedgerWriteCommand) -> bool) {
     let (admitted, rejected): (Vec<_>, Vec<_>) =
         batch.drain(..).partition(|proposal| proposal.writes.iter().all(&is_admissible));

@@ -1,4 +1,5 @@
-//! Batches the ReadIndex rounds of concurrent linearizable reads.
+//! Batches the ReadIndex rounds of concurrent linearizable reads. In a *round*, the leader confirms with a quorum that
+//! it is still the leader.
 //!
 //! A read can rely only on a round that started after it arrived, so the reads that arrive during a round share the
 //! next one. With hundreds of readers, the cost per read is negligible.
@@ -41,28 +42,40 @@ impl ReadIndexBatcher {
     where
         F: Future<Output = Result<(), ProposeError>> + Send,
     {
-        let start_round = || {
-            let (sender, receiver) = oneshot::channel();
-            let batcher = self.clone();
-            // Spawn on this read's thread: waking the other reads locally is cheaper than having Raft wake each one.
-            // Threads that serve reads are never CPU-bound for long.
-            drop(R::spawn(async move {
-                let _guard = R::timeout(MAX_ROUND_DELAY, batcher.in_flight.lock()).await;
-                // Let reads that have arrived but have not been polled yet join the batch.
-                yield_now().await;
-                batcher.next_round.lock().take();
-                // An error means that all readers have been dropped.
-                let _ = sender.send(confirm().await);
-            }));
-            receiver.shared()
-        };
-        let result = {
+        let round = {
             let mut next_round = self.next_round.lock();
-            // A round that resolved before it started was dropped with its runtime.
-            next_round.take_if(|round| round.peek().is_some());
-            next_round.get_or_insert_with(start_round).clone()
+            // A round removes itself from `next_round` when it starts. If it is still there and already has a result,
+            // its task was dropped by a runtime that stopped, and a new round must replace it.
+            if let Some(round) = &*next_round
+                && round.peek().is_some()
+            {
+                *next_round = None;
+            }
+            next_round.get_or_insert_with(|| self.spawn_round::<R, F>(confirm)).clone()
         };
-        result.await.unwrap_or(Err(ProposeError::NotLeader { leader: None }))
+        round.await.unwrap_or(Err(ProposeError::NotLeader { leader: None }))
+    }
+
+    /// Spawns a task that waits for the round in flight and then calls `confirm`.
+    fn spawn_round<R: AsyncRuntime, F>(&self, confirm: impl FnOnce() -> F + Send + 'static) -> ReadIndexRoundResult
+    where
+        F: Future<Output = Result<(), ProposeError>> + Send,
+    {
+        let (sender, receiver) = oneshot::channel();
+        let batcher = self.clone();
+        // Spawn on this read's thread: waking the other reads locally is cheaper than having Raft wake each one.
+        // Threads that serve reads are never CPU-bound for long.
+        let _detached = R::spawn(async move {
+            let _guard = R::timeout(MAX_ROUND_DELAY, batcher.in_flight.lock()).await;
+            // Let reads that have arrived but have not been polled yet join the batch.
+            yield_now().await;
+            // The round starts now, so later reads must not join it.
+            *batcher.next_round.lock() = None;
+            let result = confirm().await;
+            // An error means that all readers have been dropped.
+            let _ = sender.send(result);
+        });
+        receiver.shared()
     }
 }
 

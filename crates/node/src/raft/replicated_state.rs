@@ -1,4 +1,7 @@
 //! The pure replicated state, which is identical on every node that has applied the same entries.
+//!
+//! This file also defines the snapshot formats. The encoding of a [`Ledger`] covers only its original tables. Tables
+//! that later cluster versions added are encoded after it, and are attached to the ledger again after decoding.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -7,7 +10,7 @@ use image_cloud_base::id::{ClusterId, MemberId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::{self, CodecError};
 use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::ledger::{KvChange, LedgerWriteCommand};
+use image_cloud_base::protocol::ledger::KvChange;
 use image_cloud_core::ledger::{
     ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UploadTable, UserKeyResetTable,
     WithdrawnBlobTable, WriteHistory,
@@ -53,12 +56,12 @@ impl Serialize for ReplicatedState {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let ReplicatedState { cluster_id, elections, ledger, removed } = self;
         let version = ledger.cluster_version();
-        let state = ((cluster_id, elections, ledger, removed), ledger.inbox());
+        let pre_inbox = (cluster_id, elections, ledger, removed);
+        let v7 = (pre_inbox, ledger.inbox());
         if version == ClusterVersion::UNVERSIONED {
-            return state.serialize(serializer);
+            return v7.serialize(serializer);
         }
-        let v8 =
-            (VERSIONED_SNAPSHOT_TAG, version, state, ledger.inbox().offer_blobs(), ledger.links(), ledger.resets());
+        let v8 = (VERSIONED_SNAPSHOT_TAG, version, v7, ledger.inbox().offer_blobs(), ledger.links(), ledger.resets());
         if version < ClusterVersion::WITHDRAWALS {
             return v8.serialize(serializer);
         }
@@ -66,7 +69,8 @@ impl Serialize for ReplicatedState {
         if version < ClusterVersion::WRITE_HISTORY {
             return v9.serialize(serializer);
         }
-        (v9, ledger.write_history()).serialize(serializer)
+        let v13 = (v9, ledger.write_history());
+        v13.serialize(serializer)
     }
 }
 
@@ -76,12 +80,23 @@ impl ReplicatedState {
     /// # Errors
     /// Fails if the bytes are malformed or were written at a cluster version that this binary does not support.
     pub fn from_snapshot(bytes: &[u8]) -> Result<ReplicatedState, CodecError> {
-        let ((v8, (withdrawals, uploads, tombstones)), write_history) = decode_any_version(bytes)?;
-        let (_, version, ((cluster_id, elections, ledger, removed), inbox), blobs, share_links, resets) = v8;
-        let ledger = ledger.with_inbox(inbox.with_offer_blobs(blobs)).with_links(share_links).with_resets(resets);
-        let ledger = ledger.with_withdrawals(withdrawals).with_uploads(uploads).with_tombstones(tombstones);
-        let ledger = ledger.with_write_history(write_history);
-        Ok(ReplicatedState { cluster_id, elections, ledger: ledger.with_cluster_version(version), removed })
+        // Each format contains the previous one.
+        let (v9, write_history) = decode_any_version(bytes)?;
+        let (v8, (withdrawals, uploads, tombstones)) = v9;
+        let (_tag, version, v7, offer_blobs, share_links, resets) = v8;
+        let (pre_inbox, inbox) = v7;
+        let (cluster_id, elections, ledger, removed) = pre_inbox;
+
+        let ledger = ledger
+            .with_inbox(inbox.with_offer_blobs(offer_blobs))
+            .with_links(share_links)
+            .with_resets(resets)
+            .with_withdrawals(withdrawals)
+            .with_uploads(uploads)
+            .with_tombstones(tombstones)
+            .with_write_history(write_history)
+            .with_cluster_version(version);
+        Ok(ReplicatedState { cluster_id, elections, ledger, removed })
     }
 
     /// Applies the command of log entry `commit` (1-based) and appends the resulting ledger changes to `changes`.
@@ -97,15 +112,16 @@ impl ReplicatedState {
             }
             RaftCommand::Ledger { stamp, date, writes } => {
                 changes.extend(self.ledger.advance(stamp, date));
-                let mut apply = |write: &LedgerWriteCommand| {
+                let mut results = Vec::with_capacity(writes.len());
+                for write in writes.iter() {
                     let previous_revision = self.ledger.revision();
                     let result = self.ledger.apply(commit, write);
                     if self.ledger.revision() > previous_revision {
                         changes.extend(self.ledger.changes(write, &result));
                     }
-                    result
-                };
-                RaftCommandOutcome::Answered(writes.iter().map(&mut apply).collect())
+                    results.push(result);
+                }
+                RaftCommandOutcome::Answered(results)
             }
             RaftCommand::Level(version) => {
                 self.ledger.upgrade(version);
@@ -117,7 +133,9 @@ impl ReplicatedState {
     /// Records a membership change and marks departed members as removed. The first membership permanently determines
     /// the cluster ID.
     pub fn apply_membership(&mut self, old_members: &BTreeSet<MemberId>, new_members: &BTreeSet<MemberId>) {
-        self.cluster_id.get_or_insert_with(|| derive_cluster_id(new_members));
+        if self.cluster_id.is_none() {
+            self.cluster_id = Some(derive_cluster_id(new_members));
+        }
         self.removed.extend(old_members.difference(new_members));
         let excess = self.removed.len().saturating_sub(MAX_REMOVED_MEMBERS);
         self.removed.drain(..excess);
@@ -158,7 +176,9 @@ impl ReplicatedState {
 /// Decodes a snapshot into the newest format. The tables that its version lacks are empty.
 fn decode_any_version(bytes: &[u8]) -> Result<SnapshotV13, CodecError> {
     let [VERSIONED_SNAPSHOT_TAG, version, ..] = *bytes else {
-        return Ok(((decode_unversioned(bytes)?, TablesV9::default()), WriteHistory::default()));
+        let v8 = decode_unversioned(bytes)?;
+        let v9 = (v8, TablesV9::default());
+        return Ok((v9, WriteHistory::default()));
     };
     let version = ClusterVersion(version.into());
     // Check the version first, because the rest of a newer snapshot has an unknown format.
@@ -168,16 +188,24 @@ fn decode_any_version(bytes: &[u8]) -> Result<SnapshotV13, CodecError> {
     if version >= ClusterVersion::WRITE_HISTORY {
         return codec::decode_snapshot(bytes);
     }
-    if version >= ClusterVersion::WITHDRAWALS {
-        return Ok((decode_v9(bytes)?, WriteHistory::default()));
-    }
-    Ok(((codec::decode_snapshot(bytes)?, TablesV9::default()), WriteHistory::default()))
+    let v9 = if version >= ClusterVersion::WITHDRAWALS {
+        decode_v9(bytes)?
+    } else {
+        let v8 = codec::decode_snapshot(bytes)?;
+        (v8, TablesV9::default())
+    };
+    Ok((v9, WriteHistory::default()))
 }
 
 /// Decodes a version 7 snapshot, which may end before the inbox.
 fn decode_unversioned(bytes: &[u8]) -> Result<SnapshotV8, CodecError> {
-    let decode_pre_inbox = |error| Ok((codec::decode_snapshot(bytes).map_err(|_| error)?, InboxTable::default()));
-    let v7 = codec::decode_snapshot::<SnapshotV7>(bytes).or_else(decode_pre_inbox)?;
+    let v7 = match codec::decode_snapshot::<SnapshotV7>(bytes) {
+        Ok(v7) => v7,
+        Err(v7_error) => {
+            let Ok(pre_inbox) = codec::decode_snapshot::<SnapshotFormatPreInbox>(bytes) else { return Err(v7_error) };
+            (pre_inbox, InboxTable::default())
+        }
+    };
     Ok((
         VERSIONED_SNAPSHOT_TAG,
         ClusterVersion::UNVERSIONED,
@@ -190,14 +218,23 @@ fn decode_unversioned(bytes: &[u8]) -> Result<SnapshotV8, CodecError> {
 
 /// Decodes a version 9 snapshot, which may end after the withdrawals.
 fn decode_v9(bytes: &[u8]) -> Result<SnapshotV9, CodecError> {
-    codec::decode_snapshot(bytes).or_else(|error| {
-        let (v8, withdrawals): (SnapshotV8, WithdrawnBlobTable) = codec::decode_snapshot(bytes).map_err(|_| error)?;
-        let (_, _, ((_, _, ledger, _), _), ..) = &v8;
-        // The records that this ledger has removed left no tombstones, as in a ledger that is being upgraded.
-        let mut upgraded = ledger.clone();
-        upgraded.upgrade(ClusterVersion::IMAGE_TOMBSTONES);
-        Ok((v8, (withdrawals, UploadTable::default(), upgraded.tombstones().clone())))
-    })
+    let v9_error = match codec::decode_snapshot(bytes) {
+        Ok(v9) => return Ok(v9),
+        Err(error) => error,
+    };
+    let Ok((v8, withdrawals)) = codec::decode_snapshot::<(SnapshotV8, WithdrawnBlobTable)>(bytes) else {
+        return Err(v9_error);
+    };
+
+    // This ledger removed image records without leaving tombstones. The same is true of a ledger from before
+    // `IMAGE_TOMBSTONES`, so use the tombstone table that an upgrade to that version creates.
+    let (_tag, _version, v7, ..) = &v8;
+    let (pre_inbox, _inbox) = v7;
+    let (_cluster_id, _elections, ledger, _removed) = pre_inbox;
+    let mut upgraded = ledger.clone();
+    upgraded.upgrade(ClusterVersion::IMAGE_TOMBSTONES);
+    let tables = (withdrawals, UploadTable::default(), upgraded.tombstones().clone());
+    Ok((v8, tables))
 }
 
 /// Computes the BLAKE3-256 hash of the sorted members, each encoded as a big-endian node ID (2 bytes) and incarnation

@@ -34,9 +34,17 @@ struct RoleTracker {
     me: MemberId,
     /// The stored term at startup. A vote for this node in that term was cast before the restart.
     initial_term: Term,
-    /// The last logged role, with its term and leader.
-    logged: Option<(RaftRole, Term, Option<NodeId>)>,
+    logged: Option<LoggedRole>,
     last_candidacy: Term,
+}
+
+/// What a log line said about this node's role.
+#[derive(Clone, Copy, PartialEq)]
+struct LoggedRole {
+    role: RaftRole,
+    term: Term,
+    /// The leader, if it is known and is another node.
+    leader: Option<NodeId>,
 }
 
 impl RoleTracker {
@@ -46,32 +54,40 @@ impl RoleTracker {
 
     /// Returns a line for each change since the previous sample.
     fn observe(&mut self, state: ServerState, vote: Vote, reason: impl FnOnce() -> &'static str) -> Vec<String> {
-        let (term, voted_for) = (Term(vote.leader_id().term), vote.leader_id().voted_for);
+        let term = Term(vote.leader_id().term);
+        let voted_for = vote.leader_id().voted_for;
         let mut lines = Vec::new();
         if voted_for == self.me && term > self.last_candidacy {
             self.last_candidacy = term;
-            self.logged = Some((RaftRole::Candidate, term, None));
+            self.logged = Some(LoggedRole { role: RaftRole::Candidate, term, leader: None });
             lines.push(format!("became candidate for term {term}: {}", reason()));
         }
-        let leader = (vote.is_committed() && voted_for != self.me).then_some(voted_for.node);
+
+        // A vote is committed once a quorum has granted it, which makes `voted_for` the leader.
+        let is_elected = vote.is_committed() && voted_for == self.me;
+        let is_following = vote.is_committed() && voted_for != self.me;
+        let leader = is_following.then_some(voted_for.node);
         let role = match state {
-            ServerState::Leader if vote.is_committed() && voted_for == self.me && term > self.initial_term => {
-                RaftRole::Leader
-            }
+            ServerState::Leader if is_elected && term > self.initial_term => RaftRole::Leader,
             ServerState::Follower => RaftRole::Follower,
             ServerState::Learner => RaftRole::Learner,
             _ => return lines,
         };
-        let has_stepped_down = matches!(self.logged, Some((RaftRole::Leader | RaftRole::Candidate, ..)));
-        if self.logged == Some((role, term, leader)) {
+        let current = LoggedRole { role, term, leader };
+        if self.logged == Some(current) {
             return lines;
         }
-        lines.push(match leader {
+
+        let has_stepped_down =
+            self.logged.is_some_and(|logged| matches!(logged.role, RaftRole::Leader | RaftRole::Candidate));
+        let line = match leader {
             Some(leader) => format!("became {role} in term {term}; the leader is node {leader}"),
             None if role == RaftRole::Leader || has_stepped_down => format!("became {role} in term {term}"),
+            // Otherwise, the change is logged once the leader is known.
             None => return lines,
-        });
-        self.logged = Some((role, term, leader));
+        };
+        lines.push(line);
+        self.logged = Some(current);
         lines
     }
 }

@@ -1,5 +1,7 @@
-//! Waits for changes of Raft's vote, role or membership. openraft's server metrics also change with every append that a
-//! follower receives, because they contain the time of the last leader contact.
+//! Waits for changes of Raft's vote, role or membership.
+//!
+//! Watching openraft's server metrics directly would wake a follower on every append, because they contain the time of
+//! the last leader contact.
 
 use image_cloud_base::id::LogPosition;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -9,8 +11,6 @@ use openraft::{AsyncRuntime, ServerState};
 
 use super::handle::RaftGroup;
 use super::types::{TypeConfig, Vote, log_position};
-
-type Summary = (Vote, ServerState, bool, [LogPosition; 2]);
 
 pub(super) struct ServerChanges<R: AsyncRuntime> {
     metrics: WatchReceiverOf<TypeConfig<R>, RaftServerMetrics<TypeConfig<R>>>,
@@ -33,8 +33,22 @@ impl<R: AsyncRuntime> ServerChanges<R> {
     }
 }
 
+/// The server metrics whose changes matter.
+#[derive(Clone, Copy, PartialEq)]
+struct Summary {
+    vote: Vote,
+    role: ServerState,
+    has_leader: bool,
+    effective_membership: LogPosition,
+    committed_membership: LogPosition,
+}
+
 fn summarize<R: AsyncRuntime>(metrics: &RaftServerMetrics<TypeConfig<R>>) -> Summary {
-    let memberships = [&metrics.membership_config, &metrics.committed_membership_config];
-    let positions = memberships.map(|membership| log_position(*membership.log_id()));
-    (metrics.vote, metrics.state, metrics.current_leader.is_some(), positions)
+    Summary {
+        vote: metrics.vote,
+        role: metrics.state,
+        has_leader: metrics.current_leader.is_some(),
+        effective_membership: log_position(*metrics.membership_config.log_id()),
+        committed_membership: log_position(*metrics.committed_membership_config.log_id()),
+    }
 }

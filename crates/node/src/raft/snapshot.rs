@@ -69,10 +69,12 @@ impl SnapshotStore for FileSnapshotStore {
             hasher.update(part);
         }
         replace_file_with(&self.path(), Staging::Exclusive, |file| {
-            [&MAGIC[..], hasher.finalize().as_bytes()]
-                .into_iter()
-                .chain(parts)
-                .try_for_each(|part| file.write_all(part))
+            file.write_all(&MAGIC)?;
+            file.write_all(hasher.finalize().as_bytes())?;
+            for part in parts {
+                file.write_all(part)?;
+            }
+            Ok(())
         })?;
         sync_directory(&self.directory)
     }
@@ -89,18 +91,21 @@ impl SnapshotStore for FileSnapshotStore {
         if file.read_exact(&mut magic).is_err() || magic != MAGIC {
             return Err(corrupt("not a snapshot, or an unsupported format version"));
         }
-        let mut header = [0; HASH_BYTES + LENGTH_BYTES];
-        file.read_exact(&mut header).map_err(|_| corrupt("snapshot is truncated"))?;
-        let (hash, length) = header.split_at(HASH_BYTES);
-        let mut hasher = blake3::Hasher::new();
-        hasher.update(length);
-        let length = length.iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
+
+        let mut hash = [0; HASH_BYTES];
+        let mut length_bytes = [0; LENGTH_BYTES];
+        let truncated = |_| corrupt("snapshot is truncated");
+        file.read_exact(&mut hash).map_err(truncated)?;
+        file.read_exact(&mut length_bytes).map_err(truncated)?;
+        let length = u64::from(u32::from_be_bytes(length_bytes));
         // `length` is untrusted until the hash is verified, so do not preallocate from it.
         let mut meta = Vec::new();
         (&file).take(length).read_to_end(&mut meta)?;
         let mut state = Vec::new();
         file.read_to_end(&mut state)?;
-        if hasher.update(&meta).update(&state).finalize().as_bytes() != hash {
+
+        let actual_hash = blake3::Hasher::new().update(&length_bytes).update(&meta).update(&state).finalize();
+        if *actual_hash.as_bytes() != hash {
             return Err(corrupt("checksum mismatch"));
         }
         Ok(Some(StoredSnapshot { description: meta, state }))

@@ -8,6 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 /// Recorded waits say nothing about the current latency once the timer has been idle for this long.
 const LATENCY_TTL: Duration = Duration::from_secs(60);
 
+/// Times one wait at a time. Other threads can read how long the current wait has lasted.
 #[derive(Debug, Default)]
 pub struct StallTimer {
     /// Start of the current wait, or `None` if the timer is stopped.
@@ -37,7 +38,8 @@ impl StallTimer {
     /// Stops the timer and adds the wait to the totals.
     pub fn stop_and_record(&self, now: MonotonicTime) {
         if let Some(started_at) = self.lock_started_at().take() {
-            let (wait, mut recorded) = (now.since(started_at), self.recorded.lock());
+            let wait = now.since(started_at);
+            let mut recorded = self.recorded.lock();
             *recorded = RecordedWaits {
                 count: recorded.count + 1,
                 total: recorded.total + wait,
@@ -64,9 +66,10 @@ impl StallTimer {
         self.latest_waits(now).into_iter().min().unwrap_or_default()
     }
 
+    /// Returns the last three waits, newest first, or zeros if they are outdated.
     fn latest_waits(&self, now: MonotonicTime) -> [Duration; 3] {
         let recorded = self.recorded.lock();
-        if now.since(recorded.last_ended_at) < LATENCY_TTL { recorded.latest } else { Default::default() }
+        if now.since(recorded.last_ended_at) < LATENCY_TTL { recorded.latest } else { [Duration::ZERO; 3] }
     }
 
     /// Returns the duration of the current wait, or zero if the timer is stopped.

@@ -31,15 +31,17 @@ impl RaftNode {
         let (log_store, machine) = open_stores(config.member, &config.directory, config.segment_bytes)?;
         let disk_space = DiskSpace::monitor(config.directory.clone())
             .map_err(|error| storage_error(config.member, "monitor", &config.directory, &error))?;
-        let (sync_timer, compaction_log, log) =
-            (log_store.sync_timer(), log_store.downgrade(), Arc::new(log_store.downgrade()));
+        let sync_timer = log_store.sync_timer();
+        let compaction_log = log_store.downgrade();
+        let log = Arc::new(log_store.downgrade());
+        // openraft takes no snapshots on its own, because the compaction task triggers them.
         let group = RaftGroup::start(&config, SnapshotPolicy::Never, transport, log_store, machine).await?;
         let group = group.with_timers(time::now, sync_timer.clone());
 
-        // Once this call returns, openraft has published the state it loaded from disk. An empty view would be mistaken
-        // for a first start.
-        let result = group.raft().with_raft_state(|_| ()).await;
-        result.map_err(|fatal| group.to_raft_error(&fatal))?;
+        // This empty query waits until openraft has published the state that it loaded from disk. A view taken earlier
+        // would be empty, and would be mistaken for a first start.
+        group.raft().with_raft_state(|_| ()).await.map_err(|fatal| group.to_raft_error(&fatal))?;
+
         let (view_sender, views) = watch::channel(group.view());
         let (membership_sender, memberships) = watch::channel(group.membership());
         let (fault_sender, fault) = watch::channel(None);
@@ -52,10 +54,11 @@ impl RaftNode {
             compaction::SnapshotThresholds::from(&config),
             config.keep_bytes,
         ));
+
         let cluster_clock = ClusterClock::new(config.member, memberships.clone());
-        let (max_pending_writes, max_dedup_bytes) = (config.waiting_writes, config.answers_bytes);
+        let max_pending_writes = config.waiting_writes;
+        let max_dedup_bytes = config.answers_bytes;
         let proposals = ProposalQueue::start(group.clone(), cluster_clock.clone(), max_pending_writes, max_dedup_bytes);
-        let (max_ledger_bytes, hash_lock, forwarded_calls) = (config.ledger_bytes, Arc::default(), Arc::default());
         Ok(RaftNode {
             group,
             log,
@@ -65,10 +68,10 @@ impl RaftNode {
             memberships,
             fault,
             sync_timer,
-            max_ledger_bytes,
+            max_ledger_bytes: config.ledger_bytes,
             disk_space,
-            hash_lock,
-            forwarded_calls,
+            hash_lock: Arc::default(),
+            forwarded_calls: Arc::default(),
         })
     }
 }
@@ -79,20 +82,23 @@ pub(super) fn open_stores(
     directory: &Path,
     segment_bytes: usize,
 ) -> Result<(LogStore, StateMachine), RaftError> {
-    let (log_directory, snapshot_directory) = (directory.join("log"), directory.join("snapshot"));
-    for directory in [&log_directory, &snapshot_directory] {
-        create_private_directory(directory).map_err(|error| storage_error(node, "create", directory, &error))?;
+    let log_directory = directory.join("log");
+    let snapshot_directory = directory.join("snapshot");
+    for path in [&log_directory, &snapshot_directory] {
+        create_private_directory(path).map_err(|error| storage_error(node, "create", path, &error))?;
     }
     let machine = FileSnapshotStore::open(&snapshot_directory)
         .and_then(|snapshots| StateMachine::load(Arc::new(snapshots)))
         .map_err(|error| storage_error(node, "read", &snapshot_directory, &error))?;
-    let log_store = LogStore::open(&log_directory, &directory.with_extension("begun"), segment_bytes)
+    let vote_marker_path = directory.with_extension("begun");
+    let log_store = LogStore::open(&log_directory, &vote_marker_path, segment_bytes)
         .map_err(|error| storage_error(node, "open", &log_directory, &error))?;
     Ok((log_store, machine))
 }
 
 pub(super) fn storage_error(node: MemberId, operation: &'static str, path: &Path, error: &io::Error) -> RaftError {
-    let (path, message) = (path.to_owned(), error.to_string());
+    let path = path.to_owned();
+    let message = error.to_string();
     match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => RaftError::Corrupt { node, path, error: message },
         _ => RaftError::Directory { node, what: operation, path, error: message },

@@ -1,5 +1,5 @@
-//! An exported copy of the replicated state, used for backups and for restoring a single-member cluster after a
-//! majority of the disks is lost.
+//! An exported copy of the replicated state, also called a *replica*. It is used for backups and for restoring a
+//! single-member cluster after a majority of the disks is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -71,19 +71,15 @@ impl ExportedState {
         loop {
             let next_index = log_position(machine.applied().last).length;
             let entries = log.limited_get_log_entries(next_index, u64::MAX).await.map_err(read_error)?;
-            match entries.first() {
-                None => break,
-                Some(first) if first.log_id.index() == next_index => {}
-                Some(first) => {
-                    let message = format!(
-                        "log continues at entry {}, but entries from index {next_index} are missing",
-                        first.log_id
-                    );
-                    return Err(read_error(std::io::Error::new(std::io::ErrorKind::InvalidData, message)));
-                }
+            let Some(first) = entries.first() else { break };
+            if first.log_id.index() != next_index {
+                let message =
+                    format!("log continues at entry {}, but entries from index {next_index} are missing", first.log_id);
+                return Err(read_error(std::io::Error::new(std::io::ErrorKind::InvalidData, message)));
             }
-            let entries = stream::iter(entries.into_iter().map(|entry| Ok((entry, None))));
-            RaftStateMachine::<TypeConfig<Tokio>>::apply(&mut machine, entries).await.map_err(read_error)?;
+            // No client waits for these entries, so none has a responder.
+            let entry_stream = stream::iter(entries.into_iter().map(|entry| Ok((entry, None))));
+            RaftStateMachine::<TypeConfig<Tokio>>::apply(&mut machine, entry_stream).await.map_err(read_error)?;
         }
         let applied = machine.applied().clone();
         Ok(applied.into())
@@ -101,22 +97,25 @@ impl ExportedState {
         directory: &Path,
     ) -> Result<(), RaftError> {
         let write_error = |error| storage_error(member, "write", directory, &error);
-        self.state.reset_to_sole_member(
-            &self.members.into_keys().collect(),
-            member,
-            addresses.since_unix_ms.unwrap_or_default(),
-        );
+        let old_members = self.members.into_keys().collect();
+        let restored_at_unix_ms = addresses.since_unix_ms.unwrap_or_default();
+        self.state.reset_to_sole_member(&old_members, member, restored_at_unix_ms);
+
         // Simulate one more entry, in a new term, that makes `member` the sole member.
         let term = self.position.term.0 + 1;
         let last_log_id = LogId::new_term_index(term, self.position.length);
-        let membership = Membership::new(vec![[member].into()], BTreeMap::from([(member, addresses)]));
-        let membership = membership.map_err(|error| write_error(std::io::Error::other(error)))?;
+        let voters = BTreeSet::from([member]);
+        let members = BTreeMap::from([(member, addresses)]);
+        let membership =
+            Membership::new(vec![voters], members).map_err(|error| write_error(std::io::Error::other(error)))?;
         let meta = SnapshotMeta {
             last_log_id: Some(last_log_id),
             last_membership: StoredMembership::new(Some(last_log_id), membership),
         };
         let state = codec::encode_snapshot(&self.state).map_err(|error| write_error(std::io::Error::other(error)))?;
+        // Only the encoded state is needed from here on, so free the memory of the original.
         drop(self.state);
+
         let (mut log, machine) = open_stores(member, directory, SEGMENT_BYTES)?;
         // The vote's term must be at least the last entry's term.
         log.save_vote(&Vote::new(term, member)).await.map_err(write_error)?;

@@ -9,7 +9,7 @@ use futures::{Stream, TryStreamExt};
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, Term};
 use image_cloud_base::protocol::codec::{self, CodecError};
-use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::ledger::KvChange;
 use image_cloud_base::protocol::peer_frame::VersionMismatchError;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend};
@@ -20,7 +20,7 @@ use crate::raft::change_feed::ChangeFeed;
 use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::types::{
-    LogId, RaftCommand, RaftCommandOutcome, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+    Entry, LogId, RaftCommand, RaftCommandOutcome, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
 /// A node's Raft state machine. Clones share the same state.
@@ -77,12 +77,40 @@ impl StateMachine {
         &self.feed
     }
 
+    /// Applies one log entry and appends the resulting ledger changes to `changes`.
+    fn apply_entry(&self, entry: Entry, changes: &mut Vec<KvChange>) -> io::Result<RaftCommandOutcome> {
+        let mut applied = self.applied();
+        applied.last = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Blank => Ok(RaftCommandOutcome::Recorded),
+            // This binary is older than the cluster version and would apply later commands differently from the other
+            // nodes.
+            EntryPayload::Normal(RaftCommand::Level(version)) if version > max_supported_version() => {
+                let error = VersionMismatchError::TooOldHere { cluster: version };
+                Err(io::Error::new(io::ErrorKind::Unsupported, error))
+            }
+            EntryPayload::Normal(command) => {
+                let entry_number = entry.log_id.index() + 1;
+                Ok(applied.state.apply(entry_number, command, changes))
+            }
+            EntryPayload::Membership(membership) => {
+                let old_members: BTreeSet<MemberId> = applied.membership.nodes().map(|(member, _)| *member).collect();
+                let new_members: BTreeSet<MemberId> = membership.nodes().map(|(member, _)| *member).collect();
+                applied.state.apply_membership(&old_members, &new_members);
+                applied.membership = StoredMembership::new(Some(entry.log_id), membership);
+                Ok(RaftCommandOutcome::Recorded)
+            }
+        }
+    }
+
     /// Saves a snapshot unless a newer one is already stored. While this one was being built, the leader may have sent
     /// a newer one, and the log may have been purged up to it.
     pub(super) fn save_snapshot(&self, meta: &SnapshotMeta, state: &[u8]) -> io::Result<()> {
         let mut last_snapshot_id = self.last_snapshot_id.lock();
+        // `None` stands for an empty log, and is older than every entry.
         if meta.last_log_id >= *last_snapshot_id {
-            self.snapshots.save(&codec::encode(meta).map_err(invalid_data)?, state)?;
+            let encoded_meta = codec::encode(meta).map_err(invalid_data)?;
+            self.snapshots.save(&encoded_meta, state)?;
             *last_snapshot_id = meta.last_log_id;
         }
         Ok(())
@@ -142,35 +170,7 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
         while let Some((entry, responder)) = entries.try_next().await? {
             panic_if_requested("state-machine");
             let mut changes = Vec::new();
-            let outcome = {
-                let mut applied = self.applied();
-                applied.last = Some(entry.log_id);
-                match entry.payload {
-                    // This binary is older than the cluster version and would apply later commands differently from the
-                    // other nodes.
-                    EntryPayload::Normal(RaftCommand::Level(cluster_version))
-                        if cluster_version > max_supported_version() =>
-                    {
-                        return Err(io::Error::new(
-                            io::ErrorKind::Unsupported,
-                            VersionMismatchError::TooOldHere { cluster: cluster_version },
-                        ));
-                    }
-                    EntryPayload::Blank => RaftCommandOutcome::Recorded,
-                    EntryPayload::Normal(command) => {
-                        applied.state.apply(entry.log_id.index() + 1, command, &mut changes)
-                    }
-                    EntryPayload::Membership(membership) => {
-                        let member_ids = |nodes: &mut dyn Iterator<Item = (&MemberId, &MemberAddresses)>| {
-                            nodes.map(|(member, _)| *member).collect::<BTreeSet<_>>()
-                        };
-                        let old_members = member_ids(&mut applied.membership.nodes());
-                        applied.state.apply_membership(&old_members, &member_ids(&mut membership.nodes()));
-                        applied.membership = StoredMembership::new(Some(entry.log_id), membership);
-                        RaftCommandOutcome::Recorded
-                    }
-                }
-            };
+            let outcome = self.apply_entry(entry, &mut changes)?;
             self.feed.push(changes);
             if let Some(responder) = responder {
                 responder.send(outcome);
@@ -184,13 +184,15 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> Result<(), io::Error> {
-        let (machine, snapshot_meta) = (self.clone(), meta.clone());
+        let machine = self.clone();
+        let snapshot_meta = meta.clone();
         let state = run_blocking(move || {
             let state = ReplicatedState::from_snapshot(&snapshot).map_err(invalid_data)?;
             // Save first: openraft purges the log covered by the snapshot as soon as this method returns.
-            machine.save_snapshot(&snapshot_meta, &snapshot).map(|()| state)
-        });
-        let state = state.await?;
+            machine.save_snapshot(&snapshot_meta, &snapshot)?;
+            Ok(state)
+        })
+        .await?;
         let revision = state.ledger().revision();
         *self.applied() = AppliedState { last: meta.last_log_id, membership: meta.last_membership.clone(), state };
         self.feed.reset(revision);

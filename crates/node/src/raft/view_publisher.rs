@@ -1,17 +1,19 @@
-//! Publishes Raft's state, its membership and its fatal error to the rest of the node.
+//! Publishes Raft's state, its membership and its fatal error to the rest of the node. A *view* is the part of
+//! Raft's state that the election uses.
 
 use std::time::Duration;
 
 use image_cloud_core::election::RaftView;
 use image_cloud_core::membership::Membership;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
 use tokio::sync::watch;
 
 use super::RaftError;
 use super::forward_to_leader::connect_to_leader;
 use super::handle::RaftGroup;
 use super::server_changes::ServerChanges;
-use super::types::Tokio;
+use super::types::{Tokio, TypeConfig};
 
 /// Maximum delay before log progress appears in a view. Progress changes several times per write, and every new view
 /// wakes a thread.
@@ -27,7 +29,8 @@ pub(super) async fn watch_metrics(
 ) {
     let mut metrics = group.raft().metrics();
     let mut server_changes = ServerChanges::new(&group);
-    let (mut last_positions, mut last_leader) = (None, None);
+    let mut last_positions = None;
+    let mut last_leader = None;
     loop {
         let running_state = metrics.borrow_watched().running_state.clone();
         // Publish the membership before the view, so that a new voter is reachable by the time it appears. Rebuild it
@@ -35,32 +38,28 @@ pub(super) async fn watch_metrics(
         let positions = group.membership_positions();
         if last_positions != Some(positions) {
             last_positions = Some(positions);
-            let membership = group.membership();
-            memberships.send_if_modified(|old| {
-                let changed = *old != membership;
-                *old = membership;
-                changed
-            });
+            publish_if_changed(&memberships, group.membership());
         }
         let leader = group.raft().server_metrics().borrow_watched().current_leader;
-        if std::mem::replace(&mut last_leader, leader) != leader
-            && let Some(leader) = leader.filter(|leader| *leader != group.me())
-        {
-            connect_to_leader(group.clone(), leader);
-        }
-        let view = group.view();
-        views.send_if_modified(|old| {
-            let changed = *old != view;
-            *old = view;
-            changed
-        });
-        if let Err(fatal) = running_state {
-            if !matches!(fatal, openraft::errors::Fatal::Stopped) {
-                log::error!("{}", group.to_raft_error(&fatal));
-                fault.send_replace(Some(group.to_raft_error(&fatal)));
+        if leader != last_leader {
+            last_leader = leader;
+            if let Some(leader) = leader
+                && leader != group.me()
+            {
+                connect_to_leader(group.clone(), leader);
             }
-            return;
         }
+        publish_if_changed(&views, group.view());
+
+        match running_state {
+            Ok(()) => {}
+            Err(Fatal::Stopped) => return,
+            Err(fatal) => {
+                report_fault(&group, &fault, &fatal);
+                return;
+            }
+        }
+
         let progress = async {
             tokio::time::sleep(PROGRESS_THROTTLE_INTERVAL).await;
             metrics.changed().await.is_ok()
@@ -73,9 +72,22 @@ pub(super) async fn watch_metrics(
         // If Raft stopped, its final metrics hold the cause and the next iteration reports it. After a panic, they
         // still show it as running.
         if !is_alive && metrics.borrow_watched().running_state.is_ok() {
-            log::error!("{}", group.to_raft_error(&openraft::errors::Fatal::Panicked));
-            fault.send_replace(Some(group.to_raft_error(&openraft::errors::Fatal::Panicked)));
+            report_fault(&group, &fault, &Fatal::Panicked);
             return;
         }
     }
+}
+
+/// Stores `value`, and wakes the subscribers only if it differs from the previous one.
+fn publish_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let has_changed = *current != value;
+        *current = value;
+        has_changed
+    });
+}
+
+fn report_fault(group: &RaftGroup<Tokio>, fault: &watch::Sender<Option<RaftError>>, fatal: &Fatal<TypeConfig<Tokio>>) {
+    log::error!("{}", group.to_raft_error(fatal));
+    fault.send_replace(Some(group.to_raft_error(fatal)));
 }

@@ -10,12 +10,18 @@ use parking_lot::Mutex;
 /// The votes for this node in the latest term in which it received any.
 #[derive(Debug, Default)]
 pub(crate) struct VoteTracker {
-    votes: Mutex<(Term, BTreeSet<MemberId>)>,
+    votes: Mutex<TermVotes>,
     sent: Mutex<MessageCounts>,
 }
 
+#[derive(Debug, Default)]
+struct TermVotes {
+    term: Term,
+    voters: BTreeSet<MemberId>,
+}
+
 impl VoteTracker {
-    /// Counts a message whose type is in `ELECTION_STEPS`, whether or not it arrives.
+    /// Counts a sent election message, whether or not it arrives. `message_type` is a name from `ELECTION_STEPS`.
     pub fn count_sent(&self, message_type: &str) {
         *self.sent.lock().entry(message_type.to_owned()).or_default() += 1;
     }
@@ -27,17 +33,17 @@ impl VoteTracker {
     /// Records that `voter` voted for this node in `term`, discarding the votes of earlier terms.
     pub fn record_vote(&self, term: Term, voter: MemberId) {
         let mut votes = self.votes.lock();
-        if votes.0 < term {
-            *votes = (term, BTreeSet::new());
+        if votes.term < term {
+            *votes = TermVotes { term, voters: BTreeSet::new() };
         }
-        if votes.0 == term {
-            votes.1.insert(voter);
+        if votes.term == term {
+            votes.voters.insert(voter);
         }
     }
 
     /// Returns the nodes that voted for this node in `term`. Empty unless `term` is the latest term with votes.
     pub fn voters(&self, term: Term) -> BTreeSet<MemberId> {
         let votes = self.votes.lock();
-        if votes.0 == term { votes.1.clone() } else { BTreeSet::new() }
+        if votes.term == term { votes.voters.clone() } else { BTreeSet::new() }
     }
 }

@@ -45,10 +45,18 @@
 //! leader, which extends TTLs accordingly.
 
 use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerRequest, LedgerWriteCommand};
+use image_cloud_core::ledger::Ledger;
 
 use super::error::stale_write_error;
 use super::{AppliedWrite, ProposeError, RaftNode, forward_to_leader};
 use crate::pause;
+
+/// Image views may exceed the ledger's size limit by the limit divided by this number.
+const VIEW_HEADROOM_DIVISOR: u64 = 16;
+
+/// The ledger's size limit while the disks are full. It admits only the writes that a full ledger accepts, such as
+/// deletions and duplicates. [`ProposeError::Full`] reports this limit as a full disk.
+const DISK_FULL_LIMIT: u64 = 0;
 
 impl RaftNode {
     /// Returns whether the write queue is full, in which case the next write is rejected.
@@ -74,7 +82,9 @@ impl RaftNode {
     /// # Errors
     /// A [`ProposeError`] applies to all of the writes.
     pub async fn write_bulk(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<LedgerCommandResult>, ProposeError> {
-        writes.iter().try_for_each(|write| self.admit(write))?;
+        for write in &writes {
+            self.admit(write)?;
+        }
         self.proposals.write(writes, pause::request_arrival()).await
     }
 
@@ -97,7 +107,8 @@ impl RaftNode {
         self.check_capacity(write)?;
         // Signatures are verified against the cluster time, which a new leader knows only after receiving clock samples
         // from a quorum.
-        if !matches!(write.request, LedgerRequest::Kv(_)) && self.quorum_time().is_none() {
+        let needs_cluster_time = !matches!(write.request, LedgerRequest::Kv(_));
+        if needs_cluster_time && self.quorum_time().is_none() {
             return Err(ProposeError::NotLeader { leader: None });
         }
         Ok(())
@@ -107,20 +118,31 @@ impl RaftNode {
     /// always admitted. Image views get extra headroom, so that a full store does not prevent users from viewing their
     /// images.
     fn check_capacity(&self, write: &LedgerWriteCommand) -> Result<(), ProposeError> {
-        let (applied, is_view) = (self.group.machine().applied(), write.is_view());
+        let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();
-        let has_disk_space = || {
-            let membership = self.memberships.borrow();
-            self.disk_space.admit(write.size_bytes() as u64, ledger.footprint_bytes(), &membership.voters)
-        };
-        if !is_view && !has_disk_space() && !ledger.has_capacity_for(write, 0) {
-            return Err(ProposeError::Full { limit: 0 });
+        let mut limit = self.max_ledger_bytes;
+        if write.is_view() {
+            limit += self.max_ledger_bytes / VIEW_HEADROOM_DIVISOR;
+        } else {
+            self.check_disk_space(write, ledger)?;
         }
-        let limit = if is_view { self.max_ledger_bytes + self.max_ledger_bytes / 16 } else { self.max_ledger_bytes };
         if ledger.has_capacity_for(write, limit) {
             Ok(())
         } else {
             Err(ProposeError::Full { limit: self.max_ledger_bytes })
+        }
+    }
+
+    /// Counts the write against the free disk space, and rejects it if this node or a majority has too little.
+    fn check_disk_space(&self, write: &LedgerWriteCommand, ledger: &Ledger) -> Result<(), ProposeError> {
+        let has_disk_space = {
+            let membership = self.memberships.borrow();
+            self.disk_space.admit(write.size_bytes() as u64, ledger.footprint_bytes(), &membership.voters)
+        };
+        if has_disk_space || ledger.has_capacity_for(write, DISK_FULL_LIMIT) {
+            Ok(())
+        } else {
+            Err(ProposeError::Full { limit: DISK_FULL_LIMIT })
         }
     }
 }

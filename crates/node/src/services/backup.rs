@@ -49,9 +49,12 @@ pub(crate) async fn start_backup_with_references(
         members: members.collect(),
         amount: replica.ledger().record_counts(),
     };
+
     let snapshot = replica.ledger().clone();
-    let blobs = spawn_blocking(move || snapshot.referenced_blobs()).await;
-    let blobs = blobs.map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
+    let blobs = spawn_blocking(move || snapshot.referenced_blobs())
+        .await
+        .map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
+
     let (sender, receiver) = channel(MAX_QUEUED_CHUNKS);
     let _detached = spawn_blocking(move || {
         if let Err(error) = backup::write(&description, replica.state(), ChannelWriter(&sender)) {
@@ -60,7 +63,10 @@ pub(crate) async fn start_backup_with_references(
             let _ = sender.blocking_send(Err(error));
         }
     });
-    let chunks = stream::unfold(receiver, |mut receiver| async { Some((receiver.recv().await?, receiver)) });
+    let chunks = stream::unfold(receiver, |mut receiver| async {
+        let chunk = receiver.recv().await?;
+        Some((chunk, receiver))
+    });
     Ok((chunks.boxed(), blobs))
 }
 
@@ -69,8 +75,11 @@ struct ChannelWriter<'a>(&'a Sender<io::Result<Bytes>>);
 
 impl Write for ChannelWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let result = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
-        result.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let chunk = Bytes::copy_from_slice(bytes);
+        match self.0.blocking_send(Ok(chunk)) {
+            Ok(()) => Ok(bytes.len()),
+            Err(_) => Err(io::ErrorKind::BrokenPipe.into()),
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -20,12 +20,18 @@ const MIN_STALLED_SYNC: Duration = Duration::from_secs(2);
 pub(crate) const SLOW_DISK_WARNING: &str = "the data disk is slow (fsync takes 250 ms or more), which delays writes \
     and elections; hint: find competing I/O with `iostat -x 1`, or move the data directory to a faster disk";
 
-/// Bounds of the low disk space threshold, which is 5% of the disk size.
+/// Disk space is low below the disk size divided by this number, which is 5%.
+const DISK_THRESHOLD_DIVISOR: u64 = 20;
+
+/// Bounds of the low disk space threshold.
 const MIN_DISK_THRESHOLD_BYTES: u64 = 1 << 30;
 const MAX_DISK_THRESHOLD_BYTES: u64 = 10 << 30;
 
 /// How long before the certificate expires to warn.
 const CERTIFICATE_WARNING_WINDOW: Duration = Duration::from_secs(60 * 24 * 3600);
+
+/// A node that holds the CA key renews its certificate a month before expiry, so it warns only once that is overdue.
+const AUTO_RENEWAL_WARNING_WINDOW: Duration = Duration::from_secs(20 * 24 * 3600);
 
 /// Returns the current warnings. `auto_renews` indicates that the node renews its own certificate.
 pub fn health_warnings(
@@ -34,39 +40,61 @@ pub fn health_warnings(
     now_ms: u64,
     auto_renews: bool,
 ) -> impl Iterator<Item = (ResourceWarningKind, String)> + use<> {
-    let NodeResources { ledger_bytes, ledger_limit_bytes, disk_free_bytes, disk_bytes, certificate_ends_unix_ms } =
-        *resources;
-    let ledger = (ledger_bytes * 100 > ledger_limit_bytes * LEDGER_WARNING_PERCENT).then(|| {
-        let text = format!(
-            "the ledger is at {}% of its {} limit: delete unused keys with `client delete`, or raise \
-             limits.ledger_mib on all nodes",
-            ledger_bytes * 100 / ledger_limit_bytes.max(1),
-            format_size(ledger_limit_bytes)
-        );
-        (ResourceWarningKind::Ledger, text)
-    });
-    let threshold = (disk_bytes / 20).clamp(MIN_DISK_THRESHOLD_BYTES, MAX_DISK_THRESHOLD_BYTES);
-    let disk = (disk_free_bytes < threshold && disk_bytes > 0).then(|| {
-        let text = format!(
-            "only {} is free on the data disk of node {node}: free up disk space or delete keys. The last {} is \
-             reserved for views and deletions; other writes will be rejected",
-            format_size(disk_free_bytes),
-            format_size(reserved_bytes(disk_bytes))
-        );
-        (ResourceWarningKind::Disk, text)
-    });
-    let remaining = Duration::from_millis(certificate_ends_unix_ms.saturating_sub(now_ms));
-    // A node that holds the CA key renews its certificate a month before expiry.
-    let window = if auto_renews { CERTIFICATE_WARNING_WINDOW / 3 } else { CERTIFICATE_WARNING_WINDOW };
-    let certificate = (remaining < window && certificate_ends_unix_ms > 0).then(|| {
-        let text = format!(
-            "the certificate of node {node} expires on {}: run `cloud-node init --renew --out secrets` on the \
-             machine with ca.key, and copy the bundle to the node (no restart is needed)",
-            format_local(certificate_ends_unix_ms)
-        );
-        (ResourceWarningKind::Certificate, text)
-    });
+    let ledger = full_ledger_warning(resources);
+    let disk = full_disk_warning(node, resources);
+    let window = if auto_renews { AUTO_RENEWAL_WARNING_WINDOW } else { CERTIFICATE_WARNING_WINDOW };
+    let certificate = certificate_warning(node, resources.certificate_ends_unix_ms, now_ms, window);
     [ledger, disk, certificate].into_iter().flatten()
+}
+
+fn full_ledger_warning(resources: &NodeResources) -> Option<(ResourceWarningKind, String)> {
+    let NodeResources { ledger_bytes, ledger_limit_bytes, .. } = *resources;
+    let is_nearly_full = ledger_bytes * 100 > ledger_limit_bytes * LEDGER_WARNING_PERCENT;
+    if !is_nearly_full {
+        return None;
+    }
+    let percent = ledger_bytes * 100 / ledger_limit_bytes.max(1);
+    let text = format!(
+        "the ledger is at {percent}% of its {} limit: delete unused keys with `client delete`, or raise \
+         limits.ledger_mib on all nodes",
+        format_size(ledger_limit_bytes)
+    );
+    Some((ResourceWarningKind::Ledger, text))
+}
+
+fn full_disk_warning(node: NodeId, resources: &NodeResources) -> Option<(ResourceWarningKind, String)> {
+    let NodeResources { disk_free_bytes, disk_bytes, .. } = *resources;
+    let is_size_unknown = disk_bytes == 0;
+    let threshold = (disk_bytes / DISK_THRESHOLD_DIVISOR).clamp(MIN_DISK_THRESHOLD_BYTES, MAX_DISK_THRESHOLD_BYTES);
+    if is_size_unknown || disk_free_bytes >= threshold {
+        return None;
+    }
+    let text = format!(
+        "only {} is free on the data disk of node {node}: free up disk space or delete keys. The last {} is \
+         reserved for views and deletions; other writes will be rejected",
+        format_size(disk_free_bytes),
+        format_size(reserved_bytes(disk_bytes))
+    );
+    Some((ResourceWarningKind::Disk, text))
+}
+
+fn certificate_warning(
+    node: NodeId,
+    expiry_ms: u64,
+    now_ms: u64,
+    window: Duration,
+) -> Option<(ResourceWarningKind, String)> {
+    let is_expiry_unknown = expiry_ms == 0;
+    let remaining = Duration::from_millis(expiry_ms.saturating_sub(now_ms));
+    if is_expiry_unknown || remaining >= window {
+        return None;
+    }
+    let text = format!(
+        "the certificate of node {node} expires on {}: run `cloud-node init --renew --out secrets` on the \
+         machine with ca.key, and copy the bundle to the node (no restart is needed)",
+        format_local(expiry_ms)
+    );
+    Some((ResourceWarningKind::Certificate, text))
 }
 
 /// Returns a warning if the log's disk is slow or stalled. It shares its kind with the warning for low disk space,

@@ -1,4 +1,5 @@
-//! Decides when a request that is held during a leader change is retried, on a real node and in the simulator.
+//! During a leader change, a node *holds* a request: it retries the request itself instead of rejecting it. This module
+//! times those retries, both on a real node and in the simulator.
 
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use image_cloud_base::time::MonotonicTime;
 /// elections. A held request completes as soon as there is a leader, sooner than a rejected client would retry.
 const HOLD_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Initial backoff for a held request. View changes also trigger a retry, but no view change signals that a new leader
-/// has started accepting writes or that the old one is reachable again.
+/// Initial backoff for a held request. A change of the node's view of the cluster also triggers a retry. The timer is
+/// still needed, because the view does not show when a new leader accepts writes or the old one is reachable again.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Cap of the exponential backoff.

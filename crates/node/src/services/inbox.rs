@@ -1,7 +1,11 @@
 //! The inbox service: view requests and image offers between users.
 //!
-//! The node opens the image's wrap, so that only items about authentic images reach the log, and encrypts the image
-//! name for the recipient.
+//! A new item comes with the image's header. The node decrypts the header's *wrap*, the part that is encrypted with the
+//! cluster key, so that only items about authentic images reach the log. It then encrypts the image name for the
+//! recipient.
+//!
+//! In the protocol's names, a `letter` is an inbox item, `matter` is its kind, and `kept` refers to the blob storage
+//! that holds an offered image.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -62,6 +66,7 @@ impl RightsService {
             InboxRequest::Fetched { number } => InboxAction::Fetched { number },
             InboxRequest::Appear(presence) => InboxAction::Appear(presence),
         };
+
         let command = InboxLedgerCommand { node: self.ledger.shared.node(), signed, action };
         let request = LedgerRequest::Letter(Box::new(command));
         let response = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
@@ -94,10 +99,9 @@ impl RightsService {
             self.user(to).ok_or_else(|| ProblemDetails::new(ProblemCode::NotFound, format!("user {to} not found")))?;
         let cluster = self.cluster_id()?;
         let purpose = HpkeBinding::Letter { cluster, image, user: to };
-        let name = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose);
-        let name = name.ok_or_else(|| {
-            ProblemDetails::new(ProblemCode::Conflict, "cannot encrypt to the recipient's public key")
-        })?;
+        let Some(name) = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose) else {
+            return Err(ProblemDetails::new(ProblemCode::Conflict, "cannot encrypt to the recipient's public key"));
+        };
         Ok(NewInboxItem { to, image, terms, name, matter: kind })
     }
 
@@ -113,30 +117,46 @@ impl RightsService {
     ) -> Result<InboxPage, ProblemDetails> {
         self.read_barrier().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
-        let (user, now) = (signer.user, self.ledger.raft.cluster_time());
+        let user = signer.user;
+        let now = self.ledger.raft.cluster_time();
         let mut records =
             ledger.inbox().list_after(user, after).filter(|(_, record)| !has_ended_for(user, &ledger, now, record));
         let page = records.by_ref().take(limit.clamp(1, MAX_INBOX_PAGE_SIZE));
-        let items = page.filter_map(|(number, record)| to_inbox_item(user, &ledger, now, (number, record))).collect();
-        Ok(InboxPage { commit, letters: items, more: records.next().is_some() })
+        let items = page.filter_map(|(number, record)| to_inbox_item(user, &ledger, now, number, record)).collect();
+        let more = records.next().is_some();
+        Ok(InboxPage { commit, letters: items, more })
     }
 
-    /// Rejects the download of an offer that has ended, because its blob includes a preview that needs no view.
+    /// Rejects the download of an offer that has ended. Its blob includes a preview, which the recipient could
+    /// otherwise still see without spending a view.
     pub(crate) async fn check_offer_not_ended(&self, user: UserId, number: u64) -> Result<(), ProblemDetails> {
         let now = self.date();
-        let has_ended = || {
-            let (_, ledger) = self.ledger.raft.ledger();
-            ledger.inbox().get_for_user(user, number).map(|record| has_ended_for(user, &ledger, now, record))
-        };
-        if has_ended() != Some(false) {
-            // The local state may be missing the offer, or an extension.
+        if self.offer_state(user, number, now) != OfferState::Open {
+            // The local state may be missing the offer, or an extension of its image's expiry time.
             self.read_barrier().await?;
         }
-        if has_ended() == Some(true) {
+        if self.offer_state(user, number, now) == OfferState::Ended {
             return Err(ProblemDetails::new(ProblemCode::NotFound, LedgerError::NoSuchLetter.to_string()));
         }
         Ok(())
     }
+
+    fn offer_state(&self, user: UserId, number: u64, now: UnixMillis) -> OfferState {
+        let (_, ledger) = self.ledger.raft.ledger();
+        match ledger.inbox().get_for_user(user, number) {
+            None => OfferState::Unknown,
+            Some(record) if has_ended_for(user, &ledger, now, record) => OfferState::Ended,
+            Some(_) => OfferState::Open,
+        }
+    }
+}
+
+/// What the local ledger says about an offer.
+#[derive(PartialEq)]
+enum OfferState {
+    Unknown,
+    Open,
+    Ended,
 }
 
 /// When the item ends. An offer ends early if its image expires, and continues if the owner extends the image.
@@ -146,7 +166,10 @@ fn end_time(ledger: &Ledger, record: &InboxRecord) -> UnixMillis {
         InboxItemKind::Offer { .. } => ledger.image(*image).map_or(terms.expires, |image| image.expires),
         InboxItemKind::Request { .. } => None,
     };
-    image_expiry.map_or(record.expires_at(), |expiry| expiry.min(record.expires_at()))
+    match image_expiry {
+        Some(expiry) => expiry.min(record.expires_at()),
+        None => record.expires_at(),
+    }
 }
 
 /// Whether the item is hidden from `user`. The sender still sees an offer that has ended, because its stored image counts
@@ -167,17 +190,21 @@ fn to_inbox_item(
     user: UserId,
     ledger: &Ledger,
     now: UnixMillis,
-    (number, record): (u64, &InboxRecord),
+    number: u64,
+    record: &InboxRecord,
 ) -> Option<InboxItem> {
     let NewInboxItem { to, image, terms, name, matter } = &record.letter;
     let is_offer = matches!(matter, InboxItemKind::Offer { .. });
     // Possessing an image must not reveal its owner, so a requester sees the owner only after approval.
     let can_see_owner = is_offer || user == *to || matches!(record.state, InboxItemState::Approved { .. });
     let until = end_time(ledger, record);
-    let views_left = match ledger.image(*image) {
-        _ if until <= now => 0,
-        Some(record) => record.rights.get(to).map_or(0, |right| right.left),
-        None => terms.rights.get(to).copied().unwrap_or_default(),
+    let views_left = if until <= now {
+        0
+    } else if let Some(image_record) = ledger.image(*image) {
+        image_record.rights.get(to).map_or(0, |right| right.left)
+    } else {
+        // The ledger has no record of the image yet, so the terms in its header still apply.
+        terms.rights.get(to).copied().unwrap_or_default()
     };
     Some(InboxItem {
         number,
@@ -190,7 +217,7 @@ fn to_inbox_item(
         state: record.state,
         name: BASE64_STANDARD.encode(name),
         left: is_offer.then_some(views_left),
-        presence: is_offer.then(|| ledger.inbox().presence(record.from, now).cloned()).flatten(),
+        presence: if is_offer { ledger.inbox().presence(record.from, now).cloned() } else { None },
         kept: ledger.inbox().offer_blobs().offer(number).cloned(),
     })
 }

@@ -1,17 +1,10 @@
-//! Join codes, and the checks before a new node receives the cluster's secrets. The node then joins as any other, by a
-//! membership change.
+//! Join codes, and the checks before a new node receives the cluster's secrets. A join code is a secret with which
+//! another computer asks to become a node. The node then joins like any other, by a membership change.
 //!
-//! The state is kept in the ledger's invitation table, whose entries are a hash and an expiry time:
+//! At most one code is valid at a time, and only under the admin token that issued it.
 //!
-//! | Hash of | Meaning |
-//! |---|---|
-//! | a constant | Only the code with this expiry time is valid. Overwriting the entry replaces or revokes the code. |
-//! | a code's secret | The code exists. |
-//! | a code's secret and a constant | The code is bound to an admin token. Codes from releases before 0.5.0 are not. |
-//! | a code's secret and an admin token | The code was issued under this token. |
-//! | a code's expiry time and an admin token | The same, for a node that does not know the secret. |
-//! | a node ID | The ID is reserved for a joining node. |
-//! | a node ID and an address | That node has the reservation, and gets the same ID if it asks again. |
+//! The state is kept in the ledger's invitation table, which maps a hash to an expiry time. Each fact is stored as one
+//! *entry*: the hash of a text that states the fact. The `*_entry` functions at the end of this file define the facts.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -42,35 +35,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// `Retry-After` value while a new cluster raises its version, in milliseconds.
 const VERSION_RETRY_AFTER_MS: u64 = 100;
 
-/// The entry that selects the valid code.
-const CURRENT_CODE: &str = "current";
-
-fn entry(key: &str) -> InvitationId {
-    InvitationId(blake3::derive_key("image-cloud 2026 join v1", key.as_bytes()))
-}
-
-fn code_entry(secret: &str) -> InvitationId {
-    entry(&format!("code {secret}"))
-}
-
-fn bound_entry(secret: &str) -> InvitationId {
-    entry(&format!("bound {secret}"))
-}
-
-fn token_entry(secret: &str, token: &AdminToken) -> InvitationId {
-    entry(&format!("token {} for {secret}", token.secret()))
-}
-
-fn issuer_entry(until: UnixMillis, token: &AdminToken) -> InvitationId {
-    entry(&format!("token {} until {}", token.secret(), until.0))
-}
-
-fn conflict(detail: String) -> ProblemDetails {
-    ProblemDetails::new(ProblemCode::Conflict, detail)
-}
-
 impl Node {
-    /// Creates a join code, which replaces the previous one and ends with `token`. Returns its secret and expiry time.
+    /// Creates a join code, which replaces the previous one and is valid for `for_ms`, or until `token` is replaced.
+    /// Returns its secret and expiry time.
     pub(crate) async fn create_join_code(
         &self,
         token: &AdminToken,
@@ -84,10 +51,14 @@ impl Node {
         let until = UnixMillis(self.rights.date().0.saturating_add(for_ms));
         let text = encode_secret(&secret);
         // In this order, a lagging replica that knows the code also knows its token.
-        let issuer = issuer_entry(until, token);
-        for invitation in
-            [issuer, token_entry(&text, token), bound_entry(&text), code_entry(&text), entry(CURRENT_CODE)]
-        {
+        let entries = [
+            issuer_entry(until, token),
+            token_entry(&text, token),
+            bound_entry(&text),
+            code_entry(&text),
+            current_code_entry(),
+        ];
+        for invitation in entries {
             self.submit(UserAccountCommand::Invite { invitation, until }).await?;
         }
         self.ledger.read_barrier().await?;
@@ -96,49 +67,66 @@ impl Node {
     }
 
     pub(crate) async fn revoke_join_code(&self) -> Result<(), ProblemDetails> {
-        self.submit(UserAccountCommand::Invite { invitation: entry(CURRENT_CODE), until: UnixMillis(0) }).await
+        self.submit(UserAccountCommand::Invite { invitation: current_code_entry(), until: UnixMillis(0) }).await
     }
 
     /// Whether any join code is valid under `token`, according to the local state.
     pub(crate) fn has_join_code(&self, token: &AdminToken) -> bool {
-        // Earlier releases record no issuer, but the cluster's first token cannot have ended a code.
-        let is_current = |until| !token.is_replacement() || self.expiry(issuer_entry(until, token)).is_some();
-        self.expiry(entry(CURRENT_CODE)).is_some_and(|until| until > self.rights.date() && is_current(until))
+        let Some(until) = self.expiry(current_code_entry()) else { return false };
+        if until <= self.rights.date() {
+            return false;
+        }
+        // Earlier releases record no issuer. But if the token has never been replaced, it must have issued the code.
+        if !token.is_replacement() {
+            return true;
+        }
+        self.has_entry(issuer_entry(until, token))
     }
 
     /// Returns the other members whose recorded address does not belong to this computer.
     pub(crate) fn remote_members(&self) -> Vec<MemberId> {
         let mut members = self.ledger.raft.group().membership().places;
         members.remove(&self.shared.member);
-        members.retain(|_, recorded| !recorded.peer.to_socket_addr().is_some_and(|peer| net::is_local(peer.ip())));
+        members.retain(|_, addresses| {
+            let is_local = addresses.peer.to_socket_addr().is_some_and(|peer| net::is_local(peer.ip()));
+            !is_local
+        });
         members.into_keys().collect()
     }
 
-    /// Records that a computer at `source` has redeemed the code at `host`. The node moves there, unless another
-    /// computer depends on its present address.
+    /// Records that a computer at `source` redeemed the code by contacting this node at `host`. If `host` is not the
+    /// node's present address, the node moves there, unless another computer depends on the present address.
     pub(crate) fn record_join_address(&self, source: IpAddr, host: IpAddr) {
-        let (reachability, is_own) = (&self.shared.reachability, host == self.shared.address.ip());
         if net::is_local(source) {
             return;
         }
-        let was_confirmed = reachability.is_confirmed.fetch_or(is_own, Ordering::Relaxed);
-        if !is_own && !was_confirmed && self.remote_members().is_empty() {
+        let reachability = &self.shared.reachability;
+        if host == self.shared.address.ip() {
+            reachability.is_confirmed.store(true, Ordering::Relaxed);
+            return;
+        }
+        let is_confirmed = reachability.is_confirmed.load(Ordering::Relaxed);
+        if !is_confirmed && self.remote_members().is_empty() {
             reachability.reached_at.send_replace(Some(host));
         }
     }
 
     /// Whether this is the secret of the valid join code, according to the local state.
     pub(crate) fn is_join_secret(&self, secret: &str) -> bool {
-        let until = self.expiry(code_entry(secret));
-        until.is_some_and(|until| until > self.rights.date()) && until == self.expiry(entry(CURRENT_CODE))
+        let Some(until) = self.expiry(code_entry(secret)) else { return false };
+        until > self.rights.date() && self.expiry(current_code_entry()) == Some(until)
     }
 
     /// Whether the local state knows this code, and shows that it was not issued under `token`.
     pub(crate) fn is_code_of_other_token(&self, secret: &str, token: &AdminToken) -> bool {
-        let exists = |entry| self.expiry(entry).is_some();
-        exists(code_entry(secret))
-            && !exists(token_entry(secret, token))
-            && (exists(bound_entry(secret)) || token.is_replacement())
+        if !self.has_entry(code_entry(secret)) {
+            return false;
+        }
+        if self.has_entry(token_entry(secret, token)) {
+            return false;
+        }
+        // A code from an earlier release is not bound to a token. It counts as issued under the cluster's first token.
+        self.has_entry(bound_entry(secret)) || token.is_replacement()
     }
 
     /// Checks that a node can join, and returns its ID.
@@ -151,9 +139,10 @@ impl Node {
             )));
         }
         if self.shared.place.http.is_loopback() != node.address.is_loopback() {
-            let hint = match node.address.is_loopback() {
-                true => "omit --address",
-                false => "run `cloud-node create` in a new directory for a cluster that other computers can join",
+            let hint = if node.address.is_loopback() {
+                "omit --address"
+            } else {
+                "run `cloud-node create` in a new directory for a cluster that other computers can join"
             };
             return Err(conflict(format!(
                 "node {} is at {}, and a cluster cannot mix loopback and network addresses; hint: {hint}",
@@ -168,28 +157,35 @@ impl Node {
         }
     }
 
-    async fn check_ports(&self, JoiningNode { address, peer_address, .. }: &JoiningNode) -> Result<(), ProblemDetails> {
-        let check = async |blocked: &HostAndPort| match probe(blocked, PROBE_TIMEOUT).await {
+    async fn check_ports(&self, node: &JoiningNode) -> Result<(), ProblemDetails> {
+        tokio::try_join!(self.check_port(node, &node.address), self.check_port(node, &node.peer_address))?;
+        Ok(())
+    }
+
+    async fn check_port(&self, node: &JoiningNode, target: &HostAndPort) -> Result<(), ProblemDetails> {
+        match probe(target, PROBE_TIMEOUT).await {
             PortProbeOutcome::Connected => Ok(()),
             PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => Err(conflict(format!(
-                "node {} cannot connect to the joining computer at {blocked}; hint: allow incoming TCP ports {} and {} \
+                "node {} cannot connect to the joining computer at {target}; hint: allow incoming TCP ports {} and {} \
                  in that computer's firewall, or pass its address on the cluster's network with --address",
                 self.shared.node(),
-                address.port(),
-                peer_address.port()
+                node.address.port(),
+                node.peer_address.port()
             ))),
-        };
-        tokio::try_join!(check(address), check(peer_address)).map(drop)
+        }
     }
 
     /// Checks that there is room for another member, or that the member to replace exists and is down.
     async fn check_vacancy(&self, replaces: Option<NodeId>) -> Result<(), ProblemDetails> {
         let membership = self.ledger.raft.group().membership();
         let Some(node) = replaces else {
+            if membership.places.len() < MAX_MEMBERS {
+                return Ok(());
+            }
             let detail = format!("a cluster can have at most {MAX_MEMBERS} members; hint: remove a member first");
-            return if membership.places.len() < MAX_MEMBERS { Ok(()) } else { Err(conflict(detail)) };
+            return Err(conflict(detail));
         };
-        let Some((member, addresses)) = membership.resolve_member(node).zip(membership.addresses_of(node)) else {
+        let (Some(member), Some(addresses)) = (membership.resolve_member(node), membership.addresses_of(node)) else {
             return Err(conflict(format!(
                 "there is no node {node} to replace (nodes: {}); hint: omit --replace to add a node",
                 format_node_ids(membership.nodes())
@@ -207,15 +203,17 @@ impl Node {
     /// Reserves the lowest ID that no other node has had or reserved.
     async fn reserve_id(&self, address: &HostAndPort) -> Result<NodeId, ProblemDetails> {
         let membership = self.ledger.raft.group().membership();
-        let is_unused = |id: &NodeId| !membership.places.keys().chain(&membership.removed).any(|used| used.node == *id);
+        let used: Vec<NodeId> = membership.places.keys().chain(&membership.removed).map(|member| member.node).collect();
         let until = UnixMillis(self.rights.date().0.saturating_add(RESERVATION_TTL_MS));
-        for id in (1..=u16::MAX).map(NodeId).filter(is_unused) {
-            let (receipt, invitation) = (entry(&format!("node {id}")), entry(&format!("node {id} at {address}")));
-            if self.expiry(receipt).is_none() {
-                self.submit(UserAccountCommand::InviteOnce { invitation, receipt, until }).await?;
+        for id in (1..=u16::MAX).map(NodeId).filter(|id| !used.contains(id)) {
+            let reserved = reserved_id_entry(id);
+            let holder = id_holder_entry(id, address);
+            if !self.has_entry(reserved) {
+                // The command writes both entries unless `reserved` exists, so only one of two competing nodes wins.
+                self.submit(UserAccountCommand::InviteOnce { invitation: holder, receipt: reserved, until }).await?;
                 self.ledger.read_barrier().await?;
             }
-            if self.expiry(invitation).is_some() {
+            if self.has_entry(holder) {
                 return Ok(id);
             }
         }
@@ -223,11 +221,59 @@ impl Node {
     }
 
     fn expiry(&self, entry: InvitationId) -> Option<UnixMillis> {
-        self.ledger.raft.read(|ledger| ledger.invitation_expiry(entry)).1
+        let (_, expiry) = self.ledger.raft.read(|ledger| ledger.invitation_expiry(entry));
+        expiry
+    }
+
+    fn has_entry(&self, entry: InvitationId) -> bool {
+        self.expiry(entry).is_some()
     }
 
     async fn submit(&self, command: UserAccountCommand) -> Result<(), ProblemDetails> {
         let id = self.new_request_id();
         self.rights.submit_user_command(CommandCaller::Administrator, id, None, command).await.map(drop)
     }
+}
+
+/// Only the code with this entry's expiry time is valid. Overwriting the entry replaces or revokes the code.
+fn current_code_entry() -> InvitationId {
+    entry("current")
+}
+
+/// States that a code with this secret exists.
+fn code_entry(secret: &str) -> InvitationId {
+    entry(&format!("code {secret}"))
+}
+
+/// States that the code is bound to some admin token. Codes from releases before 0.5.0 are not.
+fn bound_entry(secret: &str) -> InvitationId {
+    entry(&format!("bound {secret}"))
+}
+
+/// States that the code with this secret was issued under `token`.
+fn token_entry(secret: &str, token: &AdminToken) -> InvitationId {
+    entry(&format!("token {} for {secret}", token.secret()))
+}
+
+/// States that the code that expires at `until` was issued under `token`. A node can check this without the secret.
+fn issuer_entry(until: UnixMillis, token: &AdminToken) -> InvitationId {
+    entry(&format!("token {} until {}", token.secret(), until.0))
+}
+
+/// States that the ID is reserved for a joining node.
+fn reserved_id_entry(id: NodeId) -> InvitationId {
+    entry(&format!("node {id}"))
+}
+
+/// States that the node at `address` holds the reservation, and so gets the same ID if it asks again.
+fn id_holder_entry(id: NodeId, address: &HostAndPort) -> InvitationId {
+    entry(&format!("node {id} at {address}"))
+}
+
+fn entry(key: &str) -> InvitationId {
+    InvitationId(blake3::derive_key("image-cloud 2026 join v1", key.as_bytes()))
+}
+
+fn conflict(detail: String) -> ProblemDetails {
+    ProblemDetails::new(ProblemCode::Conflict, detail)
 }

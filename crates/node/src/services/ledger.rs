@@ -1,4 +1,8 @@
 //! Ledger reads and writes for the HTTP handlers, with forwarding to the current leader.
+//!
+//! The ledger is the state that Raft replicates. During a leader change, this node *holds* a request: it retries the
+//! request for a short time instead of rejecting it. Raft errors become API problems that tell the client whether the
+//! request was applied, and when to retry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +20,7 @@ use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time;
 use image_cloud_core::leader_redirect::KnownLeader;
-use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, KvPage};
+use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, KvPage, Ledger};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -55,6 +59,22 @@ const OVERLOAD_RETRY_AFTER_MS: u64 = 50;
 /// least every [`IDLE_TICK_INTERVAL_MS`].
 const MAX_CLOCK_LAG_MS: u64 = 2 * IDLE_TICK_INTERVAL_MS;
 
+/// This node's access to the replicated ledger. Clones share the same state.
+#[derive(Clone)]
+pub struct LedgerService {
+    pub raft: RaftNode,
+    /// State published by the node actor.
+    pub shared: Arc<SharedNodeState>,
+    /// HTTP configuration, which determines the addresses that use TLS.
+    pub rules: Arc<HttpConfig>,
+    /// Limits the requests held during a leader change.
+    pub kept: Arc<Semaphore>,
+    /// The nodes that bootstrap the cluster.
+    pub first_nodes: Arc<[NodeId]>,
+    /// A member is considered unreachable after this long without a heartbeat.
+    pub lost_after: Duration,
+}
+
 /// Whether this node may forward a request to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaderForwardingPolicy {
@@ -85,27 +105,12 @@ pub struct KvQueryResult {
     pub more: bool,
 }
 
-/// This node's access to the replicated ledger. Clones share the same state.
-#[derive(Clone)]
-pub struct LedgerService {
-    pub raft: RaftNode,
-    /// State published by the node actor.
-    pub shared: Arc<SharedNodeState>,
-    /// HTTP configuration, which determines the addresses that use TLS.
-    pub rules: Arc<HttpConfig>,
-    /// Limits the requests held during a leader change.
-    pub kept: Arc<Semaphore>,
-    /// The nodes that bootstrap the cluster.
-    pub first_nodes: Arc<[NodeId]>,
-    /// A member is considered unreachable after this long without a heartbeat.
-    pub lost_after: Duration,
-}
-
 impl LedgerService {
     /// Returns an overload error if this node is the leader and its write queue is full. Cheap enough to call before
     /// parsing the write.
     pub fn overload_error(&self) -> Option<ProblemDetails> {
-        (self.raft.is_write_queue_full() && self.raft.is_leader()).then(|| self.overloaded_error(OVERLOADED_DETAIL))
+        let is_overloaded = self.raft.is_write_queue_full() && self.raft.is_leader();
+        is_overloaded.then(|| self.overloaded_error(OVERLOADED_DETAIL))
     }
 
     /// Commits a write, forwarding it to the leader if necessary.
@@ -118,18 +123,24 @@ impl LedgerService {
             self.check_leader()?;
             let outcome = self.raft.write_or_forward(write.clone()).await;
             // The lost leader may have applied the write. Retrying is safe, because the request ID deduplicates it.
-            maybe_applied.fetch_or(matches!(outcome, Err(ProposeError::LeaderLost)), Ordering::Relaxed);
+            if matches!(outcome, Err(ProposeError::LeaderLost)) {
+                maybe_applied.store(true, Ordering::Relaxed);
+            }
             outcome
         };
         let pending = self.retry_during_leader_change(write.size_bytes(), LeaderForwardingPolicy::Allowed, attempt);
-        self.with_timeout(pending, request_timeout_error()).await.map_err(|problem| {
-            let reason = match problem.code {
-                ProblemCode::OutcomeUnknown => problem.detail,
-                _ if maybe_applied.load(Ordering::Relaxed) => ProposeError::LeaderLost.to_string(),
-                _ => return problem,
-            };
-            self.outcome_unknown(write.id, &reason)
-        })
+        let problem = match self.with_timeout(pending, request_timeout_error()).await {
+            Ok(applied) => return Ok(applied),
+            Err(problem) => problem,
+        };
+
+        if problem.code == ProblemCode::OutcomeUnknown {
+            return Err(self.outcome_unknown(write.id, &problem.detail));
+        }
+        if maybe_applied.load(Ordering::Relaxed) {
+            return Err(self.outcome_unknown(write.id, &ProposeError::LeaderLost.to_string()));
+        }
+        Err(problem)
     }
 
     /// Commits the independent writes of a bulk request. On the leader, they share one queue slot, log entry and
@@ -150,27 +161,35 @@ impl LedgerService {
                 }
             }
         });
-        let timed_out =
-            |write: &LedgerWriteCommand| Err(self.outcome_unknown(write.id, &request_timeout_error().to_string()));
-        bulk_write.await.unwrap_or_else(|_| writes.iter().map(timed_out).collect())
+        if let Ok(results) = bulk_write.await {
+            return results;
+        }
+        let reason = request_timeout_error().to_string();
+        writes.iter().map(|write| Err(self.outcome_unknown(write.id, &reason))).collect()
     }
 
     /// Retries one write after its bulk request failed with `error`, unless the error also applies to the write itself.
-    /// Another node may be the leader, this write may fit on its own, or it may be a duplicate.
     async fn retry_individually(
         &self,
         error: &ProposeError,
         write: &LedgerWriteCommand,
     ) -> Result<LedgerCommandResult, ProblemDetails> {
         match error {
+            // A single write can be forwarded to the leader, and may fit where the whole bulk request did not.
             ProposeError::NotLeader { .. } | ProposeError::Full { .. } => {}
-            ProposeError::Overloaded if self.raft.read(|ledger| ledger.is_duplicate(write)).1 => {}
+            // A duplicate has already been applied, so it must not be reported as rejected.
+            ProposeError::Overloaded if self.is_duplicate(write) => {}
             ProposeError::LeaderLost | ProposeError::Unknown(_) => {
                 return Err(self.outcome_unknown(write.id, &error.to_string()));
             }
             _ => return Err(self.problem(error.clone())),
         }
         self.write(write.clone()).await.map(|response| response.answer)
+    }
+
+    fn is_duplicate(&self, write: &LedgerWriteCommand) -> bool {
+        let (_, is_duplicate) = self.raft.read(|ledger| ledger.is_duplicate(write));
+        is_duplicate
     }
 
     /// Linearizable read barrier: waits until this node has applied all entries committed before the call.
@@ -216,24 +235,20 @@ impl LedgerService {
     where
         F: Future<Output = Result<T, ProposeError>>,
     {
-        // With forwarding, `NotLeader` is transient: it lasts only until the local Raft learns the new leader.
-        let is_transient = |problem: &ProblemDetails| match problem.code {
-            ProblemCode::NotLeader => forwarding == LeaderForwardingPolicy::Allowed,
-            code => code == ProblemCode::NoLeader,
-        };
         let mut problem = match attempt().await {
             Ok(value) => return Ok(value),
             Err(error) => self.problem(error),
         };
-        if !is_transient(&problem) {
+        if !is_leader_change(&problem, forwarding) {
             return Err(problem);
         }
+
         let permits = 1 + bytes / BYTES_PER_PERMIT;
         let Ok(_permits) = self.kept.try_acquire_many(permits as u32) else { return Err(problem) };
         let mut backoff = HoldBackoff::new(time::now());
         let mut views = self.shared.views();
         // All held requests reach the new leader together and can briefly overload it, so retry on overload too.
-        while is_transient(&problem) || problem.code == ProblemCode::Overloaded {
+        while is_leader_change(&problem, forwarding) || problem.code == ProblemCode::Overloaded {
             let Some(delay) = backoff.next_delay(time::now()) else { break };
             // Retry on a view change or after the backoff. The channel cannot close, because `shared` holds the sender.
             let _ = timeout(delay, views.changed()).await;
@@ -247,9 +262,12 @@ impl LedgerService {
 
     /// Returns the leader's URL if it is another node, so that clients can contact it directly.
     pub fn remote_leader_url(&self) -> Option<String> {
-        let leader = self.raft.views().borrow().leader.filter(|leader| *leader != self.shared.node())?;
-        let leader = self.raft.memberships().borrow().resolve_member(leader)?;
-        self.member_url(leader)
+        let leader = self.raft.views().borrow().leader?;
+        if leader == self.shared.node() {
+            return None;
+        }
+        let member = self.raft.memberships().borrow().resolve_member(leader)?;
+        self.member_url(member)
     }
 
     /// Fails if Raft still reports a leader that the election has already deposed, because forwarding to it would be
@@ -269,7 +287,10 @@ impl LedgerService {
     /// Returns the leader to redirect a rejected request to. `hint` is the leader hint from the error.
     fn redirect_target(&self, hint: Option<MemberId>) -> Option<MemberId> {
         let node = self.leader_knowledge().redirect_target(hint.map(|hint| hint.node))?;
-        hint.filter(|hint| hint.node == node).or_else(|| self.raft.group().membership().resolve_member(node))
+        match hint {
+            Some(member) if member.node == node => Some(member),
+            _ => self.raft.group().membership().resolve_member(node),
+        }
     }
 
     /// Reads from the key-value store. The read is linearizable, unless `stale` selects the local applied state.
@@ -280,19 +301,18 @@ impl LedgerService {
         if !stale {
             self.read_barrier().await?;
         }
-        let (commit, (revision, ledger_time, mut page)) = match &query {
-            KvQuery::Key(key) => self.raft.read(|ledger| {
-                let page = KvPage { items: ledger.get(key).into_iter().collect(), more: false };
-                (ledger.revision(), ledger.stamp(), page)
-            }),
+        let (commit, read) = match &query {
+            KvQuery::Key(_) => self.raft.read(|ledger| run_query(ledger, &query)),
             // Listing can be slow, so read from a snapshot: holding the lock would block applying entries.
-            KvQuery::Prefix { prefix, after, limit } => {
+            KvQuery::Prefix { .. } => {
                 let (commit, ledger) = self.raft.ledger();
-                (commit, (ledger.revision(), ledger.stamp(), ledger.list(prefix, after.as_deref(), *limit)))
+                (commit, run_query(&ledger, &query))
             }
         };
+        let KvRead { revision, ledger_time_ms, mut page } = read;
+
         // Without a leader, ledger time stalls and keys outlive their TTL. Adjust expiry times to the wall clock.
-        let lag_ms = time::unix_millis().saturating_sub(ledger_time.0);
+        let lag_ms = time::unix_millis().saturating_sub(ledger_time_ms);
         if lag_ms > MAX_CLOCK_LAG_MS {
             for expires in page.items.iter_mut().filter_map(|item| item.expires.as_mut()) {
                 expires.0 += lag_ms;
@@ -303,7 +323,8 @@ impl LedgerService {
 
     /// Returns the locally applied ledger revision.
     pub fn revision(&self) -> u64 {
-        self.raft.read(|ledger| ledger.revision()).1
+        let (_, revision) = self.raft.read(|ledger| ledger.revision());
+        revision
     }
 
     /// Returns up to `limit` changes after `revision`, and the revision up to which they are complete.
@@ -368,17 +389,20 @@ impl LedgerService {
     }
 
     fn no_leader_error(&self) -> ProblemDetails {
-        self.no_quorum_error().unwrap_or_else(|| {
-            let default_detail = || "there is currently no confirmed leader; the request was not applied".to_owned();
-            let detail =
-                self.bootstrap_wait_reason().or_else(|| self.slow_network_detail()).unwrap_or_else(default_detail);
-            ProblemDetails::new(ProblemCode::NoLeader, detail).retry_after(ELECTION_RETRY_AFTER_MS)
-        })
+        if let Some(problem) = self.no_quorum_error() {
+            return problem;
+        }
+        let known_cause = self.bootstrap_wait_reason().or_else(|| self.slow_network_detail());
+        let detail = known_cause
+            .unwrap_or_else(|| "there is currently no confirmed leader; the request was not applied".to_owned());
+        ProblemDetails::new(ProblemCode::NoLeader, detail).retry_after(ELECTION_RETRY_AFTER_MS)
     }
 
     /// Returns the cause and the remedy, if round trips are long enough to make requests or elections fail.
     fn slow_network(&self) -> Option<(String, String)> {
-        explain_round_trip((*self.shared.quorum_round_trip.lock())?, self.raft.group().lease())
+        let measurement = self.shared.quorum_round_trip.lock();
+        let round_trip = measurement.as_ref()?;
+        explain_round_trip(*round_trip, self.raft.group().lease())
     }
 
     fn slow_network_detail(&self) -> Option<String> {
@@ -401,9 +425,10 @@ impl LedgerService {
 
     /// Returns the error for too many requests that are queued or waiting for a quorum.
     fn overloaded_error(&self, detail: &str) -> ProblemDetails {
-        self.no_quorum_error().unwrap_or_else(|| {
-            ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(OVERLOAD_RETRY_AFTER_MS)
-        })
+        if let Some(problem) = self.no_quorum_error() {
+            return problem;
+        }
+        ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(OVERLOAD_RETRY_AFTER_MS)
     }
 
     /// Returns an error if no quorum is reachable, so that no leader can be elected. While a quorum is reachable,
@@ -437,14 +462,12 @@ impl LedgerService {
             self.shared.reachable_members(self.lost_after).iter().map(|member| member.node).collect();
         let unreachable = self.first_nodes.iter().filter(|node| !reachable.contains(node));
         let unreachable: Vec<String> = unreachable.map(|node| format!("node {node}")).collect();
-        Some(match unreachable.is_empty() {
-            true => {
-                "this node has not joined a cluster yet; the cluster starts once all configured nodes can reach each \
-                 other"
-                    .to_owned()
-            }
-            false => format!("this node has not joined a cluster yet and is waiting for {}", unreachable.join(", ")),
-        })
+        if unreachable.is_empty() {
+            let reason = "this node has not joined a cluster yet; the cluster starts once all configured nodes can \
+                 reach each other";
+            return Some(reason.to_owned());
+        }
+        Some(format!("this node has not joined a cluster yet and is waiting for {}", unreachable.join(", ")))
     }
 
     /// Returns the error for a request that needs the cluster ID before this node has learned it.
@@ -458,9 +481,37 @@ impl LedgerService {
     }
 }
 
-/// Corrects the error of a read that a quorum has not confirmed in time. Reads do not queue, so less load would not help.
+/// Whether `problem` is a transient effect of a leader change.
+fn is_leader_change(problem: &ProblemDetails, forwarding: LeaderForwardingPolicy) -> bool {
+    match problem.code {
+        ProblemCode::NoLeader => true,
+        // With forwarding, `NotLeader` lasts only until the local Raft learns the new leader.
+        ProblemCode::NotLeader => forwarding == LeaderForwardingPolicy::Allowed,
+        _ => false,
+    }
+}
+
+/// A page of keys, with the revision and time of the ledger that it was read from.
+struct KvRead {
+    revision: u64,
+    ledger_time_ms: u64,
+    page: KvPage,
+}
+
+fn run_query(ledger: &Ledger, query: &KvQuery) -> KvRead {
+    let page = match query {
+        KvQuery::Key(key) => KvPage { items: ledger.get(key).into_iter().collect(), more: false },
+        KvQuery::Prefix { prefix, after, limit } => ledger.list(prefix, after.as_deref(), *limit),
+    };
+    KvRead { revision: ledger.revision(), ledger_time_ms: ledger.stamp().0, page }
+}
+
+/// Changes `Overloaded` to `NoQuorum` for a read that a quorum has not confirmed in time. Reads do not queue, so less
+/// load would not help.
 fn explain_stalled_read(problem: ProblemDetails) -> ProblemDetails {
-    if problem.code != ProblemCode::Overloaded || problem.detail == OVERLOADED_DETAIL {
+    // A stall and a full write queue have the same code, and differ only in their detail.
+    let is_stalled = problem.code == ProblemCode::Overloaded && problem.detail != OVERLOADED_DETAIL;
+    if !is_stalled {
         return problem;
     }
     let detail = match problem.detail.as_str() {
@@ -473,19 +524,26 @@ fn explain_stalled_read(problem: ProblemDetails) -> ProblemDetails {
     ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(OVERLOAD_RETRY_AFTER_MS)
 }
 
-/// Explains a round trip of over half the lease, which by default is also the timeout of an election round. The
-/// suggested values are those of docs/configuration.md.
+/// Returns the cause and the remedy if a round trip takes over half the leader's lease. By default, an election round
+/// also times out at that point.
 fn explain_round_trip(round_trip: Duration, lease: Duration) -> Option<(String, String)> {
+    if round_trip <= lease / 2 {
+        return None;
+    }
     let millis = round_trip.as_millis().next_multiple_of(100);
-    let [min, max, round, nominee] = [8, 12, 3, 5].map(|round_trips| round_trips * millis);
-    (round_trip > lease / 2).then(|| {
-        let cause = format!("round trips between the nodes take about {millis} ms, too long for their timeouts");
-        let remedy = format!(
-            "reduce the traffic on the network, or set raft_election_min_ms = {min}, raft_election_max_ms = {max}, \
-             round_timeout_ms = {round} and nominee_timeout_ms = {nominee} under [election] on every node"
-        );
-        (cause, remedy)
-    })
+    let cause = format!("round trips between the nodes take about {millis} ms, too long for their timeouts");
+
+    // docs/configuration.md recommends these multiples of the round-trip time.
+    let election_min = 8 * millis;
+    let election_max = 12 * millis;
+    let round_timeout = 3 * millis;
+    let nominee_timeout = 5 * millis;
+    let remedy = format!(
+        "reduce the traffic on the network, or set raft_election_min_ms = {election_min}, raft_election_max_ms = \
+         {election_max}, round_timeout_ms = {round_timeout} and nominee_timeout_ms = {nominee_timeout} under \
+         [election] on every node"
+    );
+    Some((cause, remedy))
 }
 
 #[cfg(test)]

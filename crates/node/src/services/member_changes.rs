@@ -55,26 +55,31 @@ where
 {
     let live = group.reachable_members(&membership.voters).await;
     let context = MembershipContext { membership, me: group.me(), live: &live };
-    let (change, node, addresses, wait) = match request {
+    let (change, node, addresses, catch_up_timeout) = match request {
         ValidatedMembershipChange::Remove { node } => return remove(group, context, node).await,
         ValidatedMembershipChange::Admit { change, node, place, wait } => (change, node, place, wait),
     };
+
+    // Reject an invalid change before contacting the joining node.
     precheck(context, change, node, Some(&addresses))?;
     let peer = identify(node, addresses.clone()).await.map_err(ChangeError::Rejected)?;
+
     match plan_admission(context, change, node, addresses, &peer)? {
         MembershipChangePlan::TakeIn { member, place: addresses, leaves: leaving } => {
             let addresses = membership.with_timestamp(member, addresses, cluster_time().0);
             group.add_learner(membership, member, addresses.clone()).await?;
             detail!(Info, "node {}: added {member} at {} as a learner", group.me().node, addresses.http);
-            group.wait_until_caught_up(member, wait).await?;
+            group.wait_until_caught_up(member, catch_up_timeout).await?;
             promote(group, change, addresses.clone(), &peer, &leaving).await?;
             let verb = if change == MembershipChangeKind::Add { "added" } else { "replaced" };
             Ok(format!("node {node} {verb}: {member} at {} is now a voter", addresses.http))
         }
         MembershipChangePlan::Move { member, place: addresses } => {
+            // For an existing member, `add_learner` only updates the addresses.
             group.add_learner(membership, member, addresses.clone()).await?;
             Ok(format!("node {node} ({member}) moved to {}", addresses.http))
         }
+        // `plan_admission` never returns `Remove`.
         MembershipChangePlan::HandOverFirst | MembershipChangePlan::Remove { .. } => Err(ChangeError::LeaderIsLeaving),
     }
 }

@@ -21,7 +21,8 @@ impl MembershipService {
     /// # Errors
     /// Fails if the membership cannot be changed at the moment.
     pub(crate) async fn report_move(&self, moved: MemberId, to: MemberAddresses) -> Result<bool, String> {
-        let (raft, report) = (&self.ledger.raft, MemberMove { moved, to });
+        let raft = &self.ledger.raft;
+        let report = MemberMove { moved, to };
         let leader = raft.views().borrow().leader.ok_or("there is no coordinator")?;
         if leader == self.ledger.shared.node() {
             return self.record_move(report).await;
@@ -31,24 +32,33 @@ impl MembershipService {
         }
         let request = serde_json::to_vec(&report).map_err(|error| error.to_string())?;
         let response = self.links.forward_membership_change(leader, request, FORWARD_TIMEOUT).await;
-        serde_json::from_slice(&response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?
+        let json = response.map_err(|error| error.to_string())?;
+        let leader_result: Result<bool, String> = serde_json::from_slice(&json).map_err(|error| error.to_string())?;
+        leader_result
     }
 
+    /// Verifies and records a move on the leader. Returns whether the membership now has the new addresses.
+    ///
     /// Unlike `members replace`, this accepts an address that is still recorded for another member, as after a swap.
     pub(super) async fn record_move(&self, MemberMove { moved, to }: MemberMove) -> Result<bool, String> {
         let group = self.ledger.raft.group();
-        let Some(recorded) = group.membership().places.remove(&moved) else { return Ok(false) };
+        let Some(recorded) = group.membership().places.get(&moved).cloned() else { return Ok(false) };
         if recorded.has_same_addresses(&to) {
             return Ok(true);
         }
-        // A member that responds at both addresses has two of them, or a copy of its data directory is running.
-        let reachability = tokio::join!(
+
+        // A member that responds at both addresses has not moved: it either has two addresses, or a second process is
+        // running on a copy of its data directory.
+        let (is_at_old_address, is_at_new_address) = tokio::join!(
             self.links.is_eventually_at(moved, &recorded.peer),
             self.links.is_eventually_at(moved, &to.peer)
         );
-        if reachability != (false, true) {
+        let has_moved = is_at_new_address && !is_at_old_address;
+        if !has_moved {
             return Ok(false);
         }
+
+        // The membership may have changed during the probes, so check it again under the lock.
         self.ledger.leader_read_barrier().await.map_err(|problem| problem.detail)?;
         let _guard = self.try_lock().map_err(|problem| problem.detail)?;
         let membership = group.membership();
@@ -57,8 +67,10 @@ impl MembershipService {
             Some(current) if *current == recorded && !membership.is_changing() => {}
             _ => return Err("the membership is changing".to_owned()),
         }
+
         let addresses = MemberAddresses { since_unix_ms: recorded.since_unix_ms, ..to };
         let summary = format!("node {} ({moved}) moved to {}", moved.node, addresses.http);
+        // For an existing member, `add_learner` only updates the addresses.
         group.add_learner(&membership, moved, addresses).await.map_err(|error| error.to_string())?;
         self.log_change(&summary);
         Ok(true)

@@ -3,6 +3,8 @@
 //!
 //! # Replacing a node
 //!
+//! An *incarnation* is a node with one particular data directory. A member is a node ID and an incarnation.
+//!
 //! `client members replace 2 127.0.0.1:8012` replaces one incarnation of node 2 with another, without failing any
 //! client request. Below, 2.a is the running incarnation, 2.b listens on port 8012 with an empty data directory, and
 //! node 1 is the leader.
@@ -39,11 +41,11 @@
 //! While node 2 has two incarnations, "node 2" refers to the voter, or to the incoming voter during joint consensus
 //! (`Membership::resolve_member`).
 //!
-//! # Late copies
+//! # Delayed requests
 //!
 //! A request can wait in a paused node while the client completes the change elsewhere. So a change can name the
 //! membership that it is meant for, by its position in the log. The leader compares it with the membership from which
-//! it plans the change, and Raft appends the change only to that one.
+//! it plans the change, and Raft appends the change only if that membership is still current.
 //!
 //! # Security
 //!
@@ -65,9 +67,9 @@ use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::{
     HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeRequest,
-    MembershipChangeResponse, cluster_size_warning,
+    MembershipChangeResponse, cluster_size_warning, format_quorum_loss,
 };
-use image_cloud_base::protocol::peer_frame;
+use image_cloud_base::protocol::peer_frame::HandshakeRejection;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::ClusterUpgradeResponse;
 use image_cloud_base::time;
@@ -78,6 +80,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::ledger::LedgerService;
 use super::member_changes::{self, ABSTAIN_WINDOW, ChangeError};
+use super::member_moves::MemberMove;
 use crate::actor::node_core::NodeCoreInput;
 use crate::actor::{GetLastContact, NodeActor};
 use crate::cluster_upgrade::handshake_timeout;
@@ -100,24 +103,6 @@ pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP status for a failed precondition, as in the key-value store.
 const PRECONDITION_FAILED: u16 = 412;
 
-/// A change with its precondition, as a follower forwards it.
-#[derive(Clone, Serialize, Deserialize)]
-struct ConditionalChange {
-    request: MembershipChangeRequest,
-    /// The [`MemberList::commit`] of the only membership that the change applies to.
-    if_membership: Option<u64>,
-}
-
-/// Rejects a change that is meant for another membership.
-fn check_precondition(if_membership: Option<u64>, membership: &Membership) -> Result<(), ProblemDetails> {
-    if if_membership.is_none_or(|commit| commit == membership.log_length) {
-        return Ok(());
-    }
-    let detail = "the membership has changed since it was read; hint: check `client members`, and repeat the command if \
-                  it is still needed";
-    Err(ProblemDetails { status: PRECONDITION_FAILED, ..ProblemDetails::new(ProblemCode::Conflict, detail) })
-}
-
 /// Lists and changes the cluster membership. Clones share the same state.
 #[derive(Clone)]
 pub struct MembershipService {
@@ -138,33 +123,39 @@ impl MembershipService {
     /// Fails if the node is stopping.
     pub async fn list(&self) -> Result<MemberList, ProblemDetails> {
         let raft = &self.ledger.raft;
-        let (ages, membership) = (self.heartbeat_ages().await?, raft.memberships().borrow().clone());
+        let ages = self.heartbeat_ages().await?;
+        let membership = raft.memberships().borrow().clone();
         let local_member = self.ledger.shared.member;
-        let (is_leader, entries) = {
-            let view = raft.views().borrow().clone();
-            (view.leader == Some(local_member.node), view.last_log.length)
-        };
-        let status = |(member, addresses): (&MemberId, &MemberAddresses)| MemberStatus {
-            node: member.node,
-            incarnation: member.incarnation,
-            role: membership.role(*member).unwrap_or(MemberRole::Learner),
-            address: addresses.http.to_string(),
-            peer_address: addresses.peer.to_string(),
-            since_unix_ms: addresses.since_unix_ms,
-            last_seen_ms: ages.get(member).map(|age| age.as_millis() as u64),
-            entries: if *member == local_member {
+        let view = raft.views().borrow().clone();
+        let is_leader = view.leader == Some(local_member.node);
+        let entries = view.last_log.length;
+
+        let mut members = Vec::new();
+        for (&member, addresses) in &membership.places {
+            // Only the leader reports how many log entries each member has.
+            let member_entries = if member == local_member {
                 is_leader.then_some(entries)
             } else {
-                raft.group().progress(*member).map(|(matched, _)| matched)
-            },
-        };
+                raft.group().progress(member).map(|(matched, _)| matched)
+            };
+            members.push(MemberStatus {
+                node: member.node,
+                incarnation: member.incarnation,
+                role: membership.role(member).unwrap_or(MemberRole::Learner),
+                address: addresses.http.to_string(),
+                peer_address: addresses.peer.to_string(),
+                since_unix_ms: addresses.since_unix_ms,
+                last_seen_ms: ages.get(&member).map(|age| age.as_millis() as u64),
+                entries: member_entries,
+            });
+        }
         Ok(MemberList {
             node: local_member.node,
             leads: is_leader,
             commit: membership.log_length,
             entries,
             is_changing: membership.is_changing(),
-            members: membership.places.iter().map(status).collect(),
+            members,
             warnings: cluster_size_warning(membership.next_voters.len()).into_iter().collect(),
         })
     }
@@ -185,14 +176,19 @@ impl MembershipService {
         if_membership: Option<u64>,
     ) -> Result<MembershipChangeResponse, ProblemDetails> {
         let change = ConditionalChange { request, if_membership };
+        // On a follower, this attempt fails with an error that names the leader.
         let mut outcome = self.clone().change_as_leader(change.clone()).await;
         // A departing node stops before it could relay the leader's response, so it redirects the client instead.
-        let attempts = if change.request.node == self.ledger.shared.node() { 0 } else { MAX_FORWARD_ATTEMPTS };
-        for _ in 0..attempts {
-            let Some(node) = outcome.as_ref().err().and_then(|problem| problem.leader_id) else { break };
-            outcome = match node == self.ledger.shared.node() {
-                true => self.clone().change_as_leader(change.clone()).await,
-                false => self.forward_change(node, &change).await,
+        if change.request.node == self.ledger.shared.node() {
+            return outcome;
+        }
+        for _ in 0..MAX_FORWARD_ATTEMPTS {
+            let Err(problem) = &outcome else { break };
+            let Some(leader) = problem.leader_id else { break };
+            outcome = if leader == self.ledger.shared.node() {
+                self.clone().change_as_leader(change.clone()).await
+            } else {
+                self.forward_change(leader, &change).await
             };
         }
         outcome
@@ -203,13 +199,7 @@ impl MembershipService {
         leader: NodeId,
         change: &ConditionalChange,
     ) -> Result<MembershipChangeResponse, ProblemDetails> {
-        let outcome_unknown = |reason: String| {
-            let detail = format!(
-                "the outcome of the change on leader node {leader} is unknown ({reason}); hint: check `client \
-                 members`"
-            );
-            ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
-        };
+        let outcome_unknown = |reason: String| outcome_unknown_error(leader, &reason);
         let timeout = change.request.catch_up_timeout() + FORWARD_TIMEOUT;
         let request = if change.if_membership.is_none() {
             serde_json::to_vec(&change.request)
@@ -232,10 +222,12 @@ impl MembershipService {
         response.map_err(ProblemDetails::from)
     }
 
-    /// Handles a change forwarded by a peer. The request and response are JSON.
+    /// Handles a change forwarded by a peer. The request and response are JSON. The request has no type tag, so each
+    /// format is tried in turn: a member's move, a plain change, and a change with a precondition.
     pub async fn handle_forwarded_change(self, request: &[u8]) -> Vec<u8> {
-        if let Ok(report) = serde_json::from_slice(request) {
-            return serde_json::to_vec(&self.record_move(report).await).unwrap_or_default();
+        if let Ok(report) = serde_json::from_slice::<MemberMove>(request) {
+            let outcome = self.record_move(report).await;
+            return serde_json::to_vec(&outcome).unwrap_or_default();
         }
         let change = match serde_json::from_slice::<MembershipChangeRequest>(request) {
             Ok(request) => Ok(ConditionalChange { request, if_membership: None }),
@@ -252,10 +244,11 @@ impl MembershipService {
     async fn change_as_leader(self, change: ConditionalChange) -> Result<MembershipChangeResponse, ProblemDetails> {
         let request = ValidatedMembershipChange::from_request(&change.request)
             .map_err(|error| ProblemDetails::new(ProblemCode::BadRequest, error.to_string()))?;
-        let join_error = |error: tokio::task::JoinError| ProblemDetails::new(ProblemCode::Internal, error.to_string());
-        tokio::spawn(async move { self.execute(request, change.if_membership).await })
-            .await
-            .unwrap_or_else(|error| Err(join_error(error)))
+        let task = tokio::spawn(async move { self.execute(request, change.if_membership).await });
+        match task.await {
+            Ok(outcome) => outcome,
+            Err(error) => Err(ProblemDetails::new(ProblemCode::Internal, error.to_string())),
+        }
     }
 
     async fn execute(
@@ -306,12 +299,11 @@ impl MembershipService {
     /// Returns an error if too many members have lost their data to form a quorum, so that no change can ever commit.
     fn quorum_loss_error(&self) -> Option<ProblemDetails> {
         let lost = lost_majority(&self.links, &self.ledger.raft, &self.ledger.shared);
-        (!lost.is_empty()).then(|| {
-            ProblemDetails::new(
-                ProblemCode::Conflict,
-                image_cloud_base::protocol::membership::format_quorum_loss(&lost, self.ledger.shared.node()),
-            )
-        })
+        if lost.is_empty() {
+            return None;
+        }
+        let detail = format_quorum_loss(&lost, self.ledger.shared.node());
+        Some(ProblemDetails::new(ProblemCode::Conflict, detail))
     }
 
     /// Takes the membership lock, or fails if another change is in progress.
@@ -331,27 +323,10 @@ impl MembershipService {
             return Ok(HandshakeNodeStatus { member: local_member, place: addresses.clone(), last_log });
         }
         let timeout = handshake_timeout(&self.ledger.raft);
-        self.links.identify(node, addresses.peer.clone(), self.ledger.raft.cluster_version(), timeout).await.map_err(|error| {
-            let detail = match error {
-                DialError::Unwelcome { refusal: rejection @ peer_frame::HandshakeRejection::OldCopy { .. }, .. } => rejection.to_string(),
-                DialError::Wire { error: PeerProtocolError::OtherLevel(error), .. } => format!("node {node} is reachable at that address, but {error}"),
-                DialError::NoAddress(error) => format!("{error} on node {local_member}; hint: fix DNS or /etc/hosts on that node"),
-                error => {
-                    let MemberAddresses { http, peer, .. } = addresses;
-                    let command = format!("cloud-node {node} --listen {http} --join");
-                    let command = match http.is_loopback() {
-                        true => format!("`{command}`"),
-                        false => format!(
-                            "`{command} --secrets node-{node}` (create the bundle with `cloud-node init --out \
-                             secrets --add {node}={http}`)"
-                        ),
-                    };
-                    format!(
-                        "cannot reach node {node} of this cluster at that address ({error}); hint: start it with an \
-                         empty data directory using {command}, and pass --peer if its peer address is not {peer}"
-                    )
-                }
-            };
+        let version = self.ledger.raft.cluster_version();
+        let handshake = self.links.identify(node, addresses.peer.clone(), version, timeout).await;
+        handshake.map_err(|error| {
+            let detail = describe_failed_handshake(error, local_member, node, addresses);
             ProblemDetails::new(ProblemCode::Conflict, detail)
         })
     }
@@ -365,10 +340,9 @@ impl MembershipService {
         if self.node.send(NodeCoreInput::Election(step_down)).await.is_err() {
             return ProblemDetails::new(ProblemCode::Internal, "the node is stopping");
         }
-        let other_leader = |leader: &Option<NodeId>| leader.filter(|leader| *leader != node_id);
-        let new_leader = views.wait_for(|view| other_leader(&view.leader).is_some());
+        let new_leader = views.wait_for(|view| view.leader.is_some_and(|leader| leader != node_id));
         let leader = match tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, new_leader).await {
-            Ok(Ok(view)) => other_leader(&view.leader),
+            Ok(Ok(view)) => view.leader,
             _ => None,
         };
         let Some(leader) = leader else {
@@ -403,6 +377,65 @@ impl MembershipService {
     }
 }
 
+/// A change with its precondition, as a follower forwards it.
+#[derive(Clone, Serialize, Deserialize)]
+struct ConditionalChange {
+    request: MembershipChangeRequest,
+    /// The [`MemberList::commit`] of the only membership that the change applies to.
+    if_membership: Option<u64>,
+}
+
+/// Rejects a change that is meant for another membership.
+fn check_precondition(if_membership: Option<u64>, membership: &Membership) -> Result<(), ProblemDetails> {
+    if if_membership.is_none_or(|commit| commit == membership.log_length) {
+        return Ok(());
+    }
+    let detail = "the membership has changed since it was read; hint: check `client members`, and repeat the command if \
+                  it is still needed";
+    Err(ProblemDetails { status: PRECONDITION_FAILED, ..ProblemDetails::new(ProblemCode::Conflict, detail) })
+}
+
+fn outcome_unknown_error(leader: NodeId, reason: &str) -> ProblemDetails {
+    let detail = format!(
+        "the outcome of the change on leader node {leader} is unknown ({reason}); hint: check `client members`"
+    );
+    ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
+}
+
+/// Explains why `local_member` could not identify the joining `node` at `addresses`.
+fn describe_failed_handshake(
+    error: DialError,
+    local_member: MemberId,
+    node: NodeId,
+    addresses: &MemberAddresses,
+) -> String {
+    match error {
+        DialError::Unwelcome { refusal: rejection @ HandshakeRejection::OldCopy { .. }, .. } => rejection.to_string(),
+        DialError::Wire { error: PeerProtocolError::OtherLevel(error), .. } => {
+            format!("node {node} is reachable at that address, but {error}")
+        }
+        DialError::NoAddress(error) => {
+            format!("{error} on node {local_member}; hint: fix DNS or /etc/hosts on that node")
+        }
+        error => {
+            let MemberAddresses { http, peer, .. } = addresses;
+            let command = format!("cloud-node {node} --listen {http} --join");
+            let instructions = if http.is_loopback() {
+                format!("`{command}`")
+            } else {
+                format!(
+                    "`{command} --secrets node-{node}` (create the bundle with `cloud-node init --out secrets --add \
+                     {node}={http}`)"
+                )
+            };
+            format!(
+                "cannot reach node {node} of this cluster at that address ({error}); hint: start it with an empty \
+                 data directory using {instructions}, and pass --peer if its peer address is not {peer}"
+            )
+        }
+    }
+}
+
 /// Wire format of the error for a forwarded change.
 #[derive(Serialize, Deserialize)]
 enum MembershipChangeError {
@@ -416,10 +449,12 @@ enum MembershipChangeError {
 
 impl From<ProblemDetails> for MembershipChangeError {
     fn from(problem: ProblemDetails) -> Self {
-        match (problem.leader_id, &problem.leader) {
-            (Some(node), Some(url)) => MembershipChangeError::Leader { node, base: url.clone() },
-            _ => MembershipChangeError::Refused(problem),
+        if let Some(node) = problem.leader_id
+            && let Some(url) = &problem.leader
+        {
+            return MembershipChangeError::Leader { node, base: url.clone() };
         }
+        MembershipChangeError::Refused(problem)
     }
 }
 

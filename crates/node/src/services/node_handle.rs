@@ -47,8 +47,10 @@ const RETRY_AFTER_MS: u64 = 20;
 /// `Retry-After` value while another state hash is being computed, in milliseconds.
 const HASH_RETRY_AFTER_MS: u64 = 200;
 
+/// The handle through which requests reach a running node.
 pub struct Node {
     pub actor: Addr<NodeActor>,
+    /// The queue of image jobs.
     pub desk: JobQueue,
     pub shared: Arc<SharedNodeState>,
     /// Injected faults on the node's network links.
@@ -57,7 +59,9 @@ pub struct Node {
     pub ledger: LedgerService,
     pub membership: MembershipService,
     pub rights: RightsService,
+    /// The storage for shared images.
     pub kept: Arc<BlobService>,
+    /// The base URL of the share links that this node creates.
     pub link_place: ShareLinkBaseUrl,
     /// Fallback generator for request IDs if the system RNG fails.
     pub random: Mutex<SmallRng>,
@@ -125,9 +129,12 @@ impl Node {
 
     /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `Host` header.
     pub fn has_host_name(&self, host: &str) -> bool {
-        let has_name = |addresses: &MemberAddresses| matches!(&addresses.http, HostAndPort::Name(name, _) if name.eq_ignore_ascii_case(host));
-        has_name(&self.shared.place)
-            || self.ledger.raft.memberships().borrow().places.get(&self.shared.member).is_some_and(has_name)
+        if has_http_host_name(&self.shared.place, host) {
+            return true;
+        }
+        let memberships = self.ledger.raft.memberships();
+        let membership = memberships.borrow();
+        membership.places.get(&self.shared.member).is_some_and(|addresses| has_http_host_name(addresses, host))
     }
 
     /// Generates an ID for a request that has none.
@@ -141,7 +148,7 @@ impl Node {
         RequestId(bytes)
     }
 
-    /// Names the missing nodes, if they are the reason why this node is not Active.
+    /// Fails while this node is still waiting for the cluster to form. The error names any unreachable nodes.
     fn check_formed(&self) -> Result<(), ProblemDetails> {
         let is_waiting =
             self.rights.tools.cluster_id.get().is_none() && self.shared.view().state == NodeState::Recovering;
@@ -218,29 +225,39 @@ impl Node {
 
     /// Records a readiness probe and checks that the node can provide the requested kind of service.
     pub fn check_ready(&self, kind: ReadinessKind) -> Result<(), ProblemDetails> {
-        {
-            let mut probes = self.shared.asked_ready.lock();
-            *probes = (probes.0 + 1, now());
-        }
+        self.record_readiness_probe();
         let state = self.shared.view().state;
         if state != NodeState::Active {
             return Err(not_active_error(state));
         }
-        if kind != ReadinessKind::Store {
-            return Ok(());
+        match kind {
+            ReadinessKind::Jobs => Ok(()),
+            ReadinessKind::Store => self.check_store_ready(),
         }
+    }
+
+    fn record_readiness_probe(&self) {
+        let mut probes = self.shared.asked_ready.lock();
+        let (count, last_probe) = &mut *probes;
+        *count += 1;
+        *last_probe = now();
+    }
+
+    fn check_store_ready(&self) -> Result<(), ProblemDetails> {
         if let Some(warning) = self.kept.missing_key_warnings().pop() {
             return Err(ProblemDetails::new(ProblemCode::NotActive, warning.text).retry_after(RETRY_AFTER_MS));
         }
-        let Some(leaderless) = time_without_quorum(&self.shared) else {
-            let state = self.shared.ledger_state();
-            return if state == NodeState::Active { Ok(()) } else { Err(not_active_error(state)) };
-        };
-        let detail = format!(
-            "this node has had no coordinator for {:.0} s and accepts only image jobs",
-            leaderless.as_secs_f64()
-        );
-        Err(ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(RETRY_AFTER_MS))
+        if let Some(leaderless) = time_without_quorum(&self.shared) {
+            let detail = format!(
+                "this node has had no coordinator for {:.0} s and accepts only image jobs",
+                leaderless.as_secs_f64()
+            );
+            return Err(ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(RETRY_AFTER_MS));
+        }
+        match self.shared.ledger_state() {
+            NodeState::Active => Ok(()),
+            state => Err(not_active_error(state)),
+        }
     }
 
     /// Returns the number of applied log entries and the hash of the resulting state.
@@ -250,14 +267,18 @@ impl Node {
     pub async fn state_hash(&self) -> Result<(u64, [u8; 32]), ProblemDetails> {
         let raft = self.ledger.raft.clone();
         let internal = |error: String| ProblemDetails::new(ProblemCode::Internal, error);
-        let result = spawn_blocking(move || raft.state_hash()).await;
-        result.map_err(|error| internal(error.to_string()))?.map_err(|error| match error {
+        let result = spawn_blocking(move || raft.state_hash()).await.map_err(|error| internal(error.to_string()))?;
+        result.map_err(|error| match error {
             StateHashError::Busy => {
                 ProblemDetails::new(ProblemCode::Overloaded, error.to_string()).retry_after(HASH_RETRY_AFTER_MS)
             }
             error => internal(error.to_string()),
         })
     }
+}
+
+fn has_http_host_name(addresses: &MemberAddresses, host: &str) -> bool {
+    matches!(&addresses.http, HostAndPort::Name(name, _) if name.eq_ignore_ascii_case(host))
 }
 
 fn stopping_error(error: actix::MailboxError) -> ProblemDetails {

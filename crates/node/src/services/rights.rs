@@ -1,6 +1,10 @@
 //! Access control for images. The node verifies signatures, opens wraps and encrypts image keys for users. Changes go
 //! through the leader, because the log must order them.
 //!
+//! A *sealed* image is an encrypted one. Its header contains a *wrap*: the image's data key and its *terms* (owner,
+//! initial rights and expiry), encrypted with the cluster key. To *open* a header is to decrypt its wrap. A user
+//! receives the data key by spending a view, or by taking a *lease*, which reserves views for offline use.
+//!
 //! # Threat model
 //!
 //! `crates/core/src/ledger/` defends against replayed requests, expired wraps and clock skew. This module covers the
@@ -39,6 +43,7 @@ use image_cloud_base::protocol::sharing_api::{
 };
 use image_cloud_base::protocol::user::{UnixMillis, User, UserPublicKeys, resolve_recipient};
 use image_cloud_base::units::format::{format_duration, format_size};
+use image_cloud_core::ledger::Ledger;
 use image_cloud_image::{
     DataKey, ImageAccessTerms, ImageError, ImageFileFormat, ImageKeyWrap, ImageNonce, KeyRing, SealedImageHeader,
 };
@@ -95,7 +100,8 @@ impl RightsService {
     }
 
     pub(super) fn user(&self, user: UserId) -> Option<User> {
-        self.ledger.raft.read(|ledger| ledger.user(user)).1
+        let (_, record) = self.ledger.raft.read(|ledger| ledger.user(user));
+        record
     }
 
     /// Parses and decrypts a header. Headers from other clusters are rejected here, before they can create a log entry.
@@ -111,13 +117,15 @@ impl RightsService {
                 format!("this image belongs to cluster {}, not to this cluster ({cluster})", parsed.public.cluster_id);
             return Err(ProblemDetails::new(ProblemCode::WrongCluster, detail));
         }
+
         let mut opened = self.tools.keys.open_header(&parsed);
         if let Err(ImageError::WrongKey { file: key, .. }) = opened {
-            // This node may have missed a rotation.
+            // This node may have missed a rotation of the cluster key.
             self.kept.fetch_missing_key(|ring| ring.key(key).is_ok()).await?;
             opened = self.tools.keys.open_header(&parsed);
         }
         let wrap = opened.map_err(to_problem)?;
+
         let ImageAccessTerms { owner, rights, expires_at_ms, leases_returnable } = wrap.terms.clone();
         let Some(owner) = owner else {
             let detail = "this image has no owner; hint: run `client decrypt` on a machine that has the cluster key";
@@ -138,30 +146,26 @@ impl RightsService {
     ) -> Result<ImageRightsActionResponse, ProblemDetails> {
         let AuthenticatedUser { user, signed, id } = signed_header.signer;
         if let ImageRightsAction::Lease { for_ms, .. } = action {
-            let lease = Duration::from_millis(for_ms);
-            if lease.is_zero() || lease > MAX_LEASE_TTL {
-                let detail = format!(
-                    "the lease duration must be between 1ms and {}, found {}",
-                    format_duration(MAX_LEASE_TTL),
-                    format_duration(lease)
-                );
-                return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
-            }
+            check_lease_duration(Duration::from_millis(for_ms))?;
         }
         let DecryptedImageHeader { image, terms, wrap } = self.open_header(&signed_header.header).await?;
         let owner = terms.owner;
         let releases_key = matches!(action, ImageRightsAction::View | ImageRightsAction::Lease { .. });
-        // The ledger replays its original response to a duplicate request, but the right may have been revoked since.
-        // Views that race with a revocation are ordered by the ledger.
-        let seems_revoked = releases_key && self.revocation_error(image, owner, user, id).is_some();
         let is_lease = matches!(action, ImageRightsAction::Lease { .. });
-        // The ledger must see a revoked lease to remember its rejection. Otherwise, a late copy could spend a re-grant.
+
+        // The ledger replays its original response to a duplicate request, even if the right has been revoked since. So
+        // this node checks for a revocation itself. Views that race with a revocation are ordered by the ledger.
+        let seems_revoked = releases_key && self.revocation_error(image, owner, user, id).is_some();
+        // A lease request is submitted even then, so that the ledger remembers rejecting it. Otherwise, a delayed copy
+        // of the request could spend views that the owner grants later.
         let needs_ledger_rejection = seems_revoked && is_lease && !self.is_expelled(owner);
         if seems_revoked && !needs_ledger_rejection {
             self.check_not_revoked(image, owner, user, id).await?;
         }
+
         // An existing image record already holds the terms. Omitting them keeps the log entries of most views small.
-        let terms = if self.ledger.raft.read(|ledger| ledger.has_image(image)).1 { None } else { Some(terms) };
+        let (_, has_record) = self.ledger.raft.read(|ledger| ledger.has_image(image));
+        let terms = if has_record { None } else { Some(terms) };
         let command = ImageRightsCommand { image, terms, node: self.ledger.shared.node(), signed, action };
         let request = LedgerRequest::Image(Box::new(command));
         let AppliedWrite { answer: result, keys } =
@@ -169,6 +173,7 @@ impl RightsService {
         let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = result else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
+
         if needs_ledger_rejection {
             // The ledger may have replayed a lease from before the revocation, which must not release the key again.
             self.check_not_revoked(image, owner, user, id).await?;
@@ -195,17 +200,13 @@ impl RightsService {
         }
         self.read_barrier().await?;
         let (_, ledger) = self.ledger.raft.ledger();
-        let from_inbox = || {
-            let mut items = ledger.inbox().list_after(user, 0).map(|(_, record)| &record.letter);
-            items.find(|item| item.image == image).map(|item| item.terms.clone())
-        };
-        let terms = ledger.image(image).map(|record| record.terms).or_else(from_inbox);
-        let Some(terms) = terms.filter(|terms| terms.owner == user) else {
+        let Some(terms) = owned_image_terms(&ledger, user, image) else {
             let detail =
                 "the cluster has no record of an image of yours with this ID; hint: specify the encrypted file";
             return Err(ProblemDetails::new(ProblemCode::NotFound, detail));
         };
-        let terms = (!ledger.has_image(image)).then_some(terms);
+
+        let terms = if ledger.has_image(image) { None } else { Some(terms) };
         let command = ImageRightsCommand { image, terms, node: self.ledger.shared.node(), signed, action };
         let request = LedgerRequest::Image(Box::new(command));
         let written = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
@@ -227,9 +228,12 @@ impl RightsService {
         user: UserId,
         id: RequestId,
     ) -> Result<(), ProblemDetails> {
-        // The local state may be missing a later re-grant.
+        // The owner may have granted the right again, in an entry that this node has not applied yet.
         self.read_barrier().await?;
-        self.revocation_error(image, owner, user, id).map_or(Ok(()), Err)
+        match self.revocation_error(image, owner, user, id) {
+            Some(problem) => Err(problem),
+            None => Ok(()),
+        }
     }
 
     /// Returns an error if the user can no longer open the image, even by retrying an earlier view.
@@ -238,7 +242,7 @@ impl RightsService {
             let detail = "this image can no longer be opened because its owner was banned from the cluster";
             return Some(ProblemDetails::new(ProblemCode::Denied, detail));
         }
-        let is_revoked = self.ledger.raft.read(|ledger| ledger.is_revoked(image, user)).1;
+        let (_, is_revoked) = self.ledger.raft.read(|ledger| ledger.is_revoked(image, user));
         is_revoked.then(|| LedgerError::RightRevoked.problem(id))
     }
 
@@ -281,6 +285,7 @@ impl RightsService {
         let audit = if is_owner { ledger.audit(image, after, MAX_AUDIT_ENTRIES_PER_PAGE) } else { Vec::new() };
         let record =
             ledger.effective_rights(image, &terms, user).map_err(|error| error.problem(signed_header.signer.id))?;
+
         let right = record.rights.get(&user).copied();
         let ImageRightsRecord { terms, expires, rights, leases_returnable, entries, link } = record;
         let owner = terms.owner;
@@ -299,14 +304,16 @@ impl RightsService {
     ) -> Result<OwnedImageList, ProblemDetails> {
         self.read_barrier().await?;
         let (commit, ledger) = self.ledger.raft.ledger();
-        let mut images = ledger.images_of(signer.user, after, MAX_IMAGES_PER_PAGE + 1);
-        let more = images.len() > MAX_IMAGES_PER_PAGE;
-        images.truncate(MAX_IMAGES_PER_PAGE);
-        let to_owned_image = |(image, record): (ImageId, ImageRightsRecord)| {
-            let ImageRightsRecord { expires, rights, entries, .. } = record;
-            OwnedImage { image, expires, rights, entries }
-        };
-        Ok(OwnedImageList { commit, images: images.into_iter().map(to_owned_image).collect(), more })
+        // One extra record shows whether there is another page.
+        let mut records = ledger.images_of(signer.user, after, MAX_IMAGES_PER_PAGE + 1);
+        let more = records.len() > MAX_IMAGES_PER_PAGE;
+        records.truncate(MAX_IMAGES_PER_PAGE);
+
+        let mut images = Vec::with_capacity(records.len());
+        for (image, ImageRightsRecord { expires, rights, entries, .. }) in records {
+            images.push(OwnedImage { image, expires, rights, entries });
+        }
+        Ok(OwnedImageList { commit, images, more })
     }
 
     /// Like [`create_header`](Self::create_header), but fetches the cluster key for `data_key` if this node lacks it.
@@ -315,6 +322,7 @@ impl RightsService {
         signer: AuthenticatedUser,
         request: SealedImageHeaderRequest,
     ) -> Result<SealedImageHeaderResponse, ProblemDetails> {
+        // A `data_key` that this node cannot decrypt is reported as a bad request, so only that error is retried.
         let problem = match self.create_header(signer, request.clone()) {
             Err(problem) if problem.code == ProblemCode::BadRequest => problem,
             result => return result,
@@ -334,35 +342,17 @@ impl RightsService {
         signer: AuthenticatedUser,
         header_request: SealedImageHeaderRequest,
     ) -> Result<SealedImageHeaderResponse, ProblemDetails> {
+        self.validate_header_request(&header_request)?;
         let SealedImageHeaderRequest { payload_bytes, media_type, name, rights, expires, leases_returnable, data_key } =
             header_request;
-        let bad_request = |detail: String| ProblemDetails::new(ProblemCode::BadRequest, detail);
-        check_rights(&rights).map_err(|error| bad_request(error.to_string()))?;
-        if ImageFileFormat::from_media_type(&media_type).is_none() {
-            let supported = ImageFileFormat::ALL.map(ImageFileFormat::media_type).join(", ");
-            return Err(bad_request(format!("media_type must be one of {supported}")));
-        }
-        if name.chars().any(|c| c.is_control() || matches!(c, '/' | '\\')) {
-            return Err(bad_request(
-                "name must be a file name without path separators or control characters".to_owned(),
-            ));
-        }
-        let limit = self.tools.limits.original_bytes;
-        if payload_bytes > limit {
-            let detail =
-                format!("the image size of {} exceeds the limit of {}", format_size(payload_bytes), format_size(limit));
-            return Err(ProblemDetails::new(ProblemCode::TooLarge, detail));
-        }
-        for user in rights.keys() {
-            resolve_recipient(&user.to_string(), self.user(*user))
-                .map_err(|detail| ProblemDetails::new(ProblemCode::NotFound, detail))?;
-        }
+
         let cluster = self.cluster_id()?;
-        let data_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad_request(format!("data_key: {error}")))?;
+        let sealed_key = BASE64_STANDARD.decode(data_key).map_err(|error| bad_request(format!("data_key: {error}")))?;
         let ring = self.tools.keys.ring();
-        let data_key = open_data_key(&ring, cluster, signer, &data_key).ok_or_else(|| {
+        let data_key = open_data_key(&ring, cluster, signer, &sealed_key).ok_or_else(|| {
             bad_request("cannot decrypt data_key; hint: encrypt it with the cluster's current public key".into())
         })?;
+
         let expires_at_ms = expires.map(|timestamp| timestamp.0);
         let terms = ImageAccessTerms { owner: Some(signer.user), rights, expires_at_ms, leases_returnable };
         let wrap = ImageKeyWrap { data_key: DataKey(data_key), terms, media_type, name };
@@ -372,6 +362,62 @@ impl RightsService {
         let header = header.map_err(|error| error.problem())?;
         Ok(SealedImageHeaderResponse { header: BASE64_STANDARD.encode(header.as_bytes()) })
     }
+
+    fn validate_header_request(&self, request: &SealedImageHeaderRequest) -> Result<(), ProblemDetails> {
+        check_rights(&request.rights).map_err(|error| bad_request(error.to_string()))?;
+        if ImageFileFormat::from_media_type(&request.media_type).is_none() {
+            let supported = ImageFileFormat::ALL.map(ImageFileFormat::media_type).join(", ");
+            return Err(bad_request(format!("media_type must be one of {supported}")));
+        }
+        if request.name.chars().any(|c| c.is_control() || matches!(c, '/' | '\\')) {
+            return Err(bad_request(
+                "name must be a file name without path separators or control characters".to_owned(),
+            ));
+        }
+        let limit = self.tools.limits.original_bytes;
+        if request.payload_bytes > limit {
+            let detail = format!(
+                "the image size of {} exceeds the limit of {}",
+                format_size(request.payload_bytes),
+                format_size(limit)
+            );
+            return Err(ProblemDetails::new(ProblemCode::TooLarge, detail));
+        }
+        for user in request.rights.keys() {
+            resolve_recipient(&user.to_string(), self.user(*user))
+                .map_err(|detail| ProblemDetails::new(ProblemCode::NotFound, detail))?;
+        }
+        Ok(())
+    }
+}
+
+fn bad_request(detail: String) -> ProblemDetails {
+    ProblemDetails::new(ProblemCode::BadRequest, detail)
+}
+
+fn check_lease_duration(lease: Duration) -> Result<(), ProblemDetails> {
+    if lease.is_zero() || lease > MAX_LEASE_TTL {
+        let detail = format!(
+            "the lease duration must be between 1ms and {}, found {}",
+            format_duration(MAX_LEASE_TTL),
+            format_duration(lease)
+        );
+        return Err(bad_request(detail));
+    }
+    Ok(())
+}
+
+/// Looks up an image's terms in its record, or else in the user's inbox. Returns `None` unless `user` owns the image.
+fn owned_image_terms(ledger: &Ledger, user: UserId, image: ImageId) -> Option<UnwrappedAccessTerms> {
+    let terms = match ledger.image(image) {
+        Some(record) => record.terms,
+        None => {
+            let mut items = ledger.inbox().list_after(user, 0).map(|(_, record)| &record.letter);
+            let item = items.find(|item| item.image == image)?;
+            item.terms.clone()
+        }
+    };
+    if terms.owner == user { Some(terms) } else { None }
 }
 
 /// Decrypts a client's data key. Tries all keys, because the client may have encrypted it just before a rotation.

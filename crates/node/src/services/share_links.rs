@@ -1,5 +1,8 @@
 //! Share links: management by their owners, and access by recipients.
 //!
+//! The ledger treats a link like a user: the link's ID is a [`UserId`], which holds rights to the link's images. The
+//! encrypted images and the link's image list are stored as blobs.
+//!
 //! Recipients authenticate with the link's token instead of a signature. An invalid token never creates a log entry.
 
 use std::collections::BTreeMap;
@@ -21,6 +24,7 @@ use image_cloud_base::protocol::share_links::{
     ShareLinkAction, ShareLinkCommand, ShareLinkImage, ShareLinkSummary, ShareLinkViewRequest, ShareLinkViewResponse,
     ShareLinkVisitorInfo,
 };
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_core::ledger::{Ledger, ShareLinkRecord};
 
 use super::blobs::BlobDownload;
@@ -49,15 +53,15 @@ impl RightsService {
         self.submit_link_action(signer, ShareLinkAction::Make { link, most_bytes: self.kept.most_user_bytes }).await
     }
 
-    /// Creates or edits a share link. Fails like [`create_link`](Self::create_link), and before
-    /// [`ClusterVersion::EDITABLE_LINKS`].
+    /// Creates or edits a share link. Fails like [`create_link`](Self::create_link), and also if the cluster version
+    /// is older than [`ClusterVersion::EDITABLE_LINKS`].
     pub(crate) async fn put_link(
         &self,
         signer: AuthenticatedUser,
         PutShareLinkRequest { link, change }: PutShareLinkRequest,
     ) -> Result<InboxResponse, ProblemDetails> {
         if !self.are_links_editable() {
-            // The upgrade may have just finished.
+            // The upgrade may have just finished, so catch up with the leader and check again.
             self.read_barrier().await?;
         }
         if !self.are_links_editable() {
@@ -87,18 +91,20 @@ impl RightsService {
         let bad_request = |detail: String| Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
         let CreateShareLinkRequest { id, until, list, pictures: images, views, note } = request;
         // For an existing link, a request needs no new images.
-        let is_empty = images.is_empty() && self.current_ledger().await?.active_link(id).is_none();
-        if is_empty || images.len() > max_images {
+        let is_new_and_empty = images.is_empty() && self.current_ledger().await?.active_link(id).is_none();
+        if is_new_and_empty || images.len() > max_images {
             return bad_request(format!("a share link must contain 1 to {max_images} images, found {}", images.len()));
         }
         if !(1..=MAX_VIEWS).contains(&views) {
             return bad_request(format!("views must be between 1 and {MAX_VIEWS}, found {views}"));
         }
-        let Some(note) = BASE64_STANDARD.decode(note).ok().filter(|note| note.len() <= MAX_NOTE_BYTES) else {
-            return bad_request(format!("note must be base64 and at most {MAX_NOTE_BYTES} bytes"));
+        let note = match BASE64_STANDARD.decode(note) {
+            Ok(note) if note.len() <= MAX_NOTE_BYTES => note,
+            _ => return bad_request(format!("note must be base64 and at most {MAX_NOTE_BYTES} bytes")),
         };
+
         self.kept.check_exists(list).await?;
-        let validate = |ShareLinkImage { file, header }: ShareLinkImage| async move {
+        let checks = stream::iter(images).map(|ShareLinkImage { file, header }| async move {
             let DecryptedImageHeader { image, terms, .. } = self.open_base64_header(&header).await?;
             if terms.owner != owner {
                 let detail = "only the owner of an image can create a share link for it";
@@ -106,8 +112,8 @@ impl RightsService {
             }
             self.kept.check_exists(file).await?;
             Ok((file, image, terms))
-        };
-        let validated = stream::iter(images).map(validate).buffered(MAX_CONCURRENT_BLOB_CHECKS).try_collect().await?;
+        });
+        let validated = checks.buffered(MAX_CONCURRENT_BLOB_CHECKS).try_collect().await?;
         Ok(NewShareLink { id, until, list, pictures: validated, views, note })
     }
 
@@ -136,6 +142,7 @@ impl RightsService {
         else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
         };
+        // Link commands share their output type with inbox items, which the ledger calls letters.
         let (number, state) = outcome.letter.unzip();
         Ok(InboxResponse { commit, number, state })
     }
@@ -159,27 +166,30 @@ impl RightsService {
     /// Returns the images of a link to which the owner has revoked access, or that have expired.
     pub(crate) fn revoked_link_images(&self, id: UserId) -> Vec<ImageId> {
         let (_, ledger) = self.ledger.raft.ledger();
-        let images = ledger.active_link(id).into_iter().flat_map(|link| link.pictures.keys().copied());
+        let Some(link) = ledger.active_link(id) else { return Vec::new() };
+        let images = link.pictures.keys().copied();
         images.filter(|image| self.link_image_error(&ledger, id, *image).is_some()).collect()
     }
 
-    /// Returns why one of a link's images is closed, if it is.
+    /// Returns an error if the link's right to the image was revoked, or if the image has expired.
     fn link_image_error(&self, ledger: &Ledger, link: UserId, image: ImageId) -> Option<LedgerError> {
-        // Every image of a link has a record, until it has expired permanently.
-        let has_expired =
-            || ledger.image(image).is_none_or(|record| record.expires.is_some_and(|at| at <= self.date()));
         if ledger.is_revoked(image, link) {
-            Some(LedgerError::RightRevoked)
-        } else {
-            has_expired().then_some(LedgerError::Expired)
+            return Some(LedgerError::RightRevoked);
         }
+        let Some(record) = ledger.image(image) else {
+            // Every image of a link has a record until the image has expired permanently.
+            return Some(LedgerError::Expired);
+        };
+        let has_expired = record.expires.is_some_and(|expiry| expiry <= self.date());
+        has_expired.then_some(LedgerError::Expired)
     }
 
-    /// Returns the ledger after a linearizable read. A node that was paused or partitioned may have missed a withdrawal, and
-    /// must not serve the link's names and thumbnails.
+    /// Returns the ledger after a linearizable read. A node that was paused or partitioned may have missed a link's
+    /// revocation, and must not serve the link's names and thumbnails.
     async fn current_ledger(&self) -> Result<Ledger, ProblemDetails> {
         self.read_barrier().await?;
-        Ok(self.ledger.raft.ledger().1)
+        let (_, ledger) = self.ledger.raft.ledger();
+        Ok(ledger)
     }
 
     /// Returns the link metadata that a recipient can read without using a view.
@@ -189,9 +199,12 @@ impl RightsService {
     pub async fn link_status(&self, id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
         let ledger = self.current_ledger().await?;
         let link = ledger.active_link(id).ok_or_else(link_not_found)?;
-        let left = |image, right: ViewBalance| self.link_image_error(&ledger, id, image).map_or(right.left, |_| 0);
-        let views_left = link_rights(&ledger, id, link).into_iter().map(|(image, right)| (image, left(image, right)));
-        let views_left = views_left.collect();
+        let mut views_left = BTreeMap::new();
+        for (image, right) in link_rights(&ledger, id, link) {
+            let is_viewable = self.link_image_error(&ledger, id, image).is_none();
+            let left = if is_viewable { right.left } else { 0 };
+            views_left.insert(image, left);
+        }
         Ok(ShareLinkVisitorInfo { until: link.until, list: link.list.hash, left: views_left })
     }
 
@@ -202,10 +215,13 @@ impl RightsService {
     pub(crate) async fn download_link_blob(&self, id: UserId, hash: FileHash) -> Result<BlobDownload, ProblemDetails> {
         let ledger = self.current_ledger().await?;
         let link = ledger.active_link(id).ok_or_else(link_not_found)?;
-        // The blob contains the image's thumbnails, which need no view.
-        let mut images = link.pictures.iter().filter(|(_, blob)| blob.hash == hash);
-        if let Some(error) = images.find_map(|(image, _)| self.link_image_error(&ledger, id, *image)) {
-            return Err(ProblemDetails::new(ProblemCode::Denied, error.to_string()));
+        // An image's blob contains thumbnails that can be read without spending a view, so access is checked here too.
+        for (image, blob) in &link.pictures {
+            if blob.hash == hash
+                && let Some(error) = self.link_image_error(&ledger, id, *image)
+            {
+                return Err(ProblemDetails::new(ProblemCode::Denied, error.to_string()));
+            }
         }
         let file = link.file(hash).ok_or_else(link_not_found)?;
         self.kept.open_linked(id, file).await
@@ -222,11 +238,18 @@ impl RightsService {
         view_request: ShareLinkViewRequest,
     ) -> Result<ShareLinkViewResponse, ProblemDetails> {
         let DecryptedImageHeader { image, wrap, .. } = self.open_base64_header(&view_request.header).await?;
-        // The write checks the link again, so only a rejection needs the current state.
+
+        // The local state may be outdated. Accepting by mistake is harmless, because the write checks the link again.
+        // Before rejecting, this node catches up with the leader.
         let has_image = |ledger: &Ledger| ledger.active_link(id).is_some_and(|link| link.pictures.contains_key(&image));
-        if !self.ledger.raft.read(has_image).1 && !has_image(&self.current_ledger().await?) {
-            return Err(link_not_found());
+        let (_, is_known_locally) = self.ledger.raft.read(has_image);
+        if !is_known_locally {
+            let ledger = self.current_ledger().await?;
+            if !has_image(&ledger) {
+                return Err(link_not_found());
+            }
         }
+
         let action = ShareLinkAction::View { image };
         let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: None, action };
         let request = LedgerRequest::Link(Box::new(command));
@@ -246,16 +269,18 @@ fn link_not_found() -> ProblemDetails {
 
 /// Returns the link's rights to each of its images.
 fn link_rights(ledger: &Ledger, id: UserId, link: &ShareLinkRecord) -> BTreeMap<ImageId, ViewBalance> {
-    let right = |image: &ImageId| Some((*image, *ledger.image(*image)?.rights.get(&id)?));
-    link.pictures.keys().filter_map(right).collect()
+    let mut rights = BTreeMap::new();
+    for &image in link.pictures.keys() {
+        if let Some(record) = ledger.image(image)
+            && let Some(right) = record.rights.get(&id)
+        {
+            rights.insert(image, *right);
+        }
+    }
+    rights
 }
 
 fn summarize_link(ledger: &Ledger, id: UserId, link: &ShareLinkRecord) -> ShareLinkSummary {
-    let last_view = |image: &ImageId| {
-        let entries = ledger.image(*image)?.entries;
-        let recent = ledger.audit(*image, entries.saturating_sub(AUDIT_SCAN_LIMIT), AUDIT_SCAN_LIMIT as usize);
-        recent.into_iter().rev().find(|entry| entry.by == id).map(|entry| entry.at)
-    };
     ShareLinkSummary {
         number: link.number,
         id,
@@ -263,6 +288,13 @@ fn summarize_link(ledger: &Ledger, id: UserId, link: &ShareLinkRecord) -> ShareL
         until: link.until,
         note: BASE64_STANDARD.encode(&link.note),
         pictures: link_rights(ledger, id, link),
-        opened: link.pictures.keys().filter_map(last_view).max(),
+        opened: link.pictures.keys().filter_map(|image| last_view_time(ledger, id, *image)).max(),
     }
+}
+
+/// Returns when the image was last viewed through the link, if that view is among its recent audit entries.
+fn last_view_time(ledger: &Ledger, link: UserId, image: ImageId) -> Option<UnixMillis> {
+    let entry_count = ledger.image(image)?.entries;
+    let recent = ledger.audit(image, entry_count.saturating_sub(AUDIT_SCAN_LIMIT), AUDIT_SCAN_LIMIT as usize);
+    recent.into_iter().rev().find(|entry| entry.by == link).map(|entry| entry.at)
 }

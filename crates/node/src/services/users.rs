@@ -1,4 +1,8 @@
 //! User registration, lookup and signature verification.
+//!
+//! A user signs each request with a key that is registered in the ledger. Registering may require an *invitation*: a
+//! single-use secret, of which the ledger stores only a hash. Next to it, the ledger stores a *receipt*: a hash of the
+//! ID of the request that created the invitation. The receipt keeps a retry from creating a second invitation.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +19,6 @@ use image_cloud_base::protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, User,
     UserAccountCommand, UserPublicKeys, resolve_recipient,
 };
-use image_cloud_core::ledger::Ledger;
 
 use super::rights::RightsService;
 use super::signature::{AuthenticatedUser, UnverifiedSignature};
@@ -98,30 +101,60 @@ impl RightsService {
             ));
         }
         check_keys(&keys)?;
+
         let admission = match invitation {
             Some(secret) => {
-                let ids = [invitation_id(&secret, Some(&name)), invitation_id(&secret, None)];
-                let find = || self.ledger.raft.read(|ledger| ids.into_iter().find(|id| ledger.is_invited(*id))).1;
-                let is_registered = self.user(user).is_some();
-                // Look up the invitation before proposing, so that guessing cannot create log entries.
-                let mut invitation_match = find();
-                if invitation_match.is_none() && !is_registered {
-                    self.read_barrier().await?;
-                    invitation_match = Some(find().ok_or_else(|| LedgerError::NotInvited.problem(id))?);
-                }
-                // The ledger ignores the invitation if the user is already registered.
-                RegistrationAuthorization::Invited(invitation_match.unwrap_or(ids[0]))
+                let invitation = self.resolve_invitation(&secret, &name, user, id).await?;
+                RegistrationAuthorization::Invited(invitation)
             }
             None if needs_invitation => return Err(LedgerError::NotInvited.problem(id)),
             None => RegistrationAuthorization::Open,
         };
+
         let command = UserAccountCommand::Register { name: name.clone(), keys, admission };
         let commit = self.submit_user_command(CommandCaller::User(user), id, Some(signed), command).await?;
         self.read_barrier().await?;
         // A user who re-registers after a key reset keeps their original ID.
-        let existing = self.ledger.raft.read(|ledger| ledger.user_named(&name)).1;
-        let user = existing.filter(|existing| existing.keys == keys).map_or(user, |existing| existing.id);
+        let user = match self.user_named(&name) {
+            Some(existing) if existing.keys == keys => existing.id,
+            _ => user,
+        };
         Ok(UserChangeResponse { commit, user })
+    }
+
+    /// Returns the invitation with which `user` may register as `name`. It is looked up before the registration is
+    /// proposed, so that guessing secrets cannot create log entries.
+    async fn resolve_invitation(
+        &self,
+        secret: &str,
+        name: &str,
+        user: UserId,
+        id: RequestId,
+    ) -> Result<InvitationId, ProblemDetails> {
+        let named = invitation_id(secret, Some(name));
+        let unnamed = invitation_id(secret, None);
+        let is_registered = self.user(user).is_some();
+        if let Some(invitation) = self.first_valid_invitation([named, unnamed]) {
+            return Ok(invitation);
+        }
+        if is_registered {
+            // The ledger ignores the invitation of a registered user, so any ID will do.
+            return Ok(named);
+        }
+
+        // The invitation may be so new that this node has not applied it yet.
+        self.read_barrier().await?;
+        self.first_valid_invitation([named, unnamed]).ok_or_else(|| LedgerError::NotInvited.problem(id))
+    }
+
+    fn first_valid_invitation(&self, candidates: [InvitationId; 2]) -> Option<InvitationId> {
+        let (_, invitation) = self.ledger.raft.read(|ledger| candidates.into_iter().find(|id| ledger.is_invited(*id)));
+        invitation
+    }
+
+    fn user_named(&self, name: &str) -> Option<User> {
+        let (_, user) = self.ledger.raft.read(|ledger| ledger.user_named(name));
+        user
     }
 
     /// Replaces the signer's keys.
@@ -159,36 +192,63 @@ impl RightsService {
                 return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
             }
             self.read_barrier().await?;
-            let is_taken = |ledger: &Ledger| ledger.user_named(name).is_some() && !ledger.is_key_reset_allowed(name);
-            if self.ledger.raft.read(is_taken).1 {
+            if self.is_name_taken(name) {
                 return Err(LedgerError::NameTaken.problem(id));
             }
         }
+
         let receipt = InvitationId(blake3::derive_key("image-cloud 2026 invitation receipt v1", &id.0));
-        let expiry = |invitation| self.ledger.raft.read(|ledger| ledger.invitation_expiry(invitation)).1;
         let cluster_key = self.tools.keys.current();
-        let derive = |until| {
-            let secret = invitation_secret(cluster_key.secret_bytes(), id, until, for_ms, name);
-            (secret, invitation_id(&encode_secret(&secret), name))
-        };
         self.read_barrier().await?;
-        let mut until = UnixMillis(self.date().0.saturating_add(for_ms));
-        if expiry(receipt).is_none() {
-            self.store_invitation(id, derive(until).1, receipt, until).await?;
+        let requested_until = UnixMillis(self.date().0.saturating_add(for_ms));
+        let is_first_request = self.invitation_expiry(receipt).is_none();
+        if is_first_request {
+            let secret = invitation_secret(cluster_key.secret_bytes(), id, requested_until, for_ms, name);
+            let invitation = invitation_id(&encode_secret(&secret), name);
+            self.store_invitation(id, invitation, receipt, requested_until).await?;
             self.read_barrier().await?;
         }
-        // The receipt may be that of an earlier or concurrent request. A very short invitation may have expired.
-        if let Some(recorded) = expiry(receipt) {
-            until = recorded;
-            if expiry(derive(until).1).is_none() && expiry(receipt).is_some() {
-                let detail = format!(
-                    "request ID {id} already created an invitation, which was used or had a different name or \
-                     lifetime; hint: retry with a new request ID"
-                );
-                return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
-            }
+
+        // An earlier or concurrent request with this ID may have stored another expiry time, on which the secret
+        // depends. The receipt is missing only if the invitation was so short-lived that it has already expired.
+        let recorded_until = self.invitation_expiry(receipt);
+        let until = recorded_until.unwrap_or(requested_until);
+        let secret = invitation_secret(cluster_key.secret_bytes(), id, until, for_ms, name);
+        if recorded_until.is_some() {
+            let invitation = invitation_id(&encode_secret(&secret), name);
+            self.check_invitation_is_pending(id, invitation, receipt)?;
         }
-        Ok((derive(until).0, until))
+        Ok((secret, until))
+    }
+
+    /// Whether the name belongs to a user, and cannot be registered again after a key reset.
+    fn is_name_taken(&self, name: &str) -> bool {
+        let (_, is_taken) =
+            self.ledger.raft.read(|ledger| ledger.user_named(name).is_some() && !ledger.is_key_reset_allowed(name));
+        is_taken
+    }
+
+    /// Returns the expiry time of an unused invitation or of a receipt, unless it has passed.
+    fn invitation_expiry(&self, invitation: InvitationId) -> Option<UnixMillis> {
+        let (_, expiry) = self.ledger.raft.read(|ledger| ledger.invitation_expiry(invitation));
+        expiry
+    }
+
+    /// Fails if the ledger has the receipt without the invitation. If it has neither, both have just expired.
+    fn check_invitation_is_pending(
+        &self,
+        id: RequestId,
+        invitation: InvitationId,
+        receipt: InvitationId,
+    ) -> Result<(), ProblemDetails> {
+        if self.invitation_expiry(invitation).is_none() && self.invitation_expiry(receipt).is_some() {
+            let detail = format!(
+                "request ID {id} already created an invitation, which was used or had a different name or \
+                 lifetime; hint: retry with a new request ID"
+            );
+            return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
+        }
+        Ok(())
     }
 
     /// Stores an invitation and its receipt. Before cluster version 9, that takes two log entries, so concurrent
@@ -203,7 +263,10 @@ impl RightsService {
         let commands = if self.ledger.raft.cluster_version() >= ClusterVersion::INVITATION_RECEIPTS {
             vec![UserAccountCommand::InviteOnce { invitation, receipt, until }]
         } else {
-            [invitation, receipt].map(|invitation| UserAccountCommand::Invite { invitation, until }).into()
+            vec![
+                UserAccountCommand::Invite { invitation, until },
+                UserAccountCommand::Invite { invitation: receipt, until },
+            ]
         };
         for command in commands {
             self.submit_user_command(CommandCaller::Administrator, id, None, command).await?;
@@ -265,11 +328,12 @@ impl RightsService {
         for (name, views) in rights {
             let record = match name.parse() {
                 Ok(id) => self.user(id),
-                Err(_) => self.ledger.raft.read(|ledger| ledger.user_named(&name)).1,
+                Err(_) => self.user_named(&name),
             };
             let user = resolve_recipient(&name, record)
                 .map_err(|detail| ProblemDetails::new(ProblemCode::NotFound, detail))?;
-            if resolved.insert(user.id, views).is_some() {
+            let previous = resolved.insert(user.id, views);
+            if previous.is_some() {
                 let detail = format!("{} is listed twice", user.name);
                 return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
             }
@@ -291,9 +355,8 @@ impl RightsService {
     /// Returns the public key that must have signed `claim`. If the user or key is unknown locally, catches up with the
     /// leader first.
     async fn signing_key(&self, claim: &UnverifiedSignature) -> Result<PublicKey, ProblemDetails> {
-        let (user, key) = (claim.authorization.user, claim.authorization.key);
-        let is_revoked = || self.ledger.raft.read(|ledger| ledger.has_revoked_keys(user)).1;
-        let is_current = |record: &User| record.keys.id() == key && !record.is_expelled && !is_revoked();
+        let identity::AuthorizationHeader { user, key, .. } = claim.authorization;
+        let is_current = |record: &User| record.keys.id() == key && !record.is_expelled && !self.has_revoked_keys(user);
         if let Some(record) = self.user(user).filter(is_current) {
             return Ok(record.keys.signing);
         }
@@ -301,10 +364,15 @@ impl RightsService {
         match self.user(user) {
             Some(record) if is_current(&record) => Ok(record.keys.signing),
             Some(record) if record.is_expelled => Err(LedgerError::UserExpelled.problem(claim.id)),
-            Some(_) if is_revoked() => Err(LedgerError::KeysReset.problem(claim.id)),
+            Some(_) if self.has_revoked_keys(user) => Err(LedgerError::KeysReset.problem(claim.id)),
             Some(_) => Err(LedgerError::KeyReplaced.problem(claim.id)),
             None => Err(LedgerError::UnknownCaller.problem(claim.id)),
         }
+    }
+
+    fn has_revoked_keys(&self, user: UserId) -> bool {
+        let (_, is_revoked) = self.ledger.raft.read(|ledger| ledger.has_revoked_keys(user));
+        is_revoked
     }
 
     fn check_signature(
@@ -320,7 +388,7 @@ impl RightsService {
             let detail = "invalid signature: it was created for a different request or cluster, or with different keys";
             return Err(ProblemDetails::new(ProblemCode::SignatureRefused, detail));
         }
-        // `apply` checks the timestamp precisely against the log entry. This coarse check avoids an entry for a
+        // The ledger checks the timestamp precisely against the log entry. This coarse check avoids an entry for a
         // signature that would certainly fail.
         let now = self.date();
         if signed_at.0.abs_diff(now.0) > MAX_CLUSTER_TIME_SKEW_MS {
@@ -340,9 +408,14 @@ fn invitation_secret(
     name: Option<&str>,
 ) -> [u8; SECRET_BYTES] {
     let mut hasher = blake3::Hasher::new_derive_key("image-cloud 2026 invitation secret v1");
-    hasher.update(cluster_key).update(&id.0).update(&until.0.to_be_bytes()).update(&for_ms.to_be_bytes());
+    hasher.update(cluster_key);
+    hasher.update(&id.0);
+    hasher.update(&until.0.to_be_bytes());
+    hasher.update(&for_ms.to_be_bytes());
+    hasher.update(name.unwrap_or_default().as_bytes());
+
     let mut secret = [0; SECRET_BYTES];
-    hasher.update(name.unwrap_or_default().as_bytes()).finalize_xof().fill(&mut secret);
+    hasher.finalize_xof().fill(&mut secret);
     secret
 }
 

@@ -67,7 +67,8 @@ impl ClusterKeyFileCache {
     /// # Errors
     /// Fails if a file is missing, corrupt or has insecure permissions, or if the current key is retired.
     pub fn open(directory: &Path) -> Result<ClusterKeyFileCache, SecretsError> {
-        let (checked_at, files) = (time::now(), FileChangeStamp::stat_key_files(directory));
+        let checked_at = time::now();
+        let files = FileChangeStamp::stat_key_files(directory);
         let cached = CachedClusterKeys { checked_at, files, unreadable: None, ring: Arc::new(read_ring(directory)?) };
         Ok(ClusterKeyFileCache { directory: directory.to_owned(), cached: Mutex::new(cached) })
     }
@@ -99,7 +100,8 @@ impl ClusterKeyFileCache {
         if files != cached.files {
             match read_ring(&self.directory) {
                 Ok(ring) => {
-                    (cached.files, cached.unreadable) = (files, None);
+                    cached.files = files;
+                    cached.unreadable = None;
                     log::info!("reloaded the cluster keys; new images are encrypted with key {}", ring.current().id());
                     cached.ring = Arc::new(ring);
                 }
@@ -114,7 +116,8 @@ impl ClusterKeyFileCache {
         Arc::clone(&cached.ring)
     }
 
-    /// Returns the contents of both key files if `peer_key`, a peer's current key, has been superseded here.
+    /// Returns the contents of the current key's file and of the old keys' file, if this node has a newer key than
+    /// `peer_key`, which is a peer's current key.
     pub fn newer_than(&self, peer_key: KeyId) -> Option<(String, String)> {
         key_ring::export_if_newer(&self.directory, peer_key).ok().flatten()
     }

@@ -1,4 +1,7 @@
-//! What a node's listeners and its address discovery (`daemon/discovery.rs`) tell each other.
+//! State shared between a node's listeners and its address discovery (`daemon/discovery.rs`).
+//!
+//! On a computer with several networks, the node's own address is a guess. So the node may also listen on the
+//! computer's other addresses, and moves to one of them if another computer reaches it there.
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
@@ -9,9 +12,10 @@ use tokio::sync::{Notify, watch};
 pub struct Reachability {
     /// Whether the node also listens on its computer's other addresses when necessary.
     pub is_discoverable: AtomicBool,
+    /// Wakes the address discovery when a join code has been created.
     pub has_new_code: Notify,
-    /// Whether another computer has redeemed a code at the node's own address.
+    /// Whether another computer has redeemed a join code at the node's own address.
     pub is_confirmed: AtomicBool,
-    /// The other address at which the node was reached, and should continue.
+    /// The address that the node should move to, because another computer has reached it there.
     pub reached_at: watch::Sender<Option<IpAddr>>,
 }

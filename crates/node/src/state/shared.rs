@@ -43,15 +43,16 @@ pub struct SharedNodeState {
     pub place: MemberAddresses,
     pub events: EventLog,
     view: watch::Sender<NodeLeadershipView>,
+    /// Number of simulated failures so far.
     failures: AtomicU64,
     link_views: AtomicU64,
-    /// Time at which the coordinator was lost, in microseconds plus one. Zero while a coordinator is known.
+    /// Time at which the coordinator was lost (see `encode_leaderless_since`), or `HAS_COORDINATOR`.
     leaderless_since: AtomicU64,
     /// Arrival time of each peer's last heartbeat.
     last_heartbeats: Mutex<BTreeMap<MemberId, MonotonicTime>>,
     /// The acknowledgments for this node's next heartbeat.
     pub(crate) heartbeat_acks: Mutex<HeartbeatAcks>,
-    /// The peers that report this node's coordinator, as of the actor's last tick.
+    /// The peers that report the same coordinator as this node, as of the actor's last tick.
     pub(crate) agreeing_peers: Mutex<BTreeSet<NodeId>>,
     /// The time in which a majority acknowledges this node's heartbeats, as of the actor's last tick.
     pub(crate) quorum_round_trip: Mutex<Option<Duration>>,
@@ -59,7 +60,7 @@ pub struct SharedNodeState {
     /// Whether the state sync is incomplete. The node may accept jobs nevertheless.
     pub(crate) is_syncing: AtomicBool,
     last_auth_failure: Mutex<Option<MonotonicTime>>,
-    /// The parts of the candidates' loads in the latest elections that this node won.
+    /// The breakdown of each candidate's load, for the latest elections that this node won.
     load_parts: Mutex<BTreeMap<ElectedCoordinator, Vec<CandidateLoadParts>>>,
     /// The latest resource measurements and the health warnings derived from them.
     pub signs: Mutex<(NodeResources, Vec<NodeHealthWarning>)>,
@@ -72,11 +73,14 @@ const MAX_ELECTIONS: usize = 64;
 
 const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The value of `leaderless_since` while a coordinator is known.
+const HAS_COORDINATOR: u64 = 0;
+
 impl SharedNodeState {
     pub fn new(member: MemberId, address: SocketAddr, advertised: MemberAddresses) -> Self {
         let view = NodeLeadershipView { state: NodeState::Recovering, term: Term(0), coordinator: None };
         let events = EventLog::new(member.node);
-        let leaderless_since = AtomicU64::new(time::now().0 + 1);
+        let leaderless_since = AtomicU64::new(encode_leaderless_since(time::now()));
         SharedNodeState {
             member,
             address,
@@ -107,7 +111,8 @@ impl SharedNodeState {
         *self.view.borrow()
     }
 
-    /// Returns the state for requests that need the ledger, in which a node that only accepts jobs is Recovering.
+    /// Returns the state that applies to requests that need the ledger. A node can be Active for jobs before its state
+    /// sync is complete, but for these requests it is then still Recovering.
     pub(crate) fn ledger_state(&self) -> NodeState {
         match self.view().state {
             NodeState::Active if self.is_syncing.load(Ordering::Relaxed) => NodeState::Recovering,
@@ -127,9 +132,9 @@ impl SharedNodeState {
                 self.failures.fetch_add(1, Ordering::Release);
             }
             if view.coordinator.is_some() {
-                self.leaderless_since.store(0, Ordering::Release);
+                self.leaderless_since.store(HAS_COORDINATOR, Ordering::Release);
             } else if old.coordinator.is_some() {
-                self.leaderless_since.store(time::now().0 + 1, Ordering::Release);
+                self.leaderless_since.store(encode_leaderless_since(time::now()), Ordering::Release);
             }
             let changed = *old != view;
             *old = view;
@@ -139,7 +144,7 @@ impl SharedNodeState {
 
     /// Returns the time at which the coordinator was lost, or `None` while one is known.
     pub fn leaderless_since(&self) -> Option<MonotonicTime> {
-        self.leaderless_since.load(Ordering::Acquire).checked_sub(1).map(MonotonicTime)
+        decode_leaderless_since(self.leaderless_since.load(Ordering::Acquire))
     }
 
     /// Records a heartbeat from `member`.
@@ -149,7 +154,8 @@ impl SharedNodeState {
 
     /// Returns this node and the members that sent a heartbeat in the last `window`.
     pub fn reachable_members(&self, window: Duration) -> BTreeSet<MemberId> {
-        let (now, last_heartbeats) = (time::now(), self.last_heartbeats.lock());
+        let now = time::now();
+        let last_heartbeats = self.last_heartbeats.lock();
         let reachable = last_heartbeats
             .iter()
             .filter(|(_, received_at)| now.since(**received_at) < window)
@@ -157,7 +163,7 @@ impl SharedNodeState {
         reachable.chain([self.member]).collect()
     }
 
-    /// Records the parts of the candidates' loads in an election.
+    /// Records the breakdown of each candidate's load in an election.
     pub fn record_load_parts(&self, winner: ElectedCoordinator, parts: Vec<CandidateLoadParts>) {
         let mut elections = self.load_parts.lock();
         elections.insert(winner, parts);
@@ -192,13 +198,11 @@ impl SharedNodeState {
             return None;
         }
         let mut views = self.view.subscribe();
-        Some(
-            async move {
-                // An error means that the node is stopping, which also ends the wait.
-                let _ = views.wait_for(|view| view.state != NodeState::Failed).await;
-            }
-            .boxed(),
-        )
+        let failure_ended = async move {
+            // An error means that the node is stopping, which also ends the wait.
+            let _ = views.wait_for(|view| view.state != NodeState::Failed).await;
+        };
+        Some(failure_ended.boxed())
     }
 
     /// Resolves once the node is stopping.
@@ -231,4 +235,13 @@ impl SharedNodeState {
         }
         self.events.push(view.term, view.state, event);
     }
+}
+
+/// Encodes a time as its microseconds plus one, so that no time is mistaken for `HAS_COORDINATOR`.
+fn encode_leaderless_since(time: MonotonicTime) -> u64 {
+    time.0 + 1
+}
+
+fn decode_leaderless_since(encoded: u64) -> Option<MonotonicTime> {
+    if encoded == HAS_COORDINATOR { None } else { Some(MonotonicTime(encoded - 1)) }
 }

@@ -5,10 +5,12 @@ use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::{Incarnation, MemberId, NodeId, Term};
+use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::HandshakeNodeStatus;
 use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerTrafficClass, VersionMismatchError};
+use image_cloud_base::protocol::status::StaleData;
 use image_cloud_base::time::{self, MonotonicTime};
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
@@ -29,8 +31,12 @@ use crate::transport::watchdog::PeerWatchdog;
 /// evicts the other's, and they would otherwise reconnect in a tight loop.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
-/// The first delay after a rejection, which doubles. A peer rejects a new member only until it has synced one entry.
+/// The delay after a first rejection. It is short because a peer rejects a new member only until the peer has received
+/// the log entry that adds the member.
 const MIN_REJECTION_DELAY: Duration = Duration::from_millis(20);
+
+/// The delay doubles with each further rejection, at most this many times.
+const MAX_REJECTION_DOUBLINGS: u32 = 8;
 
 /// Opens and reopens the connection to one peer for one purpose.
 #[derive(Debug)]
@@ -48,7 +54,8 @@ pub(crate) struct PeerConnector {
     /// The address and time of the last successful attempt.
     connected_to: HostAndPort,
     connected_at: MonotonicTime,
-    /// Rejections and handshake errors in a row. They may concern only this connection.
+    /// Number of consecutive rejections and handshake errors. They may affect only this connection, so they do not
+    /// delay the other connections to the peer.
     failures: u32,
     next_attempt: MonotonicTime,
     /// The last logged error, used to suppress repeats.
@@ -61,6 +68,7 @@ pub(crate) struct PeerDialContext {
     pub local_id: MemberId,
     pub connect_timeout: Duration,
     pub tls: NodeTlsConfig,
+    /// Provides the log positions and the cluster version for the handshake.
     pub log_status: Arc<dyn LogPositionSource>,
     pub registry: PeerRegistry,
     /// Hosts at which to look for unreachable peers.
@@ -78,32 +86,34 @@ impl PeerDialContext {
         timeouts: DialTimeouts,
     ) -> Result<OutboundPeerConnection, DialError> {
         let confirmed = self.log_status.confirmed().await;
-        // A node with stale data keeps connecting so that it can detect its removal. Its Raft instance has stopped, so
-        // it reports the recorded log position.
         let stale_data = self.registry.membership_status().borrow().stale_data();
-        let log_position = async || match stale_data {
-            Some(stale_data) => (Term::default(), stale_data.has),
-            None => self.log_status.end().await,
-        };
         let address = target.address.clone();
-        let dial = |target| dial_within(&self.tls, self.local_id, target, purpose, timeouts, log_position());
+        let dial = |target| dial_within(&self.tls, self.local_id, target, purpose, timeouts, self.log_end(stale_data));
+
         let connection = match dial(target.clone()).await {
-            // The cluster version change has not reached this node's log yet. Redial with the version that the peer
-            // reported.
-            Err(DialError::Wire {
-                error: PeerProtocolError::OtherLevel(VersionMismatchError::TooOldHere { cluster: cluster_version }),
-                ..
-            }) if cluster_version <= max_supported_version() => {
-                dial(DialTarget { level: cluster_version, ..target }).await
+            Ok(connection) => connection,
+            Err(error) => {
+                let Some(version) = version_for_redial(&error) else { return Err(error) };
+                dial(DialTarget { level: version, ..target }).await?
             }
-            result => result,
-        }?;
+        };
+
         let HandshakeNodeStatus { member, last_log, .. } = connection.introduction;
         // The handshake response does not include the peer's term. If that term is higher, this node is no longer the
         // leader and rejects the peer only briefly.
         match confirmed.check_stale_data(member, Term::default(), last_log) {
             Some(refusal) => Err(DialError::Unwelcome { address, refusal }),
             None => Ok(connection),
+        }
+    }
+
+    /// Returns the term and the last log position to report in the handshake.
+    async fn log_end(&self, stale_data: Option<StaleData>) -> (Term, LogPosition) {
+        match stale_data {
+            // A node with stale data keeps connecting so that it can detect its removal. Its Raft instance has stopped,
+            // so it reports the recorded log position.
+            Some(stale_data) => (Term::default(), stale_data.has),
+            None => self.log_status.end().await,
         }
     }
 }
@@ -157,9 +167,11 @@ impl PeerConnector {
         self.next_attempt <= time::now() && !self.availability.is_backing_off()
     }
 
-    /// Waits for the turn of a connection that is opened ahead of use. Hold the result during the attempt.
+    /// Waits until a connection that is opened ahead of use may be dialed (see `dial_schedule.rs`). The returned permit
+    /// limits the number of concurrent handshakes, so hold it during the attempt.
     pub async fn wait_for_turn(&self, gate: &FailureGate) -> Option<OwnedSemaphorePermit> {
-        // A peer that is down would keep a permit from the others, so the heartbeat connection takes none.
+        // The heartbeat connection takes no permit. It is dialed even while the peer is down, and would then hold a
+        // permit that connections to other peers need.
         let follows_heartbeat = self.purpose != PeerTrafficClass::Heartbeat;
         tokio::time::sleep(self.next_attempt.since(time::now())).await;
         self.availability.wait_until_dialable(follows_heartbeat).await;
@@ -178,8 +190,8 @@ impl PeerConnector {
 
     /// Makes a single connection attempt.
     pub async fn connect(&mut self) -> Result<OutboundPeerConnection, DialError> {
-        let PeerDialContext { local_id, ref registry, .. } = self.dialer;
         let started_at = time::now();
+        // Start over if the peer moves to another address during the attempt.
         let (address, result) = loop {
             let address = self.addresses.current();
             tokio::select! {
@@ -187,43 +199,62 @@ impl PeerConnector {
                 () = self.addresses.wait_until_moved_from(&address) => {}
             }
         };
-        // The expected incarnation may have been set during the handshake, so check it again.
-        let result = result.and_then(|connection| match self.incarnation.get() {
-            Some(&incarnation) if incarnation != connection.introduction.member.incarnation => {
-                let actual = connection.introduction.member;
-                let refusal =
-                    HandshakeRejection::AnotherIncarnation { asked: MemberId { incarnation, ..actual }, here: actual };
-                Err(DialError::Unwelcome { address: address.clone(), refusal })
-            }
-            _ => Ok(connection),
-        });
-        registry.record_handshake(self.peer_id, &result);
+        let result = result.and_then(|connection| self.check_incarnation(connection, &address));
+
+        self.dialer.registry.record_handshake(self.peer_id, &result);
         if self.purpose == PeerTrafficClass::Heartbeat {
             *self.dial_error.lock() = result.as_ref().err().map(ToString::to_string);
         }
         match &result {
-            Ok(connection) => {
-                self.failures = 0;
-                (self.connected_to, self.connected_at) = (address, time::now());
-                self.next_attempt = time::now() + RECONNECT_DELAY;
-                self.availability.reset_backoff();
-                if self.last_logged_error.take().is_some() {
-                    let peer = connection.introduction.member;
-                    verbose!("node {}: connected to node {peer} for {}", local_id.node, self.purpose);
-                }
-            }
-            Err(error @ (DialError::Refused { .. } | DialError::Silent { .. })) => {
-                self.availability.record_failure(started_at, self.dialer.limits.backoff());
-                self.log_failure(error);
-            }
+            Ok(connection) => self.record_success(connection.introduction.member, address),
             Err(error) => {
-                self.next_attempt =
-                    time::now() + self.dialer.limits.backoff().min(MIN_REJECTION_DELAY * (1 << self.failures.min(8)));
-                self.failures = self.failures.saturating_add(1);
+                self.back_off(error, started_at);
                 self.log_failure(error);
             }
         }
         result
+    }
+
+    /// Checks the peer's incarnation again, because the expected one may have been set during the handshake.
+    fn check_incarnation(
+        &self,
+        connection: OutboundPeerConnection,
+        address: &HostAndPort,
+    ) -> Result<OutboundPeerConnection, DialError> {
+        let actual = connection.introduction.member;
+        if let Some(&incarnation) = self.incarnation.get()
+            && incarnation != actual.incarnation
+        {
+            let expected = MemberId { node: actual.node, incarnation };
+            let refusal = HandshakeRejection::AnotherIncarnation { asked: expected, here: actual };
+            return Err(DialError::Unwelcome { address: address.clone(), refusal });
+        }
+        Ok(connection)
+    }
+
+    fn record_success(&mut self, peer: MemberId, address: HostAndPort) {
+        self.failures = 0;
+        self.connected_to = address;
+        self.connected_at = time::now();
+        self.next_attempt = time::now() + RECONNECT_DELAY;
+        self.availability.reset_backoff();
+        if self.last_logged_error.is_some() {
+            self.last_logged_error = None;
+            verbose!("node {}: connected to node {peer} for {}", self.dialer.local_id.node, self.purpose);
+        }
+    }
+
+    /// Delays the next attempt: of all connections to the peer if it is down, and otherwise of only this one.
+    fn back_off(&mut self, error: &DialError, started_at: MonotonicTime) {
+        let is_peer_down = matches!(error, DialError::Refused { .. } | DialError::Silent { .. });
+        if is_peer_down {
+            self.availability.record_failure(started_at, self.dialer.limits.backoff());
+        } else {
+            let doublings = self.failures.min(MAX_REJECTION_DOUBLINGS);
+            let delay = MIN_REJECTION_DELAY * 2_u32.pow(doublings);
+            self.next_attempt = time::now() + delay.min(self.dialer.limits.backoff());
+            self.failures = self.failures.saturating_add(1);
+        }
     }
 
     async fn dial(&self, address: HostAndPort) -> Result<OutboundPeerConnection, DialError> {
@@ -232,8 +263,12 @@ impl PeerConnector {
             tokio::time::sleep(timeout.min(RECONNECT_DELAY)).await;
             return Err(DialError::Silent { address, limit: timeout });
         }
-        let (incarnation, level) = (self.incarnation.get().copied(), self.dialer.log_status.level());
-        let target = DialTarget { node: self.peer_id, incarnation, address, level };
+        let target = DialTarget {
+            node: self.peer_id,
+            incarnation: self.incarnation.get().copied(),
+            address,
+            level: self.dialer.log_status.level(),
+        };
         self.dialer.connect(target, self.purpose, DialTimeouts::patient(timeout)).await
     }
 
@@ -246,8 +281,15 @@ impl PeerConnector {
             && address.is_loopback()
         {
             static WARNING: Once = Once::new();
-            WARNING.call_once(|| log::warn!("node {}: node {} on this computer belongs to another cluster, probably because it was started in a \
-                     different directory; hint: start all nodes in the same directory, with the same --data and --secrets", self.dialer.local_id.node, self.peer_id));
+            WARNING.call_once(|| {
+                log::warn!(
+                    "node {}: node {} on this computer belongs to another cluster, probably because it was started \
+                     in a different directory; hint: start all nodes in the same directory, with the same --data \
+                     and --secrets",
+                    self.dialer.local_id.node,
+                    self.peer_id
+                );
+            });
             return;
         }
         // The heartbeat connection is representative of all connections to the peer, so the others log only at debug
@@ -270,5 +312,15 @@ impl PeerConnector {
             self.peer_id
         );
         self.last_logged_error = Some(message);
+    }
+}
+
+/// Returns the peer's cluster version if the attempt failed because that version is newer, and this binary supports it.
+/// That happens while the change of version has not reached this node's log yet.
+fn version_for_redial(error: &DialError) -> Option<ClusterVersion> {
+    let DialError::Wire { error: PeerProtocolError::OtherLevel(mismatch), .. } = error else { return None };
+    match *mismatch {
+        VersionMismatchError::TooOldHere { cluster } if cluster <= max_supported_version() => Some(cluster),
+        _ => None,
     }
 }

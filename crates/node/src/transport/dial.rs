@@ -1,4 +1,7 @@
 //! Opens a connection to a peer: TCP, TLS, preamble, hello, and verification of the peer's identity.
+//!
+//! The *preamble* identifies the protocol and the cluster version. The *hello* is the handshake request, which says who
+//! is calling, whom it expects to reach and what the connection is for.
 
 use std::io;
 use std::time::Duration;
@@ -33,8 +36,10 @@ pub enum DialError {
     Refused { address: HostAndPort },
     #[error("{address} did not respond within {} ms", .limit.as_millis())]
     Silent { address: HostAndPort, limit: Duration },
+    /// One of the two nodes rejected the other in the handshake.
     #[error("{address}: {refusal}")]
     Unwelcome { address: HostAndPort, refusal: HandshakeRejection },
+    /// A socket, TLS or protocol error.
     #[error("{address}: {error}")]
     Wire { address: HostAndPort, error: PeerProtocolError },
 }
@@ -85,8 +90,8 @@ pub struct DialTarget {
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// How long sent data may remain unacknowledged before Linux closes the connection. Unlike `watchdog.rs`, this also
-/// detects a single broken connection, e.g. one that a firewall has forgotten. Resending a lost packet takes three round
-/// trips, and each may be as long as the default lease.
+/// detects a single broken connection, e.g. one that a firewall has forgotten. Resending a lost packet takes three
+/// round trips, and each may be as long as the leader's default lease.
 const TCP_USER_TIMEOUT: Duration = Duration::from_millis(3_600);
 
 /// The time limits of a connection attempt, from its start.
@@ -102,8 +107,8 @@ impl DialTimeouts {
         DialTimeouts { connect: timeout, total: timeout }
     }
 
-    /// Waits longer for a host that has responded, because starting over would only add to the load of a busy computer
-    /// or link. TCP, TLS and the protocol take a round trip each, and one more is allowed for a lost packet.
+    /// Allows four times `connect` in total: a round trip each for TCP, TLS and the hello, and one for a lost packet.
+    /// Once a host has responded, waiting is better than starting over, which adds load to a busy computer or link.
     pub const fn patient(connect: Duration) -> DialTimeouts {
         DialTimeouts { connect, total: connect.saturating_mul(4) }
     }
@@ -113,7 +118,7 @@ impl DialTimeouts {
 ///
 /// `log_position` resolves to this node's current term and last log position. It must be polled only after the TLS
 /// handshake: see
-/// [`Confirmed::check_stale_data`](image_cloud_core::membership::connection_policy::AckedLogPositions::check_stale_data).
+/// [`AckedLogPositions::check_stale_data`](image_cloud_core::membership::connection_policy::AckedLogPositions::check_stale_data).
 pub async fn dial(
     tls: &NodeTlsConfig,
     local_id: MemberId,
@@ -134,15 +139,22 @@ pub(crate) async fn dial_within(
     log_position: impl Future<Output = (Term, LogPosition)>,
 ) -> Result<OutboundPeerConnection, DialError> {
     let address = target.address.clone();
-    let silent = |limit| DialError::Silent { address: address.clone(), limit };
     let deadline = time::now() + timeouts.total;
-    let stream = tokio::time::timeout(timeouts.connect, connect(&address))
-        .await
-        .map_err(|_| pending_lookup_error(&address).map_or_else(|| silent(timeouts.connect), DialError::NoAddress))??;
+    let Ok(connected) = tokio::time::timeout(timeouts.connect, connect(&address)).await else {
+        return match pending_lookup_error(&address) {
+            Some(error) => Err(DialError::NoAddress(error)),
+            None => Err(DialError::Silent { address, limit: timeouts.connect }),
+        };
+    };
+    let stream = connected?;
+
     let remaining = deadline.since(time::now());
-    tokio::time::timeout(remaining, handshake(tls, local_id, target, purpose, stream, remaining, log_position))
+    match tokio::time::timeout(remaining, handshake(tls, local_id, target, purpose, stream, remaining, log_position))
         .await
-        .unwrap_or_else(|_| Err(silent(timeouts.total)))
+    {
+        Ok(result) => result,
+        Err(_) => Err(DialError::Silent { address, limit: timeouts.total }),
+    }
 }
 
 async fn handshake(
@@ -167,35 +179,45 @@ async fn handshake(
     let hello = PeerHandshakeRequest { member: local_id, to: node, incarnation, purpose, term, last_log };
     request.extend(encode_frame(&hello).map_err(|error| wire_error(error.into()))?);
     write_with_timeout(&mut writer, &request, timeout).await.map_err(|error| wire_error(error.into()))?;
-    match reader.preamble().await.map_err(wire_error)? {
+
+    let Some(peer_version) = reader.preamble().await.map_err(wire_error)? else {
+        return Err(wire_error(PeerProtocolError::Truncated));
+    };
+    check_version(version, peer_version).map_err(wire_error)?;
+
+    let introduction = match reader.message(MAX_HANDSHAKE_BYTES).await.map_err(wire_error)? {
+        Some(PeerHandshakeResponse::Accepted(introduction)) => introduction,
+        Some(PeerHandshakeResponse::Refused(refusal)) => return Err(DialError::Unwelcome { address, refusal }),
         None => return Err(wire_error(PeerProtocolError::Truncated)),
-        Some(peer_version) if peer_version == version => {}
-        Some(peer_version) if peer_version < version => {
-            return Err(wire_error(VersionMismatchError::TooOldThere { cluster: version }.into()));
-        }
-        Some(cluster_version) => {
-            return Err(wire_error(VersionMismatchError::TooOldHere { cluster: cluster_version }.into()));
-        }
+    };
+    if let Err(refusal) = check_identity(introduction.member, node, incarnation) {
+        return Err(DialError::Unwelcome { address, refusal });
     }
-    match reader.message(MAX_HANDSHAKE_BYTES).await.map_err(wire_error)? {
-        Some(PeerHandshakeResponse::Accepted(introduction)) => {
-            let actual = introduction.member;
-            let expected = incarnation.map(|incarnation| MemberId { node, incarnation });
-            match expected.filter(|expected| *expected != actual) {
-                _ if actual.node != node => Err(DialError::Unwelcome {
-                    address,
-                    refusal: HandshakeRejection::WrongNode { asked: node, here: actual.node },
-                }),
-                Some(expected) => Err(DialError::Unwelcome {
-                    address,
-                    refusal: HandshakeRejection::AnotherIncarnation { asked: expected, here: actual },
-                }),
-                None => Ok(OutboundPeerConnection { reader, writer, introduction }),
-            }
-        }
-        Some(PeerHandshakeResponse::Refused(refusal)) => Err(DialError::Unwelcome { address, refusal }),
-        None => Err(wire_error(PeerProtocolError::Truncated)),
+    Ok(OutboundPeerConnection { reader, writer, introduction })
+}
+
+/// Checks that the peer has responded with the cluster version that this node requested.
+fn check_version(requested: ClusterVersion, peer_version: ClusterVersion) -> Result<(), PeerProtocolError> {
+    if peer_version < requested {
+        return Err(VersionMismatchError::TooOldThere { cluster: requested }.into());
     }
+    if peer_version > requested {
+        return Err(VersionMismatchError::TooOldHere { cluster: peer_version }.into());
+    }
+    Ok(())
+}
+
+/// Checks that the member that has responded is `node`, and has `incarnation` if one is expected.
+fn check_identity(actual: MemberId, node: NodeId, incarnation: Option<Incarnation>) -> Result<(), HandshakeRejection> {
+    if actual.node != node {
+        return Err(HandshakeRejection::WrongNode { asked: node, here: actual.node });
+    }
+    if let Some(incarnation) = incarnation
+        && incarnation != actual.incarnation
+    {
+        return Err(HandshakeRejection::AnotherIncarnation { asked: MemberId { node, incarnation }, here: actual });
+    }
+    Ok(())
 }
 
 /// Connects to the first of the host's IP addresses that responds (Happy Eyeballs, RFC 8305). The next address is tried
@@ -203,12 +225,14 @@ async fn handshake(
 /// addresses last.
 async fn connect(address: &HostAndPort) -> Result<TcpStream, DialError> {
     let mut socket_addrs = resolve(address).await?.into_iter();
-    let (mut attempts, mut first_error) = (FuturesUnordered::new(), None);
+    let mut attempts = FuturesUnordered::new();
+    let mut first_error = None;
     loop {
-        match socket_addrs.next() {
-            Some(socket_addr) => attempts.push(net::connect(socket_addr)),
-            None if attempts.is_empty() => break,
-            None => {}
+        if let Some(socket_addr) = socket_addrs.next() {
+            attempts.push(net::connect(socket_addr));
+        }
+        if attempts.is_empty() {
+            break;
         }
         tokio::select! {
             Some(result) = attempts.next() => match result {

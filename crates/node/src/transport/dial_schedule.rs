@@ -1,7 +1,10 @@
 //! Decides when the connections to a peer are opened, so that a large cluster starts without a storm of handshakes.
 //!
-//! The heartbeat connection goes first. The others that elections need follow once it is up, a few at a time. A peer
-//! that is down costs one attempt per backoff for all of them, and ends that backoff by connecting to this node.
+//! The heartbeat connection is opened first. Once it is up, the connections that elections need follow, a few at a
+//! time. They are called *eager*, because they are opened ahead of use.
+//!
+//! All connections to a peer share one backoff, so a peer that is down is dialed once per backoff period. The backoff
+//! ends early when the peer connects to this node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,11 +13,11 @@ use std::time::Duration;
 use image_cloud_base::time::{self, MonotonicTime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-/// Concurrent handshakes for connections that are not needed yet. This is all of them in a cluster of three.
+/// Maximum number of concurrent handshakes for eager connections. In a cluster of three, none has to wait.
 const MAX_EAGER_HANDSHAKES: usize = 8;
 
-/// The backoff after a failed attempt, per peer of this node. Failed attempts then total ten per second, in a cluster of
-/// any size.
+/// The backoff after a failed attempt is this duration times the number of peers. Even if all peers are down, a node
+/// then makes only ten attempts per second, in a cluster of any size.
 const BACKOFF_PER_PEER: Duration = Duration::from_millis(100);
 
 /// The limits that all of a node's outbound connections share.
@@ -51,7 +54,9 @@ pub(crate) struct PeerAvailability(watch::Sender<Availability>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Availability {
+    /// When the backoff ends.
     down_until: MonotonicTime,
+    /// When the backoff was last reset.
     reset_at: MonotonicTime,
     has_heartbeat_connection: bool,
 }
@@ -59,13 +64,18 @@ struct Availability {
 impl PeerAvailability {
     /// Records that a connection to or from the peer was opened, or that the peer has another address.
     pub fn reset_backoff(&self) {
-        self.0.send_modify(|state| (state.down_until, state.reset_at) = (MonotonicTime::default(), time::now()));
+        self.0.send_modify(|state| {
+            state.down_until = MonotonicTime::default();
+            state.reset_at = time::now();
+        });
     }
 
-    /// Records that the peer refused a connection or timed out. An attempt from before it last appeared proves nothing.
+    /// Records that the peer refused a connection or timed out. An attempt that started before the last reset is
+    /// ignored, because the peer may have come up or moved since.
     pub fn record_failure(&self, started_at: MonotonicTime, backoff: Duration) {
         let Availability { reset_at, has_heartbeat_connection, .. } = *self.0.borrow();
-        // A peer with an open connection is probably up, and a vote or a write may need another one.
+        // A peer with an open heartbeat connection is probably up. Retry soon, because a vote or a write may need the
+        // connection that has failed.
         let backoff = if has_heartbeat_connection { backoff.min(BACKOFF_PER_PEER) } else { backoff };
         if started_at >= reset_at {
             self.0.send_modify(|state| state.down_until = time::now() + backoff);
@@ -85,14 +95,14 @@ impl PeerAvailability {
         let mut changes = self.0.subscribe();
         loop {
             let state = *changes.borrow_and_update();
-            let is_awaited = needs_heartbeat_connection && !state.has_heartbeat_connection;
+            let is_heartbeat_ready = state.has_heartbeat_connection || !needs_heartbeat_connection;
             let backoff = state.down_until.since(time::now());
-            if !is_awaited && backoff.is_zero() {
+            if is_heartbeat_ready && backoff.is_zero() {
                 return;
             }
             tokio::select! {
                 _ = changes.changed() => {}
-                () = tokio::time::sleep(backoff), if !is_awaited => {}
+                () = tokio::time::sleep(backoff), if is_heartbeat_ready => {}
             }
         }
     }

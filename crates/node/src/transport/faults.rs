@@ -2,7 +2,8 @@
 //!
 //! # Anatomy of a partition
 //!
-//! This example shows `client partition 3/1,2` while node 3 is the coordinator in term 4.
+//! This example shows `client partition 3/1,2` while node 3 is the coordinator in term 4. E3 and E8 are election rules,
+//! which `crates/core/src/election/mod.rs` defines.
 //!
 //! ```text
 //! client          node 3 (coordinator)              nodes 1 and 2
@@ -43,7 +44,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::network_faults::{InvalidLinkFaultError, NetworkLinkFault};
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_core::network_faults::{self as core, MessageDirection, MessageFaultVerdict};
+use image_cloud_core::network_faults::{LinkFaultTable, MessageDirection, MessageFaultVerdict};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::transport::failure_gate::FailureGate;
@@ -74,13 +75,13 @@ pub struct NetworkFaults {
 #[derive(Debug)]
 struct NetworkFaultState {
     has_faults: AtomicBool,
-    table: Mutex<core::LinkFaultTable>,
+    table: Mutex<LinkFaultTable>,
 }
 
 impl NetworkFaults {
     /// Creates a fault-free set of links to `peers`. `seed` determines message loss and jitter.
     pub fn new(peers: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
-        let table = Mutex::new(core::LinkFaultTable::new(peers, seed));
+        let table = Mutex::new(LinkFaultTable::new(peers, seed));
         NetworkFaults { shared: Arc::new(NetworkFaultState { has_faults: AtomicBool::new(false), table }) }
     }
 
@@ -143,7 +144,7 @@ impl NetworkFaults {
         self.shared.has_faults.load(Ordering::Acquire)
     }
 
-    fn lock_table(&self) -> MutexGuard<'_, core::LinkFaultTable> {
+    fn lock_table(&self) -> MutexGuard<'_, LinkFaultTable> {
         self.shared.table.lock()
     }
 }
@@ -154,6 +155,7 @@ impl NetworkFaults {
 pub struct FaultInjector {
     faults: NetworkFaults,
     peer: NodeId,
+    /// The delayed frames in sending order, each with the time at which it is due.
     delayed: VecDeque<(MonotonicTime, Vec<u8>)>,
     delayed_bytes: usize,
 }
@@ -180,24 +182,34 @@ impl FaultInjector {
             return Some(frame);
         }
         let now = time::now();
-        let send_times = (0..max_attempts).map(|attempt| now + RETRANSMISSION_DELAY * attempt);
-        let mut verdicts = send_times.map(|sent_at| (sent_at, self.faults.verdict(sent_at, self.peer)));
-        let due = match verdicts.find(|(_, verdict)| *verdict != MessageFaultVerdict::Drop)? {
-            (sent_at, MessageFaultVerdict::Pass) if sent_at == now && self.delayed.is_empty() => return Some(frame),
-            (_, MessageFaultVerdict::Late { due }) => due,
-            (sent_at, _) => sent_at,
-        };
+        for attempt in 0..max_attempts {
+            let sent_at = now + RETRANSMISSION_DELAY * attempt;
+            let due = match self.faults.verdict(sent_at, self.peer) {
+                MessageFaultVerdict::Drop => continue,
+                MessageFaultVerdict::Late { due } => due,
+                MessageFaultVerdict::Pass if sent_at == now && self.delayed.is_empty() => return Some(frame),
+                // The frame is a retransmission, or it must not overtake the delayed frames.
+                MessageFaultVerdict::Pass => sent_at,
+            };
+            self.delay(frame, due);
+            return None;
+        }
+        // Every transmission was lost.
+        None
+    }
+
+    /// Queues a frame until it is due, or drops it if the queue is full.
+    fn delay(&mut self, frame: Vec<u8>, due: MonotonicTime) {
         if self.delayed.len() < MAX_DELAYED_FRAMES && self.delayed_bytes + frame.len() <= MAX_DELAYED_BYTES {
             self.delayed_bytes += frame.len();
             self.delayed.push_back((due, frame));
         }
-        None
     }
 
     /// Waits until the next delayed frame is due and returns it. Never resolves while the queue is empty. Cancel safe.
     pub async fn next_delayed(&mut self) -> Vec<u8> {
         loop {
-            let Some(due) = self.delayed.front().map(|(due, _)| *due) else { return std::future::pending().await };
+            let Some(&(due, _)) = self.delayed.front() else { return std::future::pending().await };
             tokio::time::sleep(due.since(time::now())).await;
             if let Some((_, frame)) = self.delayed.pop_front() {
                 self.delayed_bytes -= frame.len();

@@ -19,8 +19,11 @@ use crate::transport::tls_error::{PeerTlsFailure, TlsHandshakeError};
 pub const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bounds for a single read. The buffer grows with the data received, not with the length prefix.
-const MIN_READ_BYTES: usize = 4 << 10;
-const MAX_READ_BYTES: usize = 64 << 10;
+const MIN_READ_BYTES: usize = 4 * 1024;
+const MAX_READ_BYTES: usize = 64 * 1024;
+
+/// Size of the prefix that holds the length of a frame's message, as a big-endian `u32`.
+const PREFIX_BYTES: usize = 4;
 
 /// A fatal error on a node protocol connection.
 #[derive(Debug, Error)]
@@ -58,7 +61,10 @@ pub enum PeerProtocolError {
 
 impl From<io::Error> for PeerProtocolError {
     fn from(error: io::Error) -> Self {
-        PeerTlsFailure::from_io_error(&error).map_or_else(|| PeerProtocolError::Io(error), PeerProtocolError::Tls)
+        match PeerTlsFailure::from_io_error(&error) {
+            Some(failure) => PeerProtocolError::Tls(failure),
+            None => PeerProtocolError::Io(error),
+        }
     }
 }
 
@@ -96,7 +102,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Reads the preamble and returns its cluster version, or `None` on EOF before the first byte.
     pub async fn preamble(&mut self) -> Result<Option<ClusterVersion>, PeerProtocolError> {
         while self.buffer.len() < PREAMBLE_BYTES {
-            if !self.fill(PREAMBLE_BYTES).await? {
+            let is_open = self.fill(PREAMBLE_BYTES).await?;
+            if !is_open {
                 return Ok(None);
             }
         }
@@ -117,22 +124,25 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         limit: usize,
         decode: fn(&[u8]) -> Result<T, CodecError>,
     ) -> Result<Option<T>, PeerProtocolError> {
-        while self.buffer.len() < 4 {
-            if !self.fill(4).await? {
+        while self.buffer.len() < PREFIX_BYTES {
+            let is_open = self.fill(PREFIX_BYTES).await?;
+            if !is_open {
                 return Ok(None);
             }
         }
-        let mut length = [0; 4];
-        length.copy_from_slice(&self.buffer[..4]);
-        let length = u32::from_be_bytes(length) as usize;
+        let mut prefix = [0; PREFIX_BYTES];
+        prefix.copy_from_slice(&self.buffer[..PREFIX_BYTES]);
+        let length = u32::from_be_bytes(prefix) as usize;
         if length > limit {
             return Err(PeerProtocolError::TooLong { have: length, limit });
         }
-        while self.buffer.len() < 4 + length {
-            self.fill(4 + length).await?;
+
+        let frame_end = PREFIX_BYTES + length;
+        while self.buffer.len() < frame_end {
+            self.fill(frame_end).await?;
         }
-        let message = decode(&self.buffer[4..4 + length])?;
-        self.consume(4 + length);
+        let message = decode(&self.buffer[PREFIX_BYTES..frame_end])?;
+        self.consume(frame_end);
         Ok(Some(message))
     }
 
@@ -141,20 +151,23 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let read_size = (needed - self.buffer.len()).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
         self.buffer.reserve(read_size);
         let mut stream = (&mut self.stream).take(read_size as u64);
-        let n = match self.frame_started_at {
+        let bytes_read = match self.frame_started_at {
             None => stream.read_buf(&mut self.buffer).await?,
             Some(started_at) => {
                 let limit = self.frame_timeout + peer_frame::max_transfer_time(needed);
                 let remaining = limit.saturating_sub(time::now().since(started_at));
-                tokio::time::timeout(remaining, stream.read_buf(&mut self.buffer))
-                    .await
-                    .map_err(|_| PeerProtocolError::Slow { limit })??
+                match tokio::time::timeout(remaining, stream.read_buf(&mut self.buffer)).await {
+                    Ok(result) => result?,
+                    Err(_) => return Err(PeerProtocolError::Slow { limit }),
+                }
             }
         };
-        if n == 0 {
+        if bytes_read == 0 {
             return if self.buffer.is_empty() { Ok(false) } else { Err(PeerProtocolError::Truncated) };
         }
-        self.frame_started_at.get_or_insert_with(time::now);
+        if self.frame_started_at.is_none() {
+            self.frame_started_at = Some(time::now());
+        }
         Ok(true)
     }
 
@@ -172,7 +185,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Reads and discards all input until EOF.
     pub async fn discard(mut self) {
         let mut scratch = [0; 512];
-        while matches!(self.stream.read(&mut scratch).await, Ok(n) if n > 0) {}
+        while let Ok(bytes_read) = self.stream.read(&mut scratch).await {
+            if bytes_read == 0 {
+                break;
+            }
+        }
     }
 }
 
@@ -181,11 +198,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 /// # Errors
 /// Returns [`CodecError`] if the message is too large.
 pub fn encode_frame<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
-    let mut frame = vec![0; 4];
+    let mut frame = vec![0; PREFIX_BYTES];
     codec::encode_into(message, &mut frame)?;
-    let length = frame.len() - 4;
+    let length = frame.len() - PREFIX_BYTES;
     debug_assert!(length <= MAX_MESSAGE_BYTES);
-    frame[..4].copy_from_slice(&(length as u32).to_be_bytes());
+    frame[..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
     Ok(frame)
 }
 

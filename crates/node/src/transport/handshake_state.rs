@@ -61,28 +61,36 @@ impl PeerRegistry {
                 self.identities.lock().insert(node, identity);
                 self.lost_members.send_if_modified(|lost| lost.remove(&member));
             }
-            Err(DialError::Unwelcome { refusal, .. }) => match *refusal {
-                HandshakeRejection::NotAMember { .. } => self.report_status(OwnMembershipStatus::Unknown),
-                HandshakeRejection::Removed { .. } => self.report_status(OwnMembershipStatus::Removed),
-                HandshakeRejection::OldCopy { caller, has, had } if caller == self.local_id => {
-                    self.report_status(OwnMembershipStatus::OldCopy(StaleData { has, had }));
-                }
-                HandshakeRejection::OldCopy { caller: member, .. }
-                | HandshakeRejection::AnotherIncarnation { asked: member, .. } => {
-                    self.lost_members.send_if_modified(|lost| lost.insert(member));
-                }
-                _ => {}
-            },
+            Err(DialError::Unwelcome { refusal, .. }) => self.record_rejection(refusal),
             Err(_) => {}
+        }
+    }
+
+    /// Records what a rejection reveals about this node's membership or about the peer's data.
+    fn record_rejection(&self, refusal: &HandshakeRejection) {
+        match *refusal {
+            HandshakeRejection::NotAMember { .. } => self.report_status(OwnMembershipStatus::Unknown),
+            HandshakeRejection::Removed { .. } => self.report_status(OwnMembershipStatus::Removed),
+            HandshakeRejection::OldCopy { caller, has, had } if caller == self.local_id => {
+                self.report_status(OwnMembershipStatus::OldCopy(StaleData { has, had }));
+            }
+            // The peer runs on stale data, or another incarnation has taken its place.
+            HandshakeRejection::OldCopy { caller: member, .. }
+            | HandshakeRejection::AnotherIncarnation { asked: member, .. } => {
+                self.lost_members.send_if_modified(|lost| lost.insert(member));
+            }
+            _ => {}
         }
     }
 
     /// Records a status reported by a peer, unless a more severe one is already recorded.
     pub fn report_status(&self, status: OwnMembershipStatus) {
         self.membership_status.send_if_modified(|current| {
-            let changed = status > *current;
-            *current = status.max(*current);
-            changed
+            let is_more_severe = status > *current;
+            if is_more_severe {
+                *current = status;
+            }
+            is_more_severe
         });
     }
 

@@ -18,8 +18,9 @@ use crate::transport::framing::write_with_timeout;
 
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Runs until the sender of `latest`, the encoded frame, is dropped.
+/// Keeps the connection open and sends each encoded heartbeat in `latest`, until the sender of `latest` is dropped.
 pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut latest: watch::Receiver<Option<Bytes>>) {
+    // `has_changed` fails once the sender has been dropped.
     while latest.has_changed().is_ok() {
         connector.wait_for_turn(&gate).await;
         if let Ok(connection) = connector.connect().await {
@@ -41,6 +42,7 @@ async fn send_heartbeats(
     latest: &mut watch::Receiver<Option<Bytes>>,
 ) {
     let OutboundPeerConnection { mut reader, mut writer, .. } = connection;
+    // Send the current heartbeat immediately instead of waiting for the next one.
     latest.mark_changed();
     loop {
         let frame = tokio::select! {
@@ -49,16 +51,23 @@ async fn send_heartbeats(
                     return;
                 }
                 let heartbeat = latest.borrow_and_update().clone();
-                let Some(heartbeat) = heartbeat.filter(|_| !gate.is_closed()) else { continue };
+                let Some(heartbeat) = heartbeat else { continue };
+                if gate.is_closed() {
+                    continue;
+                }
                 injector.submit_once(heartbeat.into())
             }
-            delayed = injector.next_delayed() => Some(delayed).filter(|_| !gate.is_closed()),
+            delayed = injector.next_delayed() => {
+                if gate.is_closed() {
+                    continue;
+                }
+                Some(delayed)
+            }
             // The peer never writes to this connection, so close it on any input or EOF.
             _ = reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES) => return,
         };
-        if let Some(frame) = frame
-            && write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.is_err()
-        {
+        let Some(frame) = frame else { continue };
+        if write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.is_err() {
             return;
         }
     }

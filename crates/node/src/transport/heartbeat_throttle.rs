@@ -1,4 +1,6 @@
 //! Limits the heartbeats of a muted node, on the real network and in the simulator.
+//!
+//! A leader without a quorum *mutes* itself: it sends so few heartbeats that the other nodes elect a new leader.
 
 use std::time::Duration;
 

@@ -1,18 +1,31 @@
 //! Detects this machine's LAN addresses.
+//!
+//! A machine often has several addresses: on Ethernet or Wi-Fi, on VPN tunnels, and on bridges to its containers or
+//! virtual machines. This module uses the kind of interface and the default route to guess which of them other
+//! computers can reach.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use if_addrs::IfOperStatus;
 use image_cloud_base::platform::net::{DefaultRoute, INTERNET_ADDRESS, default_route, route_source};
 use image_cloud_base::protocol::pasted_code::MAX_NODES;
 
+/// How the names of Wi-Fi and Ethernet interfaces start.
+const PHYSICAL_NAME_PREFIXES: [&str; 3] = ["wl", "en", "eth"];
+
 struct NetworkInterface {
     name: String,
     /// Whether it is a shared network, like Ethernet or Wi-Fi, instead of a tunnel.
     is_shared: bool,
-    /// A port without a cable keeps its static address and its routes.
+    /// Whether it is a port without a cable. Such a port still has its static address and its routes.
     is_unplugged: bool,
     addresses: Vec<IpAddr>,
+}
+
+impl NetworkInterface {
+    fn can_send_from(&self, source: &IpAddr) -> bool {
+        !self.is_unplugged && self.addresses.contains(source)
+    }
 }
 
 /// Returns this machine's private IPv4 addresses on the LAN. Empty if it is not on one.
@@ -30,7 +43,7 @@ fn interfaces() -> Vec<NetworkInterface> {
             // Windows also lists disconnected adapters, whose addresses cannot be used.
             _ => continue,
         };
-        // Windows does not flag Wintun adapters as tunnels.
+        // Windows does not flag Wintun adapters as point-to-point, so a missing MAC address also indicates a tunnel.
         let is_shared = !entry.is_p2p && entry.mac_addr.is_some_and(|address| !address.is_zero());
         match interfaces.iter_mut().find(|known| known.name == entry.name) {
             Some(known) => known.addresses.push(entry.ip()),
@@ -43,7 +56,8 @@ fn interfaces() -> Vec<NetworkInterface> {
     interfaces
 }
 
-/// An IPv4 address of this machine. The order of the fields sorts the likeliest ones first.
+/// An IPv4 address of this machine. Candidates sort by the fields in order, with `false` before `true`, which puts the
+/// address that other computers most likely reach first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     link: LinkKind,
@@ -52,6 +66,7 @@ struct Candidate {
     address: IpAddr,
 }
 
+/// What an address is connected to, from most to least preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LinkKind {
     Physical,
@@ -68,32 +83,45 @@ impl LinkKind {
     }
 }
 
-fn rank(interfaces: Vec<NetworkInterface>, default: Option<IpAddr>) -> Vec<Candidate> {
+/// Returns the IPv4 addresses, likeliest first. `default_source` is the source address of traffic to the internet.
+fn rank(interfaces: Vec<NetworkInterface>, default_source: Option<IpAddr>) -> Vec<Candidate> {
     let mut ranked = Vec::new();
-    for NetworkInterface { name, is_shared, is_unplugged, addresses } in interfaces {
-        for address in addresses.into_iter().filter(|address| !address.is_loopback()) {
+    for interface in interfaces {
+        for &address in &interface.addresses {
             let IpAddr::V4(ip) = address else { continue };
-            let lacks_default_route = Some(address) != default;
-            // The address of a bridge ends in .1, but so does that of a hotspot's host.
-            let is_bridge = ip.octets()[3] == 1
-                && lacks_default_route
-                && !["wl", "en", "eth"].iter().any(|prefix| name.starts_with(prefix));
-            let link = if is_unplugged {
+            if ip.is_loopback() {
+                continue;
+            }
+            let lacks_default_route = Some(address) != default_source;
+            let is_bridge = lacks_default_route && looks_like_bridge(&interface.name, ip);
+            let link = if interface.is_unplugged {
                 LinkKind::Unplugged
-            } else if !is_shared {
+            } else if !interface.is_shared {
                 LinkKind::Tunnel
             } else if is_bridge || ip.is_link_local() {
                 LinkKind::Internal
             } else {
                 LinkKind::Physical
             };
-            // Mesh VPNs use the shared address space of RFC 6598.
-            let is_public = !ip.is_private() && !ip.is_link_local() && !matches!(ip.octets(), [100, 64..128, ..]);
-            ranked.push(Candidate { link, is_public, lacks_default_route, address });
+            ranked.push(Candidate { link, is_public: is_public(ip), lacks_default_route, address });
         }
     }
     ranked.sort();
     ranked
+}
+
+/// Guesses whether an interface is a bridge, whose address usually ends in .1. A machine that hosts a hotspot also has
+/// such an address, but on a physical interface.
+fn looks_like_bridge(interface_name: &str, ip: Ipv4Addr) -> bool {
+    let ends_in_one = ip.octets()[3] == 1;
+    let is_physical = PHYSICAL_NAME_PREFIXES.iter().any(|prefix| interface_name.starts_with(prefix));
+    ends_in_one && !is_physical
+}
+
+fn is_public(ip: Ipv4Addr) -> bool {
+    // Mesh VPNs use 100.64.0.0/10, the shared address space of RFC 6598.
+    let is_shared_address_space = matches!(ip.octets(), [100, 64..128, ..]);
+    !ip.is_private() && !ip.is_link_local() && !is_shared_address_space
 }
 
 /// Returns the addresses at which other computers may reach this machine, likeliest first. Public ones are included
@@ -104,20 +132,35 @@ pub fn plausible_addresses() -> Vec<IpAddr> {
 
 fn select_plausible(ranked: &[Candidate]) -> Vec<IpAddr> {
     let has_private = ranked.iter().any(|candidate| !candidate.is_public && candidate.link.reaches_other_computers());
-    let allowed = ranked.iter().filter(|candidate| !(has_private && candidate.is_public));
-    allowed.map(|candidate| candidate.address).take(MAX_NODES).collect()
+    let mut addresses = Vec::new();
+    for candidate in ranked {
+        if has_private && candidate.is_public {
+            continue;
+        }
+        addresses.push(candidate.address);
+    }
+    // A join code holds at most this many addresses.
+    addresses.truncate(MAX_NODES);
+    addresses
 }
 
 /// Returns the address at which other computers, such as `peers`, most likely reach this machine. `None` if it is
 /// offline.
 pub fn address_toward(peers: &[IpAddr]) -> Option<IpAddr> {
-    let default = route_source(INTERNET_ADDRESS);
-    let mut sources = peers.iter().filter_map(|peer| route_source(*peer));
-    let direct = sources.find(|source| Some(*source) != default && !source.is_loopback());
-    direct.or_else(|| select_likeliest(&rank(interfaces(), default))).or(default)
+    let default_source = route_source(INTERNET_ADDRESS);
+    // Prefer the address of an interface that has its own route to one of the peers.
+    for peer in peers {
+        let Some(source) = route_source(*peer) else { continue };
+        if Some(source) != default_source && !source.is_loopback() {
+            return Some(source);
+        }
+    }
+    let ranked = rank(interfaces(), default_source);
+    select_likeliest(&ranked).or(default_source)
 }
 
-/// A public address is used only if the computer's own traffic leaves there, or is routed to an unplugged port.
+/// Returns the first address that other computers can reach. A public address qualifies only if it has the default
+/// route, or if the default route leads to an unplugged port.
 fn select_likeliest(ranked: &[Candidate]) -> Option<IpAddr> {
     let default = ranked.iter().find(|candidate| !candidate.lacks_default_route);
     let is_default_unplugged = default.is_some_and(|candidate| candidate.link == LinkKind::Unplugged);
@@ -136,7 +179,7 @@ fn select_likeliest(ranked: &[Candidate]) -> Option<IpAddr> {
 
 /// Selects the private addresses of interfaces with a default route, because a home router is on the LAN. This excludes
 /// container, VM and tunnel interfaces. If there is no default route, all interfaces are considered. If only
-/// unplugged ports have one, all shared networks are.
+/// unplugged ports have one, all shared networks are considered.
 fn select_lan_addresses(mut interfaces: Vec<NetworkInterface>, route: &DefaultRoute) -> Vec<IpAddr> {
     match route {
         DefaultRoute::Interfaces(names) if names.is_empty() => {}
@@ -151,14 +194,15 @@ fn select_lan_addresses(mut interfaces: Vec<NetworkInterface>, route: &DefaultRo
         }
         DefaultRoute::Source(source) => {
             interfaces.retain(|interface| interface.is_shared);
-            let has_route = |interface: &NetworkInterface| {
-                !interface.is_unplugged && source.is_some_and(|ip| interface.addresses.contains(&ip))
-            };
-            if interfaces.iter().any(has_route) {
-                interfaces.retain(has_route);
+            if let Some(source) = source
+                && interfaces.iter().any(|interface| interface.can_send_from(source))
+            {
+                interfaces.retain(|interface| interface.can_send_from(source));
             }
         }
     }
+
+    // Unplugged ports come last. Otherwise, the order is by name.
     interfaces.sort_by(|a, b| (a.is_unplugged, &a.name).cmp(&(b.is_unplugged, &b.name)));
     let is_private = |address: &IpAddr| matches!(address, IpAddr::V4(address) if address.is_private());
     interfaces.into_iter().flat_map(|interface| interface.addresses).filter(is_private).collect()

@@ -1,10 +1,15 @@
 //! The server side of the node protocol. A peer must authenticate before a deadline, or its connection is closed with a
 //! single log line.
+//!
+//! A connection has three phases. TLS identifies the peer's node. The peer then sends a *preamble* with the cluster
+//! version and a *hello* with its identity and the connection's purpose, which this node accepts or rejects. After
+//! that, each frame is passed to the [`PeerMessageHandler`].
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -15,6 +20,7 @@ use futures::stream::FuturesUnordered;
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::extended_frame::{ExtendedFrame, LaterFrame};
@@ -44,7 +50,7 @@ use crate::transport::log_position::LogPositionSource;
 use crate::transport::peer_addresses::is_own_network_address;
 use crate::transport::peer_pauses::PeerPauses;
 use crate::transport::rate_limited_log::WarningLimiter;
-use crate::transport::tls::{AuthenticatedStream, NodeTlsConfig, PeerTlsStream};
+use crate::transport::tls::{AuthenticatedStream, NodeTlsConfig, PeerTlsStream, TlsHandshakeError};
 use crate::transport::{FORWARDED_REQUESTS, FailureGate, OwnMembershipStatus};
 
 /// Maximum number of requests handled concurrently per connection. Further requests stay in the socket buffer.
@@ -185,6 +191,7 @@ pub async fn serve<I: PeerMessageHandler>(
     let mut tasks = tokio::task::JoinSet::new();
     for connection_id in 0.. {
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
+        // Remove the finished tasks from the set.
         while tasks.try_join_next().is_some() {}
         match socket.accept().await {
             Ok((stream, remote_addr)) => {
@@ -205,19 +212,20 @@ pub async fn serve<I: PeerMessageHandler>(
 
 impl<I: PeerMessageHandler> PeerListener<I> {
     async fn handle_connection(&self, stream: TcpStream, remote_addr: SocketAddr, connection_id: u64) {
-        let local_id = self.config.me.node;
         if stream.set_nodelay(true).is_err() {
             return;
         }
         if self.gate.is_closed() {
             // During a simulated failure, accept the connection but never respond.
-            return ignore_until(FrameReader::new(stream).discard(), self.gate.wait_until_open()).await;
+            ignore_until(FrameReader::new(stream).discard(), self.gate.wait_until_open()).await;
+            return;
         }
+
         let start = time::now();
         // Must be read before the TLS handshake: see `AckedLogPositions::check_stale_data`.
         let confirmed = self.config.logs.confirmed().await;
         let Some(AuthenticatedStream { stream, node }) = self.authenticate(stream, remote_addr).await else { return };
-        // The peer sends no request before it has the response to its hello.
+        // The peer sends requests only after the handshake, so none on this connection can be older than this moment.
         let opened = self.peer_pauses.observe(node).fresh_arrival();
         let (reader, mut writer) = tokio::io::split(stream);
         let mut reader = FrameReader::new(reader);
@@ -226,13 +234,16 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             Ok(None) => return,
             // Over a cut link, the peer must not see anything, not even the connection closing.
             Err(reason) if self.gate.is_closed() || matches!(reason, ConnectionCloseReason::LinkCut(_)) => {
-                return ignore_until(reader.discard(), self.faults.wait_until_healed(&self.gate, node)).await;
+                ignore_until(reader.discard(), self.faults.wait_until_healed(&self.gate, node)).await;
+                return;
             }
             Err(reason) => {
+                let local_id = self.config.me.node;
                 self.peer_warnings.warn_closed(local_id, remote_addr, reason.to_string(), "a connection", &reason);
                 return;
             }
         };
+
         self.handler.connected(hello.member, remote_addr.ip().to_canonical());
         let key = (hello.member, hello.purpose);
         let (close_tx, close_rx) = oneshot::channel();
@@ -242,6 +253,24 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             _ = close_rx => Ok(()),
             () = self.wait_for_eviction(&hello) => Err(ConnectionCloseReason::Evicted),
         };
+        self.log_disconnect(&hello, remote_addr, result);
+
+        let is_latest = self.release_slot(key, connection_id);
+        // In a real partition, this node would not see the connection close either.
+        let is_isolated = self.gate.is_closed() || self.faults.is_cut(hello.member.node);
+        if hello.purpose == PeerTrafficClass::Heartbeat && is_latest && !is_isolated {
+            self.handler.closed(hello.member);
+        }
+    }
+
+    /// Logs the end of an established connection. Anything but an ordinary disconnect is a warning.
+    fn log_disconnect(
+        &self,
+        hello: &PeerHandshakeRequest,
+        remote_addr: SocketAddr,
+        result: Result<(), ConnectionCloseReason>,
+    ) {
+        let local_id = self.config.me.node;
         match result {
             Ok(()) | Err(ConnectionCloseReason::Wire(PeerProtocolError::Io(_) | PeerProtocolError::Truncated)) => {
                 verbose!("node {local_id}: the {} connection of node {} ended", hello.purpose, hello.member);
@@ -256,12 +285,6 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                     &reason,
                 );
             }
-        }
-        let is_latest = self.release_slot(key, connection_id);
-        // In a real partition, this node would not see the connection close either.
-        let is_isolated = self.gate.is_closed() || self.faults.is_cut(hello.member.node);
-        if hello.purpose == PeerTrafficClass::Heartbeat && is_latest && !is_isolated {
-            self.handler.closed(hello.member);
         }
     }
 
@@ -283,40 +306,31 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     /// Performs the TLS handshake. Returns `None` if the peer is rejected, which is logged, or disconnects without
     /// sending data, as probes do.
     async fn authenticate(&self, stream: TcpStream, remote_addr: SocketAddr) -> Option<AuthenticatedStream> {
-        let (timeout, local_id) = (self.config.greeting_timeout, self.config.me.node);
+        let timeout = self.config.greeting_timeout;
         match tokio::time::timeout(timeout, self.config.tls.accept(stream)).await {
-            Ok(Ok(accepted)) => return accepted,
-            // A node that looks for a peer on its own computer may find itself. The dialing side logs any real fault.
-            Ok(Err(rejected))
-                if is_own_network_address(remote_addr.ip())
-                    || (remote_addr.ip().is_loopback() && rejected.why.is_unknown_to_peer()) =>
-            {
-                rejected.close_gracefully(WRITE_TIMEOUT).await;
-            }
+            Ok(Ok(accepted)) => accepted,
             Ok(Err(rejected)) => {
-                self.unauthenticated_warnings.warn_closed(
-                    local_id,
-                    remote_addr,
-                    rejected.why.kind(),
-                    "a connection",
-                    &rejected.why,
-                );
+                if !may_be_local_search(remote_addr.ip(), &rejected.why) {
+                    self.warn_unauthenticated(remote_addr, rejected.why.kind(), &rejected.why);
+                }
                 rejected.close_gracefully(WRITE_TIMEOUT).await;
+                None
             }
-            Err(_) => self.unauthenticated_warnings.warn_closed(
-                local_id,
-                remote_addr,
-                "mute".to_owned(),
-                "a connection",
-                &ConnectionCloseReason::HandshakeTimeout(timeout),
-            ),
+            Err(_) => {
+                let reason = ConnectionCloseReason::HandshakeTimeout(timeout);
+                self.warn_unauthenticated(remote_addr, "mute".to_owned(), &reason);
+                None
+            }
         }
-        None
     }
 
-    /// Reads the preamble and hello, and responds with a preamble and welcome. Returns `None` if the peer disconnects
-    /// without sending data or uses an older cluster version. In the latter case it is sent the current version and
-    /// redials if it supports it.
+    /// Logs a failed TLS handshake. `kind` is not logged, but identifies repeats of the same warning.
+    fn warn_unauthenticated(&self, remote_addr: SocketAddr, kind: String, reason: &dyn Display) {
+        self.unauthenticated_warnings.warn_closed(self.config.me.node, remote_addr, kind, "a connection", reason);
+    }
+
+    /// Reads the hello, and responds by accepting or rejecting the peer. Returns the hello of an accepted peer, or
+    /// `None` if the connection should be closed without a warning.
     async fn handshake(
         &self,
         certified_id: NodeId,
@@ -327,48 +341,33 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     ) -> Result<Option<PeerHandshakeRequest>, ConnectionCloseReason> {
         let timeout = self.config.greeting_timeout;
         let cluster_version = self.config.logs.level();
-        let hello = async {
-            let Some(version) = reader.preamble().await? else { return Ok(None) };
-            if (cluster_version..=max_supported_version()).contains(&version) {
-                return Ok(reader
-                    .message::<PeerHandshakeRequest>(MAX_HANDSHAKE_BYTES)
-                    .await?
-                    .map(|hello| (version, hello)));
-            }
-            write_with_timeout(writer, &peer_frame::preamble(cluster_version), WRITE_TIMEOUT).await?;
-            if version < cluster_version {
-                Ok(None)
-            } else {
-                Err(VersionMismatchError::TooOldHere { cluster: version }.into())
-            }
-        };
         let remaining = timeout.saturating_sub(time::now().since(start));
-        let hello: Result<_, PeerProtocolError> = tokio::time::timeout(remaining, hello)
-            .await
-            .map_err(|_| ConnectionCloseReason::HandshakeTimeout(timeout))?;
-        let Some((version, hello)) = hello? else { return Ok(None) };
+        let Ok(received) = tokio::time::timeout(remaining, read_hello(reader, writer, cluster_version)).await else {
+            return Err(ConnectionCloseReason::HandshakeTimeout(timeout));
+        };
+        let Some((version, hello)) = received? else { return Ok(None) };
 
         if self.faults.is_cut(hello.member.node) {
             return Err(ConnectionCloseReason::LinkCut(hello.member.node));
         }
         let rejection = self.check_admission(&hello, certified_id, confirmed);
-        let last_log = async { self.config.logs.end().await.1 };
-        let welcome = match &rejection {
-            None => PeerHandshakeResponse::Accepted(HandshakeNodeStatus {
-                member: self.config.me,
-                place: self.config.place.clone(),
-                last_log: tokio::time::timeout(timeout, last_log)
-                    .await
-                    .map_err(|_| ConnectionCloseReason::RaftStalled(timeout))?,
-            }),
+        let verdict = match &rejection {
+            None => {
+                let Ok((_, last_log)) = tokio::time::timeout(timeout, self.config.logs.end()).await else {
+                    return Err(ConnectionCloseReason::RaftStalled(timeout));
+                };
+                let status = HandshakeNodeStatus { member: self.config.me, place: self.config.place.clone(), last_log };
+                PeerHandshakeResponse::Accepted(status)
+            }
             Some(rejection) => PeerHandshakeResponse::Refused(rejection.clone()),
         };
         let mut response = peer_frame::preamble(version).to_vec();
-        response.extend(encode_frame(&welcome).map_err(PeerProtocolError::from)?);
+        response.extend(encode_frame(&verdict).map_err(PeerProtocolError::from)?);
         write_with_timeout(writer, &response, WRITE_TIMEOUT).await.map_err(PeerProtocolError::from)?;
+
         match rejection {
             None => Ok(Some(hello)),
-            // A node that has moved checks its own addresses.
+            // A node that has moved dials its own addresses to check them, so reaching itself is no error.
             Some(HandshakeRejection::SameNode { .. }) if hello.purpose == PeerTrafficClass::Admission => Ok(None),
             Some(rejection) => Err(ConnectionCloseReason::Rejected(rejection)),
         }
@@ -389,17 +388,24 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     /// Resolves when the peer must be disconnected, either because it was removed or because this node's data is stale.
     /// A removed peer is notified when its next handshake is rejected.
     async fn wait_for_eviction(&self, hello: &PeerHandshakeRequest) {
-        let (mut membership, mut own_status) = (self.config.membership.clone(), self.config.own_status.clone());
+        let mut membership = self.config.membership.clone();
+        let mut own_status = self.config.own_status.clone();
         let removed = membership.wait_for(|membership| should_disconnect(membership, hello));
         let stale_data = own_status.wait_for(|status| status.stale_data().is_some());
-        // A closed channel must not evict the peer by itself, because Raft stops on a node with stale data.
-        let is_evicted = tokio::select! { Ok(_) = removed => true, Ok(_) = stale_data => true, else => false };
+        // A wait fails if its channel closes, which is no reason to evict the peer. The other wait then continues: on a
+        // node with stale data, Raft stops and the membership channel closes.
+        let is_evicted = tokio::select! {
+            Ok(_) = removed => true,
+            Ok(_) = stale_data => true,
+            else => false,
+        };
         if !is_evicted {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Handles frames until the peer closes the connection.
+    /// Handles frames until the peer closes the connection. `opened` marks the start of the connection, to detect a
+    /// later pause of either node (see `peer_pauses.rs`).
     async fn serve_frames(
         &self,
         hello: &PeerHandshakeRequest,
@@ -414,17 +420,21 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         // that the peer retries.
         let mut has_dropped_frames = false;
         loop {
-            let frame = tokio::select! {
-                frame = reader.message_with(MAX_MESSAGE_BYTES, ExtendedFrame::decode), if responses.len() < MAX_CONCURRENT_REQUESTS => {
+            let has_capacity = responses.len() < MAX_CONCURRENT_REQUESTS;
+            let outgoing = tokio::select! {
+                frame = reader.message_with(MAX_MESSAGE_BYTES, ExtendedFrame::decode), if has_capacity => {
                     let Some(frame) = frame? else { return Ok(()) };
                     if self.gate.is_closed() || self.faults.is_inbound_cut(peer) {
-                        has_dropped_frames |= is_request(&frame);
+                        if is_request(&frame) {
+                            has_dropped_frames = true;
+                        }
                         continue;
                     }
                     let arrival = pause::observe().fresh_arrival();
                     let is_stale = self.peer_pauses.observe(peer).is_stale(opened);
                     if is_stale && hello.purpose == FORWARDED_REQUESTS {
-                        // If the request is recent after all, the follower repeats it on a new connection.
+                        // The request may have waited through a pause, so close the connection without executing it.
+                        // If it is in fact recent, the follower repeats it on a new connection.
                         return Ok(());
                     }
                     if let Some(request) = self.dispatch(hello, frame)? {
@@ -434,12 +444,17 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 }
                 () = self.faults.wait_until_healed(&self.gate, peer), if has_dropped_frames => return Ok(()),
                 Some(response) = responses.next() => {
-                    has_dropped_frames |= self.gate.is_closed() || self.faults.is_outbound_cut(peer);
-                    injector.submit(encode_frame(&response).map_err(PeerProtocolError::from)?)
+                    if self.gate.is_closed() || self.faults.is_outbound_cut(peer) {
+                        has_dropped_frames = true;
+                    }
+                    let frame = encode_frame(&response).map_err(PeerProtocolError::from)?;
+                    injector.submit(frame)
                 }
                 delayed = injector.next_delayed() => Some(delayed),
             };
-            if let Some(frame) = frame.filter(|_| !self.gate.is_closed()) {
+            if let Some(frame) = outgoing
+                && !self.gate.is_closed()
+            {
                 write_with_timeout(&mut writer, &frame, WRITE_TIMEOUT).await.map_err(PeerProtocolError::from)?;
             }
         }
@@ -452,50 +467,52 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         frame: ExtendedFrame,
     ) -> Result<Option<InboundPeerRequest>, ConnectionCloseReason> {
         let purpose = hello.purpose;
-        let verified = |heartbeat: Heartbeat| match purpose {
-            PeerTrafficClass::Heartbeat if heartbeat.member == hello.member => Ok(heartbeat),
-            PeerTrafficClass::Heartbeat => {
-                Err(ConnectionCloseReason::IdentityMismatch { claimed: heartbeat.member, authenticated: hello.member })
-            }
-            _ => Err(ConnectionCloseReason::UnexpectedFrame { frame_type: "heartbeat", purpose }),
-        };
+        // `Later` holds the frame types that were added to the protocol after those in `PeerWireFrame`.
         let frame = match frame {
             ExtendedFrame::Released(frame) => frame,
             ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat, report, acks)) => {
-                self.handler.heartbeat_with_acks(verified(heartbeat)?, report, acks);
+                check_heartbeat(hello, &heartbeat)?;
+                self.handler.heartbeat_with_acks(heartbeat, report, acks);
                 return Ok(None);
             }
             ExtendedFrame::Later(LaterFrame::SparseHeartbeat(heartbeat, report, acks, interval)) => {
-                self.handler.sparse_heartbeat(verified(heartbeat)?, report, acks, interval);
+                check_heartbeat(hello, &heartbeat)?;
+                self.handler.sparse_heartbeat(heartbeat, report, acks, interval);
                 return Ok(None);
             }
         };
-        match (purpose, frame) {
-            (_, PeerWireFrame::Heartbeat(heartbeat)) => {
-                self.handler.heartbeat(verified(heartbeat)?);
+
+        // Each type of frame is allowed only on a connection with the matching purpose.
+        match frame {
+            PeerWireFrame::Heartbeat(heartbeat) => {
+                check_heartbeat(hello, &heartbeat)?;
+                self.handler.heartbeat(heartbeat);
                 Ok(None)
             }
-            (_, PeerWireFrame::HeartbeatWithLoad(heartbeat, report)) => {
-                self.handler.heartbeat_with_load(verified(heartbeat)?, report);
+            PeerWireFrame::HeartbeatWithLoad(heartbeat, report) => {
+                check_heartbeat(hello, &heartbeat)?;
+                self.handler.heartbeat_with_load(heartbeat, report);
                 Ok(None)
             }
-            (PeerTrafficClass::Control, PeerWireFrame::Election(message)) => {
+            PeerWireFrame::Election(message) if purpose == PeerTrafficClass::Control => {
                 self.handler.election(hello.member, message);
                 Ok(None)
             }
-            (PeerTrafficClass::Control, PeerWireFrame::StateSync { id, request }) => {
+            PeerWireFrame::StateSync { id, request } if purpose == PeerTrafficClass::Control => {
                 Ok(Some(InboundPeerRequest::StateSync { id, request }))
             }
-            (PeerTrafficClass::Control, PeerWireFrame::Change { id, request }) => {
+            PeerWireFrame::Change { id, request } if purpose == PeerTrafficClass::Control => {
                 Ok(Some(InboundPeerRequest::MembershipChange { id, request: request.0 }))
             }
-            (PeerTrafficClass::Raft(_), PeerWireFrame::Raft { id, request }) => {
+            PeerWireFrame::Raft { id, request } if matches!(purpose, PeerTrafficClass::Raft(_)) => {
                 Ok(Some(InboundPeerRequest::Raft { id, request: request.0 }))
             }
-            (PeerTrafficClass::Kept | PeerTrafficClass::Pieces, PeerWireFrame::Kept { id, request }) => {
+            PeerWireFrame::Kept { id, request }
+                if matches!(purpose, PeerTrafficClass::Kept | PeerTrafficClass::Pieces) =>
+            {
                 Ok(Some(InboundPeerRequest::Blob { id, request }))
             }
-            (_, frame) => Err(ConnectionCloseReason::UnexpectedFrame { frame_type: frame_type(&frame), purpose }),
+            frame => Err(ConnectionCloseReason::UnexpectedFrame { frame_type: frame_type(&frame), purpose }),
         }
     }
 
@@ -517,7 +534,45 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     }
 }
 
-/// Discards a connection's input until a simulated fault ends. Closing it then spares the peer its handshake timeout.
+/// Whether a failed TLS handshake may come from a node that is looking for a peer on this computer. Such a node may
+/// reach the wrong node or itself. That needs no warning, because the dialing side logs any real fault.
+fn may_be_local_search(source: IpAddr, error: &TlsHandshakeError) -> bool {
+    is_own_network_address(source) || (source.is_loopback() && error.is_unknown_to_peer())
+}
+
+/// Reads the peer's cluster version and hello. Returns `None` if the peer disconnects or uses an older version.
+async fn read_hello(
+    reader: &mut PeerFrameReader,
+    writer: &mut PeerWriteHalf,
+    cluster_version: ClusterVersion,
+) -> Result<Option<(ClusterVersion, PeerHandshakeRequest)>, PeerProtocolError> {
+    let Some(version) = reader.preamble().await? else { return Ok(None) };
+    if (cluster_version..=max_supported_version()).contains(&version) {
+        let Some(hello) = reader.message(MAX_HANDSHAKE_BYTES).await? else { return Ok(None) };
+        return Ok(Some((version, hello)));
+    }
+
+    // Send the current version. A peer that has used an older one redials if it supports the current one.
+    write_with_timeout(writer, &peer_frame::preamble(cluster_version), WRITE_TIMEOUT).await?;
+    if version < cluster_version {
+        return Ok(None);
+    }
+    Err(VersionMismatchError::TooOldHere { cluster: version }.into())
+}
+
+/// Checks that a heartbeat has arrived on the heartbeat connection of the member that it names.
+fn check_heartbeat(hello: &PeerHandshakeRequest, heartbeat: &Heartbeat) -> Result<(), ConnectionCloseReason> {
+    if hello.purpose != PeerTrafficClass::Heartbeat {
+        return Err(ConnectionCloseReason::UnexpectedFrame { frame_type: "heartbeat", purpose: hello.purpose });
+    }
+    if heartbeat.member != hello.member {
+        return Err(ConnectionCloseReason::IdentityMismatch { claimed: heartbeat.member, authenticated: hello.member });
+    }
+    Ok(())
+}
+
+/// Discards a connection's input until a simulated fault ends. The caller then closes the connection, so that the peer
+/// can redial without waiting for its handshake timeout.
 async fn ignore_until(discard: impl Future<Output = ()>, fault_ended: impl Future<Output = ()>) {
     tokio::select! {
         () = discard => {}

@@ -1,6 +1,6 @@
 //! Finds a peer whose address has changed. A peer is identified by its certificate and incarnation, so trying other
-//! addresses is safe. It is used at one of them only if it no longer responds at its current address, which keeps a copy
-//! of its data directory from taking its place.
+//! addresses is safe. This node switches to another address only if the peer no longer responds at its current one.
+//! Otherwise, a process that runs on a copy of the peer's data directory could take the peer's place.
 
 use std::time::Duration;
 
@@ -31,10 +31,12 @@ pub(crate) async fn run(dialer: PeerDialContext, peer: PeerEndpoint, gate: Failu
             () = sleep_until(now().next_multiple_of(interval)) => false,
         };
         let is_needed = has_new_source || peer.dial_error.lock().is_some();
-        // Before the first membership, only the configuration says where a node is.
-        if !is_needed || peer.incarnation.get().is_none() || gate.is_closed() || faults.is_cut(peer.node) {
+        if !is_needed || !may_search(&peer, &gate, &faults) {
             interval = MIN_SEARCH_INTERVAL;
-        } else if let Some(address) = search(&dialer, &peer).await {
+            continue;
+        }
+
+        if let Some(address) = search(&dialer, &peer).await {
             log::info!("node {}: found node {} at {address}", dialer.local_id.node, peer.node);
             peer.addresses.move_to(address);
             peer.availability.reset_backoff();
@@ -44,10 +46,18 @@ pub(crate) async fn run(dialer: PeerDialContext, peer: PeerEndpoint, gate: Failu
     }
 }
 
+/// Whether the peer is a known member, and no simulated fault separates this node from it.
+fn may_search(peer: &PeerEndpoint, gate: &FailureGate, faults: &NetworkFaults) -> bool {
+    // Before the first membership, only the configuration says where a node is.
+    let is_member = peer.incarnation.get().is_some();
+    is_member && !gate.is_closed() && !faults.is_cut(peer.node)
+}
+
 /// Returns another address at which the peer responds, unless it still responds at the current one.
 async fn search(dialer: &PeerDialContext, peer: &PeerEndpoint) -> Option<HostAndPort> {
     let mut hosts = dialer.search_hosts.lock().clone();
-    // The source of a connection within one computer is its destination, which does not reveal the peer's address.
+    // Within one computer, a connection's source address equals its destination address. It does not reveal where the
+    // peer listens, so try all plausible addresses of the computer.
     if peer.addresses.is_on_this_computer() {
         hosts.extend(spawn_blocking(plausible_addresses).await.unwrap_or_default());
     }
@@ -55,23 +65,39 @@ async fn search(dialer: &PeerDialContext, peer: &PeerEndpoint) -> Option<HostAnd
     if alternatives.is_empty() {
         return None;
     }
+
+    // Try all addresses concurrently, including the current one.
     let current = peer.addresses.current();
-    let elsewhere = select_ok(alternatives.into_iter().map(|address| try_address(dialer, peer, address).boxed()));
-    let (found, at_current) = join(elsewhere, try_address(dialer, peer, current.clone())).await;
+    let attempts = alternatives.into_iter().map(|address| try_address(dialer, peer, address).boxed());
+    let first_success = select_ok(attempts);
+    let (found, at_current) = join(first_success, try_address(dialer, peer, current.clone())).await;
     let (address, _) = found.ok()?;
-    (at_current.is_err() && peer.addresses.current() == current).then_some(address)
+    if at_current.is_ok() {
+        return None;
+    }
+    // A membership change may have set a new address during the search.
+    if peer.addresses.current() != current {
+        return None;
+    }
+    Some(address)
 }
 
 /// Returns `address` if the peer responds there.
 async fn try_address(dialer: &PeerDialContext, peer: &PeerEndpoint, address: HostAndPort) -> Result<HostAndPort, ()> {
-    let (incarnation, level) = (peer.incarnation.get().copied(), dialer.log_status.level());
-    let target = DialTarget { node: peer.node, incarnation, address: address.clone(), level };
+    let target = DialTarget {
+        node: peer.node,
+        incarnation: peer.incarnation.get().copied(),
+        address: address.clone(),
+        level: dialer.log_status.level(),
+    };
     let is_local = address.to_socket_addr().is_some_and(|address| is_own_network_address(address.ip()));
     match dialer.connect(target, PeerTrafficClass::Admission, DialTimeouts::patient(dialer.connect_timeout)).await {
-        // A peer would move to one of its other addresses, although reaching it from the same computer proves nothing.
+        // A peer on this computer must be used at the address that it advertises. If it were used at another one, it
+        // would move there (`daemon/discovery.rs`), although other computers may be unable to reach that address.
         Ok(connection) if is_local && connection.introduction.place.peer != address => Err(()),
         Ok(_) => Ok(address),
-        // The peer is there, and this node needs to receive its verdict.
+        // The peer is there, but rejects this node as removed or stale. Use the address, so that the regular
+        // connections receive that rejection and record it.
         Err(DialError::Unwelcome {
             refusal: HandshakeRejection::Removed { caller } | HandshakeRejection::OldCopy { caller, .. },
             ..

@@ -1,6 +1,9 @@
 //! The node protocol transport. This module manages outbound connections, and `listener.rs` handles inbound ones. A
 //! node has one TLS connection per peer and [`PeerTrafficClass`]. Connections needed by elections or by a new leader
 //! are opened eagerly (`dial_schedule.rs`), and the rest on first use.
+//!
+//! A node that starts over without its data is a new *incarnation* of the same node ID. A *member* is one incarnation
+//! of a node. Connections lead to members, except before the first membership, when only node IDs are known.
 
 pub mod dial;
 pub use image_cloud_base::dns;
@@ -85,7 +88,8 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 /// The connection on which a follower forwards its clients' requests to the leader.
 const FORWARDED_REQUESTS: PeerTrafficClass = PeerTrafficClass::Raft(RaftConnectionKind::Write);
 
-/// Time within which a peer's host must respond. It exceeds the default lease, the longest usable round trip.
+/// Time within which a peer's host must respond. It exceeds the leader's default lease, because a cluster cannot
+/// work with round trips longer than that anyway.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Time within which a connection must be authenticated.
@@ -98,7 +102,8 @@ pub struct TransportConfig {
     /// The configured node protocol address of every other node. Used until the first membership exists, and then as a
     /// fallback when a member is unreachable at its registered address.
     pub peers: BTreeMap<NodeId, HostAndPort>,
-    /// Timeout for a TCP connection (default: 1.5 s). With the TLS and protocol handshakes, it may take four times as long.
+    /// Timeout for a TCP connection (default: 1.5 s). With the TLS and protocol handshakes, it may take four times as
+    /// long.
     pub connect_timeout: Duration,
     /// This node's certificate, private key and trusted CA.
     pub tls: NodeTlsConfig,
@@ -141,59 +146,35 @@ struct PeerConnections {
     _tasks: JoinSet<()>,
 }
 
-impl PeerPoolState {
-    fn connect(&self, node: NodeId, incarnation: Option<Incarnation>, address: &HostAndPort) -> PeerConnections {
-        let peer = PeerEndpoint {
-            node,
-            addresses: Arc::new(PeerAddresses::new(address.clone(), self.configured_addresses.get(&node))),
-            incarnation: Arc::new(incarnation.map_or_else(OnceLock::new, OnceLock::from)),
-            dial_error: Arc::default(),
-            watchdog: Arc::default(),
-            availability: Arc::default(),
-        };
-        let connector = |purpose| PeerConnector::new(&self.dialer, &peer, purpose, self.faults.clone());
-        let (mut tasks, heartbeat) = (JoinSet::new(), watch::Sender::new(None));
-        tasks.spawn(heartbeat::run(connector(PeerTrafficClass::Heartbeat), self.gate.clone(), heartbeat.subscribe()));
-        let (watchdog, addresses, timeout) =
-            (peer.watchdog.clone(), peer.addresses.clone(), self.dialer.connect_timeout);
-        tasks.spawn(async move { watchdog.run(timeout, || probe_host(addresses.current(), timeout)).await });
-        tasks.spawn(locator::run(self.dialer.clone(), peer.clone(), self.gate.clone(), self.faults.clone()));
-        let mut queues = BTreeMap::new();
-        for purpose in RaftConnectionKind::ALL.map(PeerTrafficClass::Raft).into_iter().chain([
-            PeerTrafficClass::Control,
-            PeerTrafficClass::Kept,
-            PeerTrafficClass::Pieces,
-        ]) {
-            let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
-            spawn(rpc::run(connector(purpose), self.gate.clone(), receiver));
-            queues.insert(purpose, sender);
-        }
-        PeerConnections { peer, heartbeat, queues, _tasks: tasks }
-    }
-
-    fn peers(&self) -> RwLockReadGuard<'_, PeerConnectionTable> {
-        self.peers.read()
-    }
-}
-
 impl PeerPool {
     /// Opens the connections to the configured nodes. Spawns tasks on the current tokio runtime.
     pub fn open(config: &TransportConfig, gate: FailureGate, faults: NetworkFaults) -> PeerPool {
-        let TransportConfig { me: local_id, connect_timeout, .. } = *config;
-        let (tls, log_status) = (config.tls.clone(), config.logs.clone());
-        let (registry, search_hosts) = (PeerRegistry::new(local_id), Arc::default());
-        let limits = Arc::new(DialLimits::new(config.peers.len()));
-        let dialer = PeerDialContext { local_id, connect_timeout, tls, log_status, registry, search_hosts, limits };
-        let next_id = AtomicU64::new(1);
-        let throttle = Mutex::default();
-        let peers = RwLock::default();
-        let configured_addresses = config.peers.clone();
-        let shared = PeerPoolState { gate, faults, dialer, configured_addresses, throttle, peers, next_id };
+        let dialer = PeerDialContext {
+            local_id: config.me,
+            connect_timeout: config.connect_timeout,
+            tls: config.tls.clone(),
+            log_status: config.logs.clone(),
+            registry: PeerRegistry::new(config.me),
+            search_hosts: Arc::default(),
+            limits: Arc::new(DialLimits::new(config.peers.len())),
+        };
+        let shared = PeerPoolState {
+            gate,
+            faults,
+            dialer,
+            configured_addresses: config.peers.clone(),
+            throttle: Mutex::default(),
+            peers: RwLock::default(),
+            next_id: AtomicU64::new(1),
+        };
+
         let routes = PeerRoutes::configured(config.peers.keys().copied());
-        let connections =
-            config.peers.iter().map(|(node, address)| ((*node, None), shared.connect(*node, None, address)));
-        let peers = PeerConnectionTable { routes, connections: connections.collect() };
-        *shared.peers.write() = peers;
+        let mut connections = BTreeMap::new();
+        for (&node, address) in &config.peers {
+            let entry = shared.connect(node, None, address);
+            connections.insert((node, None), entry);
+        }
+        *shared.peers.write() = PeerConnectionTable { routes, connections };
         PeerPool { shared: Arc::new(shared) }
     }
 
@@ -210,22 +191,8 @@ impl PeerPool {
             if !routes.contains(key) {
                 continue;
             }
-            let has_same_address = |entry: &PeerConnections| entry.peer.addresses.current() == addresses.peer;
-            let entry = match previous.remove(&key) {
-                Some(entry) => entry,
-                None => {
-                    // Connections opened before the first membership have no incarnation. Reuse them if they lead to
-                    // this member.
-                    let is_same_member =
-                        shared.dialer.registry.identity(member.node).is_none_or(|(last_seen, _)| last_seen == *member);
-                    let bootstrap_entry =
-                        previous.remove(&(member.node, None)).filter(|entry| is_same_member && has_same_address(entry));
-                    let adopted =
-                        bootstrap_entry.filter(|entry| entry.peer.incarnation.set(member.incarnation).is_ok());
-                    adopted.unwrap_or_else(|| shared.connect(member.node, key.1, &addresses.peer))
-                }
-            };
-            if !has_same_address(&entry) {
+            let entry = shared.reuse_or_connect(&mut previous, *member, &addresses.peer);
+            if entry.peer.addresses.current() != addresses.peer {
                 entry.peer.availability.reset_backoff();
             }
             entry.peer.addresses.register(&addresses.peer);
@@ -262,7 +229,8 @@ impl PeerPool {
     /// succeeded.
     pub fn last_dial_error(&self, node: NodeId) -> Option<String> {
         let peers = self.shared.peers();
-        peers.connections.get(&peers.key(MessageDestination::Node(node)))?.peer.dial_error.lock().clone()
+        let entry = peers.get(MessageDestination::Node(node))?;
+        entry.peer.dial_error.lock().clone()
     }
 
     /// Subscribes to the set of members that have lost their data: they were replaced by another incarnation or are
@@ -285,15 +253,16 @@ impl PeerPool {
     /// Records a heartbeat from `member`, which shows that its host is reachable.
     pub(crate) fn record_heartbeat(&self, member: MemberId) {
         let peers = self.shared.peers();
-        if let Some(entry) = peers.connections.get(&peers.key(MessageDestination::Member(member))) {
+        if let Some(entry) = peers.get(MessageDestination::Member(member)) {
             entry.peer.watchdog.record_heartbeat();
         }
     }
 
-    /// Records that `member` has connected from `source`. It is running, and is looked for there if it has moved.
+    /// Records that `member` has connected from `source`. The member is evidently running, so its backoff ends. If it
+    /// has moved, the locator looks for it at `source`.
     pub(crate) fn record_source(&self, member: MemberId, source: IpAddr) {
         let peers = self.shared.peers();
-        if let Some(entry) = peers.connections.get(&peers.key(MessageDestination::Member(member))) {
+        if let Some(entry) = peers.get(MessageDestination::Member(member)) {
             entry.peer.availability.reset_backoff();
         }
         if let Some(entry) = peers.connections.get(&(member.node, Some(member.incarnation))) {
@@ -311,8 +280,8 @@ impl PeerPool {
         self.responds_within(member, address, DialTimeouts::within(self.shared.dialer.connect_timeout)).await
     }
 
-    /// Like [`PeerPool::is_at`], but waits as long as for any connection. No command may wait for this: a port that is
-    /// open but not served yet takes the whole timeout.
+    /// Like [`PeerPool::is_at`], but with the longer timeouts of a regular connection. Do not call this while a command
+    /// is waiting, because a port that is open but not served yet takes the whole timeout.
     pub(crate) async fn is_eventually_at(&self, member: MemberId, address: &HostAndPort) -> bool {
         self.responds_within(member, address, DialTimeouts::patient(self.shared.dialer.connect_timeout)).await
     }
@@ -346,6 +315,7 @@ impl PeerPool {
         acks: HeartbeatAcks,
         plan: &HeartbeatPlan,
     ) {
+        // Each of the two frames is encoded at most once, and only if a peer needs it.
         let encode = |frame| encode_heartbeat(&ExtendedFrame::Later(frame));
         let full = LazyCell::new(|| encode(LaterFrame::Heartbeat(heartbeat.clone(), report, acks.clone())));
         let sparse = LazyCell::new(|| {
@@ -362,8 +332,10 @@ impl PeerPool {
         self.send_heartbeats(|_| frame.clone());
     }
 
+    /// Sends each peer the frame that `frame_for` returns for it, if any.
     fn send_heartbeats(&self, frame_for: impl Fn(NodeId) -> Option<Bytes>) {
-        if !self.shared.throttle.lock().admit(time::now()) {
+        let may_send = self.shared.throttle.lock().admit(time::now());
+        if !may_send {
             return;
         }
         for entry in self.shared.peers().connections.values() {
@@ -403,15 +375,8 @@ impl PeerPool {
         request: StateSync,
         timeout: Duration,
     ) -> Result<StateSyncResponse, RpcError> {
-        match self
-            .call(
-                MessageDestination::Node(to),
-                PeerTrafficClass::Control,
-                |id| PeerWireFrame::StateSync { id, request },
-                timeout,
-            )
-            .await?
-        {
+        let frame = |id| PeerWireFrame::StateSync { id, request };
+        match self.call(MessageDestination::Node(to), PeerTrafficClass::Control, frame, timeout).await? {
             PeerWireFrame::StateSyncResponse { response, .. } => Ok(response),
             _ => Err(RpcError::WrongAnswer),
         }
@@ -453,6 +418,7 @@ impl PeerPool {
         request: BlobRequest,
         timeout: Duration,
     ) -> Result<BlobResponse, RpcError> {
+        // A replication request (`Take`) waits for blob chunks, so the chunks travel on a separate connection.
         let purpose =
             if matches!(request, BlobRequest::Take(_)) { PeerTrafficClass::Kept } else { PeerTrafficClass::Pieces };
         let frame = |id| PeerWireFrame::Kept { id, request };
@@ -468,29 +434,38 @@ impl PeerPool {
         let (last_seen, addresses) = self.shared.dialer.registry.identity(member.node)?;
         let peers = self.shared.peers();
         let entry = peers.connections.get(&(member.node, Some(member.incarnation)))?;
-        (last_seen == member && entry.peer.addresses.current() == addresses.peer).then_some(addresses)
+        let is_verified = last_seen == member && entry.peer.addresses.current() == addresses.peer;
+        is_verified.then_some(addresses)
     }
 
     /// Checks whether a peer's port accepts connections, without sending any data. Always times out over a cut link.
     pub async fn probe(&self, to: NodeId, timeout: Duration) -> PortProbeOutcome {
         let address = {
             let peers = self.shared.peers();
-            let key = peers.key(MessageDestination::Node(to));
-            peers.connections.get(&key).map(|entry| entry.peer.addresses.current())
+            peers.get(MessageDestination::Node(to)).map(|entry| entry.peer.addresses.current())
         };
         let Some(address) = address else { return PortProbeOutcome::NoAnswer };
-        let faults = &self.shared.faults;
+
+        let delay = self.injected_probe_delay(to, timeout);
+        tokio::time::sleep(delay).await;
+        let remaining = timeout - delay;
+        if remaining.is_zero() {
+            return PortProbeOutcome::NoAnswer;
+        }
+        probe(&address, remaining).await
+    }
+
+    /// Returns how long fault injection delays a probe. A lost probe takes the whole `timeout`.
+    fn injected_probe_delay(&self, to: NodeId, timeout: Duration) -> Duration {
         let now = time::now();
-        let delay = match faults.verdict(now, to) {
-            _ if faults.is_cut(to) => timeout,
+        let verdict = self.shared.faults.verdict(now, to);
+        if self.shared.faults.is_cut(to) {
+            return timeout;
+        }
+        match verdict {
             MessageFaultVerdict::Drop => timeout,
             MessageFaultVerdict::Late { due } => due.since(now).min(timeout),
             MessageFaultVerdict::Pass => Duration::ZERO,
-        };
-        tokio::time::sleep(delay).await;
-        match timeout - delay {
-            Duration::ZERO => PortProbeOutcome::NoAnswer,
-            remaining => probe(&address, remaining).await,
         }
     }
 
@@ -498,15 +473,16 @@ impl PeerPool {
         &self.shared.faults
     }
 
+    /// Sends a request and waits for its response. `build_frame` receives the ID that the request must carry.
     async fn call(
         &self,
         to: MessageDestination,
         purpose: PeerTrafficClass,
-        frame: impl FnOnce(u64) -> PeerWireFrame,
+        build_frame: impl FnOnce(u64) -> PeerWireFrame,
         timeout: Duration,
     ) -> Result<PeerWireFrame, RpcError> {
         let attempt = async {
-            let result = self.call_once(to, purpose, frame, timeout).await;
+            let result = self.call_once(to, purpose, build_frame, timeout).await;
             if self.shared.gate.is_closed() || self.shared.faults.is_cut(to.node()) {
                 // Behave as if the peer were unresponsive. A fast error would leak information across a cut link or to
                 // a node that is simulating a failure. A response that arrived before the cut is discarded too.
@@ -522,13 +498,13 @@ impl PeerPool {
         &self,
         to: MessageDestination,
         purpose: PeerTrafficClass,
-        frame: impl FnOnce(u64) -> PeerWireFrame,
+        build_frame: impl FnOnce(u64) -> PeerWireFrame,
         timeout: Duration,
     ) -> Result<PeerWireFrame, RpcError> {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
-        let frame = framing::encode_frame(&frame(id))?;
-        let forwarded = (purpose == FORWARDED_REQUESTS).then(crate::pause::request_arrival);
+        let frame = framing::encode_frame(&build_frame(id))?;
+        let forwarded = if purpose == FORWARDED_REQUESTS { Some(crate::pause::request_arrival()) } else { None };
         self.enqueue(to, purpose, OutgoingFrame { frame, waiter: Some((id, sender)), timeout, forwarded })?;
         match receiver.await {
             Ok(result) => result.map_err(RpcError::Unreachable),
@@ -543,9 +519,78 @@ impl PeerPool {
         outgoing: OutgoingFrame,
     ) -> Result<(), RpcError> {
         let peers = self.shared.peers();
-        let entry = peers.connections.get(&peers.key(to)).ok_or(RpcError::UnknownNode)?;
+        let entry = peers.get(to).ok_or(RpcError::UnknownNode)?;
         let queue = entry.queues.get(&purpose).ok_or(RpcError::UnknownNode)?;
         queue.try_send(outgoing).map_err(|_| RpcError::Busy)
+    }
+}
+
+impl PeerPoolState {
+    /// Starts the tasks that maintain the connections to one peer.
+    fn connect(&self, node: NodeId, incarnation: Option<Incarnation>, address: &HostAndPort) -> PeerConnections {
+        let expected_incarnation = match incarnation {
+            Some(incarnation) => OnceLock::from(incarnation),
+            None => OnceLock::new(),
+        };
+        let peer = PeerEndpoint {
+            node,
+            addresses: Arc::new(PeerAddresses::new(address.clone(), self.configured_addresses.get(&node))),
+            incarnation: Arc::new(expected_incarnation),
+            dial_error: Arc::default(),
+            watchdog: Arc::default(),
+            availability: Arc::default(),
+        };
+        let connector = |purpose| PeerConnector::new(&self.dialer, &peer, purpose, self.faults.clone());
+
+        let mut tasks = JoinSet::new();
+        let heartbeat = watch::Sender::new(None);
+        tasks.spawn(heartbeat::run(connector(PeerTrafficClass::Heartbeat), self.gate.clone(), heartbeat.subscribe()));
+
+        let watchdog = peer.watchdog.clone();
+        let addresses = peer.addresses.clone();
+        let timeout = self.dialer.connect_timeout;
+        tasks.spawn(async move { watchdog.run(timeout, || probe_host(addresses.current(), timeout)).await });
+        tasks.spawn(locator::run(self.dialer.clone(), peer.clone(), self.gate.clone(), self.faults.clone()));
+
+        let raft_purposes = RaftConnectionKind::ALL.map(PeerTrafficClass::Raft);
+        let other_purposes = [PeerTrafficClass::Control, PeerTrafficClass::Kept, PeerTrafficClass::Pieces];
+        let mut queues = BTreeMap::new();
+        for purpose in raft_purposes.into_iter().chain(other_purposes) {
+            let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
+            spawn(rpc::run(connector(purpose), self.gate.clone(), receiver));
+            queues.insert(purpose, sender);
+        }
+        PeerConnections { peer, heartbeat, queues, _tasks: tasks }
+    }
+
+    /// Returns the connections to `member`. Takes them out of `previous` if possible, and otherwise opens new ones.
+    fn reuse_or_connect(
+        &self,
+        previous: &mut BTreeMap<PeerIncarnationKey, PeerConnections>,
+        member: MemberId,
+        address: &HostAndPort,
+    ) -> PeerConnections {
+        if let Some(entry) = previous.remove(&(member.node, Some(member.incarnation))) {
+            return entry;
+        }
+
+        // Connections opened before the first membership have no incarnation. Reuse them if they lead to this member.
+        let is_same_member =
+            self.dialer.registry.identity(member.node).is_none_or(|(last_seen, _)| last_seen == member);
+        if let Some(entry) = previous.remove(&(member.node, None)) {
+            let leads_to_member = is_same_member && entry.peer.addresses.current() == *address;
+            if leads_to_member {
+                let is_adopted = entry.peer.incarnation.set(member.incarnation).is_ok();
+                if is_adopted {
+                    return entry;
+                }
+            }
+        }
+        self.connect(member.node, Some(member.incarnation), address)
+    }
+
+    fn peers(&self) -> RwLockReadGuard<'_, PeerConnectionTable> {
+        self.peers.read()
     }
 }
 
@@ -572,11 +617,12 @@ impl MessageDestination {
 }
 
 impl PeerConnectionTable {
-    /// Returns the connection key for a destination. It has no incarnation until the first membership exists.
-    fn key(&self, to: MessageDestination) -> PeerIncarnationKey {
-        match to {
+    /// Returns the connections that carry messages to a destination.
+    fn get(&self, to: MessageDestination) -> Option<&PeerConnections> {
+        let key = match to {
             MessageDestination::Node(node) => self.routes.to_node(node),
             MessageDestination::Member(member) => self.routes.to_member(member),
-        }
+        };
+        self.connections.get(&key)
     }
 }

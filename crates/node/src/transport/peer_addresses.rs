@@ -1,4 +1,4 @@
-//! What a node knows about the address of one peer.
+//! The address at which a node dials one peer, and the alternatives that `locator.rs` tries if the peer has moved.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -7,10 +7,6 @@ use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-
-pub fn is_own_network_address(host: IpAddr) -> bool {
-    !host.is_loopback() && net::is_local(host)
-}
 
 /// The address of a peer, and the others that it may have.
 #[derive(Debug)]
@@ -23,6 +19,7 @@ pub(crate) struct PeerAddresses {
     configured: Option<HostAndPort>,
     /// The source of the peer's latest connection to this node.
     source: Mutex<Option<IpAddr>>,
+    /// Wakes the locator when `source` changes.
     pub has_new_source: Notify,
 }
 
@@ -49,7 +46,8 @@ impl PeerAddresses {
 
     /// Applies the address in the membership, if it has changed.
     pub fn register(&self, address: &HostAndPort) {
-        if std::mem::replace(&mut *self.registered.lock(), address.clone()) != *address {
+        let previous = std::mem::replace(&mut *self.registered.lock(), address.clone());
+        if previous != *address {
             self.current.send_replace(address.clone());
         }
     }
@@ -60,7 +58,8 @@ impl PeerAddresses {
     }
 
     pub fn record_source(&self, source: IpAddr) {
-        if self.source.lock().replace(source) != Some(source) {
+        let previous = self.source.lock().replace(source);
+        if previous != Some(source) {
             self.has_new_source.notify_one();
         }
     }
@@ -74,11 +73,23 @@ impl PeerAddresses {
     pub fn alternatives(&self, hosts: &[IpAddr]) -> BTreeSet<HostAndPort> {
         let registered = self.registered.lock().clone();
         let source = *self.source.lock();
-        // A host name is resolved again on every connection.
-        let hosts = hosts.iter().copied().chain(source).filter(|_| matches!(registered, HostAndPort::Ip(_)));
-        let moved = hosts.map(|host| SocketAddr::new(host, registered.port()).into());
-        let mut addresses: BTreeSet<_> = moved.chain([registered.clone()]).chain(self.configured.clone()).collect();
+        let mut addresses = BTreeSet::new();
+        // A peer with a host name needs no search, because its name is resolved again on every connection.
+        if matches!(registered, HostAndPort::Ip(_)) {
+            for host in hosts.iter().copied().chain(source) {
+                addresses.insert(SocketAddr::new(host, registered.port()).into());
+            }
+        }
+        addresses.insert(registered);
+        if let Some(configured) = &self.configured {
+            addresses.insert(configured.clone());
+        }
         addresses.remove(&self.current());
         addresses
     }
+}
+
+/// Whether `host` is an address of this computer, other than a loopback address.
+pub fn is_own_network_address(host: IpAddr) -> bool {
+    !host.is_loopback() && net::is_local(host)
 }

@@ -1,7 +1,9 @@
-//! Recognizes a forwarded write that may have waited in a socket through a long pause, of the follower or of the leader.
+//! Recognizes a forwarded write that may have waited in a socket through a long pause, of the follower or of the
+//! leader.
 //!
-//! A follower cannot take back what its kernel holds when the lid closes, so the receiver decides. A running peer sends
-//! heartbeats, so a long gap between its frames means that one of the two nodes was paused, or the link was down.
+//! When a follower is suspended, e.g. because its laptop's lid is closed, its kernel may still hold a write and send it
+//! much later. The follower cannot prevent that, so the receiver must detect it. A running peer sends heartbeats, so a
+//! long gap between its frames means that one of the two nodes was paused, or that the link was down.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! Decides which incarnations a node dials, and which one gets a message, on the real network and in the simulator.
+//!
+//! A node that starts over without its data is a new *incarnation* of the same node ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +12,7 @@ pub type PeerIncarnationKey = (NodeId, Option<Incarnation>);
 
 #[derive(Debug, Default)]
 pub struct PeerRoutes {
-    /// While a node is being replaced, both of its incarnations are present.
+    /// The peers that this node dials. While a node is being replaced, both of its incarnations are present.
     dialed: BTreeSet<PeerIncarnationKey>,
     /// The incarnation that receives messages addressed only by node ID.
     by_node: BTreeMap<NodeId, Incarnation>,

@@ -1,4 +1,7 @@
 //! A persistent request/response connection to one peer, opened either eagerly or on first use.
+//!
+//! One task owns the connection. It writes the frames from a queue, and passes each response to its *waiter*: the
+//! caller that waits for the response with that request ID. If the connection is lost, all waiters receive an error.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,7 +52,7 @@ pub(crate) struct OutgoingFrame {
     pub frame: Vec<u8>,
     pub waiter: Option<(u64, ResponseSender)>,
     pub timeout: Duration,
-    /// If the frame forwards a client's request, when that arrived.
+    /// If the frame forwards a client's request, when that request arrived at this node.
     pub forwarded: Option<Arrival>,
 }
 
@@ -67,6 +70,7 @@ pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut que
         // Connections used by elections and by a new leader are opened eagerly, to keep handshakes out of the failover
         // path.
         let needs_reconnect = connection.is_none() && connector.purpose.is_preconnected();
+        // Each branch returns a reason if the connection must be closed.
         let close_reason = tokio::select! {
             _permit = connector.wait_for_turn(&gate), if needs_reconnect => {
                 if !gate.is_closed() {
@@ -76,11 +80,18 @@ pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut que
             }
             outgoing = queue.recv() => {
                 let Some(outgoing) = outgoing else { return };
-                has_dropped_frames |= outgoing.waiter.is_some() && connector.faults.is_outbound_cut(connector.peer_id);
+                let is_request = outgoing.waiter.is_some();
+                if is_request && connector.faults.is_outbound_cut(connector.peer_id) {
+                    has_dropped_frames = true;
+                }
                 send(&mut connector, &gate, &mut injector, &mut connection, &mut waiters, outgoing).await
             }
-            () = connector.faults.wait_until_healed(&gate, connector.peer_id), if has_dropped_frames => Some("messages were lost".to_owned()),
-            () = connector.wait_until_unreachable(), if connection.is_some() => Some("the peer is unreachable".to_owned()),
+            () = connector.faults.wait_until_healed(&gate, connector.peer_id), if has_dropped_frames => {
+                Some("messages were lost".to_owned())
+            }
+            () = connector.wait_until_unreachable(), if connection.is_some() => {
+                Some("the peer is unreachable".to_owned())
+            }
             delayed = injector.next_delayed() => match &mut connection {
                 Some(connection) if !gate.is_closed() => {
                     write(connection, &delayed, DELAYED_WRITE_TIMEOUT + max_transfer_time(delayed.len())).await
@@ -88,7 +99,9 @@ pub(crate) async fn run(mut connector: PeerConnector, gate: FailureGate, mut que
                 _ => None,
             },
             response = read_response(&mut connection) => {
-                has_dropped_frames |= gate.is_closed() || connector.faults.is_inbound_cut(connector.peer_id);
+                if gate.is_closed() || connector.faults.is_inbound_cut(connector.peer_id) {
+                    has_dropped_frames = true;
+                }
                 deliver_response(&connector, &gate, &mut waiters, response)
             }
         };
@@ -127,9 +140,12 @@ async fn send(
     }
     if connector.faults.is_outbound_cut(connector.peer_id) {
         // Let the caller time out, as it would if the response were lost.
-        waiters.extend(outgoing.waiter);
+        if let Some((id, waiter)) = outgoing.waiter {
+            waiters.insert(id, waiter);
+        }
         return None;
     }
+
     if connection.is_none() {
         if !connector.may_connect() {
             fail_request(outgoing, "backing off after a failed connection attempt");
@@ -144,19 +160,31 @@ async fn send(
         }
     }
     let Some(connection) = connection else { return None };
-    // The leader recognizes a late request only on a connection from before the pause, and this one may be new.
-    if outgoing.forwarded.is_some_and(|arrival| pause::observe().has_paused_since(arrival)) {
+
+    // A request that has waited through a pause of this node must not be executed. The leader detects that only on a
+    // connection from before the pause (`peer_pauses.rs`). This connection may be newer, so the sender checks too.
+    if let Some(arrival) = outgoing.forwarded
+        && pause::observe().has_paused_since(arrival)
+    {
         fail_request(outgoing, "this node was paused before it sent the request");
         return None;
     }
-    waiters.extend(outgoing.waiter);
-    let frame = injector.submit(outgoing.frame)?;
-    write(connection, &frame, outgoing.timeout).await
+    if let Some((id, waiter)) = outgoing.waiter {
+        waiters.insert(id, waiter);
+    }
+    match injector.submit(outgoing.frame) {
+        Some(frame) => write(connection, &frame, outgoing.timeout).await,
+        // The frame was delayed or dropped, and the connection stays open.
+        None => None,
+    }
 }
 
 /// Writes a frame. Returns the reason if the connection was lost.
 async fn write(connection: &mut OutboundPeerConnection, frame: &[u8], timeout: Duration) -> Option<String> {
-    write_with_timeout(&mut connection.writer, frame, timeout).await.err().map(|error| error.to_string())
+    match write_with_timeout(&mut connection.writer, frame, timeout).await {
+        Ok(()) => None,
+        Err(error) => Some(error.to_string()),
+    }
 }
 
 fn fail_request(outgoing: OutgoingFrame, reason: &str) {
@@ -181,14 +209,17 @@ fn deliver_response(
     if connector.faults.is_inbound_cut(connector.peer_id) {
         return None;
     }
-    let (PeerWireFrame::StateSyncResponse { id, .. }
-    | PeerWireFrame::RaftResponse { id, .. }
-    | PeerWireFrame::ChangeResponse { id, .. }
-    | PeerWireFrame::KeptResponse { id, .. }) = &frame
-    else {
-        return Some("the peer sent a frame that is not a response".to_owned());
+    let id = match &frame {
+        PeerWireFrame::StateSyncResponse { id, .. }
+        | PeerWireFrame::RaftResponse { id, .. }
+        | PeerWireFrame::ChangeResponse { id, .. }
+        | PeerWireFrame::KeptResponse { id, .. } => id,
+        _ => return Some("the peer sent a frame that is not a response".to_owned()),
     };
-    if let Some(waiter) = waiters.remove(id).filter(|_| !gate.is_closed()) {
+    let waiter = waiters.remove(id);
+    if let Some(waiter) = waiter
+        && !gate.is_closed()
+    {
         let _ = waiter.send(Ok(frame));
     }
     None

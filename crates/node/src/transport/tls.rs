@@ -94,15 +94,16 @@ impl NodeTlsConfig {
         let mut roots = RootCertStore::empty();
         roots.add(credentials.authority.clone())?;
         let roots = Arc::new(roots);
+
         let to_tls_error = |error: rustls::server::VerifierBuilderError| rustls::Error::General(error.to_string());
-        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
+        let client_builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+        let server_builder = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
         let cluster: Arc<str> = credentials.cluster.as_str().into();
         let client_verifier =
-            DiagnosticCertVerifier { cluster: cluster.clone(), inner: client_verifier.build().map_err(to_tls_error)? };
+            DiagnosticCertVerifier { cluster: cluster.clone(), inner: client_builder.build().map_err(to_tls_error)? };
         let client_verifier: Arc<dyn ClientCertVerifier> = Arc::new(client_verifier);
         let server_verifier =
-            DiagnosticCertVerifier { cluster: cluster.clone(), inner: server_verifier.build().map_err(to_tls_error)? };
+            DiagnosticCertVerifier { cluster: cluster.clone(), inner: server_builder.build().map_err(to_tls_error)? };
         let chain = || vec![credentials.certificate.clone()];
 
         let server = ServerConfig::builder_with_provider(provider.clone())
@@ -114,8 +115,13 @@ impl NodeTlsConfig {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(server_verifier))
             .with_client_auth_cert(chain(), credentials.key.clone_key())?;
-        let (connector, acceptor) = (TlsConnector::from(Arc::new(client)), TlsAcceptor::from(Arc::new(server)));
-        Ok(NodeTlsConfig { cluster, state: Arc::new(RwLock::new(TlsState { connector, acceptor, client_verifier })) })
+
+        let state = TlsState {
+            connector: TlsConnector::from(Arc::new(client)),
+            acceptor: TlsAcceptor::from(Arc::new(server)),
+            client_verifier,
+        };
+        Ok(NodeTlsConfig { cluster, state: Arc::new(RwLock::new(state)) })
     }
 
     /// Replaces the node's credentials for all future connections.
@@ -152,33 +158,40 @@ impl NodeTlsConfig {
         if prefix[0] != HANDSHAKE_RECORD {
             return Err(reject(PeerTlsFailure::Plain { found: prefix.to_vec() }.into()));
         }
+
         let TlsState { acceptor, client_verifier, .. } = self.state();
-        match acceptor.accept(stream).into_fallible().await {
-            Ok(stream) => {
-                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                // A resumed session skips certificate verification, but the certificate may have expired since, so
-                // verify it here.
-                if let Some(certificate) = certificate
-                    && stream.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed)
-                {
-                    let now = UnixTime::since_unix_epoch(Duration::from_millis(unix_millis()));
-                    let result = client_verifier.verify_client_cert(certificate, &[], now);
-                    result.map_err(|error| reject(PeerTlsFailure::from(&error).into()))?;
-                }
-                match certificate.and_then(|certificate| self.node_id_from_certificate(certificate)) {
-                    Some(node) => Ok(Some(AuthenticatedStream { stream: stream.into(), node })),
-                    None => Err(reject(PeerTlsFailure::NoNode.into())),
-                }
+        let stream = match acceptor.accept(stream).into_fallible().await {
+            Ok(stream) => stream,
+            Err((error, stream)) => return Err(FailedTlsConnection { why: error.into(), stream: Some(stream) }),
+        };
+
+        let (_, session) = stream.get_ref();
+        let Some([certificate, ..]) = session.peer_certificates() else {
+            return Err(reject(PeerTlsFailure::NoNode.into()));
+        };
+        // A resumed session skips certificate verification, but the certificate may have expired since, so verify it
+        // here.
+        if session.handshake_kind() == Some(HandshakeKind::Resumed) {
+            let now = UnixTime::since_unix_epoch(Duration::from_millis(unix_millis()));
+            if let Err(error) = client_verifier.verify_client_cert(certificate, &[], now) {
+                return Err(reject(PeerTlsFailure::from(&error).into()));
             }
-            Err((error, stream)) => Err(FailedTlsConnection { why: error.into(), stream: Some(stream) }),
+        }
+        match self.node_id_from_certificate(certificate) {
+            Some(node) => Ok(Some(AuthenticatedStream { stream: stream.into(), node })),
+            None => Err(reject(PeerTlsFailure::NoNode.into())),
         }
     }
 
     /// Extracts the node ID from a certificate of this cluster.
     fn node_id_from_certificate(&self, certificate: &CertificateDer<'_>) -> Option<NodeId> {
         let certificate = EndEntityCert::try_from(certificate).ok()?;
-        let mut nodes = certificate.valid_dns_names().filter_map(parse_node_name);
-        nodes.find(|(_, cluster)| **cluster == *self.cluster).map(|(node, _)| node)
+        for (node, cluster) in certificate.valid_dns_names().filter_map(parse_node_name) {
+            if cluster == self.cluster.as_ref() {
+                return Some(node);
+            }
+        }
+        None
     }
 }
 
@@ -190,17 +203,20 @@ struct DiagnosticCertVerifier<V: ?Sized> {
 }
 
 impl<V: ?Sized> DiagnosticCertVerifier<V> {
+    /// Replaces `error` with a more specific one if the certificate belongs to another cluster or another node.
     fn refine_error(&self, certificate: &CertificateDer<'_>, error: rustls::Error) -> rustls::Error {
         let rustls::Error::InvalidCertificate(certificate_error) = &error else { return error };
         let Ok(certificate) = EndEntityCert::try_from(certificate) else { return error };
         let subject = certificate.valid_dns_names().find_map(parse_node_name);
-        let fault = match (certificate_error, subject) {
-            (CertificateError::UnknownIssuer | CertificateError::BadSignature, Some((_, peer_cluster)))
-                if *peer_cluster != *self.cluster =>
-            {
+        let fault = match certificate_error {
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+                let Some((_, peer_cluster)) = subject else { return error };
+                if peer_cluster == self.cluster.as_ref() {
+                    return error;
+                }
                 PeerTlsFailure::OtherCluster { theirs: peer_cluster.to_owned(), ours: self.cluster.as_ref().to_owned() }
             }
-            (CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }, subject) => {
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
                 PeerTlsFailure::OtherNode(subject.map(|(node, _)| node).unwrap_or_default())
             }
             _ => return error,

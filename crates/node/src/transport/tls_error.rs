@@ -108,7 +108,7 @@ pub enum TlsHandshakeError {
 }
 
 impl TlsHandshakeError {
-    /// Whether the peer rejected this node for its cluster or its ID, which the peer's own log explains.
+    /// Whether the peer rejected this node because it expected another cluster or node ID. The peer logs the details.
     pub(crate) fn is_unknown_to_peer(&self) -> bool {
         matches!(self, TlsHandshakeError::Fault(PeerTlsFailure::RefusesUs(alert)) if alert == "CertificateUnknown")
     }
@@ -125,6 +125,9 @@ impl TlsHandshakeError {
 
 impl From<io::Error> for TlsHandshakeError {
     fn from(error: io::Error) -> Self {
-        PeerTlsFailure::from_io_error(&error).map_or_else(|| TlsHandshakeError::Io(error), TlsHandshakeError::Fault)
+        match PeerTlsFailure::from_io_error(&error) {
+            Some(failure) => TlsHandshakeError::Fault(failure),
+            None => TlsHandshakeError::Io(error),
+        }
     }
 }

@@ -15,12 +15,6 @@ use tokio::sync::watch;
 use crate::transport::dial::probe;
 use crate::transport::dns::resolve;
 
-/// Probes a peer's port. Returns `None` if its name cannot be resolved, which says nothing about its host.
-pub(crate) async fn probe_host(address: HostAndPort, timeout: Duration) -> Option<PortProbeOutcome> {
-    resolve(&address).await.ok()?;
-    Some(probe(&address, timeout).await)
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct PeerWatchdog {
     /// Whether a heartbeat has arrived since the last check.
@@ -38,12 +32,17 @@ impl PeerWatchdog {
     pub async fn run<F: Future<Output = Option<PortProbeOutcome>>>(&self, interval: Duration, probe: impl Fn() -> F) {
         loop {
             tokio::time::sleep(interval).await;
+            // Each open connection subscribes through `wait_until_unreachable`.
             let has_connections = self.unreachable_at.receiver_count() > 0;
-            if self.has_heartbeat.swap(false, Ordering::Relaxed) || !has_connections {
+            let had_heartbeat = self.has_heartbeat.swap(false, Ordering::Relaxed);
+            if had_heartbeat || !has_connections {
                 continue;
             }
+
             let started_at = time::now();
-            if probe().await == Some(PortProbeOutcome::NoAnswer) && !self.has_heartbeat.load(Ordering::Relaxed) {
+            let outcome = probe().await;
+            // A heartbeat that has arrived during the probe shows that the host is reachable.
+            if outcome == Some(PortProbeOutcome::NoAnswer) && !self.has_heartbeat.load(Ordering::Relaxed) {
                 self.unreachable_at.send_replace(Some(started_at));
             }
         }
@@ -51,9 +50,16 @@ impl PeerWatchdog {
 
     /// Resolves once a probe that started after `connected_at` has gone unanswered.
     pub async fn wait_until_unreachable(&self, connected_at: MonotonicTime) {
+        let mut unanswered_probes = self.unreachable_at.subscribe();
         // The sender is part of `self`, so the channel cannot close.
-        let _ = self.unreachable_at.subscribe().wait_for(|at| at.is_some_and(|at| at > connected_at)).await;
+        let _ = unanswered_probes.wait_for(|probe| probe.is_some_and(|started_at| started_at > connected_at)).await;
     }
+}
+
+/// Probes a peer's port. Returns `None` if its name cannot be resolved, which says nothing about its host.
+pub(crate) async fn probe_host(address: HostAndPort, timeout: Duration) -> Option<PortProbeOutcome> {
+    resolve(&address).await.ok()?;
+    Some(probe(&address, timeout).await)
 }
 
 #[cfg(test)]

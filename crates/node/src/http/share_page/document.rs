@@ -31,9 +31,10 @@ pub(super) struct SharePageDocument {
 }
 
 pub(super) static DOCUMENT: LazyLock<SharePageDocument> = LazyLock::new(|| {
-    let (style, script) = (concatenate(&STYLES), concatenate(&MODULES));
-    let [style_hash, script_hash] =
-        [&style, &script].map(|text| BASE64_STANDARD.encode(digest(&SHA256, text.as_bytes())));
+    let style = concatenate(&STYLES);
+    let script = concatenate(&MODULES);
+    let style_hash = sha256_base64(&style);
+    let script_hash = sha256_base64(&script);
     SharePageDocument {
         html: TEMPLATE.replacen("{style}", &style, 1).replacen("{script}", &script, 1),
         content_security_policy: format!(
@@ -47,4 +48,8 @@ pub(super) static DOCUMENT: LazyLock<SharePageDocument> = LazyLock::new(|| {
 fn concatenate(files: &[&str]) -> String {
     let lines = files.iter().flat_map(|file| file.lines());
     lines.filter(|line| !line.starts_with("import ")).collect::<Vec<_>>().join("\n")
+}
+
+fn sha256_base64(text: &str) -> String {
+    BASE64_STANDARD.encode(digest(&SHA256, text.as_bytes()))
 }

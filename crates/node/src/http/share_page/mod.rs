@@ -62,7 +62,8 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
     server::RunningHttpServer::start(listener, None, &limits, app)
 }
 
-/// Lets the ledger reject a view that waited through a pause, and makes the proxy replace an expired connection.
+/// Records when the request arrived, so that a view that waited through a pause of this process is rejected (see
+/// [`pause`]). Also closes a connection that has outlived [`CONNECTION_TTL`], so that the proxy opens a new one.
 async fn track_connection_age(request: ServiceRequest, next: Next<BoxBody>) -> actix_web::Result<ServiceResponse> {
     let arrival = server::request_arrival(request.request());
     let mut response = pause::serve_request(arrival, next.call(request)).await?;
@@ -85,8 +86,10 @@ async fn get_page() -> HttpResponse {
     HttpResponse::Ok().content_type("text/html; charset=utf-8").body(DOCUMENT.html.as_str())
 }
 
-/// Only the page of release 0.2.0 requests these files, so the proxy also has a node that serves them. Repeating the
-/// request lets the proxy choose that node.
+/// Redirects a request for `script.js` or `style.css` to the same path.
+///
+/// Only the page of release 0.2.0 requests these files, so a node of that release must be behind the same proxy. The
+/// redirect makes the browser repeat the request, which the proxy may then send to that node.
 async fn redirect_to_older_node(request: HttpRequest) -> HttpResponse {
     HttpResponse::TemporaryRedirect().insert_header((LOCATION, request.path())).finish()
 }
@@ -96,11 +99,15 @@ async fn authenticate_link(node: &Node, request: &HttpRequest) -> Result<UserId,
     if let Some(recovery) = node.shared.until_failure_ends() {
         recovery.await;
     }
-    let credentials =
-        request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix(AUTH_SCHEME));
-    let token = credentials.and_then(|token| BASE64_STANDARD.decode(token).ok()?.try_into().ok());
-    let token = token.ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "missing or invalid share link token"))?;
-    Ok(link_id(&token))
+    parse_link_id(request).ok_or_else(|| ApiError::new(ProblemCode::BadRequest, "missing or invalid share link token"))
+}
+
+fn parse_link_id(request: &HttpRequest) -> Option<UserId> {
+    let header = request.headers().get(AUTHORIZATION)?.to_str().ok()?;
+    let encoded_token = header.strip_prefix(AUTH_SCHEME)?;
+    let token_bytes = BASE64_STANDARD.decode(encoded_token).ok()?;
+    let token = token_bytes.try_into().ok()?;
+    Some(link_id(&token))
 }
 
 #[derive(Serialize)]

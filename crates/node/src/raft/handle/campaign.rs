@@ -1,4 +1,4 @@
-//! Starts elections: bootstrap, the campaigns of a nominee, and Raft's own timer.
+//! Starts Raft elections: at bootstrap, when the load-based election has nominated this node, or by Raft's own timer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,7 +51,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             CampaignKind::Initialise => Err(ElectionCampaignError::NoMembers),
             CampaignKind::PreVote => self.campaign_with_pre_vote().await,
             CampaignKind::AgreedDeath => {
-                self.campaign_for_vacancy(vacancy.ok_or(ElectionCampaignError::NoVacancy)?).await
+                let vacancy = vacancy.ok_or(ElectionCampaignError::NoVacancy)?;
+                self.campaign_for_vacancy(vacancy).await
             }
         }
     }
@@ -60,28 +61,31 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let state = self.raft.with_raft_state(|state| *state.vote_ref());
         let vote = with_timeout::<R, _>(state).await?.map_err(|fatal| self.to_raft_error(&fatal))?;
         let latest = Term(vote.leader_id().term);
-        let other_leader = vote.is_committed() && vote.leader_id().voted_for.node != vacancy.node;
-        if latest != vacancy.term || other_leader {
+        let has_other_leader = vote.is_committed() && vote.leader_id().voted_for.node != vacancy.node;
+        if latest != vacancy.term || has_other_leader {
             return Err(ElectionCampaignError::Moved { vacancy, latest });
         }
-        // openraft rechecks the vote when it handles the request, so a concurrent new term aborts this campaign. The
-        // request has no log position: the node can campaign only with the log that it has, which the voters compare.
-        // With a position, openraft would wait for an append from the old leader, which never arrives if that leader
-        // failed right after its first heartbeat.
+
+        // openraft rechecks the vote when it handles the request, so a concurrent new term aborts this campaign.
+        //
+        // The request has no log position, because openraft would wait for the failed leader to replicate up to it.
+        // Omitting it is safe, because the voters still compare this node's log with their own.
         let request = TransferLeaderRequest::new(vote, self.me, None);
         self.set_candidacy_reason("quorum confirmed coordinator failure");
         match with_timeout::<R, _>(self.raft.handle_transfer_leader(request)).await? {
             Ok(Ok(())) => Ok(()),
-            // This node was the leader before a restart. openraft has stepped down, but the persisted vote still marks
-            // the node as leader, and in that state openraft rejects every transfer. Voters exempt their own leader from
-            // its lease, but not in a pre-vote.
+            // openraft reports a changed vote, but the term and the leader are the same, so the vacancy still exists.
             Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
                 if expected.leader_id() == actual.leader_id() =>
             {
                 if actual.leader_id().voted_for != self.me {
                     return self.campaign_with_pre_vote().await;
                 }
-                let started = with_timeout::<R, _>(self.raft.trigger().elect(false)).await?;
+                // This node was the leader before a restart. Its persisted vote still marks it as leader, and in that
+                // state openraft rejects every transfer, so start an ordinary election. Skip the pre-vote: during the
+                // lease, voters grant their own leader a vote, but not a pre-vote.
+                let pre_vote = false;
+                let started = with_timeout::<R, _>(self.raft.trigger().elect(pre_vote)).await?;
                 started.map_err(|fatal| self.to_raft_error(&fatal).into())
             }
             Ok(Err(error)) => Err(ElectionCampaignError::Refused(error.to_string())),
@@ -95,23 +99,29 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// a vote, so on a slow disk each repeated pre-vote would start a new term and discard the votes for the previous
     /// one.
     async fn campaign_with_pre_vote(&self) -> Result<(), ElectionCampaignError> {
-        // Late votes still count, but a split vote must be retried within the nominee's timeout.
+        // Wait for votes for less than an election timeout, so that a split vote is retried before the nomination of
+        // this node expires.
         let vote_timeout = Duration::from_millis(self.raft.config().election_timeout_min) * 3 / 4;
-        let awaits_votes = self.raft.with_raft_state(move |state| {
+        let query = self.raft.with_raft_state(move |state| {
             state.server_state == ServerState::Candidate
                 && state.vote_last_modified().is_some_and(|voted_at| voted_at.elapsed() < vote_timeout)
         });
-        if with_timeout::<R, _>(awaits_votes).await?.map_err(|fatal| self.to_raft_error(&fatal))? {
+        let awaits_votes = with_timeout::<R, _>(query).await?.map_err(|fatal| self.to_raft_error(&fatal))?;
+        if awaits_votes {
             return Ok(());
         }
+
         self.set_candidacy_reason("no active leader, and a quorum granted the pre-vote");
-        with_timeout::<R, _>(self.raft.trigger().elect(true)).await?.map_err(|fatal| self.to_raft_error(&fatal).into())
+        let pre_vote = true;
+        let started = with_timeout::<R, _>(self.raft.trigger().elect(pre_vote)).await?;
+        started.map_err(|fatal| self.to_raft_error(&fatal).into())
     }
 
     /// Enables or disables Raft's native elections (randomized timeouts with pre-vote).
     pub fn set_native_elections(&self, enabled: bool) {
         if enabled {
-            // Discard the reason of a request that did not lead to a candidacy.
+            // An earlier campaign may have set a reason without becoming a candidate. Discard it, so that it is not
+            // logged for an election that Raft's timer starts.
             *self.candidacy_reason.lock() = None;
         }
         self.raft.runtime_config().elect(enabled);
@@ -119,7 +129,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 }
 
 impl From<RaftTimeout> for ElectionCampaignError {
-    fn from(RaftTimeout: RaftTimeout) -> Self {
+    fn from(_: RaftTimeout) -> Self {
         ElectionCampaignError::Hung(LOCAL_RAFT_TIMEOUT)
     }
 }

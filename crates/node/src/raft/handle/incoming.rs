@@ -17,8 +17,8 @@ use super::{LastLeaderContact, RaftGroup};
 use crate::panic_injection::panic_if_requested;
 use crate::raft::forward_response::{AppliedWrite, ForwardError};
 use crate::raft::messages::{
-    AppendRange, AppendResponse, LeaderTransferRejection, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse,
-    RequestVoteRequest, SnapshotChunk,
+    AppendRange, AppendRequest, AppendResponse, LeaderTransferRejection, RaftRequestEnvelope, RaftRpcRequest,
+    RaftRpcResponse, RequestVoteRequest, SnapshotChunk,
 };
 use crate::raft::types::{Entry, Snapshot, TypeConfig, Vote, log_position};
 
@@ -33,54 +33,67 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         request: Vec<u8>,
         handle_write: impl FnOnce(LedgerWriteCommand) -> BoxFuture<'static, Result<AppliedWrite, ForwardError>>,
     ) -> Vec<u8> {
-        let response = match codec::decode::<RaftRequestEnvelope>(&request) {
-            Ok(RaftRequestEnvelope { to, from, .. }) if to != self.me => {
-                verbose!("node {}: request from node {from} is addressed to another incarnation, {to}", self.me);
-                RaftRpcResponse::Refused(format!("this is node {}, not {to}", self.me))
+        let response = match self.decode_and_admit(caller, &request) {
+            Ok(RaftRequestEnvelope { request: RaftRpcRequest::Write(write), .. }) => {
+                panic_if_requested("forwarded-write");
+                RaftRpcResponse::Written(handle_write(*write).await)
             }
-            Ok(envelope) => {
-                match admit(caller, envelope.from, request_kind(&envelope.request), self.caller_status(caller)) {
-                    Ok(()) => {
-                        let result = match envelope {
-                            RaftRequestEnvelope { request: RaftRpcRequest::Write(write), .. } => {
-                                panic_if_requested("forwarded-write");
-                                Ok(RaftRpcResponse::Written(handle_write(*write).await))
-                            }
-                            envelope => self.handle_request(envelope).await,
-                        };
-                        result.unwrap_or_else(|fatal| RaftRpcResponse::Refused(self.to_raft_error(&fatal).to_string()))
-                    }
-                    Err(reason) => {
-                        log::warn!("node {}: rejected a Raft request: {reason}", self.me);
-                        RaftRpcResponse::Refused(reason.to_string())
-                    }
-                }
-            }
-            Err(error) => RaftRpcResponse::Refused(error.to_string()),
+            Ok(envelope) => match self.handle_request(envelope).await {
+                Ok(response) => response,
+                Err(fatal) => RaftRpcResponse::Refused(self.to_raft_error(&fatal).to_string()),
+            },
+            Err(reason) => RaftRpcResponse::Refused(reason),
         };
         codec::encode(&response).unwrap_or_default()
+    }
+
+    /// Decodes a request, and checks that it is addressed to this member and that `caller` may send it. The error is
+    /// the reason for refusing the request.
+    fn decode_and_admit(&self, caller: MemberId, request: &[u8]) -> Result<RaftRequestEnvelope, String> {
+        let envelope = codec::decode::<RaftRequestEnvelope>(request).map_err(|error| error.to_string())?;
+        let RaftRequestEnvelope { to, from, .. } = envelope;
+        if to != self.me {
+            verbose!("node {}: request from node {from} is addressed to another incarnation, {to}", self.me);
+            return Err(format!("this is node {}, not {to}", self.me));
+        }
+        if let Err(reason) = admit(caller, from, request_kind(&envelope.request), self.caller_status(caller)) {
+            log::warn!("node {}: rejected a Raft request: {reason}", self.me);
+            return Err(reason.to_string());
+        }
+        Ok(envelope)
     }
 
     /// Returns whether `caller` is a member, removed or unknown. Runs on every request, so the common case only
     /// compares a few IDs and copies nothing.
     fn caller_status(&self, caller: MemberId) -> PeerMembership {
-        let is_member = {
-            let server = self.raft.server_metrics();
-            let server = server.borrow_watched();
-            let mut known =
-                server.membership_config.nodes().chain(server.committed_membership_config.nodes()).peekable();
-            known.peek().is_none() || known.any(|(member, _)| member.node == caller.node)
-        };
-        if is_member {
+        if self.counts_as_member(caller) {
             return PeerMembership::Member;
         }
-        let (mut incarnation_removed, mut node_removed) = (false, false);
+
+        // A member ID consists of a node ID and an incarnation. A removed node can be added again as a new incarnation.
+        let mut incarnation_removed = false;
+        let mut node_removed = false;
         for removed in self.machine.applied().state.removed() {
-            incarnation_removed |= removed == caller;
-            node_removed |= removed.node == caller.node;
+            if removed == caller {
+                incarnation_removed = true;
+            }
+            if removed.node == caller.node {
+                node_removed = true;
+            }
         }
         let is_removed = incarnation_removed || (node_removed && self.has_leader_other_than(caller));
         if is_removed { PeerMembership::Removed } else { PeerMembership::Unknown }
+    }
+
+    /// Whether the latest or the committed membership has the node ID of `caller`. A node that has no membership yet
+    /// treats every caller as a member.
+    fn counts_as_member(&self, caller: MemberId) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let mut members =
+            metrics.membership_config.nodes().chain(metrics.committed_membership_config.nodes()).peekable();
+        let has_no_membership = members.peek().is_none();
+        has_no_membership || members.any(|(member, _)| member.node == caller.node)
     }
 
     /// Whether this node is a leader with a quorum, or follows a leader other than `caller`. If not, `caller` may have
@@ -100,31 +113,17 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     async fn handle_request(&self, envelope: RaftRequestEnvelope) -> Result<RaftRpcResponse, Fatal<TypeConfig<R>>> {
         let from = envelope.from;
         Ok(match envelope.request {
-            RaftRpcRequest::Append(request) => {
-                // The response waits for the local disk, which must not make the leader appear unresponsive.
-                let is_from_leader = self.raft.server_metrics().borrow_watched().vote == request.vote;
-                if is_from_leader {
-                    self.record_leader_contact(from);
-                }
-                let overwritten = self.count_overwritten(&request.entries);
-                let range = AppendRange::of(&request);
-                let appended = range.to_response(self.raft.append_entries(request.into()).await.map_err(into_fatal)?);
-                if !matches!(appended, AppendResponse::HigherVote(_)) {
-                    self.record_leader_contact(from);
-                }
-                if overwritten > 0 && matches!(appended, AppendResponse::All) {
-                    self.overwritten_entries.fetch_add(overwritten, Ordering::Relaxed);
-                }
-                RaftRpcResponse::Append(appended)
-            }
+            RaftRpcRequest::Append(request) => RaftRpcResponse::Append(self.handle_append(from, request).await?),
             RaftRpcRequest::Vote(request) => {
                 self.votes().count_sent("vote_response");
                 let request = self.authorize_transfer(request).await?;
-                RaftRpcResponse::Vote(self.raft.vote(request).await.map_err(into_fatal)?.into())
+                let response = self.raft.vote(request).await.map_err(into_fatal)?;
+                RaftRpcResponse::Vote(response.into())
             }
             RaftRpcRequest::PreVote(request) => {
                 self.votes().count_sent("vote_response");
-                RaftRpcResponse::Vote(self.raft.pre_vote(request.into()).await.map_err(into_fatal)?.into())
+                let response = self.raft.pre_vote(request.into()).await.map_err(into_fatal)?;
+                RaftRpcResponse::Vote(response.into())
             }
             RaftRpcRequest::Transfer(request) => {
                 let request = self.skip_wait_if_caught_up(request.into()).await?;
@@ -149,16 +148,45 @@ impl<R: AsyncRuntime> RaftGroup<R> {
                 RaftRpcResponse::Position { term, last_log }
             }
             RaftRpcRequest::ReadIndex => {
-                let applied = self.read_barrier().await.map(|()| log_position(self.machine.applied().last).length);
-                RaftRpcResponse::ReadIndex(applied.map_err(ForwardError::from))
+                let applied_entries = match self.read_barrier().await {
+                    Ok(()) => Ok(log_position(self.machine.applied().last).length),
+                    Err(error) => Err(ForwardError::from(error)),
+                };
+                RaftRpcResponse::ReadIndex(applied_entries)
             }
         })
     }
 
-    /// Exempts a transfer's vote request from the lease of whichever leader this node follows.
+    async fn handle_append(
+        &self,
+        from: MemberId,
+        request: AppendRequest,
+    ) -> Result<AppendResponse, Fatal<TypeConfig<R>>> {
+        // Record the contact before appending too, or a slow local disk would make the leader appear unresponsive.
+        let is_from_leader = self.raft.server_metrics().borrow_watched().vote == request.vote;
+        if is_from_leader {
+            self.record_leader_contact(from);
+        }
+
+        let overwritten = self.count_overwritten(&request.entries);
+        let range = AppendRange::of(&request);
+        let appended = self.raft.append_entries(request.into()).await.map_err(into_fatal)?;
+        let response = range.to_response(appended);
+
+        if !matches!(response, AppendResponse::HigherVote(_)) {
+            self.record_leader_contact(from);
+        }
+        if overwritten > 0 && matches!(response, AppendResponse::All) {
+            self.overwritten_entries.fetch_add(overwritten, Ordering::Relaxed);
+        }
+        Ok(response)
+    }
+
+    /// Converts a vote request for openraft. If it is part of a leadership transfer, marks it as authorized by the
+    /// leader that this node follows, so that this node can vote before that leader's lease expires.
     ///
-    /// openraft would exempt it only from the lease of the leader that authorized it, to protect lease reads. Those are
-    /// not used here, and a request from before the current term is rejected anyway.
+    /// openraft requires that authorization to protect lease-based reads. Granting it is safe, because this cluster
+    /// does not use such reads, and a request from before the current term is rejected anyway.
     async fn authorize_transfer(
         &self,
         request: RequestVoteRequest,
@@ -168,11 +196,12 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         Ok(VoteRequest { leadership_transfer_from, ..request.into() })
     }
 
-    /// Returns how many local entries these would replace: all from the first one whose term is later than the log's.
+    /// Returns how many local entries an append of `entries` would replace. The first entry with a later term than the
+    /// end of the local log replaces all local entries from its index on.
     fn count_overwritten(&self, entries: &[Entry]) -> u64 {
-        let own = log_position(self.raft.data_metrics().borrow_watched().last_log);
-        let first_new = entries.iter().find(|entry| log_position(Some(entry.log_id)).term > own.term);
-        first_new.map_or(0, |entry| own.length.saturating_sub(entry.log_id.index()))
+        let log_end = log_position(self.raft.data_metrics().borrow_watched().last_log);
+        let first_new = entries.iter().find(|entry| log_position(Some(entry.log_id)).term > log_end.term);
+        first_new.map_or(0, |entry| log_end.length.saturating_sub(entry.log_id.index()))
     }
 
     /// Removes the log position from a transfer request if the local log already contains it.
@@ -184,12 +213,20 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         &self,
         request: TransferLeaderRequest<TypeConfig<R>>,
     ) -> Result<TransferLeaderRequest<TypeConfig<R>>, Fatal<TypeConfig<R>>> {
-        let (vote, expected) = (*request.from_leader(), request.last_log_id().copied());
-        let check_log = move |state: &openraft::RaftState<TypeConfig<R>>| {
-            *state.vote_ref() == vote && state.log_ids.last().copied() >= expected
-        };
-        let has_entry = *request.to_node_id() == self.me && self.raft.with_raft_state(check_log).await?;
-        Ok(if has_entry { TransferLeaderRequest::new(vote, self.me, None) } else { request })
+        if *request.to_node_id() != self.me {
+            return Ok(request);
+        }
+        let vote = *request.from_leader();
+        let required = request.last_log_id().copied();
+        let query = self.raft.with_raft_state(move |state| {
+            let has_entry = match required {
+                Some(required) => state.log_ids.last().is_some_and(|last| *last >= required),
+                None => true,
+            };
+            *state.vote_ref() == vote && has_entry
+        });
+        let is_caught_up = query.await?;
+        if is_caught_up { Ok(TransferLeaderRequest::new(vote, self.me, None)) } else { Ok(request) }
     }
 
     fn record_leader_contact(&self, leader: MemberId) {
@@ -197,6 +234,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
             Some(LastLeaderContact { leader, raft_time: TypeConfig::<R>::now(), node_time: self.now() });
     }
 
+    /// Stores a chunk of a snapshot. After the last chunk, returns the sender's vote and the complete snapshot.
     fn append_chunk(&self, chunk: SnapshotChunk) -> Result<Option<(Vote, Snapshot)>, String> {
         self.partial_snapshot.lock().append(self.now(), chunk)
     }

@@ -33,8 +33,8 @@ use crate::raft::vote_tracker::VoteTracker;
 /// Timeout for election-related calls to the local Raft instance, so that one stuck call cannot block the next round.
 pub const LOCAL_RAFT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Timeout for a peer, at any distance, to report its last log position. A leadership transfer needs this response and
-/// must still finish within its own 800 ms limit.
+/// Timeout for a peer to report its last log position, even over a slow link. A leadership transfer needs this response
+/// and must still finish within its own 800 ms limit.
 pub const PEER_RPC_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// End-to-end timeout for a write or read on any node, including waits for the leader, a quorum and a leader change.
@@ -59,6 +59,7 @@ pub struct RaftGroup<R: AsyncRuntime> {
     machine: StateMachine,
     transport: Arc<dyn RaftTransport>,
     votes: Arc<VoteTracker>,
+    /// Whether appends and heartbeats are paused. See [`RaftGroup::set_silent`].
     is_silent: Arc<AtomicBool>,
     round_trip_micros: Arc<AtomicU64>,
     replication_health: ReplicationHealth,
@@ -70,10 +71,11 @@ pub struct RaftGroup<R: AsyncRuntime> {
     read_index_batcher: ReadIndexBatcher,
     /// Why this node last asked Raft to start an election. Used only for logging.
     candidacy_reason: Arc<Mutex<Option<&'static str>>>,
+    /// Measures the log's fsyncs.
     sync_timer: Arc<StallTimer>,
     /// Tracks how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time.
     quorum_timer: Arc<StallTimer>,
-    /// The term in which that entry was proposed.
+    /// The term in which the in-flight ledger entry was proposed.
     timed_term: Arc<AtomicU64>,
     clock: fn() -> MonotonicTime,
     overwritten_entries: Arc<AtomicU64>,
@@ -127,7 +129,8 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     ) -> Result<RaftGroup<R>, RaftError> {
         let me = settings.member;
         let votes = Arc::new(VoteTracker::default());
-        let (is_silent, round_trip_micros) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
+        let is_silent = Arc::new(AtomicBool::new(false));
+        let round_trip_micros = Arc::new(AtomicU64::new(0));
         let replication_health = ReplicationHealth::default();
         let network = RaftClientFactory {
             local_id: me,
@@ -178,7 +181,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         MAX_SLOW_DISK_DELAY.min(2 * self.sync_timer.latency(self.now()))
     }
 
-    /// Returns the longest round trip to a follower, as far as the lease allows for it.
+    /// Returns the longest round trip to a follower, capped at the leader lease.
     pub(crate) fn slowest_round_trip(&self) -> Duration {
         let slowest = self.replication_health.lock().values().map(|health| health.round_trip).max();
         slowest.unwrap_or_default().min(self.lease())
@@ -207,8 +210,9 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         self.transport.as_ref()
     }
 
-    /// Pauses or resumes the leader's appends, including heartbeats. Otherwise, a leader without a quorum would prevent
-    /// the followers that it can still reach from electing a new one. Votes and queries are still served.
+    /// Pauses or resumes the leader's appends, including heartbeats. A leader without a quorum must pause them, or
+    /// it would prevent the followers that it can still reach from electing a new leader. Votes and queries are still
+    /// served.
     pub fn set_silent(&self, is_silent: bool) {
         self.is_silent.store(is_silent, Ordering::Relaxed);
     }
@@ -241,17 +245,20 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// # Errors
     /// Fails if Raft has stopped.
     pub async fn log_end(&self) -> Result<(Term, LogPosition), Fatal<TypeConfig<R>>> {
-        let read_position = |state: &openraft::RaftState<TypeConfig<R>>| {
-            (Term(state.vote_ref().leader_id().term), log_position(state.log_ids.last().copied()))
-        };
-        self.raft.with_raft_state(read_position).await
+        let query = self.raft.with_raft_state(|state| {
+            let term = Term(state.vote_ref().leader_id().term);
+            let last_log = log_position(state.log_ids.last().copied());
+            (term, last_log)
+        });
+        query.await
     }
 
     pub(crate) fn votes(&self) -> &VoteTracker {
         &self.votes
     }
 
-    /// Returns the reason for the candidacy that has just started. Raft's own timer starts any that was not requested.
+    /// Returns the reason for the candidacy that has just started. If this node set no reason, Raft's own timer
+    /// started the candidacy.
     pub(crate) fn take_candidacy_reason(&self) -> &'static str {
         self.candidacy_reason.lock().take().unwrap_or("election timeout")
     }
@@ -287,7 +294,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let Fatal::StorageError(fault) = fatal else {
             return RaftError::Stopped { node, error: fatal.to_string() };
         };
-        let error = fault.source().map_or_else(|| fault.to_string(), ToString::to_string);
+        let error = match fault.source() {
+            Some(source) => source.to_string(),
+            None => fault.to_string(),
+        };
         // openraft prefixes the OS error message with its type name.
         let error = error.strip_prefix("std::io::error::Error: ").unwrap_or(&error).to_owned();
         RaftError::Disk { node, error }

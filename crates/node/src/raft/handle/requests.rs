@@ -1,4 +1,8 @@
 //! Writes and linearizable reads on the leader.
+//!
+//! openraft accepts a write only while the leader holds its *lease*, that is, while a quorum has acknowledged a message
+//! that was sent less than [`RaftGroup::lease`] ago. On slow links, the lease expires between acknowledgments, so a
+//! rejected write renews the lease and tries again.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,8 +26,10 @@ use crate::raft::types::{RaftCommand, TypeConfig, log_position};
 /// Timeout for a quorum to confirm leadership during a read, on top of slow round trips and syncs.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval between the heartbeats of a leader whose write waits for the lease. openraft dates the lease from when a
-/// heartbeat was requested, even if it then waited for the previous one, so a round trip must be this much shorter.
+/// Interval between the heartbeats of a leader whose write waits for the lease.
+///
+/// openraft starts the lease when a heartbeat is requested, which can be up to this interval before it is sent. A round
+/// trip must therefore be shorter than the lease minus this interval.
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl<R: AsyncRuntime> RaftGroup<R> {
@@ -44,8 +50,10 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Returns the leader hint from an openraft error. Returns `None` during a leadership transfer, because the hint is
     /// then a successor that is not the leader yet.
     pub(crate) fn leader_hint(&self, error: &ForwardToLeader<TypeConfig<R>>) -> Option<MemberId> {
-        let is_known = error.reason == ForwardReason::NotLeader;
-        error.leader_id.filter(|&leader| is_known && leader != self.me)
+        if error.reason != ForwardReason::NotLeader {
+            return None;
+        }
+        error.leader_id.filter(|&leader| leader != self.me)
     }
 
     /// Appends a command on the leader and waits until it is committed and applied.
@@ -53,22 +61,24 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         self.propose_with(command, || {}).await
     }
 
-    /// Proposes a ledger entry of this size, and measures its wait. Only one may be in flight.
+    /// Proposes a ledger entry of `bytes` bytes, and measures how long it waits for a quorum (see
+    /// [`Self::quorum_wait_time`]). Only one such entry may be in flight.
     pub async fn propose_timed(&self, command: RaftCommand, bytes: usize) -> Result<AppliedCommand, ProposeError> {
         self.timed_term.store(self.term(), Ordering::Relaxed);
-        // The wait for the lease does not count, because it says nothing about the fate of entries.
-        let restart_timer = || {
-            self.quorum_timer.stop();
-            self.quorum_timer.start(self.now() + max_transfer_time(bytes));
-        };
-        let result = self.propose_with(command, restart_timer).await;
+        // Each attempt restarts the timer, because the entry is not being replicated while it waits for the lease.
+        let result = self.propose_with(command, || self.restart_quorum_timer(bytes)).await;
         self.quorum_timer.stop();
         result
     }
 
-    /// openraft rejects writes unless a quorum has acknowledged a message sent within the lease. On slow links
-    /// that holds only just after an acknowledgment, so the write waits for one. The heartbeat in flight may be too old,
-    /// which makes the wait up to two round trips long.
+    /// Restarts the timer, which counts only after the time that transferring `bytes` may take.
+    fn restart_quorum_timer(&self, bytes: usize) {
+        self.quorum_timer.stop();
+        self.quorum_timer.start(self.now() + max_transfer_time(bytes));
+    }
+
+    /// Proposes a command, and retries while the lease is expired. Renewing the lease takes up to two round trips,
+    /// because the heartbeat that is already in flight may be too old to renew it.
     async fn propose_with(
         &self,
         command: RaftCommand,
@@ -101,7 +111,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     /// Returns how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time. Zero
-    /// if there is none, or if it is left from an earlier term, whose quorum says nothing about the current one.
+    /// if there is no such entry, or if it was proposed in an earlier term.
     pub fn quorum_wait_time(&self) -> Duration {
         let is_current = self.timed_term.load(Ordering::Relaxed) == self.term();
         if is_current { self.quorum_timer.elapsed(self.now()) } else { Duration::ZERO }
@@ -111,12 +121,15 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         self.raft.server_metrics().borrow_watched().vote.leader_id().term
     }
 
-    /// Until when a write that starts now waits for the lease. This leaves time to commit, or to report that nothing was
-    /// appended.
+    /// Returns the time at which a write that starts now stops waiting for the lease. At least half of the request
+    /// timeout remains, to commit the write or to report that nothing was appended.
     pub(crate) fn lease_deadline(&self) -> R::Instant {
-        TypeConfig::<R>::now() + (2 * self.lease()).min(REQUEST_TIMEOUT / 2)
+        let max_wait = (2 * self.lease()).min(REQUEST_TIMEOUT / 2);
+        TypeConfig::<R>::now() + max_wait
     }
 
+    /// Whether a write was rejected because of an expired lease that this leader can renew. A leader whose heartbeats
+    /// are paused cannot renew it.
     pub(crate) fn lacks_only_lease(&self, rejection: &ForwardToLeader<TypeConfig<R>>) -> bool {
         rejection.reason == ForwardReason::LeaseExpired && !self.is_silent.load(Ordering::Relaxed)
     }
@@ -125,7 +138,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     pub(crate) async fn renew_lease(&self) {
         let mut metrics = self.raft.data_metrics();
         let acked_at = metrics.borrow_watched().last_quorum_acked;
-        // If Raft has stopped, the next write says so.
+        // This fails only if Raft has stopped, which the next write attempt reports.
         let _ = self.raft.trigger().heartbeat().await;
         let acknowledged = metrics.wait_until(|metrics| metrics.last_quorum_acked != acked_at);
         let _ = TypeConfig::<R>::timeout(LEASE_RENEWAL_INTERVAL, acknowledged).await;
@@ -145,7 +158,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     async fn confirm_leadership(&self) -> Result<(), ProposeError> {
-        // The read's own heartbeat follows the one in flight.
+        // Allow for two round trips, because the read's heartbeat is sent only after the one in flight returns.
         let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay() + 2 * self.slowest_round_trip();
         let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
         match TypeConfig::<R>::timeout(timeout, self.raft.ensure_linearizable(option)).await {
@@ -165,10 +178,14 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// # Errors
     /// Returns [`ProposeError::Overloaded`] if this node lags too far behind.
     pub async fn wait_until_applied(&self, entries: u64) -> Result<(), ProposeError> {
-        let last = entries.checked_sub(1);
-        // A follower does not measure round trips, so it allows for the longest that the leader can work with.
+        let last_index = entries.checked_sub(1);
+        // A follower does not measure round trips. It allows for the lease, which is the longest round trip at which a
+        // leader still accepts writes.
         let timeout = READ_INDEX_TIMEOUT + self.slow_disk_delay() + self.lease();
-        let applied = self.raft.wait(Some(timeout)).applied_index_at_least(last, "read barrier").await;
-        applied.map(drop).map_err(|_| ProposeError::Overloaded)
+        let applied = self.raft.wait(Some(timeout)).applied_index_at_least(last_index, "read barrier").await;
+        match applied {
+            Ok(_) => Ok(()),
+            Err(_) => Err(ProposeError::Overloaded),
+        }
     }
 }

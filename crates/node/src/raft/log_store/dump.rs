@@ -30,20 +30,21 @@ pub(crate) fn read_stored_vote(directory: &Path) -> io::Result<Option<Vote>> {
 /// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
 pub fn read_files(directory: &Path) -> io::Result<LogDump> {
     let segments::RecoveredLog { segments, contents } = segments::read(directory)?;
-    let load_entry = |(log_id, lookup)| {
+    let mut entries = Vec::new();
+    for (log_id, lookup) in contents.entries(0, u64::MAX, usize::MAX) {
         let payload = match lookup {
             LogPayloadLookup::InMemory(payload) => payload,
             LogPayloadLookup::OnDisk(segment_number, range) => {
-                let segment = segments.iter().find(|segment| segment.number == segment_number);
-                let segment = segment.ok_or_else(|| invalid_data(format!("segment {segment_number} not found")))?;
+                let segment = segments
+                    .iter()
+                    .find(|segment| segment.number == segment_number)
+                    .ok_or_else(|| invalid_data(format!("segment {segment_number} not found")))?;
                 let mut record = vec![0; range.len()];
                 read_exact_at(&segment.file, &mut record, range.start as u64)?;
                 read_entry(&record, &log_id)?
             }
         };
-        Ok(Entry { log_id, payload })
-    };
-    let entries = contents.entries(0, u64::MAX, usize::MAX).into_iter().map(load_entry).collect::<io::Result<_>>()?;
-    let (committed, purged) = (contents.checkpoint.committed, contents.checkpoint.purged);
-    Ok(LogDump { committed, purged, entries })
+        entries.push(Entry { log_id, payload });
+    }
+    Ok(LogDump { committed: contents.checkpoint.committed, purged: contents.checkpoint.purged, entries })
 }

@@ -35,7 +35,15 @@ const HASH_BYTES: usize = 32;
 const KEY_BYTES: usize = 32;
 const RECORD_HEADER_BYTES: usize = 9;
 
-/// Log metadata as of the start of a segment. Storing it in the header allows earlier segments to be deleted.
+// The first byte of a record says which kind of mutation it stores.
+const KIND_VOTE: u8 = 1;
+const KIND_ENTRY: u8 = 2;
+const KIND_COMMITTED: u8 = 3;
+const KIND_TRUNCATE: u8 = 4;
+const KIND_PURGE: u8 = 5;
+
+/// The checkpoint: log metadata as of the start of a segment. Storing it in the header allows earlier segments to be
+/// deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSegmentMetadata {
     /// The last vote.
@@ -87,10 +95,11 @@ impl LogFrameAuthKey {
     /// # Errors
     /// Returns `InvalidData` if the checkpoint does not fit.
     pub fn encode_header(&self, segment_number: u64, checkpoint: &LogSegmentMetadata) -> io::Result<Vec<u8>> {
-        let mut header = [&MAGIC[..], &[0; HASH_BYTES], &self.0, &segment_number.to_be_bytes()].concat();
-        let checkpoint = codec::encode(checkpoint).map_err(invalid_data)?;
-        header.extend((checkpoint.len() as u32).to_be_bytes());
-        header.extend(checkpoint);
+        let hash_placeholder = [0; HASH_BYTES];
+        let mut header = [&MAGIC[..], &hash_placeholder, &self.0, &segment_number.to_be_bytes()].concat();
+        let encoded_checkpoint = codec::encode(checkpoint).map_err(invalid_data)?;
+        header.extend((encoded_checkpoint.len() as u32).to_be_bytes());
+        header.extend(encoded_checkpoint);
         if header.len() > SEGMENT_HEADER_BYTES {
             return Err(invalid_data("checkpoint does not fit in the segment header"));
         }
@@ -109,8 +118,9 @@ impl LogFrameAuthKey {
         }
         let (key, rest) = hashed.split_first_chunk()?;
         let (segment_number, rest) = rest.split_first_chunk()?;
-        let (checkpoint, _) = split_length_prefixed(rest)?;
-        Some((LogFrameAuthKey(*key), u64::from_be_bytes(*segment_number), codec::decode(checkpoint).ok()?))
+        let (encoded_checkpoint, _padding) = split_length_prefixed(rest)?;
+        let checkpoint = codec::decode(encoded_checkpoint).ok()?;
+        Some((LogFrameAuthKey(*key), u64::from_be_bytes(*segment_number), checkpoint))
     }
 
     /// Writes the frame header into the first [`FRAME_HEADER_BYTES`] of `frame`. `offset` is the frame's position in
@@ -124,6 +134,7 @@ impl LogFrameAuthKey {
         let mut header = [0; FRAME_HEADER_BYTES];
         header[..4].copy_from_slice(&length.to_be_bytes());
         header[4..8].copy_from_slice(&checksum.to_be_bytes());
+        // The offset is hashed but not stored: it occupies the tag's place only until the tag is known.
         header[8..].copy_from_slice(&(offset as u64).to_be_bytes());
         let tag = blake3::keyed_hash(&self.0, &header);
         header[8..].copy_from_slice(&tag.as_bytes()[..8]);
@@ -143,8 +154,12 @@ impl LogFrameAuthKey {
         let (length, rest) = split_u32(header)?;
         let (checksum, _) = split_u32(rest)?;
         // Check the length first, which rules out most offsets without hashing.
-        let fits = length > 0 && length as usize <= segment.len() - offset - FRAME_HEADER_BYTES;
-        (fits && self.frame_header(length, checksum, offset) == *header).then_some((length, checksum))
+        let remaining_bytes = segment.len() - offset - FRAME_HEADER_BYTES;
+        if length == 0 || length as usize > remaining_bytes {
+            return None;
+        }
+        let is_authentic = self.frame_header(length, checksum, offset) == *header;
+        is_authentic.then_some((length, checksum))
     }
 
     /// Returns the offset of the first valid frame header at or after `from`. Used to distinguish a torn write from
@@ -159,12 +174,6 @@ pub fn empty_frame() -> Vec<u8> {
     vec![0; FRAME_HEADER_BYTES]
 }
 
-const KIND_VOTE: u8 = 1;
-const KIND_ENTRY: u8 = 2;
-const KIND_COMMITTED: u8 = 3;
-const KIND_TRUNCATE: u8 = 4;
-const KIND_PURGE: u8 = 5;
-
 /// Appends the record for `op` to `frame` and returns its byte range within the frame.
 ///
 /// # Errors
@@ -172,30 +181,41 @@ const KIND_PURGE: u8 = 5;
 pub fn encode_record(frame: &mut Vec<u8>, op: &RaftLogMutation) -> io::Result<Range<usize>> {
     let start = frame.len();
     frame.extend([0; RECORD_HEADER_BYTES]);
-    let kind = encode_content(frame, op).map_err(|error| {
+    if let Err(error) = encode_content(frame, op) {
         frame.truncate(start);
-        invalid_data(error)
-    })?;
+        return Err(invalid_data(error));
+    }
     let (header, content) = frame[start..].split_at_mut(RECORD_HEADER_BYTES);
-    header[0] = kind;
+    header[0] = record_kind(op);
     header[1..5].copy_from_slice(&(content.len() as u32).to_be_bytes());
     header[5..].copy_from_slice(&crc32fast::hash(content).to_be_bytes());
     Ok(start..frame.len())
 }
 
-fn encode_content(frame: &mut Vec<u8>, op: &RaftLogMutation) -> Result<u8, CodecError> {
+fn record_kind(op: &RaftLogMutation) -> u8 {
     match op {
-        RaftLogMutation::Vote(vote) => codec::encode_into(vote, frame).map(|()| KIND_VOTE),
-        RaftLogMutation::Committed(committed) => codec::encode_into(committed, frame).map(|()| KIND_COMMITTED),
-        RaftLogMutation::TruncateAfter(last) => codec::encode_into(last, frame).map(|()| KIND_TRUNCATE),
-        RaftLogMutation::Purge(up_to) => codec::encode_into(up_to, frame).map(|()| KIND_PURGE),
+        RaftLogMutation::Vote(_) => KIND_VOTE,
+        RaftLogMutation::Entry(_) => KIND_ENTRY,
+        RaftLogMutation::Committed(_) => KIND_COMMITTED,
+        RaftLogMutation::TruncateAfter(_) => KIND_TRUNCATE,
+        RaftLogMutation::Purge(_) => KIND_PURGE,
+    }
+}
+
+fn encode_content(frame: &mut Vec<u8>, op: &RaftLogMutation) -> Result<(), CodecError> {
+    match op {
+        RaftLogMutation::Vote(vote) => codec::encode_into(vote, frame),
+        RaftLogMutation::Committed(committed) => codec::encode_into(committed, frame),
+        RaftLogMutation::TruncateAfter(last) => codec::encode_into(last, frame),
+        RaftLogMutation::Purge(up_to) => codec::encode_into(up_to, frame),
         RaftLogMutation::Entry(Entry { log_id, payload }) => {
             // The ID is length-prefixed so that it can be decoded without the payload.
             let length_offset = frame.len();
             frame.push(0);
+            let id_start = frame.len();
             codec::encode_into(log_id, frame)?;
-            frame[length_offset] = (frame.len() - length_offset - 1) as u8;
-            codec::encode_into(payload, frame).map(|()| KIND_ENTRY)
+            frame[length_offset] = (frame.len() - id_start) as u8;
+            codec::encode_into(payload, frame)
         }
     }
 }
@@ -216,9 +236,10 @@ pub fn decode_records(body: &[u8]) -> io::Result<Vec<DecodedLogRecord>> {
             KIND_COMMITTED => DecodedLogRecord::Committed(codec::decode(content).map_err(invalid_data)?),
             KIND_TRUNCATE => DecodedLogRecord::TruncateAfter(codec::decode(content).map_err(invalid_data)?),
             KIND_PURGE => DecodedLogRecord::Purge(codec::decode(content).map_err(invalid_data)?),
-            // Ranges are relative to the frame, so add the header size.
             KIND_ENTRY => {
-                DecodedLogRecord::Entry(split_entry(content)?.0, start + FRAME_HEADER_BYTES..end + FRAME_HEADER_BYTES)
+                let (id, _payload) = split_entry(content)?;
+                let range_in_frame = (FRAME_HEADER_BYTES + start)..(FRAME_HEADER_BYTES + end);
+                DecodedLogRecord::Entry(id, range_in_frame)
             }
             other => return Err(invalid_data(format!("unknown record kind {other}"))),
         });
@@ -232,30 +253,35 @@ pub fn decode_records(body: &[u8]) -> io::Result<Vec<DecodedLogRecord>> {
 /// # Errors
 /// Returns `InvalidData` if the record is corrupt or does not belong to that entry.
 pub fn read_entry(bytes: &[u8], id: &LogId) -> io::Result<Payload> {
-    match split_record(bytes)? {
-        (KIND_ENTRY, content) => match split_entry(content)? {
-            (actual, payload) if actual == *id => codec::decode(payload).map_err(invalid_data),
-            (actual, _) => Err(invalid_data(format!("expected entry {id}, found entry {actual}"))),
-        },
-        _ => Err(invalid_data(format!("expected entry {id}, found a non-entry record"))),
+    let (kind, content) = split_record(bytes)?;
+    if kind != KIND_ENTRY {
+        return Err(invalid_data(format!("expected entry {id}, found a non-entry record")));
     }
+    let (actual, payload) = split_entry(content)?;
+    if actual != *id {
+        return Err(invalid_data(format!("expected entry {id}, found entry {actual}")));
+    }
+    codec::decode(payload).map_err(invalid_data)
 }
 
+/// Verifies the record at the start of `bytes`, and returns its kind and content.
 fn split_record(bytes: &[u8]) -> io::Result<(u8, &[u8])> {
-    let parse = || {
-        let (kind, rest) = bytes.split_first()?;
-        let (length, rest) = split_u32(rest)?;
-        let (checksum, rest) = split_u32(rest)?;
-        let content = rest.get(..length as usize)?;
-        (crc32fast::hash(content) == checksum).then_some((*kind, content))
-    };
-    parse().ok_or_else(|| invalid_data("corrupt record"))
+    let corrupt = || invalid_data("corrupt record");
+    let (kind, rest) = bytes.split_first().ok_or_else(corrupt)?;
+    let (length, rest) = split_u32(rest).ok_or_else(corrupt)?;
+    let (checksum, rest) = split_u32(rest).ok_or_else(corrupt)?;
+    let content = rest.get(..length as usize).ok_or_else(corrupt)?;
+    if crc32fast::hash(content) != checksum {
+        return Err(corrupt());
+    }
+    Ok((*kind, content))
 }
 
 /// Splits the content of an entry record into the ID and the encoded payload.
 fn split_entry(content: &[u8]) -> io::Result<(LogId, &[u8])> {
-    let split = content.split_first().and_then(|(length, rest)| rest.split_at_checked(usize::from(*length)));
-    let (id, payload) = split.ok_or_else(|| invalid_data("entry record has no ID"))?;
+    let missing_id = || invalid_data("entry record has no ID");
+    let (id_length, rest) = content.split_first().ok_or_else(missing_id)?;
+    let (id, payload) = rest.split_at_checked(usize::from(*id_length)).ok_or_else(missing_id)?;
     Ok((codec::decode(id).map_err(invalid_data)?, payload))
 }
 

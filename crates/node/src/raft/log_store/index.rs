@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
-use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use openraft::EntryPayload;
 
 use super::frame::{DecodedLogRecord, LogSegmentMetadata, invalid_data};
@@ -16,6 +15,9 @@ const MAX_CACHE_BYTES: usize = 1 << 20;
 
 /// Estimated memory overhead per entry and per operation, excluding keys and values.
 const OVERHEAD_BYTES: usize = 256;
+
+/// Estimated memory usage of an entry that is not a batch of ledger writes, such as a membership.
+const NON_LEDGER_ENTRY_BYTES: usize = 4 * OVERHEAD_BYTES;
 
 /// The log's vote, commit and purge positions, and entry locations.
 #[derive(Debug, Default)]
@@ -31,8 +33,14 @@ pub struct InMemoryLogIndex {
 struct IndexedLogEntry {
     id: LogId,
     location: LogRecordLocation,
-    /// The cached payload and its size in memory. Boxed because most entries are not cached.
-    payload: Option<Box<(Payload, usize)>>,
+    /// Boxed because most entries are not cached.
+    cached: Option<Box<CachedPayload>>,
+}
+
+#[derive(Debug)]
+struct CachedPayload {
+    payload: Payload,
+    memory_bytes: usize,
 }
 
 /// Location of an entry's record.
@@ -74,14 +82,16 @@ impl InMemoryLogIndex {
             DecodedLogRecord::TruncateAfter(last) => self.truncate_after(last),
             DecodedLogRecord::Purge(up_to) => self.purge(up_to),
             DecodedLogRecord::Entry(id, range) => {
-                if let Some(previous) = self.entries.back().filter(|previous| previous.id.index() + 1 != id.index()) {
+                if let Some(previous) = self.entries.back()
+                    && previous.id.index() + 1 != id.index()
+                {
                     return Err(invalid_data(format!(
                         "entry {id} follows entry {}, leaving a hole in the log",
                         previous.id
                     )));
                 }
                 let location = LogRecordLocation::Segment(segment, offset + range.start..offset + range.end);
-                self.entries.push_back(IndexedLogEntry { id, location, payload: None });
+                self.entries.push_back(IndexedLogEntry { id, location, cached: None });
                 self.evicted_count = self.entries.len();
             }
         }
@@ -94,12 +104,12 @@ impl InMemoryLogIndex {
     /// Returns `InvalidData` if there is a gap.
     pub fn check_first_index(&self) -> io::Result<()> {
         let expected_index = self.checkpoint.purged.map_or(0, |purged| purged.index() + 1);
-        match self.entries.front().filter(|first| first.id.index() != expected_index) {
-            Some(first) => Err(invalid_data(format!(
+        match self.entries.front() {
+            Some(first) if first.id.index() != expected_index => Err(invalid_data(format!(
                 "log starts at entry {}, but entries from index {expected_index} are missing",
                 first.id
             ))),
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 
@@ -111,16 +121,17 @@ impl InMemoryLogIndex {
         self.entries.push_back(IndexedLogEntry {
             id,
             location: LogRecordLocation::Frame(frame, range),
-            payload: Some(Box::new((payload, bytes))),
+            cached: Some(Box::new(CachedPayload { payload, memory_bytes: bytes })),
         });
         while self.cached_bytes > MAX_CACHE_BYTES {
-            match self.entries.get_mut(self.evicted_count) {
-                Some(IndexedLogEntry { location: LogRecordLocation::Segment(..), payload, .. }) => {
-                    self.cached_bytes -= payload.take().map_or(0, |cached| cached.1);
-                    self.evicted_count += 1;
-                }
-                _ => break,
+            let Some(oldest) = self.entries.get_mut(self.evicted_count) else { break };
+            // A payload stays cached until its frame is written, because it cannot be read from disk before that.
+            if matches!(oldest.location, LogRecordLocation::Frame(..)) {
+                break;
             }
+            self.cached_bytes -= oldest.cached_bytes();
+            oldest.cached = None;
+            self.evicted_count += 1;
         }
     }
 
@@ -131,7 +142,9 @@ impl InMemoryLogIndex {
                 LogRecordLocation::Frame(frame_number, range) if *frame_number == frame => {
                     entry.location = LogRecordLocation::Segment(segment, offset + range.start..offset + range.end);
                 }
+                // This entry is in a later frame.
                 LogRecordLocation::Frame(..) => {}
+                // Frames are written in order, so all earlier entries are on disk too.
                 LogRecordLocation::Segment(..) => break,
             }
         }
@@ -139,50 +152,73 @@ impl InMemoryLogIndex {
 
     /// Removes all entries after the given one, or every entry if `None`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
-        while self.entries.back().is_some_and(|entry| last.is_none_or(|last| entry.id.index() > last.index())) {
-            let removed = self.entries.pop_back();
-            self.cached_bytes -= removed.map_or(0, |entry| entry.cached_bytes());
+        while let Some(entry) = self.entries.back() {
+            if last.is_some_and(|last| entry.id.index() <= last.index()) {
+                break;
+            }
+            self.cached_bytes -= entry.cached_bytes();
+            self.entries.pop_back();
         }
         self.evicted_count = self.evicted_count.min(self.entries.len());
     }
 
     /// Removes all entries up to and including `up_to`, which a snapshot covers.
     pub fn purge(&mut self, up_to: LogId) {
-        while self.entries.front().is_some_and(|entry| entry.id.index() <= up_to.index()) {
-            let removed = self.entries.pop_front();
-            self.cached_bytes -= removed.map_or(0, |entry| entry.cached_bytes());
+        while let Some(entry) = self.entries.front()
+            && entry.id.index() <= up_to.index()
+        {
+            self.cached_bytes -= entry.cached_bytes();
+            self.entries.pop_front();
             self.evicted_count = self.evicted_count.saturating_sub(1);
         }
-        self.checkpoint.purged = self.checkpoint.purged.max(Some(up_to));
+        if self.checkpoint.purged.is_none_or(|purged| purged < up_to) {
+            self.checkpoint.purged = Some(up_to);
+        }
     }
 
     /// Returns the entries in `from..to` that fit in the byte limit. The first entry is returned regardless of its
     /// size.
     pub fn entries(&self, from: u64, to: u64, mut remaining_bytes: usize) -> Vec<(LogId, LogPayloadLookup)> {
-        let first = self.entries.front().map_or(0, |entry| entry.id.index());
-        let position = |index: u64| (index.saturating_sub(first).min(self.entries.len() as u64)) as usize;
-        let range = position(from)..position(to).max(position(from));
-        let fits = |(i, entry): &(usize, &IndexedLogEntry)| {
-            let (LogRecordLocation::Frame(_, record_range) | LogRecordLocation::Segment(_, record_range)) =
-                &entry.location;
-            let is_first = *i == 0;
-            let fits = record_range.len() <= remaining_bytes;
-            remaining_bytes = remaining_bytes.saturating_sub(record_range.len());
-            is_first || fits
-        };
-        self.entries.range(range).enumerate().take_while(fits).map(|(_, entry)| (entry.id, entry.lookup())).collect()
+        let start = self.position_of(from);
+        let end = self.position_of(to).max(start);
+        let mut selected = Vec::new();
+        for entry in self.entries.range(start..end) {
+            let record_bytes = entry.record_bytes();
+            if record_bytes > remaining_bytes && !selected.is_empty() {
+                break;
+            }
+            remaining_bytes = remaining_bytes.saturating_sub(record_bytes);
+            selected.push((entry.id, entry.lookup()));
+        }
+        selected
+    }
+
+    /// Converts a log index into a position in `entries`, clamped to its bounds.
+    fn position_of(&self, index: u64) -> usize {
+        let first_index = self.entries.front().map_or(0, |entry| entry.id.index());
+        let position = index.saturating_sub(first_index);
+        position.min(self.entries.len() as u64) as usize
     }
 }
 
 impl IndexedLogEntry {
     fn cached_bytes(&self) -> usize {
-        self.payload.as_ref().map_or(0, |cached| cached.1)
+        self.cached.as_ref().map_or(0, |cached| cached.memory_bytes)
+    }
+
+    fn record_bytes(&self) -> usize {
+        match &self.location {
+            LogRecordLocation::Frame(_, range) | LogRecordLocation::Segment(_, range) => range.len(),
+        }
     }
 
     fn lookup(&self) -> LogPayloadLookup {
-        match (&self.payload, &self.location) {
-            (Some(cached), _) => LogPayloadLookup::InMemory(cached.0.clone()),
-            (None, LogRecordLocation::Segment(segment, range) | LogRecordLocation::Frame(segment, range)) => {
+        if let Some(cached) = &self.cached {
+            return LogPayloadLookup::InMemory(cached.payload.clone());
+        }
+        // Only written entries are evicted from the cache, so the `Frame` case does not occur.
+        match &self.location {
+            LogRecordLocation::Segment(segment, range) | LogRecordLocation::Frame(segment, range) => {
                 LogPayloadLookup::OnDisk(*segment, range.clone())
             }
         }
@@ -190,7 +226,12 @@ impl IndexedLogEntry {
 }
 
 fn estimate_memory_usage(payload: &Payload) -> usize {
-    let EntryPayload::Normal(RaftCommand::Ledger { writes, .. }) = payload else { return 4 * OVERHEAD_BYTES };
-    let write_size = |write: &LedgerWriteCommand| write.operations().len().max(1) * OVERHEAD_BYTES + write.size_bytes();
-    OVERHEAD_BYTES + writes.iter().map(write_size).sum::<usize>()
+    let EntryPayload::Normal(RaftCommand::Ledger { writes, .. }) = payload else { return NON_LEDGER_ENTRY_BYTES };
+    let mut bytes = OVERHEAD_BYTES;
+    for write in writes.iter() {
+        // A command without key-value operations counts as one operation.
+        let operation_count = write.operations().len().max(1);
+        bytes += operation_count * OVERHEAD_BYTES + write.size_bytes();
+    }
+    bytes
 }

@@ -7,6 +7,8 @@
 //!                                       writer thread ──▶ segments (files) ──▶ frame (encoding)
 //! ```
 //!
+//! A *segment* is one file of the log. A *frame* is the batch of changes that one fsync makes durable.
+//!
 //! # Durability and crash recovery
 //!
 //! - **Recovery** reads the segments at startup (`raft/log_store/segments.rs`). An incomplete last frame is a torn
@@ -64,7 +66,10 @@ pub const SEGMENT_BYTES: usize = 8 << 20;
 
 /// Maximum total size of the entries in one replication message: eight maximum-size values. A larger entry is sent on
 /// its own.
-const MAX_APPEND_BYTES: usize = codec::MAX_MESSAGE_BYTES - (1 << 19);
+const MAX_APPEND_BYTES: usize = codec::MAX_MESSAGE_BYTES - APPEND_HEADROOM_BYTES;
+
+/// The part of a replication message that is left for everything other than its entries.
+const APPEND_HEADROOM_BYTES: usize = 512 << 10;
 
 /// A node's Raft log. Clones share the same log.
 #[derive(Clone)]
@@ -130,10 +135,13 @@ impl LogStore {
         if segments.is_empty() {
             segments.push(segments::create(directory, 1, segment_bytes, &contents.checkpoint)?);
         }
+
         let shared = Arc::new(LogWriter::new(directory.to_owned(), segment_bytes, contents, segments));
-        let (writer_shared, supervisor) = (shared.clone(), Supervisor::current());
-        let write = move || _ = supervisor.run_thread(|| writer_shared.run());
-        let writer = std::thread::Builder::new().name("log".to_owned()).spawn(write)?;
+        let writer_shared = shared.clone();
+        let supervisor = Supervisor::current();
+        let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
+            supervisor.run_thread(|| writer_shared.run());
+        })?;
         let vote_marker = Arc::new(VoteMarkerFile { path: marker_path.to_owned(), marked: Mutex::new(has_voted) });
         Ok(LogStore(Arc::new(LogStoreInner { shared, vote_marker, writer: Some(writer) })))
     }
@@ -150,6 +158,17 @@ impl LogStore {
 
     fn read_state<T>(&self, read: impl FnOnce(&LogWriterState) -> T) -> T {
         read(&self.0.shared.state())
+    }
+
+    /// Reads the entries in a range up to a byte limit. The first entry is returned regardless of its size.
+    async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        let sources = self.read_state(|state| locate_payloads(state, range, max_bytes))?;
+        let is_in_memory = sources.iter().all(|(_, source)| matches!(source, LogPayloadSource::Memory(_)));
+        if is_in_memory {
+            return load_entries(sources);
+        }
+        // A slow disk read on this thread could leave the node unresponsive for too long.
+        spawn_blocking(move || load_entries(sources)).await.map_err(io::Error::other)?
     }
 
     /// Applies one operation and waits until it is durable.
@@ -231,44 +250,42 @@ enum LogPayloadSource {
     Disk(Arc<File>, Range<usize>),
 }
 
-impl LogStore {
-    /// Reads the entries in a range up to a byte limit. The first entry is returned regardless of its size.
-    async fn read(&self, Range { start, end }: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let sources = self.read_state(|state| {
-            let segment_file = |segment_number: u64| {
-                let segment = state.segments.iter().rev().find(|segment| segment.number == segment_number);
-                segment
-                    .map(|segment| segment.file.clone())
-                    .ok_or_else(|| invalid_data(format!("segment {segment_number} not found")))
+/// Finds the payloads of the entries in `range`, up to a byte limit, without reading from disk.
+fn locate_payloads(
+    state: &LogWriterState,
+    range: Range<u64>,
+    max_bytes: usize,
+) -> io::Result<Vec<(LogId, LogPayloadSource)>> {
+    let lookups = state.contents.entries(range.start, range.end, max_bytes);
+    lookups.into_iter().map(|(log_id, lookup)| Ok((log_id, payload_source(state, lookup)?))).collect()
+}
+
+fn payload_source(state: &LogWriterState, lookup: LogPayloadLookup) -> io::Result<LogPayloadSource> {
+    match lookup {
+        LogPayloadLookup::InMemory(payload) => Ok(LogPayloadSource::Memory(payload)),
+        LogPayloadLookup::OnDisk(segment_number, range) => {
+            let Some(segment) = state.segments.iter().rfind(|segment| segment.number == segment_number) else {
+                return Err(invalid_data(format!("segment {segment_number} not found")));
             };
-            let to_source = |lookup| match lookup {
-                LogPayloadLookup::InMemory(payload) => Ok(LogPayloadSource::Memory(payload)),
-                LogPayloadLookup::OnDisk(segment_number, range) => {
-                    segment_file(segment_number).map(|file| LogPayloadSource::Disk(file, range))
-                }
-            };
-            let entries = state.contents.entries(start, end, max_bytes).into_iter();
-            entries.map(|(id, lookup)| to_source(lookup).map(|source| (id, source))).collect::<io::Result<Vec<_>>>()
-        })?;
-        let load_entry = |(log_id, source)| {
-            let payload = match source {
-                LogPayloadSource::Memory(payload) => payload,
-                LogPayloadSource::Disk(file, range) => {
-                    let mut record = vec![0; range.len()];
-                    read_exact_at(&file, &mut record, range.start as u64)?;
-                    frame::read_entry(&record, &log_id)?
-                }
-            };
-            Ok(Entry { log_id, payload })
-        };
-        let is_in_memory = sources.iter().all(|(_, source)| matches!(source, LogPayloadSource::Memory(_)));
-        let load_all = move || sources.into_iter().map(load_entry).collect();
-        if is_in_memory {
-            return load_all();
+            Ok(LogPayloadSource::Disk(segment.file.clone(), range))
         }
-        // A slow disk read on this thread could leave the node unresponsive for too long.
-        spawn_blocking(load_all).await.map_err(io::Error::other)?
     }
+}
+
+fn load_entries(sources: Vec<(LogId, LogPayloadSource)>) -> io::Result<Vec<Entry>> {
+    sources.into_iter().map(|(log_id, source)| load_entry(log_id, source)).collect()
+}
+
+fn load_entry(log_id: LogId, source: LogPayloadSource) -> io::Result<Entry> {
+    let payload = match source {
+        LogPayloadSource::Memory(payload) => payload,
+        LogPayloadSource::Disk(file, range) => {
+            let mut record = vec![0; range.len()];
+            read_exact_at(&file, &mut record, range.start as u64)?;
+            frame::read_entry(&record, &log_id)?
+        }
+    };
+    Ok(Entry { log_id, payload })
 }
 
 impl RaftLogReader<TypeConfig<Tokio>> for LogStore {
@@ -308,21 +325,22 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
         if *self.0.vote_marker.marked.lock() {
             return Ok(());
         }
-        // Two slow syncs on this thread would stop the node's heartbeats.
+        // Creating the marker takes two syncs. On this thread, slow ones would stop the node's heartbeats.
         let marker = self.0.vote_marker.clone();
         spawn_blocking(move || marker.mark()).await.map_err(io::Error::other)?
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut state = self.0.shared.state();
+        let Some(committed) = committed else { return Ok(()) };
+        let Some(last_entry) = state.contents.last_log_id() else { return Ok(()) };
         // The commit position only speeds up restarts. Clamp it to the last entry and never move it backward.
-        match committed.min(state.contents.last_log_id()) {
-            // Piggybacks on the next sync.
-            Some(log_id) if Some(log_id) > state.contents.checkpoint.committed => {
-                state.put(RaftLogMutation::Committed(log_id))
-            }
-            _ => Ok(()),
+        let clamped = committed.min(last_entry);
+        if state.contents.checkpoint.committed.is_none_or(|saved| clamped > saved) {
+            // No sync is requested: the record is written with the next frame.
+            state.put(RaftLogMutation::Committed(clamped))?;
         }
+        Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -343,7 +361,8 @@ impl RaftLogStorage<TypeConfig<Tokio>> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        if self.read_state(|state| state.contents.last_log_id()) <= last {
+        let Some(last_entry) = self.read_state(|state| state.contents.last_log_id()) else { return Ok(()) };
+        if last.is_some_and(|last_to_keep| last_entry <= last_to_keep) {
             return Ok(());
         }
         // Log writes are ordered, but this still needs a sync: the next write may be a snapshot, which is a separate

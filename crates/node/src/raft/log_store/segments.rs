@@ -49,39 +49,30 @@ pub struct RecoveredLog {
 /// Returns `InvalidData` without modifying any file if the log is corrupt, or any underlying I/O error.
 pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
     let mut files = list_segments(directory)?;
-    let unfinished = match files.last() {
-        // Once a vote was stored, a bad header in the only segment is corruption and not an interrupted creation.
-        Some((segment_number, path)) if (files.len() > 1 || !has_voted) && is_unfinished(*segment_number, path)? => {
-            files.pop()
-        }
-        _ => None,
-    };
+    // Once a vote was stored, a bad header in the only segment is corruption and not an interrupted creation.
+    let may_be_unfinished = files.len() > 1 || !has_voted;
+    let mut unfinished = None;
+    if may_be_unfinished && is_last_unfinished(&files)? {
+        unfinished = files.pop();
+    }
+
     let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
     let mut torn_bytes = None;
     for (i, (segment_number, path)) in files.iter().enumerate() {
         // Only the last segment can end in a torn frame, because a segment is created after its predecessor is synced.
         let is_last = i + 1 == files.len() && unfinished.is_none();
-        torn_bytes = recovered.read_segment(*segment_number, path, is_last, |path| {
-            OpenOptions::new().read(true).write(true).open(path)
-        })?;
+        torn_bytes = recovered.read_segment(*segment_number, path, is_last, open_for_writing)?;
     }
     recovered.contents.check_first_index()?;
+
     if let Some((_, path)) = &unfinished {
         log::warn!("{}: deleting incomplete segment left by a crash", path.display());
         remove_file(path)?;
     }
-    if let (Some((_, path)), Some(last)) = (files.last(), recovered.segments.last()) {
-        if let Some(bytes) = torn_bytes {
-            log::warn!("{}: truncating a torn write of {bytes} bytes left by a crash", path.display());
-            let length = last.file.metadata()?.len();
-            last.file.set_len(last.end as u64)?;
-            last.file.set_len(length)?;
-        }
-        // Syncing alone is not enough: after a failed fsync, the page cache may hold pages that will never reach the
-        // disk. Rewrite them.
-        let bytes = fs::read(path)?;
-        write_all_at(&last.file, &bytes[..last.end], 0)?;
-        sync_file(&last.file)?;
+    if let Some((_, path)) = files.last()
+        && let Some(last) = recovered.segments.last()
+    {
+        repair_last_segment(last, path, torn_bytes)?;
     }
     if !try_sync_directory(directory)? {
         log::warn!(
@@ -93,7 +84,29 @@ pub fn recover(directory: &Path, has_voted: bool) -> io::Result<RecoveredLog> {
     Ok(recovered)
 }
 
-/// Fails if a restart would not find `segment`. Writing and syncing a deleted file both succeed.
+fn open_for_writing(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).open(path)
+}
+
+/// Erases the torn frame at the end of the last segment, if there is one, and makes the intact frames durable.
+fn repair_last_segment(last: &LogSegmentFile, path: &Path, torn_bytes: Option<usize>) -> io::Result<()> {
+    if let Some(bytes) = torn_bytes {
+        log::warn!("{}: truncating a torn write of {bytes} bytes left by a crash", path.display());
+        // Shrinking the file and restoring its length replaces the torn frame with zeros.
+        let length = last.file.metadata()?.len();
+        last.file.set_len(last.end as u64)?;
+        last.file.set_len(length)?;
+    }
+    // Syncing alone is not enough: after a failed fsync, the page cache may hold pages that will never reach the
+    // disk. Rewrite them.
+    let bytes = fs::read(path)?;
+    write_all_at(&last.file, &bytes[..last.end], 0)?;
+    sync_file(&last.file)?;
+    Ok(())
+}
+
+/// Fails if a restart would not find `segment`. This needs its own check, because writing and syncing a deleted file
+/// both succeed.
 pub fn check_in_place(directory: &Path, segment: &LogSegmentFile) -> io::Result<()> {
     let path = segment_path(directory, segment.number);
     if is_displaced(&segment.file, &path) {
@@ -114,9 +127,9 @@ impl RecoveredLog {
     ) -> io::Result<Option<usize>> {
         let corrupt = |reason: String| invalid_data(format!("{}: {reason}", path.display()));
         let bytes = fs::read(path)?;
-        let (key, _, checkpoint) = LogFrameAuthKey::decode_header(&bytes)
-            .filter(|(_, actual, _)| *actual == segment_number)
-            .ok_or_else(|| corrupt("segment header is corrupt or belongs to another file".to_owned()))?;
+        let Some((key, checkpoint)) = read_header(&bytes, segment_number) else {
+            return Err(corrupt("segment header is corrupt or belongs to another file".to_owned()));
+        };
         match self.segments.last_mut() {
             Some(previous) if previous.number + 1 != segment_number => {
                 return Err(corrupt(format!("previous segment {} is missing", segment_number - 1)));
@@ -124,6 +137,7 @@ impl RecoveredLog {
             Some(previous) => previous.last_index = self.contents.last_log_id().map(|id| id.index()),
             None => self.contents = InMemoryLogIndex::from_checkpoint(checkpoint),
         }
+
         let mut end = SEGMENT_HEADER_BYTES;
         while let Some(body) = key.read_frame(&bytes, end) {
             let records = frame::decode_records(body)
@@ -133,6 +147,7 @@ impl RecoveredLog {
             }
             end += FRAME_HEADER_BYTES + body.len();
         }
+
         let torn_bytes = length_without_trailing_zeros(&bytes[end..]);
         if torn_bytes.is_some() {
             if let Some(next) = key.find_next_frame(&bytes, end + 1) {
@@ -144,6 +159,7 @@ impl RecoveredLog {
                 return Err(corrupt(format!("frame at byte {end} is corrupt and there is a later segment")));
             }
         }
+
         let file = Arc::new(open(path)?);
         self.segments.push(LogSegmentFile { number: segment_number, file, key, end, allocated: end, last_index: None });
         Ok(torn_bytes)
@@ -157,25 +173,33 @@ impl RecoveredLog {
 /// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
 pub fn read(directory: &Path) -> io::Result<RecoveredLog> {
     let mut files = list_segments(directory)?;
-    if let Some((segment_number, path)) = files.last()
-        && files.len() > 1
-        && is_unfinished(*segment_number, path)?
-    {
+    if files.len() > 1 && is_last_unfinished(&files)? {
         files.pop();
     }
     let mut recovered = RecoveredLog { segments: Vec::new(), contents: InMemoryLogIndex::default() };
     for (i, (segment_number, path)) in files.iter().enumerate() {
-        recovered.read_segment(*segment_number, path, i + 1 == files.len(), |path| File::open(path))?;
+        let is_last = i + 1 == files.len();
+        recovered.read_segment(*segment_number, path, is_last, |path| File::open(path))?;
     }
     recovered.contents.check_first_index()?;
     Ok(recovered)
 }
 
-/// Returns whether a crash interrupted the file's creation, leaving an invalid header followed only by zeros.
-fn is_unfinished(segment_number: u64, path: &Path) -> io::Result<bool> {
+/// Returns whether a crash interrupted the last file's creation, leaving an invalid header followed only by zeros.
+fn is_last_unfinished(files: &[(u64, PathBuf)]) -> io::Result<bool> {
+    let Some((segment_number, path)) = files.last() else { return Ok(false) };
     let bytes = fs::read(path)?;
-    let has_head = LogFrameAuthKey::decode_header(&bytes).is_some_and(|(_, actual, _)| actual == segment_number);
-    Ok(!has_head && bytes.iter().skip(SEGMENT_HEADER_BYTES).all(|byte| *byte == 0))
+    let has_header = read_header(&bytes, *segment_number).is_some();
+    Ok(!has_header && bytes.iter().skip(SEGMENT_HEADER_BYTES).all(|byte| *byte == 0))
+}
+
+/// Returns a segment's key and checkpoint, or `None` if its header is corrupt or has another segment number.
+fn read_header(segment: &[u8], expected_number: u64) -> Option<(LogFrameAuthKey, LogSegmentMetadata)> {
+    let (key, number, checkpoint) = LogFrameAuthKey::decode_header(segment)?;
+    if number != expected_number {
+        return None;
+    }
+    Some((key, checkpoint))
 }
 
 /// Creates a segment file of the given length, writes its header, and syncs the file and the directory.
@@ -188,12 +212,12 @@ pub fn create(
     let mut key = [0; 32];
     aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("cannot generate random bytes"))?;
     let frame_key = LogFrameAuthKey::new(key);
-    let head = frame_key.encode_header(segment_number, checkpoint)?;
+    let header = frame_key.encode_header(segment_number, checkpoint)?;
     let file =
         OpenOptions::new().read(true).write(true).create_new(true).open(segment_path(directory, segment_number))?;
     // Set the full length up front so that later syncs do not have to update the file size.
     file.set_len(segment_bytes as u64)?;
-    write_all_at(&file, &head, 0)?;
+    write_all_at(&file, &header, 0)?;
     sync_file(&file)?;
     sync_directory(directory)?;
     Ok(LogSegmentFile {
@@ -217,7 +241,8 @@ impl LogSegmentFile {
         let end = self.end + frame.len();
         if end > self.allocated {
             let prealloc_bytes = if frame.len() < PREALLOC_BYTES { PREALLOC_BYTES } else { 0 };
-            let zeros = vec![0; prealloc_bytes.min(segment_bytes.saturating_sub(end))];
+            let remaining_bytes = segment_bytes.saturating_sub(end);
+            let zeros = vec![0; prealloc_bytes.min(remaining_bytes)];
             write_all_at(&self.file, &zeros, end as u64)?;
             self.allocated = end + zeros.len();
         }
@@ -237,13 +262,19 @@ fn segment_path(directory: &Path, segment_number: u64) -> PathBuf {
     directory.join(format!("{segment_number:020}.wal"))
 }
 
+fn parse_segment_number(path: &Path) -> Option<u64> {
+    let name = path.file_name()?.to_str()?;
+    name.strip_suffix(".wal")?.parse().ok()
+}
+
 /// Returns the number and path of each segment file, in order.
 fn list_segments(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for file in fs::read_dir(directory)? {
         let path = file?.path();
-        let segment_number = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".wal")?.parse().ok());
-        files.extend(segment_number.map(|segment_number| (segment_number, path)));
+        if let Some(segment_number) = parse_segment_number(&path) {
+            files.push((segment_number, path));
+        }
     }
     files.sort();
     Ok(files)
@@ -251,7 +282,13 @@ fn list_segments(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 
 /// Returns `None` if all bytes are zero. Compares block by block, because a segment ends in up to 8 MiB of zeros.
 fn length_without_trailing_zeros(bytes: &[u8]) -> Option<usize> {
-    const ZEROS: [u8; 4096] = [0; 4096];
-    let (index, block) = bytes.chunks(ZEROS.len()).enumerate().rfind(|(_, block)| **block != ZEROS[..block.len()])?;
-    Some(index * ZEROS.len() + block.iter().rposition(|byte| *byte != 0)? + 1)
+    const BLOCK_BYTES: usize = 4096;
+    const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    for (index, block) in bytes.chunks(BLOCK_BYTES).enumerate().rev() {
+        if block != &ZEROS[..block.len()] {
+            let last_nonzero = block.iter().rposition(|byte| *byte != 0)?;
+            return Some(index * BLOCK_BYTES + last_nonzero + 1);
+        }
+    }
+    None
 }

@@ -54,6 +54,12 @@ struct PendingLogFrame {
     waiters: Vec<FsyncWaiter>,
 }
 
+impl PendingLogFrame {
+    fn has_records(&self) -> bool {
+        self.bytes.len() > FRAME_HEADER_BYTES
+    }
+}
+
 /// A pending action that runs when a sync completes.
 pub enum FsyncWaiter {
     Caller(oneshot::Sender<io::Result<()>>),
@@ -66,7 +72,9 @@ impl FsyncWaiter {
     fn notify(self, result: &io::Result<()>) {
         match self {
             // If the receiver is gone, Raft is shutting down.
-            FsyncWaiter::Caller(caller) => drop(caller.send(clone_result(result))),
+            FsyncWaiter::Caller(caller) => {
+                let _ = caller.send(clone_result(result));
+            }
             FsyncWaiter::Entries(callback) => callback.io_completed(clone_result(result)),
             FsyncWaiter::Purge(_) => {}
         }
@@ -112,7 +120,7 @@ impl LogWriterState {
         let frame = mem::replace(&mut self.pending, pending);
         let segment = self.segments.last_mut().expect("an open log always has a segment");
         let fills_segment = segment.end + frame.bytes.len() >= segment_bytes;
-        if let (true, Some(last)) = (fills_segment, self.contents.last_log_id()) {
+        if fills_segment && let Some(last) = self.contents.last_log_id() {
             segment.last_index = Some(last.index());
         }
         let next_checkpoint = fills_segment.then(|| self.contents.checkpoint.clone());
@@ -126,7 +134,10 @@ impl LogWriterState {
     }
 
     fn check_fault(&self) -> io::Result<()> {
-        self.fault.as_ref().map_or(Ok(()), |(kind, message)| Err(io::Error::new(*kind, message.clone())))
+        match &self.fault {
+            Some((kind, message)) => Err(io::Error::new(*kind, message.clone())),
+            None => Ok(()),
+        }
     }
 }
 
@@ -180,14 +191,15 @@ impl LogWriter {
     /// without a waiter are flushed too. Returns `None` once the log is closed and flushed.
     fn next_job(&self) -> Option<LogFrameWrite> {
         let mut state = self.state();
-        while state.pending.waiters.is_empty() {
-            if state.is_closed {
-                if state.pending.bytes.len() > FRAME_HEADER_BYTES && state.fault.is_none() {
-                    break;
-                }
+        while state.pending.waiters.is_empty() && !state.is_closed {
+            self.has_work.wait(&mut state);
+        }
+        if state.pending.waiters.is_empty() {
+            // The log is closed.
+            let needs_final_flush = state.pending.has_records() && state.fault.is_none();
+            if !needs_final_flush {
                 return None;
             }
-            self.has_work.wait(&mut state);
         }
         Some(state.take_job(self.segment_bytes))
     }
@@ -197,26 +209,32 @@ impl LogWriter {
         self.sync_timer.start(time::now());
         let result = self.write(&mut job);
         self.record_write(&job, &result);
-        let LogFrameWrite { frame: PendingLogFrame { bytes, waiters, .. }, segment, next_checkpoint } = job;
-        let purged = waiters.iter().filter_map(FsyncWaiter::purge_target).max();
-        waiters.into_iter().for_each(|waiter| waiter.notify(&result));
+
+        let LogFrameWrite { frame, segment, next_checkpoint } = job;
+        let purged = frame.waiters.iter().filter_map(FsyncWaiter::purge_target).max();
+        for waiter in frame.waiters {
+            waiter.notify(&result);
+        }
+
         if result.is_ok() {
             if let Some(checkpoint) = next_checkpoint {
-                self.record_fault(&self.roll_segment(&segment, &checkpoint));
+                let created = self.roll_segment(&segment, &checkpoint);
+                self.record_fault(&created);
             }
             if let Some(up_to) = purged {
-                self.record_fault(&self.delete_purged_segments(up_to));
+                let deleted = self.delete_purged_segments(up_to);
+                self.record_fault(&deleted);
             }
         }
         // Stop the timer last, so that a hang while creating or deleting a file also counts as a disk stall.
         self.sync_timer.stop_and_record(time::now());
-        self.state().recycle_buffer(bytes);
+        self.state().recycle_buffer(frame.bytes);
     }
 
     fn write(&self, job: &mut LogFrameWrite) -> io::Result<()> {
         self.state().check_fault()?;
         let LogFrameWrite { frame, segment, .. } = job;
-        if frame.bytes.len() > FRAME_HEADER_BYTES {
+        if frame.has_records() {
             segment.key.finish_frame(&mut frame.bytes, segment.end);
             segment.write(&frame.bytes, self.segment_bytes)?;
         }
@@ -227,21 +245,24 @@ impl LogWriter {
     /// Updates the state after a write, or records the disk error.
     fn record_write(&self, job: &LogFrameWrite, result: &io::Result<()>) {
         if result.is_err() {
-            return self.record_fault(result);
+            self.record_fault(result);
+            return;
         }
         let LogFrameWrite { frame, segment, .. } = job;
-        if frame.bytes.len() == FRAME_HEADER_BYTES {
+        if !frame.has_records() {
             return;
         }
         let mut state = self.state();
         state.contents.mark_frame_written(frame.number, segment.number, segment.end);
         state.written += frame.bytes.len() as u64;
-        if let Some(segment) = state.segments.last_mut() {
-            segment.end += frame.bytes.len();
-            segment.allocated = job.segment.allocated;
+        // The job has only a copy of the active segment's offsets, so update the original.
+        if let Some(active) = state.segments.last_mut() {
+            active.end += frame.bytes.len();
+            active.allocated = segment.allocated;
         }
     }
 
+    /// Creates the segment that follows the full segment `last`.
     fn roll_segment(&self, last: &LogSegmentFile, checkpoint: &LogSegmentMetadata) -> io::Result<()> {
         let segment = segments::create(&self.directory, last.number + 1, self.segment_bytes, checkpoint)?;
         let mut state = self.state();
@@ -250,6 +271,7 @@ impl LogWriter {
         Ok(())
     }
 
+    /// Deletes the oldest segments that have no entries after `up_to`. The active segment is never deleted.
     fn delete_purged_segments(&self, up_to: LogId) -> io::Result<()> {
         let obsolete: Vec<LogSegmentFile> = {
             let mut state = self.state();
@@ -288,12 +310,17 @@ impl Drop for LogWriterExitGuard<'_> {
         let result = Err(io::Error::other("log writer has stopped"));
         self.0.record_fault_if_open(&result);
         let waiters = mem::take(&mut self.0.state().pending.waiters);
-        waiters.into_iter().for_each(|waiter| waiter.notify(&result));
+        for waiter in waiters {
+            waiter.notify(&result);
+        }
     }
 }
 
 fn clone_result(result: &io::Result<()>) -> io::Result<()> {
-    result.as_ref().map(|&()| ()).map_err(|error| io::Error::new(error.kind(), error.to_string()))
+    match result {
+        Ok(()) => Ok(()),
+        Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+    }
 }
 
 #[cfg(test)]

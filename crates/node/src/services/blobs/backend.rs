@@ -1,4 +1,11 @@
 //! The interface between the blob service and the place where a node stores blobs: a `directory/` or a `bucket/`.
+//!
+//! The *core* ([`image_cloud_core::blob_lifecycle`]) makes the decisions, and a backend does the I/O for them:
+//!
+//! - A *survey* finds out which of the blobs that the ledger references are stored.
+//! - A *repair* obtains the missing blobs, and a *scrub* searches the stored ones for corruption.
+//! - A garbage *collection* starts with an *inventory* of the stored copies. An unreferenced copy moves to *quarantine*
+//!   after a grace period, and is deleted when its quarantine timer expires.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,45 +28,57 @@ pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, BlobStoreError>>;
 pub(super) type Outcomes = BTreeMap<BlobRef, RepairOutcome>;
 pub(super) type GcActions = Vec<(UnreferencedBlob, BlobGcAction)>;
 
-/// Each method first checks that this cluster can use the place, and none blocks the caller's thread, which also runs
-/// Raft.
+/// A node's blob storage. Each operation first checks that this cluster can use the storage. No method may block the
+/// caller's thread, which also runs Raft.
 pub(super) trait BlobBackend: Send + Sync {
     fn profile(&self) -> BackendProfile;
 
-    /// Whether the blob is stored. Restores it from quarantine, and restarts its grace period where possible.
+    /// Returns whether the blob is stored. Restores it from quarantine, and restarts its grace period where possible.
     fn touch(&self, blob: BlobRef) -> Reply<'_, bool>;
-    /// Whether the blob is stored and its grace period has restarted, so that an upload need not be written.
+
+    /// Tries to restart the grace period of a stored blob. If this returns `true`, an upload of the same blob does not
+    /// have to be written again.
     fn renew(&self, _: BlobRef) -> Reply<'_, bool> {
         Box::pin(ready(Ok(false)))
     }
+
     fn start_write(&self, blob: BlobRef) -> Reply<'_, BlobWriter>;
-    /// Stores those of the small blobs that match their hash, and returns them.
+
+    /// Stores a batch of small blobs, skipping any whose content does not match its hash. Returns the stored blobs.
     fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>>;
-    /// Returns `None` if there is no intact copy.
+
+    /// Opens a blob for reading. Returns `None` if there is no intact copy.
     fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>>;
+
     /// Reads one chunk of each blob for a peer, from the given offset.
     fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>>;
 
-    /// Tells the core which of the referenced blobs are stored.
+    /// Reports to the core which of the referenced blobs are stored.
     fn survey(&self, request: SurveyRequest) -> BoxFuture<'_, SurveyResult>;
-    /// Looks for intact copies before a repair. Also returns whether the blobs would fit.
+
+    /// Looks for intact copies before a repair. Returns the outcome for each blob, and a separate result that is an
+    /// error if the storage has no space for the blobs.
     fn inspect(&self, blobs: Vec<BlobRef>) -> Reply<'_, (Outcomes, Result<(), BlobStoreError>)>;
-    /// Searches for bit rot while the node runs, unless the store does that itself.
+
+    /// Searches for bit rot while the node runs. The default does nothing, for storage that checks its own data.
     fn run_scrub(&self) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
 
-    /// Whether this node is currently responsible for deletions.
+    /// Returns whether this node is currently responsible for garbage collection.
     fn may_collect(&self) -> bool {
         true
     }
-    /// Starts a collection, unless there is nothing that this cluster may change. `are_timers_due` is true after an
-    /// hour of running time.
+
+    /// Starts a collection by taking the inventory. Returns `None` if there is nothing that this cluster may change.
+    /// `are_timers_due` says whether to advance the quarantine timers, which is due after an hour of running time.
     fn inventory(&self, ledger: Ledger, are_timers_due: bool) -> Reply<'_, Option<BlobInventory>>;
+
     /// Quarantines or deletes copies, skipping those that were modified after the inventory. An error ends the
     /// collection.
     fn apply(&self, actions: GcActions) -> Reply<'_, ()>;
-    /// Completes a collection, and saves the timers of its inventory.
+
+    /// Completes a collection, and saves the quarantine timers if its inventory had any.
     fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> Reply<'_, ()>;
 }
 
@@ -73,35 +92,43 @@ pub(super) enum StoredCopy {
 
 /// The fixed properties of a backend.
 pub(super) struct BackendProfile {
-    /// The URL that the node's status shows.
+    /// The bucket's URL for the node's status, or `None` for a directory.
     pub bucket: Option<String>,
-    /// What to check after corruption.
+    /// Names the disk or store that the operator should check when a blob is corrupt.
     pub medium: String,
-    /// The start of the hint for lost blobs.
+    /// Backend-specific advice, which starts the hint in the message about lost blobs.
     pub recovery_hint: &'static str,
-    /// Number of garbage collection actions that one linearizable read of the ledger authorizes.
+    /// Number of garbage collection actions to run before checking the references again with a linearizable read.
     pub actions_per_read: usize,
 }
 
 pub(super) struct SurveyRequest {
-    /// The references since the previous survey.
+    /// The references that the ledger has gained since the previous survey.
     pub added: Vec<BlobRef>,
+    /// Whether the ledger has lost any references since the previous survey.
     pub has_removals: bool,
     pub is_first: bool,
-    /// Whether a caller will rely on the counts, e.g. to replace a disk. A sample is then not enough.
+    /// Whether a caller will rely on the counts of stored and missing blobs, e.g. to replace a disk. Checking a sample
+    /// of the blobs is then not enough.
     pub is_thorough: bool,
 }
 
 pub(super) struct SurveyResult {
     pub error: Option<BlobStoreError>,
-    /// Whether the core's counts are valid, which they can be despite an error.
+    /// Whether the core's counts of stored and missing blobs are up to date. This can be true despite an error.
     pub is_current: bool,
     pub free_bytes: Option<u64>,
 }
 
 /// Shortens an interval by the factor `CLOUD_S3_SPEEDUP` in debug builds, so that tests need not wait for hours.
 pub(super) fn scaled(interval: Duration) -> Duration {
-    let speedup = std::env::var("CLOUD_S3_SPEEDUP").ok().filter(|_| cfg!(debug_assertions));
-    let shortened = speedup.and_then(|speedup| interval.checked_div(speedup.parse().ok()?));
-    shortened.map_or(interval, |interval| interval.max(Duration::from_millis(200)))
+    const MIN_INTERVAL: Duration = Duration::from_millis(200);
+    if cfg!(debug_assertions)
+        && let Ok(text) = std::env::var("CLOUD_S3_SPEEDUP")
+        && let Ok(speedup) = text.parse::<u32>()
+        && speedup > 0
+    {
+        return (interval / speedup).max(MIN_INTERVAL);
+    }
+    interval
 }

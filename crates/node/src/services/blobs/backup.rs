@@ -1,4 +1,7 @@
 //! Access to the blob directory for restores and migrations.
+//!
+//! A cluster stores its blobs in the root directory if it owns it, and otherwise in the subdirectory `cluster-ID`. Both
+//! have a quarantine directory for unreferenced blobs that await deletion. `layout.rs` describes the files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -14,25 +17,24 @@ use image_cloud_core::blob_lifecycle::CopyLocation;
 use super::layout::{BlobDirectory, OWNER_FILE, ignore_not_found};
 use super::store::{BlobStore, QUARANTINE_DIR, open_if_intact};
 
-fn store_at(root: &Path) -> BlobStore {
-    BlobStore { directory: root.to_owned(), reserved: 0 }
-}
-
 /// Returns the directories below `root` in which the nodes of `cluster` find blobs.
 pub(crate) fn blob_search_path(root: &Path, cluster: ClusterId) -> [PathBuf; 4] {
     let subdirectory = BlobDirectory::subdirectory(&store_at(root), cluster).store.directory;
     [root.to_owned(), root.join(QUARANTINE_DIR), subdirectory.join(QUARANTINE_DIR), subdirectory]
 }
 
-/// Opens the first copy of a blob in `directories`, and changes nothing.
+/// Opens the first copy of a blob in `directories` that has the right size and, if `should_verify` is set, the right
+/// hash. Modifies no file.
 pub(super) fn find_copy(
     directories: impl IntoIterator<Item = PathBuf>,
     blob: BlobRef,
     should_verify: bool,
 ) -> io::Result<Option<File>> {
-    for path in directories.into_iter().map(|directory| directory.join(blob.hash.to_string())) {
-        let file = if should_verify { open_if_intact(&path, blob.hash) } else { File::open(&path).map(Some) };
-        if let Some(file) = ignore_not_found(file)?.flatten()
+    for directory in directories {
+        let path = directory.join(blob.hash.to_string());
+        let opened = if should_verify { open_if_intact(&path, blob.hash) } else { File::open(&path).map(Some) };
+        // Skip a copy that is missing or corrupt.
+        if let Some(file) = ignore_not_found(opened)?.flatten()
             && file.metadata()?.len() == blob.bytes
         {
             return Ok(Some(file));
@@ -49,12 +51,11 @@ pub(crate) struct BlobDirectoryContents {
 }
 
 impl BlobDirectoryContents {
-    /// Fails unless it is certain which cluster the blobs belong to.
+    /// Lists the blobs in `directory`. Fails unless it is certain which cluster the blobs belong to.
     pub fn read(directory: &Path) -> io::Result<BlobDirectoryContents> {
-        let named_cluster =
-            |path: &Path| -> Option<ClusterId> { path.file_name()?.to_str()?.strip_prefix("cluster-")?.parse().ok() };
-        let owner = ignore_not_found(fs::read_to_string(directory.join(OWNER_FILE)))?;
-        let Some(cluster) = named_cluster(directory).or_else(|| owner?.trim().parse().ok()) else {
+        let owner_text = ignore_not_found(fs::read_to_string(directory.join(OWNER_FILE)))?;
+        let owner = owner_text.and_then(|text| text.trim().parse().ok());
+        let Some(cluster) = cluster_from_name(directory).or(owner) else {
             return Err(io::Error::other(format!(
                 "no {OWNER_FILE} names its cluster; hint: pass the `kept` directory, or its subdirectory cluster-ID, \
                  with --from"
@@ -62,12 +63,15 @@ impl BlobDirectoryContents {
         };
         let store = store_at(directory);
         for path in fs::read_dir(directory)?.flatten().map(|entry| entry.path()) {
-            if named_cluster(&path).is_some() {
+            if cluster_from_name(&path).is_some() {
                 log::warn!("skipping {}; hint: if it belongs to your cluster, pass it with --from", path.display());
             }
         }
-        // A corrupt copy matters only if it has no replacement.
-        let mut copies = store.list(|_, _| ())?;
+
+        let ignore_partial_file = |_: &Path, _| ();
+        let mut copies = store.list(ignore_partial_file)?;
+        // Keep one copy per hash. A copy that was set aside as corrupt sorts last, so it remains only if there is no
+        // other.
         copies.sort_by_key(|copy| (copy.blob.hash, copy.location == CopyLocation::SetAside));
         copies.dedup_by_key(|copy| copy.blob.hash);
         Ok(BlobDirectoryContents { cluster, blobs: copies.iter().map(|copy| copy.blob).collect(), store })
@@ -75,14 +79,18 @@ impl BlobDirectoryContents {
 
     /// Opens and verifies a blob. Returns `None` if it has been deleted.
     pub fn open(&self, blob: BlobRef) -> io::Result<Option<File>> {
-        // A running node may move the file in either direction.
+        // A running node may move the file into or out of quarantine meanwhile, so search the main directory twice.
         let directories = [self.store.directory.clone(), self.store.quarantine_dir(), self.store.directory.clone()];
-        match find_copy(directories.clone(), blob, true)? {
-            None if self.store.corrupt_path(blob.hash).exists() || find_copy(directories, blob, false)?.is_some() => {
-                Err(io::Error::other("the file is corrupt"))
-            }
-            file => Ok(file),
+        if let Some(file) = find_copy(directories.clone(), blob, /* should_verify */ true)? {
+            return Ok(Some(file));
         }
+
+        // There is no intact copy, so any remaining copy is corrupt.
+        let is_set_aside = self.store.corrupt_path(blob.hash).exists();
+        if is_set_aside || find_copy(directories, blob, /* should_verify */ false)?.is_some() {
+            return Err(io::Error::other("the file is corrupt"));
+        }
+        Ok(None)
     }
 }
 
@@ -94,11 +102,24 @@ pub(crate) fn claim_blob_directory(
     referenced: &BTreeSet<BlobRef>,
 ) -> io::Result<PathBuf> {
     let store = store_at(root);
-    let directory = match BlobDirectory::resolve(&store, cluster, || referenced.clone())? {
-        _ if version < ClusterVersion::BLOB_SUBDIRECTORIES => BlobDirectory::unowned(&store),
-        directory if directory.is_owned => directory,
-        _ => BlobDirectory::subdirectory(&store, cluster),
+    let resolved = BlobDirectory::resolve(&store, cluster, || referenced.clone())?;
+    let directory = if version < ClusterVersion::BLOB_SUBDIRECTORIES {
+        BlobDirectory::unowned(&store)
+    } else if resolved.is_owned {
+        resolved
+    } else {
+        BlobDirectory::subdirectory(&store, cluster)
     };
     create_private_directory(&directory.store.directory)?;
     Ok(directory.store.directory)
+}
+
+fn store_at(root: &Path) -> BlobStore {
+    BlobStore { directory: root.to_owned(), reserved: 0 }
+}
+
+/// Returns the cluster ID of a directory named `cluster-ID`.
+fn cluster_from_name(directory: &Path) -> Option<ClusterId> {
+    let name = directory.file_name()?.to_str()?;
+    name.strip_prefix("cluster-")?.parse().ok()
 }

@@ -1,8 +1,8 @@
 //! Detects a blob disk that is not mounted, so that the node does not refill the directory below its mount point.
 //!
 //! Before a node first uses a blob directory on a separate disk, it ensures that the directory has a `cluster.id`, and
-//! records the directory's path in a marker file on its data disk. If `cluster.id` later disappears, the disk is
-//! presumed to be absent. The operator accepts a new disk by creating an empty `cluster.id`.
+//! records the directory's path in a marker file on its data disk. The guard is then *armed*: if `cluster.id` later
+//! disappears, the disk is presumed to be absent. The operator accepts a new disk by creating an empty `cluster.id`.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,6 +19,7 @@ use super::store::{BlobStore, BlobStoreError};
 pub(crate) struct BlobDiskGuard {
     /// The parent of the node's data directory, and by default of the blob directory.
     pub data: PathBuf,
+    /// The marker file, inside the node's data directory.
     pub marker: PathBuf,
 }
 
@@ -36,21 +37,41 @@ impl BlobDiskGuard {
     }
 
     fn is_unmounted(&self, root: &Path) -> io::Result<bool> {
-        let has_owner = || fs::exists(root.join(OWNER_FILE));
-        // Another node may create `cluster.id` and its marker between the first two checks.
-        Ok(!has_owner()? && (is_armed(&self.marker, root)? || self.is_armed_by_neighbor(root)) && !has_owner()?)
+        let owner_file = root.join(OWNER_FILE);
+        if fs::exists(&owner_file)? {
+            return Ok(false);
+        }
+        let was_in_use = is_armed(&self.marker, root)? || self.is_armed_by_neighbor(root);
+        if !was_in_use {
+            return Ok(false);
+        }
+        // Check again, because another node may have created `cluster.id` and its marker since the first check.
+        Ok(!fs::exists(&owner_file)?)
     }
 
     /// Whether another node of this machine uses the directory. A new node must not recreate `cluster.id` below the
-    /// mount point, which would disarm them all.
+    /// mount point, because the disk would then seem mounted to every node.
     fn is_armed_by_neighbor(&self, root: &Path) -> bool {
-        let marker: PathBuf = self.marker.strip_prefix(&self.data).into_iter().flat_map(Path::iter).skip(1).collect();
-        let nodes = fs::read_dir(&self.data).into_iter().flatten().flatten().map(|entry| entry.path());
-        // The directories that `cloud-node rescue` leaves behind have an extension.
-        nodes.filter(|node| node.extension().is_none()).any(|node| is_armed(&node.join(&marker), root).unwrap_or(false))
+        // The marker is at `DATA/NODE/PATH`, and `PATH` is the same for every node.
+        let path_in_data = self.marker.strip_prefix(&self.data).unwrap_or(Path::new(""));
+        let path_in_node: PathBuf = path_in_data.iter().skip(1).collect();
+
+        let Ok(entries) = fs::read_dir(&self.data) else { return false };
+        for entry in entries.flatten() {
+            let node_directory = entry.path();
+            // Skip the directories that `cloud-node rescue` leaves behind, which have an extension.
+            if node_directory.extension().is_some() {
+                continue;
+            }
+            let marker = node_directory.join(&path_in_node);
+            if is_armed(&marker, root).unwrap_or(false) {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Does nothing for the default directory on the data disk, which cannot be unmounted.
+    /// Records that `root` is in use. Does nothing for the default directory, which cannot be unmounted on its own.
     fn arm(&self, root: &Path) -> io::Result<()> {
         if self.is_default(root)? || is_armed(&self.marker, root)? {
             return Ok(());
@@ -64,10 +85,14 @@ impl BlobDiskGuard {
         replace_file(&self.marker, Staging::Shared, root.as_os_str().as_encoded_bytes())
     }
 
+    /// Whether `root` is directly inside `data`, and on the same disk if it exists.
     fn is_default(&self, root: &Path) -> io::Result<bool> {
         let data_device = file_id(&self.data)?.device;
-        Ok(root.parent() == Some(&self.data)
-            && ignore_not_found(file_id(root))?.is_none_or(|root| root.device == data_device))
+        if root.parent() != Some(&self.data) {
+            return Ok(false);
+        }
+        let root_id = ignore_not_found(file_id(root))?;
+        Ok(root_id.is_none_or(|id| id.device == data_device))
     }
 
     /// Warns if a separate directory cannot be synced. The Raft log does the same for the data disk.
@@ -103,7 +128,8 @@ impl BlobDiskGuard {
 }
 
 fn read_marker(marker: &Path) -> io::Result<Option<PathBuf>> {
-    Ok(ignore_not_found(fs::read(marker))?.map(|path| os_string_from_bytes(path).into()))
+    let content = ignore_not_found(fs::read(marker))?;
+    Ok(content.map(|bytes| os_string_from_bytes(bytes).into()))
 }
 
 fn is_armed(marker: &Path, root: &Path) -> io::Result<bool> {

@@ -44,31 +44,32 @@ impl BlobDownload {
         let chunks = match origin {
             Origin::Local(StoredCopy::File(mut file)) => {
                 file.seek(SeekFrom::Start(offset))?;
-                // The file is in the page cache, so reads do not block this thread.
-                let read = move || {
-                    let mut chunk = vec![0; READ_BYTES];
-                    let result = file.read(&mut chunk).map(|length| chunk.truncate(length));
-                    result.map(|()| (!chunk.is_empty()).then(|| Bytes::from(chunk))).transpose()
-                };
-                stream::iter(std::iter::from_fn(read)).boxed()
+                // Verifying the file has just loaded it into the page cache, so reads do not block this thread.
+                let chunks = std::iter::from_fn(move || read_next_chunk(&mut file).transpose());
+                stream::iter(chunks).boxed()
             }
             Origin::Peer(source, first_chunk) => verify_stream(source.stream(blob, Some(first_chunk)), blob, offset),
             Origin::Local(StoredCopy::Stream(start)) => start(offset),
         };
-        // The closure owns the permit for as long as the stream lives.
-        Ok(chunks.inspect(move |_| _ = &permit).boxed())
+        let chunks_with_permit = chunks.inspect(move |_| {
+            // Mentioning the permit moves it into this closure, so it is released only when the stream is dropped.
+            let _held = &permit;
+        });
+        Ok(chunks_with_permit.boxed())
     }
 }
 
 impl BlobService {
-    /// Opens the blob of an offer that `user` sent or received.
+    /// Opens the blob of an offer that `user` sent or received. `offer` can also be the number of a share link, whose
+    /// blob is the list of its images.
     pub(crate) async fn open_offer(&self, user: UserId, offer: u64) -> Result<BlobDownload, ProblemDetails> {
-        // An offer's blob never changes, but a share link's list does, and a stale list may include images that have
-        // since been removed.
-        if self.ledger.raft.read(|ledger| ledger.inbox().offer_blobs().offer(offer).is_none()).1 {
+        // An offer's blob never changes, so the local ledger is enough for a known offer. Otherwise, catch up first:
+        // a share link's list does change, and a stale list may include images that have since been removed.
+        let (_, is_known_offer) = self.ledger.raft.read(|ledger| ledger.inbox().offer_blobs().offer(offer).is_some());
+        if !is_known_offer {
             self.ledger.read_barrier().await?;
         }
-        let blob = self.ledger.raft.read(|ledger| ledger.find_blob(user, offer)).1;
+        let (_, blob) = self.ledger.raft.read(|ledger| ledger.find_blob(user, offer));
         let not_found = || ProblemDetails::new(ProblemCode::NotFound, format!("no image is stored for offer {offer}"));
         self.open_referenced(blob.ok_or_else(not_found)?).await
     }
@@ -108,7 +109,8 @@ impl BlobService {
             Err(error) => store_problem(error),
         };
         for source in self.sources(blob) {
-            if let Some(BlobChunk::Data(first_chunk)) = source.request_chunks(vec![(blob, 0)]).await.pop() {
+            let mut chunks = source.request_chunks(vec![(blob, 0)]).await;
+            if let Some(BlobChunk::Data(first_chunk)) = chunks.pop() {
                 return Ok(BlobDownload { blob, origin: Origin::Peer(source, first_chunk), permit });
             }
         }
@@ -125,13 +127,25 @@ impl BlobService {
             if let Err(FetchError::Store(error)) = source.fetch(&*self.backend, blob, Some(first_chunk)).await {
                 return Err(store_problem(error));
             }
-            origin = Origin::Local(self.backend.open(blob).await.map_err(store_problem)?.ok_or_else(unavailable)?);
+            let copy = self.backend.open(blob).await.map_err(store_problem)?;
+            origin = Origin::Local(copy.ok_or_else(unavailable)?);
         }
         let Origin::Local(StoredCopy::File(file)) = origin else {
             return Err(ProblemDetails::new(ProblemCode::Internal, "the image is in a bucket, not in a local file"));
         };
         Ok((file, blob, permit))
     }
+}
+
+/// Reads the next chunk, or returns `None` at the end of the file.
+fn read_next_chunk(file: &mut File) -> io::Result<Option<Bytes>> {
+    let mut chunk = vec![0; READ_BYTES];
+    let length = file.read(&mut chunk)?;
+    if length == 0 {
+        return Ok(None);
+    }
+    chunk.truncate(length);
+    Ok(Some(Bytes::from(chunk)))
 }
 
 fn unavailable() -> ProblemDetails {

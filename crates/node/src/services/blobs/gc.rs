@@ -1,16 +1,22 @@
-//! The garbage collector: the core (`blob_lifecycle/gc.rs`) plans, the ledger confirms, and the backend executes.
+//! The garbage collector for blobs. One collection has three steps:
+//!
+//! 1. The backend lists the copies that may be garbage: the *inventory*.
+//! 2. The core (`blob_lifecycle/gc.rs`) plans which of them to quarantine or delete.
+//! 3. Each batch of actions is confirmed against the up-to-date ledger, and the backend executes it.
 
 use std::time::Duration;
 
 use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{now, unix_millis};
-use image_cloud_core::blob_lifecycle::{BlobClaims, BlobCollector, COLLECTION_INTERVAL, UPLOAD_GRACE_PERIOD};
+use image_cloud_core::blob_lifecycle::{
+    BlobClaims, BlobCollector, BlobInventory, COLLECTION_INTERVAL, UPLOAD_GRACE_PERIOD,
+};
 use image_cloud_core::ledger::Ledger;
 use tokio::time::sleep;
 
 use super::BlobService;
-use super::backend::scaled;
+use super::backend::{GcActions, scaled};
 use super::store::BlobStoreError;
 
 /// Delay before a collection is attempted again, while the node has no quorum.
@@ -20,60 +26,93 @@ impl BlobService {
     pub(super) async fn run_collector(&self) {
         let mut collector = BlobCollector::default();
         loop {
-            let (result, delay) = if !self.backend.may_collect() {
-                // Another node counts this time toward the quarantine.
+            let mut result = Ok(());
+            let mut delay = COLLECTION_INTERVAL;
+            if !self.backend.may_collect() {
+                // Another node is collecting. Reset the running time, so that the quarantine does not count it twice.
                 collector = BlobCollector::default();
-                (Ok(()), COLLECTION_INTERVAL)
             } else if self.catch_up().await {
-                (self.collect(&mut collector).await, COLLECTION_INTERVAL)
+                result = self.collect(&mut collector).await;
             } else {
-                (Ok(()), RETRY_DELAY)
-            };
+                delay = RETRY_DELAY;
+            }
             *self.monitor.collection_error.lock() = result.err().map(|error| error.to_string());
             sleep(scaled(delay)).await;
         }
     }
 
     async fn collect(&self, collector: &mut BlobCollector) -> Result<(), BlobStoreError> {
-        let (ledger, are_timers_due) = (self.ledger.raft.ledger().1, collector.start(now()));
+        let (_, ledger) = self.ledger.raft.ledger();
+        let are_timers_due = collector.start(now());
         let Some(mut inventory) = self.backend.inventory(ledger.clone(), are_timers_due).await? else { return Ok(()) };
+
+        // Planning runs on a blocking thread, so it updates a copy of the collector and returns that copy.
         let mut planner = collector.clone();
-        let plan = move || {
-            let mut claims = BlobClaims::default();
-            read_withdrawals(&mut claims, &ledger, inventory.copies.iter().map(|copy| copy.blob.hash));
-            let skipped = UPLOAD_GRACE_PERIOD.saturating_sub(scaled(UPLOAD_GRACE_PERIOD));
-            let wall_time = UnixMillis(unix_millis() + skipped.as_millis() as u64);
-            let actions = planner.plan(wall_time, &mut inventory, &claims);
+        let planning = self.store.run_blocking(move || {
+            let actions = plan(&mut planner, &mut inventory, &ledger);
             Ok((planner, actions, inventory.timers))
-        };
-        let (planner, actions, timers) = self.store.run_blocking(plan).await?;
+        });
+        let (planner, actions, timers) = planning.await?;
         *collector = planner;
 
-        // The inventory may be outdated, so only these checks against all references authorize an action.
-        let (mut claims, mut checked) = (BlobClaims::default(), Ledger::default());
+        let mut checker = ActionChecker::default();
         for batch in actions.chunks(self.backend.profile().actions_per_read) {
             // A partitioned node may have stale references, so it must not delete any blobs.
             if self.ledger.read_barrier().await.is_err() || !self.backend.may_collect() {
                 return Ok(());
             }
-            let (mut batch, ledger) = (batch.to_vec(), self.ledger.raft.ledger().1);
-            let confirm = move || {
-                claims.referenced.extend(ledger.blob_references_not_in(&checked).iter().map(|blob| blob.hash));
-                read_withdrawals(&mut claims, &ledger, batch.iter().map(|(blob, _)| blob.hash));
-                batch.retain(|(blob, action)| claims.permits(blob, *action));
-                Ok((claims, ledger, batch))
-            };
-            let confirmed;
-            (claims, checked, confirmed) = self.store.run_blocking(confirm).await?;
+            let batch = batch.to_vec();
+            let (_, ledger) = self.ledger.raft.ledger();
+            let checking = self.store.run_blocking(move || {
+                let confirmed = checker.confirm(batch, ledger);
+                Ok((checker, confirmed))
+            });
+            let (updated_checker, confirmed) = checking.await?;
+            checker = updated_checker;
             self.backend.apply(confirmed).await?;
         }
         self.backend.finish_collection(timers).await
     }
 }
 
-/// Replaces the withdrawals in `claims` with those of `hashes`, and the reservations with those that override them.
+fn plan(collector: &mut BlobCollector, inventory: &mut BlobInventory, ledger: &Ledger) -> GcActions {
+    let mut claims = BlobClaims::default();
+    read_withdrawals(&mut claims, ledger, inventory.copies.iter().map(|copy| copy.blob.hash));
+    // Tests shorten the grace period of uploads by planning for a later time. Otherwise, `skipped` is zero.
+    let skipped = UPLOAD_GRACE_PERIOD.saturating_sub(scaled(UPLOAD_GRACE_PERIOD));
+    let wall_time = UnixMillis(unix_millis() + skipped.as_millis() as u64);
+    collector.plan(wall_time, inventory, &claims)
+}
+
+/// Checks planned actions against all of the ledger's references, because the inventory may be outdated.
+#[derive(Default)]
+struct ActionChecker {
+    claims: BlobClaims,
+    /// The ledger of the previous batch, whose references are already in `claims`.
+    previous: Ledger,
+}
+
+impl ActionChecker {
+    /// Returns the actions that `ledger` still permits.
+    fn confirm(&mut self, mut actions: GcActions, ledger: Ledger) -> GcActions {
+        let new_references = ledger.blob_references_not_in(&self.previous);
+        self.claims.referenced.extend(new_references.into_iter().map(|blob| blob.hash));
+        read_withdrawals(&mut self.claims, &ledger, actions.iter().map(|(blob, _)| blob.hash));
+        actions.retain(|(blob, action)| self.claims.permits(blob, *action));
+        self.previous = ledger;
+        actions
+    }
+}
+
+/// Records in `claims` which of `hashes` their owners have withdrawn, and which of those are reserved for a new upload.
+/// A reservation overrides a withdrawal.
 fn read_withdrawals(claims: &mut BlobClaims, ledger: &Ledger, hashes: impl Iterator<Item = FileHash>) {
-    claims.withdrawn = hashes.filter_map(|hash| Some((hash, ledger.withdrawals().withdrawn_at(hash)?))).collect();
+    claims.withdrawn.clear();
+    for hash in hashes {
+        if let Some(time) = ledger.withdrawals().withdrawn_at(hash) {
+            claims.withdrawn.insert(hash, time);
+        }
+    }
     claims.reserved.clear();
     if !claims.withdrawn.is_empty() {
         let reserved = ledger.reserved_uploads().map(|blob| blob.hash);

@@ -1,6 +1,9 @@
 //! Cluster key synchronization: each node regularly merges the key rings of its peers into its own, and does so
 //! immediately if a request needs a key that it lacks.
 //!
+//! A key ring holds the current key, the old keys that still decrypt images, and the IDs of retired keys. Before
+//! [`ClusterVersion::MERGED_KEY_RINGS`], a node replaces its ring with the one that it receives instead of merging.
+//!
 //! The requests are [`BlobRequest`] variants in the released wire format, so the loop runs on [`BlobService`].
 
 use std::collections::BTreeMap;
@@ -31,17 +34,23 @@ const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// `Retry-After` value for a missing key, in milliseconds: enough to reconnect to a peer on a local network.
 const KEY_RETRY_AFTER_MS: u64 = 250;
 
-/// How long a peer's last request counts: two intervals, in each of which another peer may time out.
+/// How long a warning lasts unless it is confirmed again: two polls, each of which one timed-out request may delay.
 const MISSING_KEY_TTL: Duration = KEY_POLL_INTERVAL.saturating_add(KEY_REQUEST_TIMEOUT).saturating_mul(2);
 
-/// The latest warning about each peer, and when it was confirmed.
-pub(super) type MissingKeys = BTreeMap<(NodeId, Evidence), (MonotonicTime, NodeHealthWarning)>;
+/// The latest warning for each peer and kind of evidence.
+pub(super) type MissingKeys = BTreeMap<(NodeId, Evidence), KeyWarning>;
 
+pub(super) struct KeyWarning {
+    confirmed_at: MonotonicTime,
+    warning: NodeHealthWarning,
+}
+
+/// How this node learned that a key is missing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Evidence {
     /// The peer's request shows that one of the two nodes lacks the other's current key.
     Request,
-    /// The peer's ring has news that this node cannot store.
+    /// The peer's ring has changes that this node cannot store.
     FailedImport,
 }
 
@@ -68,6 +77,7 @@ impl BlobService {
         if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
             return Ok(());
         }
+        // The search is conclusive if it finds the key, or merges the ring of every other voter.
         let fetch = async {
             let _turn = self.key_fetch_turn.acquire().await;
             let mut merges: FuturesUnordered<_> =
@@ -75,7 +85,9 @@ impl BlobService {
             let mut has_merged_all = true;
             while !has_key(&self.keys.ring()) {
                 let Some(has_merged) = merges.next().await else { return has_merged_all };
-                has_merged_all &= has_merged;
+                if !has_merged {
+                    has_merged_all = false;
+                }
             }
             true
         };
@@ -89,33 +101,38 @@ impl BlobService {
              and run `client status` if the error persists",
             self.ledger.shared.node()
         );
-        // Of the released codes, this one makes clients wait for a node that is not fully set up.
+        // Released clients already respond to `NoClusterId` by waiting for the node, so that code is reused here.
         Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(KEY_RETRY_AFTER_MS))
     }
 
-    /// Returns whether this node now has all keys that the peer shares.
+    /// Fetches and merges the peer's ring. Returns whether this node now has all keys that the peer shares.
     async fn merge_keys_of(&self, peer: MemberId) -> bool {
-        // This may read the key files.
+        // `current` may read the key files, so it runs on a blocking thread.
         let keys = self.keys.clone();
         let Ok(before) = spawn_blocking(move || keys.current().id()).await else { return false };
         let request = BlobRequest::Keys { current: before };
         let Ok(response) = self.links.blob_request(peer, request, KEY_REQUEST_TIMEOUT).await else { return false };
         let BlobResponse::Keys { current, old } = response else {
-            // In earlier versions, a peer sends its ring only if it is newer.
+            // In earlier versions, a peer sends its ring only if it is newer, so no ring means nothing to merge.
             return self.ledger.raft.cluster_version() < ClusterVersion::MERGED_KEY_RINGS;
         };
         let keys = self.keys.clone();
         let Ok(adopted) = spawn_blocking(move || keys.adopt(&current, &old)).await else { return false };
         let node = self.ledger.shared.node();
         let peer = peer.node;
-        let failure = adopted.as_ref().err().map(|error| {
-            format!(
-                "node {node} lacks cluster keys of node {peer}, and cannot store them: {error}; hint: make its secrets \
-                 directory writable, or run `cloud-node key import` there"
-            )
-        });
-        self.set_key_warning(peer, Evidence::FailedImport, failure);
-        let Ok(key) = adopted else { return false };
+        let key = match adopted {
+            Ok(key) => key,
+            Err(error) => {
+                let text = format!(
+                    "node {node} lacks cluster keys of node {peer}, and cannot store them: {error}; hint: make its \
+                     secrets directory writable, or run `cloud-node key import` there"
+                );
+                self.set_key_warning(peer, Evidence::FailedImport, Some(text));
+                return false;
+            }
+        };
+        self.set_key_warning(peer, Evidence::FailedImport, None);
+
         if key != before {
             self.missing_keys.lock().clear();
             let text = format!("node {node} had an outdated cluster key and fetched key {key} from node {peer}");
@@ -124,6 +141,7 @@ impl BlobService {
         true
     }
 
+    /// Raises or confirms a warning, or clears it if `text` is `None`.
     fn set_key_warning(&self, peer: NodeId, evidence: Evidence, text: Option<String>) {
         let mut missing_keys = self.missing_keys.lock();
         let previous = missing_keys.remove(&(peer, evidence));
@@ -131,36 +149,46 @@ impl BlobService {
         if previous.is_none() && evidence == Evidence::FailedImport {
             log::error!("{text}");
         }
-        let since_unix_ms = previous.map_or_else(unix_millis, |(_, warning)| warning.since_unix_ms);
-        // This kind is the closest, and released clients reject unknown ones.
+        let since_unix_ms = match previous {
+            Some(previous) => previous.warning.since_unix_ms,
+            None => unix_millis(),
+        };
+        // Released clients reject unknown kinds of warnings, and `Certificate` is the closest existing kind.
         let warning = NodeHealthWarning { about: ResourceWarningKind::Certificate, text, since_unix_ms };
-        missing_keys.insert((peer, evidence), (now(), warning));
+        missing_keys.insert((peer, evidence), KeyWarning { confirmed_at: now(), warning });
     }
 
     /// Responds to a member whose current key is `peer_key`.
     pub(super) async fn share_keys(&self, peer: NodeId, peer_key: KeyId) -> BlobResponse {
-        let (keys, node) = (self.keys.clone(), self.ledger.shared.node());
+        let keys = self.keys.clone();
+        let node = self.ledger.shared.node();
         let peer_merges = self.ledger.raft.cluster_version() >= ClusterVersion::MERGED_KEY_RINGS;
         let compared = spawn_blocking(move || {
             let ring = read_cluster_keys(&keys.directory().join(CLUSTER_KEY_FILE))?;
             let files = export_for(keys.directory(), &ring, peer_key, peer_merges)?;
-            Ok::<_, SecretsError>((files, describe_missing_key(&ring, [node, peer], peer_key, peer_merges)))
+            let warning = describe_missing_key(&ring, [node, peer], peer_key, peer_merges);
+            Ok::<_, SecretsError>((files, warning))
         });
-        let Ok(Ok((files, missing))) = compared.await else { return BlobResponse::Missing };
-        self.set_key_warning(peer, Evidence::Request, missing);
-        files.map_or(BlobResponse::Missing, |(current, old)| BlobResponse::Keys { current, old })
+        let Ok(Ok((files, warning))) = compared.await else { return BlobResponse::Missing };
+        self.set_key_warning(peer, Evidence::Request, warning);
+        match files {
+            Some((current, old)) => BlobResponse::Keys { current, old },
+            None => BlobResponse::Missing,
+        }
     }
 
     /// Returns a warning for each reachable peer that lacks this node's current key, or has a key that this node lacks.
     pub(crate) fn missing_key_warnings(&self) -> Vec<NodeHealthWarning> {
         let missing_keys = self.missing_keys.lock();
-        let recent = missing_keys.values().filter(|(at, _)| now().since(*at) < MISSING_KEY_TTL);
-        recent.map(|(_, warning)| warning.clone()).collect()
+        let recent = missing_keys.values().filter(|entry| now().since(entry.confirmed_at) < MISSING_KEY_TTL);
+        recent.map(|entry| entry.warning.clone()).collect()
     }
 }
 
-/// A node that does not merge replaces its ring, so it gets only one that contains its own. After a retirement here,
-/// this ring may not.
+/// Returns the contents of the files with the current key and the old keys, if it is safe to send them to the peer.
+///
+/// A peer that does not merge replaces its ring, so it must only get a ring that contains all of its keys. Once this
+/// node has retired a key, its ring may lack one that the peer still has.
 fn export_for(
     directory: &Path,
     ring: &ClusterKeyRing,
@@ -168,30 +196,38 @@ fn export_for(
     peer_merges: bool,
 ) -> Result<Option<(String, String)>, SecretsError> {
     let is_superset = ring.retired.is_empty() && ring.old.iter().any(|key| key.id() == peer_key);
-    (peer_merges || is_superset).then(|| key_ring::export(directory)).transpose()
+    if peer_merges || is_superset { Ok(Some(key_ring::export(directory)?)) } else { Ok(None) }
 }
 
+/// Returns a warning if `node`, which has `ring`, lacks the peer's current key, or cannot send the peer its own.
 fn describe_missing_key(
     ring: &ClusterKeyRing,
     [node, peer]: [NodeId; 2],
     peer_key: KeyId,
     peer_merges: bool,
 ) -> Option<String> {
-    let is_superseded = ring.old.iter().any(|key| key.id() == peer_key) || ring.retired.contains(&peer_key);
-    let (lacking, key, user) = match () {
-        () if peer_key == ring.current.id() => return None,
-        () if !is_superseded => (node, peer_key, peer),
-        // Otherwise the peer gets the newer key now, or reports that it lacks it.
-        () if !peer_merges && !ring.retired.is_empty() => (peer, ring.current.id(), node),
-        () => return None,
+    if peer_key == ring.current.id() {
+        return None;
+    }
+    let is_peer_behind = ring.old.iter().any(|key| key.id() == peer_key) || ring.retired.contains(&peer_key);
+    if !is_peer_behind {
+        return Some(missing_key_text(node, peer_key, peer, peer_merges));
+    }
+    // A peer that receives the ring either has the newer key afterwards, or reports the failure itself.
+    let peer_receives_ring = peer_merges || ring.retired.is_empty();
+    if peer_receives_ring {
+        return None;
+    }
+    Some(missing_key_text(peer, ring.current.id(), node, peer_merges))
+}
+
+fn missing_key_text(lacking: NodeId, key: KeyId, holder: NodeId, peer_merges: bool) -> String {
+    let remedy = if peer_merges {
+        format!("if this lasts, read the log of node {lacking}")
+    } else {
+        "upgrade the remaining nodes and run `client upgrade finish`, so that they merge their keys".to_owned()
     };
-    let remedy = match peer_merges {
-        true => format!("if this lasts, read the log of node {lacking}"),
-        false => {
-            "upgrade the remaining nodes and run `client upgrade finish`, so that they merge their keys".to_owned()
-        }
-    };
-    Some(format!("node {lacking} lacks cluster key {key}, with which node {user} encrypts images; hint: {remedy}"))
+    format!("node {lacking} lacks cluster key {key}, with which node {holder} encrypts images; hint: {remedy}")
 }
 
 #[cfg(test)]

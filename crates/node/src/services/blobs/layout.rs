@@ -58,25 +58,33 @@ impl BlobDirectory {
         referenced: impl FnOnce() -> BTreeSet<BlobRef>,
     ) -> io::Result<BlobDirectory> {
         let owner_file = root.directory.join(OWNER_FILE);
-        let in_root = |is_owned| BlobDirectory { is_owned, ..BlobDirectory::unowned(root) };
         let owner = ignore_not_found(fs::read(&owner_file))?.filter(|owner| !owner.trim_ascii().is_empty());
         if owner.as_ref().is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes()) {
-            return Ok(in_root(true));
+            return Ok(BlobDirectory::owned(root));
         }
         let subdirectory = BlobDirectory::subdirectory(root, cluster);
         if owner.is_some() || subdirectory.store.directory.exists() {
             return Ok(subdirectory);
         }
-        let blobs: BTreeSet<FileHash> = root.list(|_, _| ())?.iter().map(|copy| copy.blob.hash).collect();
-        if !blobs.is_empty() && !referenced().iter().any(|file| blobs.contains(&file.hash)) {
-            return Ok(in_root(false));
+
+        let copies = root.list(|_, _| ())?;
+        let hashes: BTreeSet<FileHash> = copies.into_iter().map(|copy| copy.blob.hash).collect();
+        let may_claim = hashes.is_empty() || referenced().iter().any(|file| hashes.contains(&file.hash));
+        if !may_claim {
+            return Ok(BlobDirectory::unowned(root));
         }
-        let claim = |_| replace_file(&owner_file, Staging::Shared, format!("{cluster}\n").as_bytes());
+        let claimed = create_private_directory(&root.directory)
+            .and_then(|_| replace_file(&owner_file, Staging::Shared, format!("{cluster}\n").as_bytes()));
         // A full or read-only disk must still serve its blobs. The next use tries again.
-        if let Err(error) = create_private_directory(&root.directory).and_then(claim) {
+        if let Err(error) = claimed {
             verbose!("cannot write {}: {error}", owner_file.display());
         }
-        Ok(in_root(true))
+        Ok(BlobDirectory::owned(root))
+    }
+
+    /// `root`, used by the cluster that owns it.
+    fn owned(root: &BlobStore) -> BlobDirectory {
+        BlobDirectory { store: root.clone(), root: root.directory.clone(), is_owned: true }
     }
 
     /// `root`, used without owning it.
@@ -92,10 +100,9 @@ impl BlobDirectory {
 
     /// Ensures that the store has the blob, if any copy exists on this disk. Returns whether the store has it.
     pub fn restore(&self, file: BlobRef) -> io::Result<bool> {
-        let is_copy = |path: &Path| {
-            ignore_not_found(path.metadata()).map(|metadata| metadata.is_some_and(|found| found.len() == file.bytes))
-        };
-        let (name, target) = (file.hash.to_string(), self.store.path(file.hash));
+        let is_copy = |path: &Path| exists_with_size(path, file.bytes);
+        let name = file.hash.to_string();
+        let target = self.store.path(file.hash);
         if is_copy(&target)? {
             return Ok(true);
         }
@@ -114,8 +121,9 @@ impl BlobDirectory {
             }
             create_private_directory(&self.store.directory).and_then(|_| link_or_copy(&source, &target))
         };
+        let synced = restored.and_then(|()| sync_parent_directory(&target));
         // The source is gone if another node that shares the directory restored it first.
-        if ignore_not_found(restored.and_then(|()| sync_parent_directory(&target)))?.is_some() {
+        if ignore_not_found(synced)?.is_some() {
             log::info!("restored blob {}", target.display());
         }
         self.store.renew(file);
@@ -124,27 +132,35 @@ impl BlobDirectory {
 
     /// Opens a blob without reading it.
     pub(super) fn open_unverified(&self, file: BlobRef) -> Result<File, CopyError> {
-        if self.restore(file)? { Ok(File::open(self.store.path(file.hash))?) } else { Err(CopyError::Absent) }
+        let exists = self.restore(file)?;
+        if !exists {
+            return Err(CopyError::Absent);
+        }
+        Ok(File::open(self.store.path(file.hash))?)
     }
 
-    /// Returns `None` after a recent change, because a further one might not alter the modification time.
+    /// Returns the directory's current stamp. Returns `None` shortly after a change, because a further change within
+    /// the file system's timestamp resolution might leave the stamp as it is.
     pub fn stamp(&self) -> io::Result<Option<DirectoryStamp>> {
-        let stamp = |path: &Path| -> io::Result<_> {
-            let metadata = ignore_not_found(path.metadata())?;
-            metadata.map(|metadata| Ok((file_id(path)?, modified(&metadata)?))).transpose()
-        };
-        let stamps = [stamp(&self.store.directory)?, stamp(&self.store.quarantine_dir())?];
-        let is_settled = stamps.iter().flatten().all(|(_, at)| at.0.abs_diff(unix_millis()) > TIMESTAMP_RESOLUTION_MS);
-        Ok(is_settled.then_some(stamps))
+        let stamps = [stamp_of(&self.store.directory)?, stamp_of(&self.store.quarantine_dir())?];
+        for (_, modified) in stamps.iter().flatten() {
+            let age_ms = modified.0.abs_diff(unix_millis());
+            if age_ms <= TIMESTAMP_RESOLUTION_MS {
+                return Ok(None);
+            }
+        }
+        Ok(Some(stamps))
     }
 }
 
 impl BlobStore {
     /// Whether the directory is absent, or has neither an owner nor any other file.
     pub(super) fn is_unused(&self) -> io::Result<bool> {
-        for entry in ignore_not_found(fs::read_dir(&self.directory))?.into_iter().flatten() {
+        let Some(entries) = ignore_not_found(fs::read_dir(&self.directory))? else { return Ok(true) };
+        for entry in entries {
             let entry = entry?;
-            if entry.file_name() != OWNER_FILE || !fs::read(entry.path())?.is_empty() {
+            let is_empty_owner_file = entry.file_name() == OWNER_FILE && fs::read(entry.path())?.is_empty();
+            if !is_empty_owner_file {
                 return Ok(false);
             }
         }
@@ -165,33 +181,45 @@ impl BlobStore {
     /// Lists the complete files, passes incomplete transfers to `on_partial`, and skips all other files.
     pub(super) fn list(&self, on_partial: impl Fn(&Path, UnixMillis)) -> io::Result<Vec<BlobCopy>> {
         let mut copies = Vec::new();
-        for (directory, location) in
-            [(self.directory.clone(), CopyLocation::Live), (self.quarantine_dir(), CopyLocation::Quarantined)]
-        {
-            for entry in ignore_not_found(fs::read_dir(directory))?.into_iter().flatten() {
+        let directories =
+            [(self.directory.clone(), CopyLocation::Live), (self.quarantine_dir(), CopyLocation::Quarantined)];
+        for (directory, location) in directories {
+            let Some(entries) = ignore_not_found(fs::read_dir(directory))? else { continue };
+            for entry in entries {
                 let entry = entry?;
                 let name = entry.file_name();
-                let name = name.to_string_lossy();
-                let (hash, location) = match name.split_once('.') {
-                    None => (&*name, Some(location)),
-                    Some((hash, CORRUPT_EXTENSION)) if location != CopyLocation::Live => {
-                        (hash, Some(CopyLocation::SetAside))
-                    }
-                    Some((hash, rest)) if rest.ends_with(".part") => (hash, None),
-                    Some(_) => continue,
-                };
-                let Ok(hash) = hash.parse() else { continue };
+                let Some((hash, kind)) = parse_file_name(&name.to_string_lossy(), location) else { continue };
                 // Another node that shares the directory may have just removed the file.
                 let Some(metadata) = ignore_not_found(entry.metadata())? else { continue };
-                let (blob, modified) = (BlobRef { hash, bytes: metadata.len() }, modified(&metadata)?);
-                match location {
-                    Some(location) => copies.push(BlobCopy { blob, modified, location }),
-                    None => on_partial(&entry.path(), modified),
+                let blob = BlobRef { hash, bytes: metadata.len() };
+                let modified = modified(&metadata)?;
+                match kind {
+                    FileKind::Complete(location) => copies.push(BlobCopy { blob, modified, location }),
+                    FileKind::Partial => on_partial(&entry.path(), modified),
                 }
             }
         }
         Ok(copies)
     }
+}
+
+enum FileKind {
+    Complete(CopyLocation),
+    /// An incomplete transfer.
+    Partial,
+}
+
+/// Parses the name of a file in the directory for `location`. Returns `None` if the file does not hold a blob.
+fn parse_file_name(name: &str, location: CopyLocation) -> Option<(FileHash, FileKind)> {
+    let (hash, kind) = match name.split_once('.') {
+        None => (name, FileKind::Complete(location)),
+        Some((hash, CORRUPT_EXTENSION)) if location != CopyLocation::Live => {
+            (hash, FileKind::Complete(CopyLocation::SetAside))
+        }
+        Some((hash, rest)) if rest.ends_with(".part") => (hash, FileKind::Partial),
+        Some(_) => return None,
+    };
+    Some((hash.parse().ok()?, kind))
 }
 
 /// The file with the scrub's progress, locked against the other nodes that share the directory.
@@ -230,7 +258,19 @@ impl ScrubFile {
 }
 
 pub fn modified(metadata: &Metadata) -> io::Result<UnixMillis> {
-    Ok(UnixMillis(metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64))
+    let since_epoch = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+    Ok(UnixMillis(since_epoch.as_millis() as u64))
+}
+
+/// Returns the identity and modification time of a directory, or `None` if it does not exist.
+fn stamp_of(path: &Path) -> io::Result<Option<(FileId, UnixMillis)>> {
+    let Some(metadata) = ignore_not_found(path.metadata())? else { return Ok(None) };
+    Ok(Some((file_id(path)?, modified(&metadata)?)))
+}
+
+fn exists_with_size(path: &Path, bytes: u64) -> io::Result<bool> {
+    let metadata = ignore_not_found(path.metadata())?;
+    Ok(metadata.is_some_and(|metadata| metadata.len() == bytes))
 }
 
 pub fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -241,7 +281,9 @@ pub fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 fn link_or_copy(source: &Path, target: &Path) -> io::Result<()> {
-    let copy = |file: &mut File| io::copy(&mut File::open(source)?, file).map(|_| ());
-    fs::hard_link(source, target)
-        .or_else(|_| replace_file_with(target, Staging::Shared, copy).and_then(|()| sync_parent_directory(target)))
+    if fs::hard_link(source, target).is_ok() {
+        return Ok(());
+    }
+    replace_file_with(target, Staging::Shared, |file: &mut File| io::copy(&mut File::open(source)?, file).map(drop))?;
+    sync_parent_directory(target)
 }

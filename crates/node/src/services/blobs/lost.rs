@@ -1,4 +1,5 @@
-//! Tells owners which of their offers and share links have lost a blob.
+//! Tells owners which of their offers and share links have lost a blob. A blob is lost if every member has confirmed
+//! that it has no intact copy.
 
 use std::collections::BTreeSet;
 
@@ -16,25 +17,36 @@ impl BlobService {
         }
         // The owner may have just withdrawn the share, or uploaded the blob again.
         self.catch_up().await;
-        let (monitor, (_, ledger)) = (self.monitor.clone(), self.ledger.raft.ledger());
+        let monitor = self.monitor.clone();
+        let (_, ledger) = self.ledger.raft.ledger();
         let list = move || Ok(find_lost_shares(&ledger, owner, monitor.core.lock().lost()));
         self.store.run_blocking(list).await.map_err(store_problem)
     }
 }
 
 fn find_lost_shares(ledger: &Ledger, owner: UserId, lost: &BTreeSet<BlobRef>) -> LostShareList {
+    let mut shares = Vec::new();
+
     let inbox = ledger.inbox();
-    let offers = inbox.list_after(owner, 0).filter(|(number, record)| {
-        record.from == owner && inbox.offer_blobs().offer(*number).is_some_and(|offer| lost.contains(&offer.file))
-    });
-    let offers = offers.map(|(number, record)| LostShare { number, is_link: false, images: vec![record.letter.image] });
-    let links = ledger.links().owned_by(owner).map(|(_, link)| {
-        // The list holds the keys of all images.
+    let sent = inbox.list_after(owner, 0).filter(|(_, record)| record.from == owner);
+    for (number, record) in sent {
+        if let Some(offer) = inbox.offer_blobs().offer(number)
+            && lost.contains(&offer.file)
+        {
+            shares.push(LostShare { number, is_link: false, images: vec![record.letter.image] });
+        }
+    }
+
+    for (_, link) in ledger.links().owned_by(owner) {
+        // A link's list is a blob with the keys of all its images, so losing the list loses every image.
         let is_list_lost = lost.contains(&link.list);
-        let images = link.pictures.iter().filter(|(_, blob)| is_list_lost || lost.contains(blob));
-        LostShare { number: link.number, is_link: true, images: images.map(|(image, _)| *image).collect() }
-    });
-    let mut shares: Vec<LostShare> = offers.chain(links).filter(|share| !share.images.is_empty()).collect();
+        let lost_images = link.pictures.iter().filter(|(_, blob)| is_list_lost || lost.contains(blob));
+        let images: Vec<_> = lost_images.map(|(image, _)| *image).collect();
+        if !images.is_empty() {
+            shares.push(LostShare { number: link.number, is_link: true, images });
+        }
+    }
+
     shares.sort_by_key(|share| share.number);
     LostShareList { shares }
 }

@@ -1,13 +1,16 @@
 //! The background work on blobs: runs the surveys, repairs, scrub and collector, and publishes the node's blob status.
 //!
-//! A survey tells the core what has changed in the ledger and in the backend. It runs every second and for each status
-//! request.
+//! A *survey* tells the core (`blob_lifecycle`) what has changed in the ledger and the backend, and the core responds
+//! with the repairs to start. A survey runs every second, and may check only a sample of the blobs. A status request
+//! demands a *thorough* survey, which does not rely on a sample.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
+use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::BlobStatus;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::time::{now, unix_millis};
@@ -17,7 +20,8 @@ use tokio::time::{sleep, timeout};
 
 use super::BlobService;
 use super::backend::{SurveyRequest, SurveyResult};
-use super::monitor::{BlobCounters, BlobReport};
+use super::monitor::{BlobCounters, BlobMonitor, BlobReport};
+use super::store::BlobStoreError;
 use super::warnings::{BlobHealth, BlobWarnings};
 use crate::supervisor::spawn_essential;
 
@@ -50,15 +54,17 @@ impl BlobService {
     /// Returns the node's blob status, which is current unless the node cannot catch up promptly. Only a thorough survey
     /// can show that no blob is missing.
     pub(crate) async fn status(&self) -> BlobStatus {
-        let (mut since, demand) = (None, &self.monitor.demand);
+        let mut has_demanded_survey = false;
         let survey = async {
             self.ledger.read_barrier().await.ok()?;
-            let since = *since.insert(demand.lock().request(now()));
+            let since = self.monitor.demand.lock().request(now());
+            has_demanded_survey = true;
             self.wait_for_survey(|report| report.status.missing > 0 || report.verified >= since).await
         };
         let status = timeout(CATCH_UP_TIMEOUT, survey).await.ok().flatten();
-        if since.is_some() {
-            demand.lock().finish(now(), status.is_none());
+        if has_demanded_survey {
+            let has_timed_out = status.is_none();
+            self.monitor.demand.lock().finish(now(), has_timed_out);
         }
         status.unwrap_or_else(|| self.cached_status())
     }
@@ -66,7 +72,8 @@ impl BlobService {
     /// Returns the last known blob status.
     pub(crate) fn cached_status(&self) -> BlobStatus {
         let mut status = self.monitor.report.borrow().status.clone();
-        (status.is_current, status.bucket) = (false, self.backend.profile().bucket);
+        status.is_current = false;
+        status.bucket = self.backend.profile().bucket;
         status
     }
 
@@ -80,6 +87,7 @@ impl BlobService {
     }
 
     /// Waits until the core knows every write that was committed before this call, and has checked the disk since.
+    /// Returns `false` if that fails or takes too long.
     pub(super) async fn catch_up(&self) -> bool {
         let catch_up = async {
             self.ledger.read_barrier().await.ok()?;
@@ -90,7 +98,8 @@ impl BlobService {
 
     /// Starts a survey, and waits for the first one from now on whose report satisfies `condition`.
     async fn wait_for_survey(&self, condition: impl Fn(&BlobReport) -> bool) -> Option<BlobStatus> {
-        let (requested, mut reports) = (now(), self.monitor.report.subscribe());
+        let requested = now();
+        let mut reports = self.monitor.report.subscribe();
         self.monitor.wake.notify_one();
         let report = reports.wait_for(|report| report.started >= requested && condition(report)).await;
         report.ok().map(|report| report.status.clone())
@@ -98,9 +107,11 @@ impl BlobService {
 
     async fn run_surveys_and_repairs(&self) {
         self.monitor.wake.notify_one();
+        // The surveys are a stream, so that `select!` does not cancel a survey in progress when a repair finishes.
         let mut surveys = pin!(stream::unfold(SurveyLoop::default(), |mut state| async move {
             let _ = timeout(SURVEY_INTERVAL, self.monitor.wake.notified()).await;
-            Some((self.survey(&mut state).await.unwrap_or_default(), state))
+            let batches = self.survey(&mut state).await.unwrap_or_default();
+            Some((batches, state))
         }));
         let mut repairs = FuturesUnordered::new();
         loop {
@@ -109,73 +120,104 @@ impl BlobService {
                 Some(batches) = repairs.next() => batches,
             };
             for blobs in batches {
-                repairs.push(async move {
-                    let (outcomes, monitor) = (self.repair(blobs).await, self.monitor.clone());
-                    let finish = move || monitor.step(BlobInput::Repaired(outcomes));
-                    spawn_essential(finish).await.unwrap_or_default()
-                });
+                repairs.push(self.run_repair(blobs));
             }
         }
     }
 
-    /// Publishes a report, and returns the repairs to start.
+    /// Repairs one batch, reports the outcomes to the core, and returns the repairs to start next.
+    async fn run_repair(&self, blobs: RepairBatch) -> Vec<RepairBatch> {
+        let outcomes = self.repair(blobs).await;
+        let monitor = self.monitor.clone();
+        spawn_essential(move || monitor.step(BlobInput::Repaired(outcomes))).await.unwrap_or_default()
+    }
+
+    /// Runs one survey, publishes its report, and returns the repairs to start.
     async fn survey(&self, state: &mut SurveyLoop) -> Option<Vec<RepairBatch>> {
-        let (started, verified) = (now(), self.monitor.report.borrow().verified);
-        let is_demanded = self.monitor.demand.lock().since > verified;
-        let (monitor, ledger, members) = (self.monitor.clone(), self.ledger.raft.ledger().1, self.members());
+        let started = now();
+        let last_verified = self.monitor.report.borrow().verified;
+        let is_demanded = self.monitor.demand.lock().since > last_verified;
+
+        let monitor = self.monitor.clone();
+        let (_, ledger) = self.ledger.raft.ledger();
+        let members = self.members();
         let previous = state.ledger.replace(ledger.clone());
-        let follow_ledger = move || {
-            // While blobs are missing, the answer is known, and scans would only slow down the repair.
-            let is_thorough = is_demanded && monitor.core.lock().status().missing == 0;
-            let (is_first, previous) = (previous.is_none(), previous.unwrap_or_default());
-            let (added, removed) = (ledger.blob_references_not_in(&previous), previous.blob_references_not_in(&ledger));
-            let request =
-                SurveyRequest { added: added.clone(), has_removals: !removed.is_empty(), is_first, is_thorough };
-            monitor.step(BlobInput::Members(members));
-            monitor.step(BlobInput::References { added, removed });
-            request
-        };
-        let request = spawn_essential(follow_ledger).await?;
+        let request = spawn_essential(move || follow_ledger(&monitor, &ledger, previous, members, is_demanded)).await?;
         let is_thorough = request.is_thorough;
         let SurveyResult { error, is_current, free_bytes } = self.backend.survey(request).await;
-        let (monitor, can_repair) = (self.monitor.clone(), error.is_none());
-        let tick = move || {
+
+        let monitor = self.monitor.clone();
+        let can_repair = error.is_none();
+        let (batches, mut status) = spawn_essential(move || {
             let batches = if can_repair { monitor.step(BlobInput::Tick) } else { Vec::new() };
             (batches, monitor.core.lock().status())
-        };
-        let (batches, mut status) = spawn_essential(tick).await?;
+        })
+        .await?;
 
         if status.missing == 0 {
             *self.monitor.store_error.lock() = None;
+            // The thorough survey was postponed while blobs were missing, so start it now.
             if is_demanded && !is_thorough {
                 self.monitor.wake.notify_one();
             }
         }
-        let profile = self.backend.profile();
+        status.problem = self.current_problem(error);
+        status.is_current = is_current;
+        status.bucket = self.backend.profile().bucket;
+        self.update_warnings(&mut state.warnings, &status, free_bytes);
+        self.monitor.report.send_replace(BlobReport {
+            started,
+            verified: if is_thorough { started } else { last_verified },
+            status,
+            disk_free_bytes: free_bytes,
+            warnings: state.warnings.active(),
+        });
+        Some(batches)
+    }
+
+    /// Returns the error to show in the status. The survey's error takes precedence.
+    fn current_problem(&self, survey_error: Option<BlobStoreError>) -> Option<String> {
         let store_error = self.monitor.store_error.lock().clone();
         let collection_error = self.monitor.collection_error.lock().clone();
-        status.problem = error.map(|error| error.to_string()).or(store_error).or(collection_error);
-        (status.is_current, status.bucket) = (is_current, profile.bucket.clone());
+        survey_error.map(|error| error.to_string()).or(store_error).or(collection_error)
+    }
+
+    /// Updates the warnings, and records the new ones as events.
+    fn update_warnings(&self, warnings: &mut BlobWarnings, status: &BlobStatus, free_bytes: Option<u64>) {
+        let profile = self.backend.profile();
         let health = BlobHealth {
             node: self.ledger.shared.node(),
-            status: &status,
+            status,
             corrupt: self.counters().corrupt,
-            free_bytes: free_bytes.filter(|_| self.is_enabled()),
+            free_bytes: if self.is_enabled() { free_bytes } else { None },
             store: &self.store,
             profile: &profile,
             max_blob_bytes: self.most_bytes,
         };
-        for text in state.warnings.update(now(), unix_millis(), &health) {
+        for text in warnings.update(now(), unix_millis(), &health) {
             self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
         }
-        let (verified, warnings) = (if is_thorough { started } else { verified }, state.warnings.active());
-        self.monitor.report.send_replace(BlobReport {
-            started,
-            verified,
-            status,
-            disk_free_bytes: free_bytes,
-            warnings,
-        });
-        Some(batches)
     }
+}
+
+/// Tells the core the members, and which references have changed since the `previous` ledger. Returns what the backend
+/// must check. `is_demanded` says whether a status request has asked for a thorough survey.
+fn follow_ledger(
+    monitor: &BlobMonitor,
+    ledger: &Ledger,
+    previous: Option<Ledger>,
+    members: BTreeSet<MemberId>,
+    is_demanded: bool,
+) -> SurveyRequest {
+    // A thorough survey shows whether any blob is missing. If that is already known, it would only slow the repair.
+    let is_thorough = is_demanded && monitor.core.lock().status().missing == 0;
+    let is_first = previous.is_none();
+    let previous = previous.unwrap_or_default();
+    let added = ledger.blob_references_not_in(&previous);
+    let removed = previous.blob_references_not_in(ledger);
+    let request = SurveyRequest { added: added.clone(), has_removals: !removed.is_empty(), is_first, is_thorough };
+
+    monitor.step(BlobInput::Members(members));
+    monitor.step(BlobInput::References { added, removed });
+    request
 }

@@ -1,8 +1,11 @@
 //! Blob storage: the cluster stores shared images, so that recipients can fetch them while the owner is offline.
 //!
-//! The ledger references the blobs of all open offers and share links, and every member stores all of them. The core
-//! ([`blob_lifecycle`](image_cloud_core::blob_lifecycle)) decides what to repair, scrub and delete; `maintenance.rs`
-//! and `gc.rs` run it. They reach the node's `directory/` or `bucket/` only through `backend.rs`.
+//! A blob is an immutable file that is named by its hash. The ledger (the replicated state) references the blobs of all
+//! open offers and share links, and every member stores all of them.
+//!
+//! The core ([`blob_lifecycle`](image_cloud_core::blob_lifecycle)) is the state machine that decides what to repair,
+//! scrub and delete; `maintenance.rs` and `gc.rs` run it. They reach the node's `directory/` or `bucket/` only through
+//! `backend.rs`.
 //!
 //! ```text
 //! client (alice)             node 1                         node 2
@@ -50,7 +53,7 @@ use tokio::time::timeout;
 pub use self::store::BlobStore;
 pub use self::writer::BlobWriter;
 
-use image_cloud_base::id::{MemberId, UserId};
+use image_cloud_base::id::{MemberId, NodeId, UserId};
 use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::majority;
@@ -85,9 +88,13 @@ const MAX_TRANSFERS: usize = 64;
 /// Timeout for acquiring a transfer permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// `Retry-After` value if no transfer permit became available, in milliseconds.
+const OVERLOAD_RETRY_AFTER_MS: u64 = 1000;
+
 /// Stores, replicates and serves this node's blobs.
 pub struct BlobService {
     pub store: BlobStore,
+    /// The connections to the other nodes.
     pub links: PeerPool,
     pub ledger: LedgerService,
     /// The cluster keys, which are also synchronized between nodes.
@@ -103,6 +110,7 @@ pub struct BlobService {
     per_link_permits: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
     monitor: Arc<BlobMonitor>,
     backend: Box<dyn BlobBackend>,
+    /// Limits the chunk requests that all repairs together have in flight.
     repair_window: Arc<Semaphore>,
     /// New uploads that are being replicated to this node.
     arriving: Mutex<BTreeSet<BlobRef>>,
@@ -126,8 +134,7 @@ impl BlobService {
         max_blob_bytes: u64,
         max_user_bytes: u64,
     ) -> BlobService {
-        let [transfer_permits, link_download_permits] = [(), ()].map(|()| Arc::new(Semaphore::new(MAX_TRANSFERS)));
-        let (per_link_permits, monitor) = (Mutex::default(), Arc::new(BlobMonitor::new()));
+        let monitor = Arc::new(BlobMonitor::new());
         BlobService {
             backend: Box::new(DirectoryBackend::new(store.clone(), None, ledger.clone(), monitor.clone())),
             store,
@@ -136,9 +143,9 @@ impl BlobService {
             keys,
             most_bytes: max_blob_bytes,
             most_user_bytes: max_user_bytes,
-            transfer_permits,
-            link_download_permits,
-            per_link_permits,
+            transfer_permits: Arc::new(Semaphore::new(MAX_TRANSFERS)),
+            link_download_permits: Arc::new(Semaphore::new(MAX_TRANSFERS)),
+            per_link_permits: Mutex::default(),
             monitor,
             repair_window: Arc::new(Semaphore::new(MAX_REPAIR_CHUNKS)),
             arriving: Mutex::default(),
@@ -147,9 +154,12 @@ impl BlobService {
         }
     }
 
-    /// Makes the service store blobs in `bucket` or, without one, refuse a directory whose disk is not mounted.
+    /// Selects the backend: `bucket` if there is one, and otherwise the directory. `guard` detects a directory whose
+    /// disk is not mounted.
     pub(crate) fn with_storage(self, guard: BlobDiskGuard, bucket: Option<Bucket>) -> BlobService {
-        let (root, ledger, monitor) = (self.store.clone(), self.ledger.clone(), self.monitor.clone());
+        let root = self.store.clone();
+        let ledger = self.ledger.clone();
+        let monitor = self.monitor.clone();
         let backend: Box<dyn BlobBackend> = match bucket {
             Some(bucket) => Box::new(BucketBackend::new(bucket, root.directory, guard, ledger, monitor)),
             None => Box::new(DirectoryBackend::new(root, Some(guard), ledger, monitor)),
@@ -178,7 +188,7 @@ impl BlobService {
             Ok(Ok(permit)) => Ok(permit),
             _ => {
                 let detail = "too many concurrent image transfers on this node; hint: retry later or use another node";
-                Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(1000))
+                Err(ProblemDetails::new(ProblemCode::Overloaded, detail).retry_after(OVERLOAD_RETRY_AFTER_MS))
             }
         }
     }
@@ -191,28 +201,22 @@ impl BlobService {
         let voters = self.ledger.raft.memberships().borrow().voters.clone();
         let (voters, mut missing_acks) = plan_replication(voters, self.ledger.shared.member);
         let rpc_timeout = REPLICATION_TIMEOUT + max_transfer_time(file.bytes as usize);
-        let replicate_to =
-            async |member| (member, self.links.blob_request(member, BlobRequest::Take(file), rpc_timeout).await);
+        let replicate_to = async |member| {
+            let response = self.links.blob_request(member, BlobRequest::Take(file), rpc_timeout).await;
+            (member, response)
+        };
         let mut pending: FuturesUnordered<_> = voters.into_iter().map(replicate_to).collect();
         let mut full_nodes = BTreeSet::new();
         while missing_acks > 0 {
-            match pending.next().await {
-                Some((_, Ok(BlobResponse::Taken))) => missing_acks -= 1,
-                Some((member, Ok(BlobResponse::Full))) => _ = full_nodes.insert(member.node),
-                Some(_) => {}
-                None if full_nodes.is_empty() => {
-                    let detail = "cannot store the image on a majority of the nodes; hint: run `client status` to see which \
-                         nodes are reachable";
-                    return Err(ProblemDetails::new(ProblemCode::NoQuorum, detail));
+            let Some((member, response)) = pending.next().await else {
+                return Err(replication_error(&full_nodes));
+            };
+            match response {
+                Ok(BlobResponse::Taken) => missing_acks -= 1,
+                Ok(BlobResponse::Full) => {
+                    full_nodes.insert(member.node);
                 }
-                None => {
-                    let full_nodes: Vec<String> = full_nodes.iter().map(ToString::to_string).collect();
-                    let detail = format!(
-                        "not enough disk space on node {}; hint: free up disk space there",
-                        full_nodes.join(" and ")
-                    );
-                    return Err(ProblemDetails::new(ProblemCode::StorageFull, detail));
-                }
+                _ => {}
             }
         }
         Ok(())
@@ -229,6 +233,8 @@ impl BlobService {
         if matches!(local, Ok(true)) {
             return Ok(());
         }
+
+        // Asking for the empty chunk at the end of the blob tests whether a peer has it, without transferring data.
         let probe = BlobRequest::Piece { file, from: file.bytes };
         let send_probe = async |member| self.links.blob_request(member, probe.clone(), CHUNK_TIMEOUT).await;
         let mut pending: FuturesUnordered<_> = self.other_voters().into_iter().map(send_probe).collect();
@@ -237,6 +243,8 @@ impl BlobService {
                 return Ok(());
             }
         }
+
+        // If the local lookup failed, report that error, because the blob may exist after all.
         local.map_err(store_problem)?;
         let detail = "the file for this offer was not found on any node; hint: share the image again";
         Err(ProblemDetails::new(ProblemCode::NotFound, detail))
@@ -255,8 +263,22 @@ impl BlobService {
 
 /// Returns the other voters, and how many of them must store a blob that `local` has. A learner's copy does not count.
 fn plan_replication(mut voters: BTreeSet<MemberId>, local: MemberId) -> (BTreeSet<MemberId>, usize) {
-    let missing_acks = majority(voters.len()) - usize::from(voters.remove(&local));
+    let quorum = majority(voters.len());
+    let is_local_voter = voters.remove(&local);
+    let missing_acks = if is_local_voter { quorum - 1 } else { quorum };
     (voters, missing_acks)
+}
+
+/// Explains why no quorum has stored a blob. `full_nodes` are the voters that had no space for it.
+fn replication_error(full_nodes: &BTreeSet<NodeId>) -> ProblemDetails {
+    if full_nodes.is_empty() {
+        let detail = "cannot store the image on a majority of the nodes; hint: run `client status` to see which \
+             nodes are reachable";
+        return ProblemDetails::new(ProblemCode::NoQuorum, detail);
+    }
+    let names: Vec<String> = full_nodes.iter().map(ToString::to_string).collect();
+    let detail = format!("not enough disk space on node {}; hint: free up disk space there", names.join(" and "));
+    ProblemDetails::new(ProblemCode::StorageFull, detail)
 }
 
 /// Converts a store error to an API problem.

@@ -1,4 +1,7 @@
-//! The state that reads, the survey, repairs and the scrub share: the core, and what the node reports about its blobs.
+//! The state that all work on a node's blobs shares: the core, and what the node reports about its blobs.
+//!
+//! The *core* is the state machine that tracks which blobs are stored, missing or lost. A *survey* (`maintenance.rs`)
+//! brings it up to date with the ledger and the disk. A *thorough* survey does so without relying on a sample.
 
 use std::fs::File;
 use std::time::Duration;
@@ -16,50 +19,6 @@ use super::store::{CopyError, read_chunk_at};
 
 /// A status request that follows a timed-out one within this time is its retry.
 const RETRY_WINDOW: Duration = Duration::from_secs(5);
-
-/// The result of the latest survey.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct BlobReport {
-    /// When the survey started. It reflects every earlier change.
-    pub started: MonotonicTime,
-    /// When the latest thorough survey started.
-    pub verified: MonotonicTime,
-    pub status: BlobStatus,
-    pub disk_free_bytes: Option<u64>,
-    pub warnings: Vec<NodeHealthWarning>,
-}
-
-/// The demand of status requests for a thorough survey. That of a large directory can outlast a request, so a retry
-/// accepts the survey that was started for its predecessor.
-#[derive(Default)]
-pub(super) struct SurveyDemand {
-    /// A thorough survey must start at or after this time.
-    pub since: MonotonicTime,
-    retry_deadline: MonotonicTime,
-}
-
-impl SurveyDemand {
-    /// Returns the earliest start of a survey that satisfies the request.
-    pub fn request(&mut self, now: MonotonicTime) -> MonotonicTime {
-        if now >= self.retry_deadline {
-            self.since = now;
-        }
-        self.since
-    }
-
-    pub fn finish(&mut self, now: MonotonicTime, has_timed_out: bool) {
-        self.retry_deadline = if has_timed_out { now + RETRY_WINDOW } else { now };
-    }
-}
-
-/// Totals since the node started.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct BlobCounters {
-    pub repaired: u64,
-    pub corrupt: u64,
-    pub scrubbed_bytes: u64,
-    pub scrub_passes: u64,
-}
 
 pub(super) struct BlobMonitor {
     /// A scan holds this lock for a long time, so only blocking threads may take it.
@@ -95,36 +54,84 @@ impl BlobMonitor {
     /// Opens and verifies the local copy. A damaged one is queued for repair.
     pub fn open(&self, directory: &BlobDirectory, blob: BlobRef) -> Result<File, CopyError> {
         let result = match directory.restore(blob) {
-            // An operator may still be copying the file into place, so it must not be set aside as corrupt.
-            Ok(false) if self.core.lock().lost().contains(&blob) => Err(CopyError::Absent),
+            // An operator may be copying a lost blob into place. The incomplete file must not be set aside as corrupt.
+            Ok(exists) if !exists && self.core.lock().lost().contains(&blob) => Err(CopyError::Absent),
             Ok(_) => directory.store.verify(blob),
             Err(error) => Err(CopyError::from(error)),
         };
         match &result {
             Ok(_) | Err(CopyError::Absent) => {}
-            Err(error) => {
-                // A copy that cannot be set aside is found again by each repair, and counts once.
-                let was_moved = matches!(error, CopyError::Corrupt { is_set_aside: true });
-                if was_moved || self.core.lock().is_stored(blob) {
-                    log::warn!("blob {} {error}", directory.store.path(blob.hash).display());
-                    self.counters.lock().corrupt += 1;
-                    self.wake.notify_one();
-                }
-                self.step(BlobInput::Damaged(blob));
-            }
+            Err(error) => self.report_damage(directory, blob, error),
         }
         result
+    }
+
+    fn report_damage(&self, directory: &BlobDirectory, blob: BlobRef, error: &CopyError) {
+        // A copy that cannot be moved away is found again by each repair. Count it only the first time, when the core
+        // still considers the blob stored.
+        let was_moved = matches!(error, CopyError::Corrupt { is_set_aside: true });
+        if was_moved || self.core.lock().is_stored(blob) {
+            log::warn!("blob {} {error}", directory.store.path(blob.hash).display());
+            self.counters.lock().corrupt += 1;
+            self.wake.notify_one();
+        }
+        self.step(BlobInput::Damaged(blob));
     }
 
     /// Reads a chunk for a peer. A transfer starts at offset 0, so the whole blob is verified at that point.
     pub fn read_chunk(&self, directory: &BlobDirectory, blob: BlobRef, offset: u64) -> BlobChunk {
         let file = if offset == 0 { self.open(directory, blob) } else { directory.open_unverified(blob) };
-        match file.and_then(|file| Ok(read_chunk_at(file, offset)?)) {
+        match file.and_then(|file| read_chunk_at(file, offset).map_err(CopyError::from)) {
             Ok(chunk) => BlobChunk::Data(chunk.into()),
             Err(CopyError::Absent | CopyError::Corrupt { .. }) => BlobChunk::Absent,
             Err(CopyError::Unreadable(_)) => BlobChunk::Unknown,
         }
     }
+}
+
+/// The result of the latest survey.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BlobReport {
+    /// When the survey started. It reflects every earlier change.
+    pub started: MonotonicTime,
+    /// When the latest thorough survey started.
+    pub verified: MonotonicTime,
+    pub status: BlobStatus,
+    pub disk_free_bytes: Option<u64>,
+    pub warnings: Vec<NodeHealthWarning>,
+}
+
+/// Tracks which thorough survey the status requests are waiting for. Surveying a large directory can take longer than
+/// a request's timeout, so a retry accepts the survey that was started for the request that timed out.
+#[derive(Default)]
+pub(super) struct SurveyDemand {
+    /// A thorough survey must start at or after this time.
+    pub since: MonotonicTime,
+    /// A request before this time counts as a retry.
+    retry_deadline: MonotonicTime,
+}
+
+impl SurveyDemand {
+    /// Returns the earliest start of a survey that satisfies the request.
+    pub fn request(&mut self, now: MonotonicTime) -> MonotonicTime {
+        if now >= self.retry_deadline {
+            self.since = now;
+        }
+        self.since
+    }
+
+    pub fn finish(&mut self, now: MonotonicTime, has_timed_out: bool) {
+        self.retry_deadline = if has_timed_out { now + RETRY_WINDOW } else { now };
+    }
+}
+
+/// Totals since the node started.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BlobCounters {
+    pub repaired: u64,
+    pub corrupt: u64,
+    pub scrubbed_bytes: u64,
+    pub scrub_passes: u64,
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Both sides of blob transfers between nodes.
+//!
+//! The receiver always pulls: it requests a blob in chunks, which the wire format calls pieces. To replicate an upload,
+//! a node sends `Take`, which asks the peer to pull the blob from it.
 
 use std::io;
 use std::sync::Arc;
@@ -32,6 +35,7 @@ pub(super) struct BlobSource {
     pub member: MemberId,
     peers: PeerPool,
     timeout: Duration,
+    /// Whether the cluster version allows requesting several chunks in one message.
     has_batches: bool,
     /// Limits the requests in flight, across all transfers that share it.
     pub window: Option<Arc<Semaphore>>,
@@ -54,7 +58,7 @@ impl BlobSource {
         })
     }
 
-    /// Requests one chunk of each blob. The result ends early if the peer does not respond.
+    /// Requests one chunk of each blob, at the given offset. The result ends early if the peer does not respond.
     pub async fn request_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
         if self.has_batches {
             return match self.request(BlobRequest::Pieces(requests)).await {
@@ -73,18 +77,18 @@ impl BlobSource {
     /// Streams a blob without verifying it. `first_chunk` is passed if it has already been fetched.
     pub fn stream(&self, blob: BlobRef, first_chunk: Option<Bytes>) -> BoxStream<'static, io::Result<Bytes>> {
         let source = BlobSource { timeout: CHUNK_TIMEOUT, ..self.clone() };
-        let request = move |offset| {
-            let source = source.clone();
-            async move {
-                match source.request_chunk(blob, offset).await.map_err(io::Error::other)? {
-                    BlobChunk::Data(chunk) => Ok(chunk),
-                    _ => Err(io::Error::other(format!("node {} cannot read the image", source.member.node))),
-                }
-            }
-        };
         let start = if first_chunk.is_some() { CHUNK_BYTES } else { 0 };
-        let offsets = stream::iter((start..blob.bytes).step_by(CHUNK_BYTES as usize));
-        stream::iter(first_chunk.map(Ok)).chain(offsets.map(request).buffered(MAX_INFLIGHT_CHUNKS)).boxed()
+        let offsets = (start..blob.bytes).step_by(CHUNK_BYTES as usize);
+        let requests = stream::iter(offsets).map(move |offset| source.clone().fetch_chunk(blob, offset));
+        let already_fetched = stream::iter(first_chunk.map(Ok));
+        already_fetched.chain(requests.buffered(MAX_INFLIGHT_CHUNKS)).boxed()
+    }
+
+    async fn fetch_chunk(self, blob: BlobRef, offset: u64) -> io::Result<Bytes> {
+        match self.request_chunk(blob, offset).await.map_err(io::Error::other)? {
+            BlobChunk::Data(chunk) => Ok(chunk),
+            _ => Err(io::Error::other(format!("node {} cannot read the image", self.member.node))),
+        }
     }
 
     /// Downloads a blob into `backend`.
@@ -131,8 +135,11 @@ impl BlobService {
     pub(super) fn sources(&self, blob: BlobRef) -> Vec<BlobSource> {
         let shared = &self.ledger.shared;
         let mut members: Vec<MemberId> = self.members().into_iter().filter(|member| *member != shared.member).collect();
-        let first = usize::from(blob.hash.0[31]) % members.len().max(1);
+        let [.., last_hash_byte] = blob.hash.0;
+        let first = usize::from(last_hash_byte) % members.len().max(1);
         members.rotate_left(first);
+
+        // Reachable members come first. The sort is stable, so it otherwise keeps the rotated order.
         let reachable = shared.reachable_members(SILENT_PEER_TIMEOUT);
         members.sort_by_key(|member| !reachable.contains(member));
         let timeout = |member| if reachable.contains(&member) { CHUNK_TIMEOUT } else { SILENT_PEER_TIMEOUT };
@@ -142,19 +149,14 @@ impl BlobService {
     /// Handles a blob request from a peer.
     pub async fn handle_request(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
         match request {
-            BlobRequest::Take(file) if file.bytes > self.most_bytes => BlobResponse::Full,
-            BlobRequest::Take(file) if self.backend.touch(file).await.unwrap_or(false) => BlobResponse::Taken,
-            BlobRequest::Take(file) => match self.take(caller, file).await {
-                Ok(()) => BlobResponse::Taken,
-                Err(FetchError::Store(BlobStoreError::Full { .. })) => BlobResponse::Full,
-                Err(_) => BlobResponse::Missing,
-            },
+            BlobRequest::Take(file) => self.take(caller, file).await,
             // A non-member must never receive a rotated key, even if its certificate is valid.
             BlobRequest::Keys { .. } if !self.members().contains(&caller) => BlobResponse::Missing,
             BlobRequest::Keys { current } => self.share_keys(caller.node, current).await,
             BlobRequest::Piece { file, from } => match self.read_chunks(vec![(file, from)]).await.pop() {
                 Some(BlobChunk::Data(chunk)) => BlobResponse::Piece(chunk),
                 Some(BlobChunk::Absent) => BlobResponse::Missing,
+                // `Missing` would confirm that the blob is absent. The caller treats any other response as unknown.
                 Some(BlobChunk::Unknown) | None => BlobResponse::Full,
             },
             BlobRequest::Pieces(requests) => BlobResponse::Pieces(self.read_chunks(requests).await),
@@ -162,25 +164,46 @@ impl BlobService {
     }
 
     /// Fetches a new upload from the node that received it.
-    async fn take(&self, caller: MemberId, blob: BlobRef) -> Result<(), FetchError> {
-        /// Unregisters the transfer on drop, because a closed connection cancels it.
-        struct Arrival<'a>(&'a BlobService, BlobRef);
-        impl Drop for Arrival<'_> {
-            fn drop(&mut self) {
-                self.0.arriving.lock().remove(&self.1);
-            }
+    async fn take(&self, caller: MemberId, blob: BlobRef) -> BlobResponse {
+        if blob.bytes > self.most_bytes {
+            return BlobResponse::Full;
         }
+        let is_stored = self.backend.touch(blob).await.unwrap_or(false);
+        if is_stored {
+            return BlobResponse::Taken;
+        }
+
         self.arriving.lock().insert(blob);
-        let _arrival = Arrival(self, blob);
-        self.source(caller).fetch(&*self.backend, blob, None).await
+        let _arrival = ArrivalGuard { service: self, blob };
+        match self.source(caller).fetch(&*self.backend, blob, None).await {
+            Ok(()) => BlobResponse::Taken,
+            Err(FetchError::Store(BlobStoreError::Full { .. })) => BlobResponse::Full,
+            Err(_) => BlobResponse::Missing,
+        }
     }
 
-    /// Returns nothing if the backend is unavailable or the batch exceeds its limits.
+    /// Reads chunks for a peer. Returns none if the backend is unavailable or the batch exceeds its limits.
     async fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
         let chunk_bytes = |(blob, offset): &(BlobRef, u64)| blob.bytes.saturating_sub(*offset).min(CHUNK_BYTES);
-        if requests.len() > MAX_BATCH_BLOBS || requests.iter().map(chunk_bytes).sum::<u64>() > CHUNK_BYTES {
+        if requests.len() > MAX_BATCH_BLOBS {
+            return Vec::new();
+        }
+        let total_bytes: u64 = requests.iter().map(chunk_bytes).sum();
+        if total_bytes > CHUNK_BYTES {
             return Vec::new();
         }
         self.backend.read_chunks(requests).await.unwrap_or_default()
+    }
+}
+
+/// Removes a blob from the arriving uploads on drop, because a closed connection can cancel its transfer at any point.
+struct ArrivalGuard<'a> {
+    service: &'a BlobService,
+    blob: BlobRef,
+}
+
+impl Drop for ArrivalGuard<'_> {
+    fn drop(&mut self) {
+        self.service.arriving.lock().remove(&self.blob);
     }
 }

@@ -1,8 +1,12 @@
 //! Executes one repair: looks for intact copies on this disk, and then asks each member.
+//!
+//! Each blob's outcome starts as `AbsentOn`, which collects the members that confirm having no copy. It becomes
+//! `Exists` once a peer has a copy, and `Stored` once this node has one. A blob that is absent on all members is lost.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, CHUNK_BYTES};
 use image_cloud_core::blob_lifecycle::RepairOutcome;
 
@@ -18,10 +22,12 @@ impl BlobService {
         if let Err(error) = self.find_copies(&mut outcomes).await {
             *self.monitor.store_error.lock() = Some(error.to_string());
         }
-        // On a stale ledger, a withdrawn blob would seem lost, and the members would be incomplete.
+
+        // Declare a blob lost only on an up-to-date ledger. A stale one may lack the blob's withdrawal, or a member
+        // that has a copy. If this node cannot catch up, it discards the confirmations.
         let members = self.members();
-        let is_unanimous = |outcome: &RepairOutcome| matches!(outcome, RepairOutcome::AbsentOn(confirmed) if members.is_subset(confirmed));
-        if outcomes.values().any(is_unanimous) && !self.catch_up().await {
+        let seems_lost = outcomes.values().any(|outcome| is_absent_on_all(outcome, &members));
+        if seems_lost && !self.catch_up().await {
             for outcome in outcomes.values_mut() {
                 if let RepairOutcome::AbsentOn(confirmed) = outcome {
                     confirmed.clear();
@@ -31,45 +37,45 @@ impl BlobService {
         outcomes.into_iter().collect()
     }
 
+    /// Updates `outcomes` with the copies that it finds and stores. Fails if this node cannot store them.
     async fn find_copies(&self, outcomes: &mut Outcomes) -> Result<(), BlobStoreError> {
         // A new upload that is still being replicated to this node needs no second transfer.
         let blobs: Vec<BlobRef> =
             outcomes.keys().copied().filter(|blob| !self.arriving.lock().contains(blob)).collect();
         let Some(first) = blobs.first().copied() else { return Ok(()) };
-        let (local, mut space) = self.backend.inspect(blobs).await?;
+        let (local, mut store_result) = self.backend.inspect(blobs).await?;
         let mut wanted: Vec<BlobRef> = local.keys().copied().collect();
         outcomes.extend(local);
+
         for mut source in self.sources(first) {
             wanted.retain(|blob| outcomes.get(blob) != Some(&RepairOutcome::Stored));
             if wanted.is_empty() {
                 return Ok(());
             }
             source.window = Some(self.repair_window.clone());
-            // Without space, ask only whether the blobs exist, which still tells missing blobs from lost ones.
-            let requests = wanted.iter().map(|blob| (*blob, if space.is_ok() { 0 } else { blob.bytes })).collect();
+            // If this node cannot store the blobs, ask only for the empty chunk at the end of each. The responses still
+            // tell missing blobs from lost ones.
+            let can_store = store_result.is_ok();
+            let offset = |blob: BlobRef| if can_store { 0 } else { blob.bytes };
+            let requests = wanted.iter().map(|&blob| (blob, offset(blob))).collect();
             let chunks = source.request_chunks(requests).await;
-            let mut found = Vec::new();
-            for (&blob, chunk) in wanted.iter().zip(chunks) {
-                match (chunk, outcomes.get_mut(&blob)) {
-                    (BlobChunk::Data(chunk), Some(outcome)) => {
-                        *outcome = RepairOutcome::Exists;
-                        found.push((blob, chunk));
-                    }
-                    (BlobChunk::Absent, Some(RepairOutcome::AbsentOn(confirmed))) => {
-                        confirmed.insert(source.member);
-                    }
-                    _ => {}
+            let found = record_responses(outcomes, source.member, &wanted, chunks);
+            if can_store && !found.is_empty() {
+                match self.store_copies(&source, found).await {
+                    Ok(stored) => self.record_stored(outcomes, stored),
+                    Err(error) => store_result = Err(error),
                 }
             }
-            if space.is_ok() && !found.is_empty() {
-                space = self.store_copies(&source, found).await.map(|stored| {
-                    self.monitor.counters.lock().repaired += stored.len() as u64;
-                    *self.monitor.store_error.lock() = None;
-                    outcomes.extend(stored.into_iter().map(|blob| (blob, RepairOutcome::Stored)));
-                });
-            }
         }
-        space
+        store_result
+    }
+
+    fn record_stored(&self, outcomes: &mut Outcomes, stored: Vec<BlobRef>) {
+        self.monitor.counters.lock().repaired += stored.len() as u64;
+        *self.monitor.store_error.lock() = None;
+        for blob in stored {
+            outcomes.insert(blob, RepairOutcome::Stored);
+        }
     }
 
     /// Stores blobs, given their first chunks. Returns those that arrived intact.
@@ -89,4 +95,34 @@ impl BlobService {
         }
         Ok(stored)
     }
+}
+
+/// Records which of the `wanted` blobs `member` has. Returns those blobs, each with the chunk that the member sent.
+fn record_responses(
+    outcomes: &mut Outcomes,
+    member: MemberId,
+    wanted: &[BlobRef],
+    chunks: Vec<BlobChunk>,
+) -> Vec<(BlobRef, Bytes)> {
+    let mut found = Vec::new();
+    for (&blob, chunk) in wanted.iter().zip(chunks) {
+        let Some(outcome) = outcomes.get_mut(&blob) else { continue };
+        match chunk {
+            BlobChunk::Data(data) => {
+                *outcome = RepairOutcome::Exists;
+                found.push((blob, data));
+            }
+            BlobChunk::Absent => {
+                if let RepairOutcome::AbsentOn(confirmed) = outcome {
+                    confirmed.insert(member);
+                }
+            }
+            BlobChunk::Unknown => {}
+        }
+    }
+    found
+}
+
+fn is_absent_on_all(outcome: &RepairOutcome, members: &BTreeSet<MemberId>) -> bool {
+    matches!(outcome, RepairOutcome::AbsentOn(confirmed) if members.is_subset(confirmed))
 }

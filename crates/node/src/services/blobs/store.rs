@@ -1,4 +1,7 @@
 //! A content-addressed blob store in a local directory.
+//!
+//! A blob is written to a temporary file, synced, and then renamed to its hash, so readers never see a partial blob.
+//! A copy that no longer matches its hash is *set aside*: it stays in the quarantine directory until it is replaced.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -19,6 +22,14 @@ pub const QUARANTINE_DIR: &str = "quarantine";
 
 /// The extension of a corrupt copy in the quarantine directory.
 pub const CORRUPT_EXTENSION: &str = "corrupt";
+
+/// A directory of blobs, each named by its hash.
+#[derive(Clone, Debug)]
+pub struct BlobStore {
+    pub directory: PathBuf,
+    /// Free space reserved for the Raft log, in bytes.
+    pub reserved: u64,
+}
 
 /// Failure to store a blob.
 #[derive(Debug, Error)]
@@ -55,14 +66,6 @@ impl From<io::Error> for CopyError {
     }
 }
 
-/// A directory of blobs, each named by its hash.
-#[derive(Clone, Debug)]
-pub struct BlobStore {
-    pub directory: PathBuf,
-    /// Free space reserved for the Raft log, in bytes.
-    pub reserved: u64,
-}
-
 impl BlobStore {
     pub(super) fn path(&self, hash: FileHash) -> PathBuf {
         self.directory.join(hash.to_string())
@@ -93,20 +96,27 @@ impl BlobStore {
 
     /// Like [`open`](Self::open), but returns the reason for a failure.
     pub(super) fn verify(&self, file: BlobRef) -> Result<File, CopyError> {
-        let (path, corrupt_path) = (self.path(file.hash), || self.corrupt_path(file.hash));
+        let path = self.path(file.hash);
         let handle = match open_if_intact(&path, file.hash)? {
             Some(handle) => handle,
-            None => {
-                let set_aside =
-                    create_private_directory(&self.quarantine_dir()).and_then(|_| rename(&path, &corrupt_path()));
-                // Read it again: an intact copy may have replaced it in the meantime, or the fault was transient.
-                let handle = set_aside.as_ref().ok().and_then(|()| open_if_intact(&corrupt_path(), file.hash).ok()?);
-                let handle = handle.ok_or(CopyError::Corrupt { is_set_aside: set_aside.is_ok() })?;
-                rename(&corrupt_path(), &path)?;
-                handle
-            }
+            None => self.set_aside_and_recheck(&path, file.hash)?,
         };
         if handle.metadata()?.len() == file.bytes { Ok(handle) } else { Err(CopyError::Absent) }
+    }
+
+    /// Sets aside a copy that failed verification, and verifies it again: an intact copy may have replaced it before
+    /// the move, or the fault may have been transient. A copy that is intact after all is moved back and returned.
+    fn set_aside_and_recheck(&self, path: &Path, hash: FileHash) -> Result<File, CopyError> {
+        let corrupt_path = self.corrupt_path(hash);
+        let moved = create_private_directory(&self.quarantine_dir()).and_then(|_| rename(path, &corrupt_path));
+        if moved.is_err() {
+            return Err(CopyError::Corrupt { is_set_aside: false });
+        }
+        let Ok(Some(handle)) = open_if_intact(&corrupt_path, hash) else {
+            return Err(CopyError::Corrupt { is_set_aside: true });
+        };
+        rename(&corrupt_path, path)?;
+        Ok(handle)
     }
 
     /// Deletes the corrupt copy of a blob, if there is one. The caller has verified its replacement.
@@ -128,7 +138,8 @@ impl BlobStore {
 
     /// The free space on the disk that has or will have the directory.
     pub(super) fn free_bytes(&self) -> io::Result<u64> {
-        let disk = disk_space(self.directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))?;
+        let nearest_existing = self.directory.ancestors().find(|path| path.exists());
+        let disk = disk_space(nearest_existing.unwrap_or(Path::new(".")))?;
         Ok(disk.free_bytes)
     }
 
@@ -140,8 +151,8 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Durably stores those of the small blobs that match their hash, and returns them. All are written before the
-    /// first sync, so that they share one journal commit.
+    /// Durably stores small blobs, skipping any that do not match their hash. Returns the stored blobs. All files are
+    /// written before the first sync, so that they share one commit of the file system's journal.
     pub(super) fn write_batch(&self, blobs: &[(BlobRef, Bytes)]) -> io::Result<Vec<BlobRef>> {
         let mut written = Vec::new();
         for (blob, content) in blobs {
@@ -151,28 +162,38 @@ impl BlobStore {
             if written.is_empty() && !self.directory.exists() {
                 create_private_directory(&self.directory)?;
             }
-            let temp_path = TempFileGuard(self.temp_path(blob.hash));
-            let mut file = File::create_new(&temp_path.0)?;
+            let temporary = TempFileGuard { path: self.temp_path(blob.hash) };
+            let mut file = File::create_new(&temporary.path)?;
             io::Write::write_all(&mut file, content)?;
-            // This starts the writeback.
+            // Eviction makes the kernel start writing the file to disk, ahead of the sync below.
             evict_from_cache(&file);
-            written.push((*blob, temp_path));
+            written.push((*blob, temporary));
         }
-        written.iter().try_for_each(|(_, temp_path)| sync_file(&File::options().write(true).open(&temp_path.0)?))?;
-        written.iter().try_for_each(|(blob, temp_path)| rename(&temp_path.0, &self.path(blob.hash)))?;
-        if let Some((_, temp_path)) = written.first() {
-            sync_parent_directory(&temp_path.0)?;
+
+        for (_, temporary) in &written {
+            let file = File::options().write(true).open(&temporary.path)?;
+            sync_file(&file)?;
         }
-        written.iter().for_each(|(blob, _)| self.discard_corrupt(blob.hash));
+        for (blob, temporary) in &written {
+            rename(&temporary.path, &self.path(blob.hash))?;
+        }
+        // All files are in the same directory, so one sync makes every rename durable.
+        if let Some((_, temporary)) = written.first() {
+            sync_parent_directory(&temporary.path)?;
+        }
+        for (blob, _) in &written {
+            self.discard_corrupt(blob.hash);
+        }
         Ok(written.iter().map(|(blob, _)| *blob).collect())
     }
 
-    /// Consumes the guard, because dropping it also blocks on the directory.
-    fn commit(&self, file: File, temp_path: TempFileGuard, hash: FileHash) -> io::Result<()> {
+    /// Syncs a complete temporary file and renames it into place. The guard is passed by value so that it is dropped on
+    /// the blocking thread, because dropping it accesses the disk.
+    fn commit(&self, file: File, temporary: TempFileGuard, hash: FileHash) -> io::Result<()> {
         sync_file(&file)?;
         drop(file);
-        rename(&temp_path.0, &self.path(hash))?;
-        sync_parent_directory(&temp_path.0)?;
+        rename(&temporary.path, &self.path(hash))?;
+        sync_parent_directory(&temporary.path)?;
         self.discard_corrupt(hash);
         Ok(())
     }
@@ -188,7 +209,7 @@ impl BlobStore {
         Ok(FileWriter {
             store: self.clone(),
             expected: file,
-            temp_path: TempFileGuard(path),
+            temporary: TempFileGuard { path },
             file: tokio::fs::File::from_std(temp_file),
             hasher: blake3::Hasher::new(),
             written: 0,
@@ -239,20 +260,10 @@ pub(super) fn read_chunk_at(mut file: File, offset: u64) -> io::Result<Vec<u8>> 
 pub(super) struct FileWriter {
     store: BlobStore,
     expected: BlobRef,
-    temp_path: TempFileGuard,
+    temporary: TempFileGuard,
     file: tokio::fs::File,
     hasher: blake3::Hasher,
     written: u64,
-}
-
-/// Deletes a temporary file on drop.
-struct TempFileGuard(PathBuf);
-
-impl Drop for TempFileGuard {
-    fn drop(&mut self) {
-        // No effect on a completed blob, which has already been renamed.
-        let _ = std::fs::remove_file(&self.0);
-    }
 }
 
 impl FileWriter {
@@ -269,10 +280,23 @@ impl FileWriter {
         if self.written != self.expected.bytes || self.hasher.finalize() != self.expected.hash.0 {
             return Err(BlobStoreError::OtherFile);
         }
-        let FileWriter { temp_path, mut file, store, expected, .. } = self;
+        let FileWriter { temporary, mut file, store, expected, .. } = self;
         file.flush().await.map_err(|source| store.disk_error(source))?;
-        let (file, target) = (file.into_std().await, store.clone());
-        store.run_blocking(move || target.commit(file, temp_path, expected.hash)).await
+        let file = file.into_std().await;
+        let target = store.clone();
+        store.run_blocking(move || target.commit(file, temporary, expected.hash)).await
+    }
+}
+
+/// Deletes a temporary file on drop.
+struct TempFileGuard {
+    path: PathBuf,
+}
+
+impl Drop for TempFileGuard {
+    fn drop(&mut self) {
+        // No effect on a completed blob, which has already been renamed.
+        let _ = std::fs::remove_file(&self.path);
     }
 }
 

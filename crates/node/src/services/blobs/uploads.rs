@@ -1,4 +1,5 @@
-//! Admits uploads. Each one counts against its owner before the body is read; `core::ledger` holds the rules.
+//! Admits uploads, in three steps: reserve, start and finish. The reservation counts an upload against its owner's
+//! storage quota before the body is read. `core::ledger` holds the rules for quotas.
 
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::BlobRef;
@@ -15,8 +16,17 @@ use crate::services::signature::AuthenticatedUser;
 pub(crate) struct UploadReservation {
     owner: UserId,
     blob: BlobRef,
-    /// `false` below the cluster version that records uploads in the ledger.
+    /// Whether the ledger records the reservation. Older cluster versions only check the quota.
     is_recorded: bool,
+}
+
+impl UploadReservation {
+    fn check_still_valid(&self, ledger: &Ledger) -> Result<(), LedgerError> {
+        if self.is_recorded && !ledger.is_upload_counted(self.owner, self.blob) {
+            return Err(LedgerError::UploadsDiscarded);
+        }
+        Ok(())
+    }
 }
 
 impl BlobService {
@@ -35,8 +45,9 @@ impl BlobService {
         let result = if is_recorded {
             let request = LedgerRequest::ReserveUpload { signed, blob, quota_bytes };
             let write = LedgerWriteCommand { caller: CommandCaller::User(owner), id, request };
-            // Accept it even on a connection from before a pause, because clients do not retry an upload at the same node.
-            // The signature limits the age of a late copy, which could only store the same bytes again.
+            // A node normally rejects a write on a connection from before its process was paused (`pause.rs`). Treat
+            // this write as fresh, because clients do not retry an upload at the same node. That is safe: the signature
+            // limits the age of a delayed request, which could only store the same bytes again.
             let arrival = crate::pause::observe().fresh_arrival();
             let applied = crate::pause::serve_request(arrival, self.ledger.write(write)).await?;
             applied.answer.outcome.map(drop).map_err(|rejection| rejection.why)
@@ -57,10 +68,12 @@ impl BlobService {
     ) -> Result<(Option<BlobWriter>, BlobTransferPermit), ProblemDetails> {
         self.check_uploadable(file)?;
         let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
-        if self.backend.renew(file).await.unwrap_or(false) {
+        let is_stored = self.backend.renew(file).await.unwrap_or(false);
+        if is_stored {
             return Ok((None, permit));
         }
-        Ok((Some(self.backend.start_write(file).await.map_err(store_problem)?), permit))
+        let writer = self.backend.start_write(file).await.map_err(store_problem)?;
+        Ok((Some(writer), permit))
     }
 
     /// Stores a received upload on a quorum.
@@ -69,19 +82,15 @@ impl BlobService {
     /// Fails if the upload was discarded while it was in progress, does not match its hash, or cannot be stored.
     pub(crate) async fn finish_upload(
         &self,
-        UploadReservation { owner, blob, is_recorded }: UploadReservation,
+        reservation: UploadReservation,
         writer: Option<BlobWriter>,
     ) -> Result<(), ProblemDetails> {
-        let check_counted = |ledger: &Ledger| {
-            let is_counted = !is_recorded || ledger.is_upload_counted(owner, blob);
-            if is_counted { Ok(()) } else { Err(LedgerError::UploadsDiscarded) }
-        };
-        let result = self.check_ledger(check_counted).await?;
+        let result = self.check_ledger(|ledger| reservation.check_still_valid(ledger)).await?;
         result.map_err(|error| ProblemDetails::new(ProblemCode::Conflict, error.to_string()))?;
         if let Some(writer) = writer {
             writer.finish().await.map_err(store_problem)?;
         }
-        self.replicate(blob).await
+        self.replicate(reservation.blob).await
     }
 
     fn check_uploadable(&self, blob: BlobRef) -> Result<(), ProblemDetails> {
@@ -89,19 +98,23 @@ impl BlobService {
         if blob.bytes <= self.most_bytes {
             return Ok(());
         }
-        let (size, limit) = (format_size(blob.bytes), format_size(self.most_bytes));
+        let size = format_size(blob.bytes);
+        let limit = format_size(self.most_bytes);
         Err(ProblemDetails::new(ProblemCode::TooLarge, format!("the file size of {size} exceeds the limit of {limit}")))
     }
 
     /// Runs `check` on the local ledger. If it fails, catches up with the leader and runs it again.
+    /// The outer error is a failure to catch up, and the inner result is that of `check`.
     async fn check_ledger(
         &self,
         check: impl Fn(&Ledger) -> Result<(), LedgerError>,
     ) -> Result<Result<(), LedgerError>, ProblemDetails> {
-        if self.ledger.raft.read(&check).1.is_ok() {
+        let (_, local_result) = self.ledger.raft.read(&check);
+        if local_result.is_ok() {
             return Ok(Ok(()));
         }
         self.ledger.read_barrier().await?;
-        Ok(self.ledger.raft.read(&check).1)
+        let (_, current_result) = self.ledger.raft.read(&check);
+        Ok(current_result)
     }
 }

@@ -14,16 +14,20 @@ pub(super) fn verify_stream(
     offset: u64,
 ) -> BoxStream<'static, io::Result<Bytes>> {
     let mut hasher = blake3::Hasher::new();
-    let verify = move |chunk: io::Result<Bytes>| {
-        let chunk = chunk?;
-        let skipped = offset.saturating_sub(hasher.count()).min(chunk.len() as u64);
-        hasher.update(&chunk);
-        if hasher.count() >= blob.bytes && hasher.finalize() != blob.hash.0 {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the stored copy is corrupt"));
-        }
-        Ok(chunk.slice(skipped as usize..))
-    };
-    chunks.map(verify).try_filter(|chunk| std::future::ready(!chunk.is_empty())).boxed()
+    let verified = chunks.map(move |chunk| verify_chunk(&mut hasher, chunk?, blob, offset));
+    verified.try_filter(|chunk| std::future::ready(!chunk.is_empty())).boxed()
+}
+
+/// Hashes the next chunk, and returns the part of it that is at or after `offset` in the blob.
+fn verify_chunk(hasher: &mut blake3::Hasher, chunk: Bytes, blob: BlobRef, offset: u64) -> io::Result<Bytes> {
+    let chunk_start = hasher.count();
+    hasher.update(&chunk);
+    let is_last = hasher.count() >= blob.bytes;
+    if is_last && hasher.finalize() != blob.hash.0 {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the stored copy is corrupt"));
+    }
+    let skipped = offset.saturating_sub(chunk_start).min(chunk.len() as u64);
+    Ok(chunk.slice(skipped as usize..))
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Warnings about missing, lost and corrupt blobs, and about a blob disk that is full or unavailable.
+//!
+//! A blob is *missing* if this node has no intact copy, and *lost* if no node has one. A warning is shown for as long
+//! as its cause lasts, and is also recorded as an event when it first appears.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +15,8 @@ use image_cloud_base::units::format::{format_size, pluralize};
 use super::backend::BackendProfile;
 use super::store::BlobStore;
 
-/// A new upload reaches the last node a moment after the majority, which is no cause for a warning.
+/// How long blobs must be missing before a warning. A new upload normally reaches the last node a moment after the
+/// majority.
 const MISSING_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// How long the warning about corruption lasts.
@@ -20,6 +24,15 @@ const CORRUPTION_WARNING_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// Minimum interval between events about further lost or corrupt blobs.
 const REPEAT_EVENT_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct BlobWarnings {
+    active: BTreeMap<Topic, ActiveWarning>,
+    missing_since: Option<MonotonicTime>,
+    corrupt_count: u64,
+    /// When `corrupt_count` last grew.
+    last_corruption: MonotonicTime,
+}
 
 /// The measurements that the warnings are derived from.
 pub(super) struct BlobHealth<'a> {
@@ -43,16 +56,22 @@ enum Topic {
 
 struct ActiveWarning {
     warning: NodeHealthWarning,
-    /// The time and text of the last event.
-    recorded: (MonotonicTime, String),
+    last_event: RecordedEvent,
 }
 
-#[derive(Default)]
-pub(super) struct BlobWarnings {
-    active: BTreeMap<Topic, ActiveWarning>,
-    missing_since: Option<MonotonicTime>,
-    /// The number of corrupt copies, and when it last grew.
-    corrupt: (u64, MonotonicTime),
+struct RecordedEvent {
+    at: MonotonicTime,
+    text: String,
+}
+
+impl RecordedEvent {
+    /// Whether the warning needs no further event. Only a changed number of lost or corrupt blobs is recorded again.
+    fn is_sufficient(&self, topic: Topic, text: &str, now: MonotonicTime) -> bool {
+        match topic {
+            Topic::Missing | Topic::Disk => true,
+            Topic::Lost | Topic::Corrupt => self.text == text || now.since(self.at) < REPEAT_EVENT_INTERVAL,
+        }
+    }
 }
 
 impl BlobWarnings {
@@ -62,74 +81,111 @@ impl BlobWarnings {
 
     /// Updates the warnings, and returns the texts to record as events.
     pub fn update(&mut self, now: MonotonicTime, unix_ms: u64, health: &BlobHealth<'_>) -> Vec<String> {
-        let (mut previous, mut events) = (std::mem::take(&mut self.active), Vec::new());
-        for (topic, text) in self.describe(now, health) {
+        self.track_changes(now, health);
+        let texts = [
+            (Topic::Lost, describe_lost(health)),
+            (Topic::Missing, self.describe_missing(now, health)),
+            (Topic::Corrupt, self.describe_corrupt(now, health)),
+            (Topic::Disk, describe_disk(health)),
+        ];
+
+        let mut previous = std::mem::take(&mut self.active);
+        let mut events = Vec::new();
+        for (topic, text) in texts {
             let Some(text) = text else { continue };
             let old = previous.remove(&topic);
             let since_unix_ms = old.as_ref().map_or(unix_ms, |old| old.warning.since_unix_ms);
-            let is_news = |(at, recorded): &(MonotonicTime, String)| {
-                matches!(topic, Topic::Lost | Topic::Corrupt)
-                    && *recorded != text
-                    && now.since(*at) >= REPEAT_EVENT_INTERVAL
+            let last_event = match old {
+                Some(old) if old.last_event.is_sufficient(topic, &text, now) => old.last_event,
+                _ => {
+                    events.push(text.clone());
+                    RecordedEvent { at: now, text: text.clone() }
+                }
             };
-            let recorded = old.map(|old| old.recorded).filter(|recorded| !is_news(recorded)).unwrap_or_else(|| {
-                events.push(text.clone());
-                (now, text.clone())
-            });
-            // All share one kind, because released clients reject unknown kinds.
+            // All topics share one kind, because released clients reject unknown kinds.
             let warning = NodeHealthWarning { about: ResourceWarningKind::Disk, text, since_unix_ms };
-            self.active.insert(topic, ActiveWarning { warning, recorded });
+            self.active.insert(topic, ActiveWarning { warning, last_event });
         }
         events
     }
 
-    fn describe(&mut self, now: MonotonicTime, health: &BlobHealth<'_>) -> [(Topic, Option<String>); 4] {
-        let BlobHealth { node, status, corrupt, free_bytes, store, profile, max_blob_bytes } = *health;
-        let images = |count| pluralize(count, "stored image", "stored images");
-        // An unreachable bucket has its own warning, and is not known to lack anything.
-        let is_missing = status.missing > 0 && status.is_current;
-        self.missing_since = is_missing.then(|| self.missing_since.unwrap_or(now));
-        if corrupt != self.corrupt.0 {
-            self.corrupt = (corrupt, now);
+    /// Records since when blobs have been missing, and when the last corrupt copy was found.
+    fn track_changes(&mut self, now: MonotonicTime, health: &BlobHealth<'_>) {
+        // The counts of an unreachable bucket are not current, and such a bucket has its own warning.
+        let is_missing = health.status.missing > 0 && health.status.is_current;
+        if !is_missing {
+            self.missing_since = None;
+        } else if self.missing_since.is_none() {
+            self.missing_since = Some(now);
         }
-        // The text is the same on all nodes, so that `client status` lists them on one line.
-        let lost = (status.lost > 0).then(|| {
-            format!(
-                "the cluster has lost {}: no node has an intact copy; hint: {}run `cloud-node restore BACKUP \
-                 --images-only` on a node's machine, or ask the owners to share the images again",
-                images(status.lost),
-                profile.recovery_hint
-            )
-        });
-        let missing = self.missing_since.filter(|since| now.since(*since) >= MISSING_WARNING_DELAY).map(|_| {
-            format!(
-                "node {node} is missing {} of {} ({}), so the cluster has fewer copies than nodes; hint: wait for \
-                 `cloud-node ready` before you replace or remove another node",
-                status.missing,
-                images(status.referenced),
-                format_size(status.missing_bytes)
-            )
-        });
-        let corrupt = (corrupt > 0 && now.since(self.corrupt.1) < CORRUPTION_WARNING_TTL).then(|| {
-            format!(
-                "node {node} found {} corrupt or unreadable, and replaces such copies from other nodes; hint: check \
-                 {}",
-                images(corrupt),
-                profile.medium
-            )
-        });
-        let full = free_bytes.filter(|free| *free < store.reserved.saturating_add(max_blob_bytes)).map(|free| {
-            format!(
-                "the disk for stored images of node {node} is full ({} free, {} reserved); hint: free up disk space in \
-                 {}, e.g. by emptying quarantine/, or lower limits.kept_free_mib",
-                format_size(free),
-                format_size(store.reserved),
-                store.directory.display()
-            )
-        });
-        let failure = status.problem.as_ref().map(|problem| format!("node {node} cannot store images: {problem}"));
-        [(Topic::Lost, lost), (Topic::Missing, missing), (Topic::Corrupt, corrupt), (Topic::Disk, full.or(failure))]
+        if health.corrupt != self.corrupt_count {
+            self.corrupt_count = health.corrupt;
+            self.last_corruption = now;
+        }
     }
+
+    fn describe_missing(&self, now: MonotonicTime, health: &BlobHealth<'_>) -> Option<String> {
+        let missing_since = self.missing_since?;
+        if now.since(missing_since) < MISSING_WARNING_DELAY {
+            return None;
+        }
+        let BlobHealth { node, status, .. } = *health;
+        Some(format!(
+            "node {node} is missing {} of {} ({}), so the cluster has fewer copies than nodes; hint: wait for \
+             `cloud-node ready` before you replace or remove another node",
+            status.missing,
+            stored_images(status.referenced),
+            format_size(status.missing_bytes)
+        ))
+    }
+
+    fn describe_corrupt(&self, now: MonotonicTime, health: &BlobHealth<'_>) -> Option<String> {
+        let BlobHealth { node, corrupt, profile, .. } = *health;
+        if corrupt == 0 || now.since(self.last_corruption) >= CORRUPTION_WARNING_TTL {
+            return None;
+        }
+        Some(format!(
+            "node {node} found {} corrupt or unreadable, and replaces such copies from other nodes; hint: check {}",
+            stored_images(corrupt),
+            profile.medium
+        ))
+    }
+}
+
+fn describe_lost(health: &BlobHealth<'_>) -> Option<String> {
+    if health.status.lost == 0 {
+        return None;
+    }
+    // The text is the same on all nodes, so that `client status` lists them on one line.
+    Some(format!(
+        "the cluster has lost {}: no node has an intact copy; hint: {}run `cloud-node restore BACKUP \
+         --images-only` on a node's machine, or ask the owners to share the images again",
+        stored_images(health.status.lost),
+        health.profile.recovery_hint
+    ))
+}
+
+/// Describes a disk that has no space for a blob of the maximum size, or else any other failure to store blobs.
+fn describe_disk(health: &BlobHealth<'_>) -> Option<String> {
+    let BlobHealth { node, status, free_bytes, store, max_blob_bytes, .. } = *health;
+    let needed_bytes = store.reserved.saturating_add(max_blob_bytes);
+    if let Some(free) = free_bytes
+        && free < needed_bytes
+    {
+        return Some(format!(
+            "the disk for stored images of node {node} is full ({} free, {} reserved); hint: free up disk space in \
+             {}, e.g. by emptying quarantine/, or lower limits.kept_free_mib",
+            format_size(free),
+            format_size(store.reserved),
+            store.directory.display()
+        ));
+    }
+    let problem = status.problem.as_ref()?;
+    Some(format!("node {node} cannot store images: {problem}"))
+}
+
+fn stored_images(count: u64) -> String {
+    pluralize(count, "stored image", "stored images")
 }
 
 #[cfg(test)]

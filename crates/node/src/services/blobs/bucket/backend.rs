@@ -1,8 +1,11 @@
 //! Stores a node's blobs in a bucket.
 //!
-//! The directory that the node used before is a further source of copies, which it only reads. Blobs that were never
-//! migrated therefore stay readable, and the repair copies them to the bucket.
+//! The node also reads from its *former directory*, where it stored blobs before it used the bucket. Blobs that were
+//! never migrated therefore stay readable, and the repair copies them to the bucket.
+//!
+//! `blobs/backend.rs` defines the terms core, survey, repair and collection.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -20,8 +23,8 @@ use image_cloud_core::blob_lifecycle::{BlobInput, BlobInventory, BlobQuarantineT
 use image_cloud_core::ledger::Ledger;
 use parking_lot::Mutex;
 
-use super::Bucket;
 use super::gc::LeaderMemory;
+use super::{Bucket, BucketState};
 use crate::services::blobs::backend::{
     BackendProfile, BlobBackend, GcActions, Outcomes, Reply, StoredCopy, SurveyRequest, SurveyResult, scaled,
 };
@@ -51,10 +54,11 @@ const MAX_BATCH_REQUESTS: usize = 8;
 pub(in crate::services::blobs) struct BucketBackend {
     pub(super) bucket: Bucket,
     default_directory: PathBuf,
-    /// Knows the last configured directory.
+    /// Provides the path of the last configured directory.
     guard: BlobDiskGuard,
     ledger: LedgerService,
     pub(super) monitor: Arc<BlobMonitor>,
+    /// The state of garbage collection, which only the leader runs.
     pub(super) memory: Mutex<LeaderMemory>,
 }
 
@@ -71,6 +75,7 @@ impl BucketBackend {
         BucketBackend { bucket, default_directory, guard, ledger, monitor, memory: Mutex::default() }
     }
 
+    /// Boxes `work` and converts its I/O error into a [`BlobStoreError`].
     fn reply<'a, T>(&'a self, work: impl Future<Output = io::Result<T>> + Send + 'a) -> Reply<'a, T> {
         Box::pin(work.map_err(|error| self.bucket.error(error)))
     }
@@ -85,10 +90,11 @@ impl BucketBackend {
         }
     }
 
+    /// Checks that the bucket is reachable and that this cluster owns it or can claim it, and caches the result.
     pub(super) async fn check_now(&self) -> io::Result<()> {
         let raft = &self.ledger.raft;
         let cluster = raft.cluster_id().ok_or_else(|| io::Error::other("the node has not joined a cluster"))?;
-        // After a downgrade, no node could read the blobs.
+        // Until the upgrade is finished, the nodes may be downgraded to a release that cannot read buckets.
         if raft.cluster_version() < ClusterVersion::BUCKETS {
             return Err(io::Error::other(format!(
                 "buckets require cluster version {}; hint: run `client upgrade finish`, or set `kept` to a directory",
@@ -97,50 +103,108 @@ impl BucketBackend {
         }
         let (_, ledger) = raft.ledger();
         let result = self.bucket.claim(cluster, move || ledger.referenced_blobs()).await;
-        self.bucket.state.lock().last_check = Some((now(), result.as_ref().copied().map_err(ToString::to_string)));
+        let cached_result = match &result {
+            Ok(()) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        };
+        self.bucket.state.lock().last_check = Some((now(), cached_result));
         result
     }
 
-    /// Tells the core what is known about the bucket.
-    async fn look_up(
-        &self,
-        SurveyRequest { added: mut wanted, is_first, is_thorough, .. }: SurveyRequest,
-    ) -> io::Result<()> {
+    /// Finds out which of the newly referenced or lost blobs the bucket has, and reports them to the core.
+    async fn run_survey(&self, request: SurveyRequest) -> io::Result<()> {
+        let SurveyRequest { mut added, is_first, is_thorough, .. } = request;
         self.check().await?;
-        // A restore writes to the bucket without telling the nodes.
-        let (mut lost, monitor) = (Vec::new(), self.monitor.clone());
+
+        // Lost blobs can reappear, because restoring a backup writes to the bucket without notifying the nodes.
+        let mut lost: Vec<BlobRef> = Vec::new();
         if is_thorough {
+            let monitor = self.monitor.clone();
             lost = spawn_blocking(move || monitor.core.lock().lost().iter().copied().collect()).await?;
         }
-        let known = if lost.len() > MAX_SURVEY_LOOKUPS || (is_first && wanted.len() > MAX_STARTUP_LOOKUPS) {
-            // A listing does not show whether a corrupt object has been replaced.
-            lost.retain(|blob: &BlobRef| self.bucket.state.lock().corrupt.contains_key(&blob.hash));
+
+        let has_many_lost = lost.len() > MAX_SURVEY_LOOKUPS;
+        let has_many_at_startup = is_first && added.len() > MAX_STARTUP_LOOKUPS;
+        let stored = if has_many_lost || has_many_at_startup {
+            // A listing does not show whether a corrupt object has been replaced, so those still need a lookup each.
+            lost.retain(|blob| self.bucket.state.lock().corrupt.contains_key(&blob.hash));
             BlobInput::Scanned(self.bucket.list().await?)
         } else {
-            wanted.truncate(MAX_SURVEY_LOOKUPS);
-            BlobInput::Found(self.find_usable(wanted).await?)
+            added.truncate(MAX_SURVEY_LOOKUPS);
+            BlobInput::Found(self.find_usable(added).await?)
         };
         let replaced = BlobInput::Replaced(self.find_usable(lost).await?);
-        let (monitor, state) = (self.monitor.clone(), self.bucket.state.clone());
-        let update = move || {
-            monitor.step(known);
+
+        let monitor = self.monitor.clone();
+        let state = self.bucket.state.clone();
+        spawn_blocking(move || {
+            monitor.step(stored);
             monitor.step(replaced);
-            let damaged = std::mem::take(&mut state.lock().damaged);
-            for blob in damaged {
-                if monitor.core.lock().is_stored(blob) {
-                    let is_corrupt = state.lock().corrupt.contains_key(&blob.hash);
-                    monitor.counters.lock().corrupt += u64::from(is_corrupt);
-                    monitor.step(BlobInput::Damaged(blob));
-                }
-            }
-        };
-        Ok(spawn_blocking(update).await?)
+            report_damaged_blobs(&monitor, &state);
+        })
+        .await?;
+        Ok(())
     }
 
+    /// Returns the subset of `blobs` that the bucket has, restoring them from quarantine if necessary.
     async fn find_usable(&self, blobs: Vec<BlobRef>) -> io::Result<Vec<BlobRef>> {
-        let find = |blob| async move { self.bucket.restore(blob).await.map(|exists| exists.then_some(blob)) };
-        let found: Vec<_> = stream::iter(blobs).map(find).buffer_unordered(MAX_BATCH_REQUESTS).try_collect().await?;
+        let lookups = stream::iter(blobs).map(|blob| async move {
+            let exists = self.bucket.restore(blob).await?;
+            io::Result::Ok(exists.then_some(blob))
+        });
+        let found: Vec<Option<BlobRef>> = lookups.buffer_unordered(MAX_BATCH_REQUESTS).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
+    }
+
+    /// Uploads a small blob. Fails with `InvalidData` if `content` does not match the blob's size and hash.
+    async fn write_blob(&self, blob: BlobRef, content: &[u8]) -> io::Result<()> {
+        let mut writer = self.bucket.start_write(blob);
+        writer.write_chunk(content).await?;
+        writer.finish().await
+    }
+
+    /// Reads a chunk from the bucket, or else from the former directory. Reports the blob as absent only if both
+    /// confirm that they have no copy.
+    async fn read_chunk(&self, blob: BlobRef, offset: u64, is_bucket_usable: bool) -> BlobChunk {
+        let mut is_absent_from_bucket = false;
+        if is_bucket_usable {
+            match self.bucket.read_chunk(blob, offset).await {
+                Ok(Some(chunk)) => return BlobChunk::Data(chunk.into()),
+                Ok(None) => is_absent_from_bucket = true,
+                Err(_) => {}
+            }
+        }
+        // A transfer starts at offset 0, so the whole blob is verified at that point.
+        let should_verify = offset == 0;
+        match self.read_former(blob, should_verify, move |file| read_chunk_at(file, offset)).await {
+            Ok(Some(chunk)) => BlobChunk::Data(chunk.into()),
+            Ok(None) if is_absent_from_bucket => BlobChunk::Absent,
+            _ => BlobChunk::Unknown,
+        }
+    }
+
+    /// Looks for a blob in the bucket, and uploads it if only the former directory has it.
+    async fn inspect_blob(&self, blob: BlobRef) -> io::Result<RepairOutcome> {
+        let is_in_bucket = self.bucket.restore(blob).await?;
+        if is_in_bucket {
+            return Ok(RepairOutcome::Stored);
+        }
+        match self.open_former(blob).await {
+            Ok(Some(file)) => {
+                self.bucket.upload_file(blob, file).await?;
+                self.monitor.counters.lock().repaired += 1;
+                Ok(RepairOutcome::Stored)
+            }
+            Ok(None) => Ok(RepairOutcome::AbsentOn(BTreeSet::from([self.ledger.shared.member]))),
+            // After an I/O error, this node cannot confirm that it has no copy.
+            Err(_) => Ok(RepairOutcome::AbsentOn(BTreeSet::new())),
+        }
+    }
+
+    /// Opens a verified copy in the former directory, if there is one.
+    fn open_former(&self, blob: BlobRef) -> impl Future<Output = io::Result<Option<File>>> {
+        let should_verify = true;
+        self.read_former(blob, should_verify, Ok)
     }
 
     /// Calls `read` on a blocking thread, if the default directory or the last configured one has the blob.
@@ -151,14 +215,30 @@ impl BucketBackend {
         read: impl FnOnce(File) -> io::Result<T> + Send + 'static,
     ) -> io::Result<Option<T>> {
         let cluster = self.ledger.raft.cluster_id().ok_or(ErrorKind::NotConnected)?;
-        let (default, guard) = (self.default_directory.clone(), self.guard.clone());
-        let find = move || {
-            let roots = guard.armed_directory()?.into_iter().chain([default]);
-            find_copy(roots.flat_map(|root| blob_search_path(&root, cluster)), blob, should_verify)?
-                .map(read)
-                .transpose()
-        };
-        spawn_blocking(find).await?
+        let default_directory = self.default_directory.clone();
+        let guard = self.guard.clone();
+        spawn_blocking(move || {
+            let configured_directory = guard.armed_directory()?;
+            let roots = configured_directory.into_iter().chain([default_directory]);
+            let directories = roots.flat_map(|root| blob_search_path(&root, cluster));
+            let Some(file) = find_copy(directories, blob, should_verify)? else { return Ok(None) };
+            read(file).map(Some)
+        })
+        .await?
+    }
+}
+
+/// Reports to the core the blobs that it considers stored, but that reads have found absent or corrupt.
+fn report_damaged_blobs(monitor: &BlobMonitor, state: &Mutex<BucketState>) {
+    let damaged = std::mem::take(&mut state.lock().damaged);
+    for blob in damaged {
+        if monitor.core.lock().is_stored(blob) {
+            let is_corrupt = state.lock().corrupt.contains_key(&blob.hash);
+            if is_corrupt {
+                monitor.counters.lock().corrupt += 1;
+            }
+            monitor.step(BlobInput::Damaged(blob));
+        }
     }
 }
 
@@ -173,11 +253,17 @@ impl BlobBackend for BucketBackend {
     }
 
     fn touch(&self, blob: BlobRef) -> Reply<'_, bool> {
-        self.reply(self.check().and_then(move |()| self.bucket.restore(blob)))
+        self.reply(async move {
+            self.check().await?;
+            self.bucket.restore(blob).await
+        })
     }
 
     fn start_write(&self, blob: BlobRef) -> Reply<'_, BlobWriter> {
-        self.reply(self.check_now().map_ok(move |()| BlobWriter(Box::new(self.bucket.start_write(blob)))))
+        self.reply(async move {
+            self.check_now().await?;
+            Ok(BlobWriter(Box::new(self.bucket.start_write(blob))))
+        })
     }
 
     fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> Reply<'_, Vec<BlobRef>> {
@@ -185,15 +271,11 @@ impl BlobBackend for BucketBackend {
             self.check().await?;
             let mut stored = Vec::new();
             for (blob, content) in blobs {
-                let mut writer = self.bucket.start_write(blob);
-                match async {
-                    writer.write_chunk(&content).await?;
-                    writer.finish().await
-                }
-                .await
-                {
+                match self.write_blob(blob, &content).await {
+                    Ok(()) => stored.push(blob),
+                    // Skip a blob that does not match its hash.
                     Err(error) if error.kind() == ErrorKind::InvalidData => {}
-                    result => stored.push(result.map(|()| blob)?),
+                    Err(error) => return Err(error),
                 }
             }
             Ok(stored)
@@ -202,71 +284,58 @@ impl BlobBackend for BucketBackend {
 
     fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>> {
         self.reply(async move {
-            let object = self.check().and_then(|()| self.bucket.open(blob)).await;
-            if !matches!(object, Ok(Some(_)))
-                && let Ok(Some(file)) = self.read_former(blob, true, Ok).await
-            {
+            let from_bucket = self.check().and_then(|()| self.bucket.open(blob)).await;
+            if let Ok(Some(object)) = from_bucket {
+                return Ok(Some(StoredCopy::Stream(Box::new(|offset| object.into_stream(offset)))));
+            }
+            if let Ok(Some(file)) = self.open_former(blob).await {
                 return Ok(Some(StoredCopy::File(file)));
             }
-            Ok(object?.map(|object| StoredCopy::Stream(Box::new(|offset| object.into_stream(offset)))))
+            // An error from the bucket matters only if the former directory has no copy either.
+            from_bucket?;
+            Ok(None)
         })
     }
 
     fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>> {
         self.reply(async move {
-            let is_usable = self.check().await.is_ok();
-            let read = |(blob, offset): (BlobRef, u64)| async move {
-                let stored = if is_usable { self.bucket.read_chunk(blob, offset).await.ok() } else { None };
-                if let Some(Some(chunk)) = stored {
-                    return BlobChunk::Data(chunk.into());
-                }
-                match self.read_former(blob, offset == 0, move |file| read_chunk_at(file, offset)).await {
-                    Ok(Some(chunk)) => BlobChunk::Data(chunk.into()),
-                    Ok(None) if stored.is_some() => BlobChunk::Absent,
-                    _ => BlobChunk::Unknown,
-                }
-            };
-            Ok(stream::iter(requests).map(read).buffered(MAX_BATCH_REQUESTS).collect().await)
+            let is_bucket_usable = self.check().await.is_ok();
+            let reads = stream::iter(requests).map(|(blob, offset)| self.read_chunk(blob, offset, is_bucket_usable));
+            Ok(reads.buffered(MAX_BATCH_REQUESTS).collect().await)
         })
     }
 
     fn survey(&self, request: SurveyRequest) -> BoxFuture<'_, SurveyResult> {
         Box::pin(async move {
-            let error = self.reply(self.look_up(request)).await.err();
-            // The counts of an unreachable bucket are the last known ones.
+            let error = self.reply(self.run_survey(request)).await.err();
+            // If the bucket is unreachable, the core keeps its last counts of stored blobs, which may be outdated.
             SurveyResult { is_current: error.is_none(), error, free_bytes: None }
         })
     }
 
     /// Also uploads the blobs that only the former directory has.
     fn inspect(&self, blobs: Vec<BlobRef>) -> Reply<'_, (Outcomes, Result<(), BlobStoreError>)> {
-        let inspect = move |blob| async move {
-            if !self.bucket.restore(blob).await? {
-                match self.read_former(blob, true, Ok).await {
-                    Ok(Some(file)) => self.bucket.upload_file(blob, file).await?,
-                    Ok(None) => return Ok((blob, RepairOutcome::AbsentOn([self.ledger.shared.member].into()))),
-                    Err(_) => return Ok((blob, RepairOutcome::AbsentOn([].into()))),
-                }
-                self.monitor.counters.lock().repaired += 1;
-            }
-            io::Result::Ok((blob, RepairOutcome::Stored))
-        };
         self.reply(async move {
             self.check_now().await?;
-            Ok((stream::iter(blobs).map(inspect).buffer_unordered(MAX_BATCH_REQUESTS).try_collect().await?, Ok(())))
+            let inspections =
+                stream::iter(blobs).map(|blob| self.inspect_blob(blob).map_ok(move |outcome| (blob, outcome)));
+            let outcomes = inspections.buffer_unordered(MAX_BATCH_REQUESTS).try_collect().await?;
+            // A bucket does not report its free space, so the blobs are assumed to fit.
+            let space_check = Ok(());
+            Ok((outcomes, space_check))
         })
     }
 
     fn may_collect(&self) -> bool {
         let is_leader = self.ledger.raft.is_leader();
         if !is_leader {
-            // Another leader may move the same objects.
+            // Another leader may move objects meanwhile, which invalidates what this node remembers about them.
             *self.memory.lock() = LeaderMemory::default();
         }
         is_leader
     }
 
-    fn inventory(&self, ledger: Ledger, _: bool) -> Reply<'_, Option<BlobInventory>> {
+    fn inventory(&self, ledger: Ledger, _are_timers_due: bool) -> Reply<'_, Option<BlobInventory>> {
         self.reply(self.find_garbage(ledger))
     }
 

@@ -4,8 +4,9 @@
 //! collects, with a linearizable read before each action, and every blob passes through the quarantine. If an upload or
 //! an offer races with that move, or the leader is deposed during it, the next read or listing restores the blob.
 //!
-//! Withdrawn blobs are looked up by name. All others are found by an hourly listing, which successive leaders
-//! coordinate through `gc.json`.
+//! A blob is *withdrawn* if a user explicitly removed its last offer or share link. The ledger names these blobs, so
+//! they are looked up directly. All other garbage is found by an hourly listing, which successive leaders coordinate
+//! through `gc.json`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,28 +44,34 @@ pub(super) struct LeaderMemory {
     last_listing: UnixMillis,
     /// The time of the latest withdrawal that a completed collection has handled.
     last_withdrawal: Option<UnixMillis>,
-    /// The same for the collection in progress.
+    /// The time of the latest withdrawal that the collection in progress handles.
     next_withdrawal: Option<UnixMillis>,
     /// When the collection in progress started.
     started: MonotonicTime,
-    /// Why one of its actions failed.
+    /// Why an action of the collection in progress failed.
     error: Option<io::Error>,
-    /// When withdrawn blobs were quarantined, and their copies with the time of the upload, which the move overwrites.
+    /// For each withdrawn blob in quarantine: when it was moved there, and its copy with the original upload time.
+    /// The move overwrites that time in the bucket, but the collector must compare it with the time of the withdrawal.
     withdrawn: BTreeMap<FileHash, (MonotonicTime, BlobCopy)>,
 }
 
 impl LeaderMemory {
-    /// Hides the quarantined copies of withdrawn blobs until they may be deleted, and adds them afterwards.
+    /// Corrects `copies` so that a withdrawn blob is deleted only after [`WITHDRAWN_TTL`] in quarantine. Its listed
+    /// quarantined copy is always left out, and the remembered copy is added once that time has passed.
     fn correct(&self, copies: &mut Vec<BlobCopy>) {
         copies.retain(|copy| copy.location == CopyLocation::Live || !self.withdrawn.contains_key(&copy.blob.hash));
-        let expired = self.withdrawn.values().filter(|(moved, _)| self.started.since(*moved) >= scaled(WITHDRAWN_TTL));
-        copies.extend(expired.map(|(_, copy)| *copy));
+        for (moved_at, copy) in self.withdrawn.values() {
+            if self.started.since(*moved_at) >= scaled(WITHDRAWN_TTL) {
+                copies.push(*copy);
+            }
+        }
     }
 }
 
 impl BucketBackend {
+    /// Starts a collection, and returns the copies to consider. Returns `None` if the bucket is unusable.
     pub(super) async fn find_garbage(&self, ledger: Ledger) -> io::Result<Option<BlobInventory>> {
-        // The survey reports this failure.
+        // The error is ignored here, because the periodic survey (`maintenance.rs`) reports it.
         if self.check_now().await.is_err() {
             return Ok(None);
         }
@@ -72,29 +79,35 @@ impl BucketBackend {
         let recent = UnixMillis(ledger.date().0.saturating_sub(WITHDRAWN_TTL.as_millis() as u64));
         let since = *self.memory.lock().last_withdrawal.get_or_insert(recent);
         let (times, hashes): (Vec<UnixMillis>, Vec<FileHash>) = ledger.withdrawals().after(since).unzip();
+
         let timers = self.load_due_timers().await?;
-        let mut copies = if timers.is_some() {
-            let (monitor, copies) = (self.monitor.clone(), self.bucket.list().await?);
-            let filter = move || {
-                monitor.step(BlobInput::Scanned(copies));
+        let is_listing_due = timers.is_some();
+        let mut copies = if is_listing_due {
+            let monitor = self.monitor.clone();
+            let listed = self.bucket.list().await?;
+            spawn_blocking(move || {
+                monitor.step(BlobInput::Scanned(listed));
                 monitor.core.lock().unreferenced()
-            };
-            spawn_blocking(filter).await?
+            })
+            .await?
         } else {
             self.bucket.find_live(hashes).await?
         };
         let mut memory = self.memory.lock();
-        (memory.started, memory.next_withdrawal, memory.error) = (now(), times.last().copied(), None);
+        memory.started = now();
+        memory.next_withdrawal = times.last().copied();
+        memory.error = None;
         memory.correct(&mut copies);
         Ok(Some(BlobInventory { copies, timers }))
     }
 
-    /// Returns the timers of the last listing by any leader, if the next one is due.
+    /// If a listing is due, returns the quarantine timers that the previous listing saved.
     async fn load_due_timers(&self) -> io::Result<Option<BlobQuarantineTracker>> {
         let is_due = |last: UnixMillis| Duration::from_millis(unix_millis().abs_diff(last.0)) >= scaled(TIMER_INTERVAL);
         if !is_due(self.memory.lock().last_listing) {
             return Ok(None);
         }
+        // Another leader may have listed the bucket more recently than this node remembers.
         let json = self.bucket.read(LISTING_FILE).await?.unwrap_or_default();
         let listing = spawn_blocking(move || serde_json::from_slice::<Listing>(&json).unwrap_or_default()).await?;
         self.memory.lock().last_listing = listing.time;
@@ -111,6 +124,7 @@ impl BucketBackend {
                 // One locked or archived object must not block the others. The next listing finds it again.
                 Err(error) => {
                     log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.bucket.url);
+                    // Give up if the whole bucket has become unusable.
                     self.check_now().await?;
                     self.memory.lock().error = Some(error);
                 }
@@ -119,11 +133,14 @@ impl BucketBackend {
         Ok(())
     }
 
+    /// Completes a collection, and saves `timers` if it listed the bucket. Fails if one of its actions failed.
     pub(super) async fn record_collection(&self, timers: Option<BlobQuarantineTracker>) -> io::Result<()> {
         let error = {
             let memory = &mut *self.memory.lock();
             memory.withdrawn.retain(|_, (moved, _)| memory.started.since(*moved) < scaled(WITHDRAWN_TTL));
-            memory.last_withdrawal = memory.next_withdrawal.or(memory.last_withdrawal);
+            if let Some(handled) = memory.next_withdrawal {
+                memory.last_withdrawal = Some(handled);
+            }
             memory.error.take()
         };
         if let Some(timers) = timers {
@@ -132,7 +149,10 @@ impl BucketBackend {
             let json = spawn_blocking(move || serde_json::to_vec(&Listing { time, timers })).await??;
             self.bucket.write(LISTING_FILE, json.into()).await?;
         }
-        error.map_or(Ok(()), Err)
+        match error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }
 
@@ -150,16 +170,19 @@ impl Bucket {
     /// Deletes a quarantined copy, or quarantines a live one unless it has been uploaded again. Returns the copy that it
     /// moved.
     async fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<Option<BlobCopy>> {
-        let (live, quarantined) = (blob.hash.to_string(), quarantine_key(blob.hash));
+        let live = blob.hash.to_string();
+        let quarantined = quarantine_key(blob.hash);
         if blob.is_quarantined {
             self.client.delete(&quarantined).await?;
             let reason = if action == BlobGcAction::DeleteWithdrawn { "withdrawn" } else { "quarantine expired" };
             log::info!("deleted blob {}/{quarantined} ({reason})", self.url);
             return Ok(None);
         }
-        let Some(info) = self.head(&live).await?.filter(|info| info.modified == blob.modified) else {
+
+        let Some(info) = self.head(&live).await? else { return Ok(None) };
+        if info.modified != blob.modified {
             return Ok(None);
-        };
+        }
         self.client.copy(&live, &quarantined).await?;
         // S3 can report a failed copy in the body of a successful response.
         if self.head(&quarantined).await?.is_none_or(|copy| copy.bytes != info.bytes) {

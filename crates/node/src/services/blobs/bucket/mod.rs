@@ -8,8 +8,8 @@
 //! ```
 //!
 //! Replication and repair treat the bucket as the node's disk, so nodes with buckets and with directories can form one
-//! cluster. The store is responsible for redundancy and scrubbing. Requests, signing and hashing run on separate
-//! threads, never on the one that runs Raft.
+//! cluster. The object store is responsible for redundancy and scrubbing. Requests, signing and hashing run on
+//! separate threads, never on the one that runs Raft.
 
 mod backend;
 mod gc;
@@ -50,28 +50,6 @@ static RUNTIME: LazyLock<io::Result<Runtime>> =
 type Chunks = BoxStream<'static, io::Result<Bytes>>;
 type Response<T> = BoxFuture<'static, io::Result<T>>;
 
-/// The objects below one prefix. Only an absent key, or for `head` also an absent bucket, fails with `NotFound`. Errors
-/// name neither the endpoint nor the credentials.
-trait ObjectClient: Send + Sync {
-    fn head(&self, key: &str) -> Response<ObjectInfo>;
-    fn get(&self, key: &str, range: Option<Range<u64>>) -> Response<(ObjectInfo, Chunks)>;
-    /// Replaces the object, unless `parts` fails. Without `is_multipart`, there is exactly one part.
-    fn put(&self, key: &str, parts: Chunks, is_multipart: bool) -> Response<()>;
-    /// Does nothing if the object exists. Not every store checks that atomically.
-    fn create(&self, key: &str, content: Bytes) -> Response<()>;
-    fn copy(&self, from: &str, to: &str) -> Response<()>;
-    fn delete(&self, key: &str) -> Response<()>;
-    fn list(&self) -> BoxStream<'static, io::Result<(String, ObjectInfo)>>;
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct ObjectInfo {
-    bytes: u64,
-    /// In whole seconds, because only listings are more precise.
-    modified: UnixMillis,
-    etag: Option<String>,
-}
-
 /// A connection to a bucket.
 #[derive(Clone)]
 pub(crate) struct Bucket {
@@ -89,48 +67,38 @@ struct BucketState {
     damaged: BTreeSet<BlobRef>,
     /// The time and result of the last check of the owner.
     last_check: Option<(MonotonicTime, Result<(), String>)>,
-    sample: Option<(MonotonicTime, Vec<BlobCopy>)>,
+    adoption_sample: Option<AdoptionSample>,
 }
 
-/// An object whose content is about to be read.
-struct BucketObject {
-    bucket: Bucket,
-    blob: BlobRef,
-    info: ObjectInfo,
-    chunks: Chunks,
+/// The first blobs of a prefix without an owner. They decide whether this cluster may claim the prefix.
+#[derive(Clone)]
+struct AdoptionSample {
+    listed_at: MonotonicTime,
+    copies: Vec<BlobCopy>,
 }
 
-impl BucketObject {
-    /// Streams the bytes from `offset`. The stream completes only if the blob is intact.
-    pub fn into_stream(self, offset: u64) -> Chunks {
-        let BucketObject { bucket, blob, info, chunks } = self;
-        let record_corruption = move |error: &io::Error| {
-            if error.kind() == ErrorKind::InvalidData {
-                log::warn!("blob {}/{} is corrupt", bucket.url, blob.hash);
-                let mut state = bucket.state.lock();
-                state.corrupt.insert(blob.hash, info.clone());
-                state.damaged.insert(blob);
-            }
-        };
-        verify_stream(chunks, blob, offset).inspect_err(record_corruption).boxed()
-    }
+/// Access to the objects below one prefix.
+///
+/// `NotFound` means that the key is absent. The exception is `head`, which also fails with `NotFound` if the whole
+/// bucket is absent. Errors name neither the endpoint nor the credentials.
+trait ObjectClient: Send + Sync {
+    fn head(&self, key: &str) -> Response<ObjectInfo>;
+    fn get(&self, key: &str, range: Option<Range<u64>>) -> Response<(ObjectInfo, Chunks)>;
+    /// Replaces the object, unless `parts` fails. Without `is_multipart`, there is exactly one part.
+    fn put(&self, key: &str, parts: Chunks, is_multipart: bool) -> Response<()>;
+    /// Does nothing if the object exists. Not every store checks that atomically.
+    fn create(&self, key: &str, content: Bytes) -> Response<()>;
+    fn copy(&self, from: &str, to: &str) -> Response<()>;
+    fn delete(&self, key: &str) -> Response<()>;
+    fn list(&self) -> BoxStream<'static, io::Result<(String, ObjectInfo)>>;
 }
 
-fn quarantine_key(hash: FileHash) -> String {
-    format!("{QUARANTINE_DIR}/{hash}")
-}
-
-/// Starts `work` on `runtime`. It continues if the result is dropped.
-fn spawn<T: Send + 'static>(
-    runtime: &Handle,
-    work: impl Future<Output = io::Result<T>> + Send + 'static,
-) -> Response<T> {
-    let task = runtime.spawn(work);
-    Box::pin(async move { task.await.map_err(|_| io::Error::other("the request failed unexpectedly"))? })
-}
-
-async fn read_to_end(chunks: Chunks) -> io::Result<Vec<u8>> {
-    chunks.map_ok(Vec::from).try_concat().await
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ObjectInfo {
+    bytes: u64,
+    /// Rounded down to whole seconds, so that listings agree with HEAD and GET responses, which are less precise.
+    modified: UnixMillis,
+    etag: Option<String>,
 }
 
 impl Bucket {
@@ -162,11 +130,13 @@ impl Bucket {
     }
 
     async fn write(&self, key: &str, content: Bytes) -> io::Result<()> {
-        self.client.put(key, stream::iter([Ok(content)]).boxed(), false).await
+        let parts = stream::iter([Ok(content)]).boxed();
+        let is_multipart = false;
+        self.client.put(key, parts, is_multipart).await
     }
 
-    /// Fails unless `cluster` owns the prefix. Claims the prefix if it has no owner, and has no blobs or one that is
-    /// `referenced`.
+    /// Fails unless `cluster` owns the prefix. A prefix without an owner is claimed if it is empty, or if it holds a
+    /// blob that the cluster references.
     pub async fn claim(
         &self,
         cluster: ClusterId,
@@ -174,7 +144,7 @@ impl Bucket {
     ) -> io::Result<()> {
         let mut owner = self.read(OWNER_FILE).await?;
         if owner.as_ref().is_none_or(|owner| owner.trim_ascii().is_empty()) {
-            let sample = self.sample().await?;
+            let sample = self.adoption_sample().await?;
             let is_adoptable = async move {
                 let referenced = referenced();
                 Ok(sample.is_empty() || sample.iter().any(|copy| referenced.contains(&copy.blob)))
@@ -187,38 +157,38 @@ impl Bucket {
             }
             let content = Bytes::from(format!("{cluster}\n"));
             match owner {
+                // The file exists, but is empty.
                 Some(_) => self.write(OWNER_FILE, content).await?,
                 None => self.client.create(OWNER_FILE, content).await?,
             }
+            // Read the owner back, because another cluster may have claimed the prefix first.
             owner = self.read(OWNER_FILE).await?;
-            self.state.lock().sample = None;
+            self.state.lock().adoption_sample = None;
         }
-        match owner.is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes()) {
-            true => Ok(()),
-            false => Err(io::Error::other("the prefix belongs to another cluster; hint: choose another prefix")),
+
+        let is_owned = owner.is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes());
+        if !is_owned {
+            return Err(io::Error::other("the prefix belongs to another cluster; hint: choose another prefix"));
         }
+        Ok(())
     }
 
     /// Returns the first blobs. They are cached, because a node keeps trying to claim a prefix that it cannot use.
-    async fn sample(&self) -> io::Result<Vec<BlobCopy>> {
-        let cached = self.state.lock().sample.clone();
-        if let Some((_, sample)) = cached.filter(|(at, _)| now().since(*at) < scaled(TIMER_INTERVAL)) {
-            return Ok(sample);
+    async fn adoption_sample(&self) -> io::Result<Vec<BlobCopy>> {
+        let cached = self.state.lock().adoption_sample.clone();
+        if let Some(sample) = cached
+            && now().since(sample.listed_at) < scaled(TIMER_INTERVAL)
+        {
+            return Ok(sample.copies);
         }
-        let sample: Vec<BlobCopy> = spawn(&self.runtime, self.copies().take(MAX_ADOPTION_SAMPLE).try_collect()).await?;
-        self.state.lock().sample = Some((now(), sample.clone()));
-        Ok(sample)
+        let copies: Vec<BlobCopy> = spawn(&self.runtime, self.copies().take(MAX_ADOPTION_SAMPLE).try_collect()).await?;
+        self.state.lock().adoption_sample = Some(AdoptionSample { listed_at: now(), copies: copies.clone() });
+        Ok(copies)
     }
 
-    /// Skips all objects that are not blobs.
+    /// Lists the live and quarantined copies of blobs, and skips all other objects.
     fn copies(&self) -> BoxStream<'static, io::Result<BlobCopy>> {
-        let parse = |key: String, info: ObjectInfo| {
-            let hash: FileHash = key.rsplit('/').next()?.parse().ok()?;
-            let keys = [(hash.to_string(), CopyLocation::Live), (quarantine_key(hash), CopyLocation::Quarantined)];
-            let (_, location) = keys.into_iter().find(|(known, _)| *known == key)?;
-            Some(BlobCopy { blob: BlobRef { hash, bytes: info.bytes }, modified: info.modified, location })
-        };
-        let copies = self.client.list().try_filter_map(move |(key, info)| ready(Ok(parse(key, info))));
+        let copies = self.client.list().try_filter_map(|(key, info)| ready(Ok(parse_copy(&key, &info))));
         copies.map_err(|error| io::Error::other(format!("cannot list the objects: {error}"))).boxed()
     }
 
@@ -231,13 +201,22 @@ impl Bucket {
         ignore_not_found(self.client.head(key).await)
     }
 
+    fn record_corruption(&self, blob: BlobRef, info: &ObjectInfo) {
+        log::warn!("blob {}/{} is corrupt", self.url, blob.hash);
+        let mut state = self.state.lock();
+        state.corrupt.insert(blob.hash, info.clone());
+        state.damaged.insert(blob);
+    }
+
+    /// Whether the object has the blob's size, and is not known to be corrupt.
     fn is_usable(&self, blob: BlobRef, info: &ObjectInfo) -> bool {
         info.bytes == blob.bytes && self.state.lock().corrupt.get(&blob.hash) != Some(info)
     }
 
-    /// Ensures that the bucket has the blob, if it is in quarantine. Returns whether the bucket has it.
+    /// Copies the blob back from quarantine if it has no live object. Returns whether the bucket now has a usable copy.
     pub async fn restore(&self, blob: BlobRef) -> io::Result<bool> {
-        let (live, quarantined) = (blob.hash.to_string(), quarantine_key(blob.hash));
+        let live = blob.hash.to_string();
+        let quarantined = quarantine_key(blob.hash);
         if let Some(info) = self.head(&live).await? {
             return Ok(self.is_usable(blob, &info));
         }
@@ -247,9 +226,11 @@ impl Bucket {
             log::info!("restored blob {}/{live}", self.url);
             return Ok(true);
         }
-        // A missing bucket also responds with 404, which says nothing about the blob.
-        let is_gone = || io::Error::other(format!("{OWNER_FILE} has disappeared; hint: check the bucket"));
-        self.read(OWNER_FILE).await?.map(|_| false).ok_or_else(is_gone)
+        // A missing bucket also responds with 404, so the blob counts as absent only if the owner file still exists.
+        if self.read(OWNER_FILE).await?.is_none() {
+            return Err(io::Error::other(format!("{OWNER_FILE} has disappeared; hint: check the bucket")));
+        }
+        Ok(false)
     }
 
     /// Starts a download. Returns `None` if the blob is absent or known to be corrupt.
@@ -269,20 +250,80 @@ impl Bucket {
     /// Reads the whole blob, and returns whether it is intact.
     pub async fn verify(&self, blob: BlobRef) -> io::Result<bool> {
         let Some(object) = self.open(blob).await? else { return Ok(false) };
-        match spawn(&self.runtime, read_to_end(object.into_stream(blob.bytes))).await {
+        // A stream that starts at the end of the blob hashes every byte, but yields none.
+        let chunks = object.into_stream(blob.bytes);
+        match spawn(&self.runtime, read_to_end(chunks)).await {
+            Ok(_) => Ok(true),
             Err(error) if error.kind() == ErrorKind::InvalidData => Ok(false),
-            result => result.map(|_| true),
+            Err(error) => Err(error),
         }
     }
 
     /// Reads a chunk for a peer. A transfer starts at offset 0, so the whole blob is verified at that point.
     async fn read_chunk(&self, blob: BlobRef, offset: u64) -> io::Result<Option<Vec<u8>>> {
         let exists = if offset == 0 { self.verify(blob).await? } else { self.restore(blob).await? };
-        let range = offset..blob.bytes.min(offset.saturating_add(CHUNK_BYTES));
-        if !exists || range.is_empty() {
-            return Ok(exists.then(Vec::new));
+        if !exists {
+            return Ok(None);
+        }
+        let end = offset.saturating_add(CHUNK_BYTES).min(blob.bytes);
+        let range = offset..end;
+        if range.is_empty() {
+            return Ok(Some(Vec::new()));
         }
         let (_, chunks) = self.client.get(&blob.hash.to_string(), Some(range)).await?;
         read_to_end(chunks).await.map(Some)
     }
+}
+
+/// An object whose content is about to be read.
+struct BucketObject {
+    bucket: Bucket,
+    blob: BlobRef,
+    info: ObjectInfo,
+    chunks: Chunks,
+}
+
+impl BucketObject {
+    /// Streams the bytes from `offset`. The stream completes only if the blob is intact.
+    pub fn into_stream(self, offset: u64) -> Chunks {
+        let BucketObject { bucket, blob, info, chunks } = self;
+        verify_stream(chunks, blob, offset)
+            .inspect_err(move |error| {
+                if error.kind() == ErrorKind::InvalidData {
+                    bucket.record_corruption(blob, &info);
+                }
+            })
+            .boxed()
+    }
+}
+
+/// Returns the copy that a listed object holds, or `None` if its key is not that of a blob.
+fn parse_copy(key: &str, info: &ObjectInfo) -> Option<BlobCopy> {
+    let name = key.rsplit('/').next()?;
+    let hash: FileHash = name.parse().ok()?;
+    let location = if key == hash.to_string() {
+        CopyLocation::Live
+    } else if key == quarantine_key(hash) {
+        CopyLocation::Quarantined
+    } else {
+        return None;
+    };
+    Some(BlobCopy { blob: BlobRef { hash, bytes: info.bytes }, modified: info.modified, location })
+}
+
+fn quarantine_key(hash: FileHash) -> String {
+    format!("{QUARANTINE_DIR}/{hash}")
+}
+
+/// Starts `work` on `runtime`. It continues if the result is dropped.
+fn spawn<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = io::Result<T>> + Send + 'static,
+) -> Response<T> {
+    let task = runtime.spawn(work);
+    Box::pin(async move { task.await.map_err(|_| io::Error::other("the request failed unexpectedly"))? })
+}
+
+async fn read_to_end(chunks: Chunks) -> io::Result<Vec<u8>> {
+    chunks.map_ok(Vec::from).try_concat().await
 }

@@ -16,7 +16,8 @@ use super::{Bucket, spawn};
 use crate::services::blobs::store::BlobStoreError;
 use crate::services::blobs::writer::BlobSink;
 
-/// S3's minimum. An upload holds one part in memory, and the largest blob needs 1,001 of the permitted 10,000.
+/// The size of one part of a multipart upload, which is the minimum that S3 allows. An upload holds one part in
+/// memory, and the largest blob needs 1,001 of the permitted 10,000 parts.
 pub(super) const PART_BYTES: usize = 5 << 20;
 
 const MAX_QUEUED_CHUNKS: usize = 4;
@@ -35,17 +36,25 @@ impl Bucket {
         let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let reader = PartReader { blob, chunks, pending: Some(Bytes::new()), hasher: blake3::Hasher::new() };
         let parts = stream::try_unfold(reader, |mut reader| async move {
-            reader.next_part().await.map(|part| part.map(|part| (part, reader)))
+            let part = reader.next_part().await?;
+            Ok(part.map(|part| (part, reader)))
         });
-        let put = self.client.put(&blob.hash.to_string(), parts.boxed(), blob.bytes > PART_BYTES as u64);
+        let is_multipart = blob.bytes > PART_BYTES as u64;
+        let put = self.client.put(&blob.hash.to_string(), parts.boxed(), is_multipart);
+
         let state = self.state.clone();
-        let upload = self.runtime.spawn(async move { put.await.map(|()| _ = state.lock().corrupt.remove(&blob.hash)) });
+        let upload = self.runtime.spawn(async move {
+            put.await?;
+            state.lock().corrupt.remove(&blob.hash);
+            Ok(())
+        });
         BucketWriter { bucket: self.clone(), chunks: sender, upload: Some(upload) }
     }
 
     /// Uploads a blob from a file.
     pub async fn upload_file(&self, blob: BlobRef, file: File) -> io::Result<()> {
-        let (mut writer, mut file) = (self.start_write(blob), tokio::fs::File::from_std(file));
+        let mut writer = self.start_write(blob);
+        let mut file = tokio::fs::File::from_std(file);
         let upload = async move {
             let mut chunk = vec![0; READ_BYTES];
             loop {
@@ -63,6 +72,7 @@ impl BucketWriter {
     pub async fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
         match self.chunks.send(Some(Bytes::copy_from_slice(chunk))).await {
             Ok(()) => Ok(()),
+            // The upload task has ended early, and `finish` returns its error.
             Err(_) => self.finish().await,
         }
     }
@@ -71,7 +81,8 @@ impl BucketWriter {
     pub async fn finish(&mut self) -> io::Result<()> {
         // If the upload has already ended, its result has the reason.
         let _ = self.chunks.send(None).await;
-        self.upload.take().ok_or(ErrorKind::BrokenPipe)?.await?
+        let upload = self.upload.take().ok_or(ErrorKind::BrokenPipe)?;
+        upload.await?
     }
 }
 
@@ -85,11 +96,12 @@ impl BlobSink for BucketWriter {
     }
 }
 
-/// For synchronous code.
+/// Lets synchronous code write a blob. Each write blocks until its chunk is queued.
 impl io::Write for BucketWriter {
     fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
         let bucket = self.bucket.clone();
-        bucket.block_on(self.write_chunk(chunk)).map(|()| chunk.len())
+        bucket.block_on(self.write_chunk(chunk))?;
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -107,24 +119,33 @@ struct PartReader {
 }
 
 impl PartReader {
+    /// Returns the next part, or `None` after the last one. A full part is held back until more data follows it, so
+    /// the last part is never returned before the blob has been verified.
     async fn next_part(&mut self) -> io::Result<Option<Bytes>> {
         let Some(mut pending) = self.pending.take() else { return Ok(None) };
         let mut part = Vec::with_capacity(self.blob.bytes.min(PART_BYTES as u64) as usize);
         loop {
-            part.extend_from_slice(&pending.split_to(pending.len().min(PART_BYTES - part.len())));
+            let free_bytes = PART_BYTES - part.len();
+            let length = pending.len().min(free_bytes);
+            part.extend_from_slice(&pending.split_to(length));
             if !pending.is_empty() {
                 self.pending = Some(pending);
                 return Ok(Some(part.into()));
             }
-            let is_complete = self.hasher.count() == self.blob.bytes;
-            match self.chunks.recv().await.ok_or(ErrorKind::ConnectionAborted)? {
-                Some(chunk) if self.hasher.count() + chunk.len() as u64 <= self.blob.bytes => {
-                    self.hasher.update(&chunk);
-                    pending = chunk;
-                }
-                None if is_complete && self.hasher.finalize() == self.blob.hash.0 => return Ok(Some(part.into())),
-                _ => return Err(ErrorKind::InvalidData.into()),
+
+            let message = self.chunks.recv().await.ok_or(ErrorKind::ConnectionAborted)?;
+            let Some(chunk) = message else { break };
+            if self.hasher.count() + chunk.len() as u64 > self.blob.bytes {
+                return Err(ErrorKind::InvalidData.into());
             }
+            self.hasher.update(&chunk);
+            pending = chunk;
         }
+
+        let is_intact = self.hasher.count() == self.blob.bytes && self.hasher.finalize() == self.blob.hash.0;
+        if !is_intact {
+            return Err(ErrorKind::InvalidData.into());
+        }
+        Ok(Some(part.into()))
     }
 }

@@ -1,7 +1,10 @@
 //! Quarantines and deletes files for the garbage collector, and logs every change.
+//!
+//! A blob is *withdrawn* if a user explicitly removed its last offer or share link. Such a blob is deleted directly.
+//! Any other unreferenced blob first spends [`QUARANTINE_PERIOD`] in quarantine, from where it can be restored.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use image_cloud_base::fs::{Staging, create_private_directory, replace_file};
@@ -30,9 +33,11 @@ impl BlobDirectory {
         is_foreign.then(|| BlobStore { directory: self.root.clone(), ..self.store.clone() })
     }
 
-    /// The only copies that this cluster may delete from a root directory that it does not own.
+    /// Lists the only copies that this cluster may delete from a root directory that it does not own: those that its
+    /// users withdrew, and that have not been modified since.
     pub(super) fn withdrawn_in_foreign_root(&self, withdrawals: &WithdrawnBlobTable) -> io::Result<Vec<BlobCopy>> {
-        let mut copies = self.foreign_root().map_or(Ok(Vec::new()), |root| root.list(|_, _| ()))?;
+        let Some(root) = self.foreign_root() else { return Ok(Vec::new()) };
+        let mut copies = root.list(|_, _| ())?;
         copies.retain(|copy| withdrawals.withdrawn_at(copy.blob.hash).is_some_and(|at| copy.modified <= at));
         Ok(copies)
     }
@@ -57,7 +62,8 @@ impl BlobStore {
         let claims =
             BlobClaims { referenced: referenced.iter().map(|file| file.hash).collect(), ..BlobClaims::default() };
         let mut inventory = BlobInventory { copies: self.scan()?, timers: None };
-        self.apply_all(BlobCollector::default().plan(UnixMillis(unix_millis()), &mut inventory, &claims));
+        let actions = BlobCollector::default().plan(UnixMillis(unix_millis()), &mut inventory, &claims);
+        self.apply_all(actions);
         Ok(referenced.iter().copied().filter(|file| !self.has(*file)).collect())
     }
 
@@ -66,9 +72,10 @@ impl BlobStore {
         self.quarantine_dir().join(format!("timers-{node}.json"))
     }
 
-    /// Lost timers restart the quarantine period, which is safe.
+    /// Loads the quarantine timers. If the file is missing or invalid, the quarantine periods restart, which is safe.
     pub(super) fn load_timers(&self, node: NodeId) -> BlobQuarantineTracker {
-        fs::read(self.timers_path(node)).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+        let Ok(json) = fs::read(self.timers_path(node)) else { return BlobQuarantineTracker::default() };
+        serde_json::from_slice(&json).unwrap_or_default()
     }
 
     pub(super) fn save_timers(&self, node: NodeId, timers: &BlobQuarantineTracker) {
@@ -83,7 +90,11 @@ impl BlobStore {
         let mut quarantined = 0;
         for (blob, action) in actions {
             match ignore_not_found(self.apply(&blob, action)) {
-                Ok(Some(())) => quarantined += u64::from(action == BlobGcAction::Quarantine),
+                Ok(Some(())) => {
+                    if action == BlobGcAction::Quarantine {
+                        quarantined += 1;
+                    }
+                }
                 // The file was used after the scan, or another node that shares the directory got there first.
                 Ok(None) => {}
                 Err(error) => log::warn!("cannot collect blob {} in {}: {error}", blob.hash, self.directory.display()),
@@ -99,15 +110,18 @@ impl BlobStore {
         }
     }
 
+    /// Moves or deletes one file. Fails with `NotFound` if the file has been removed or modified since the scan.
     fn apply(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> io::Result<()> {
-        let (live, quarantined) = (self.path(blob.hash), self.quarantine_dir().join(blob.hash.to_string()));
-        let paths = match blob.is_quarantined {
-            true => vec![quarantined.clone(), self.corrupt_path(blob.hash)],
-            false => vec![live],
+        let quarantined = self.quarantine_dir().join(blob.hash.to_string());
+        let candidates = if blob.is_quarantined {
+            vec![quarantined.clone(), self.corrupt_path(blob.hash)]
+        } else {
+            vec![self.path(blob.hash)]
         };
-        let is_unchanged =
-            |path: &PathBuf| path.metadata().and_then(|file| modified(&file)).is_ok_and(|at| at == blob.modified);
-        let path = paths.into_iter().find(is_unchanged).ok_or(io::ErrorKind::NotFound)?;
+        let Some(path) = candidates.into_iter().find(|path| modification_time(path) == Some(blob.modified)) else {
+            return Err(io::ErrorKind::NotFound.into());
+        };
+
         let reason = match action {
             BlobGcAction::Quarantine => {
                 create_private_directory(&self.quarantine_dir())?;
@@ -120,6 +134,11 @@ impl BlobStore {
         log::info!("deleted blob {} ({reason})", path.display());
         Ok(())
     }
+}
+
+fn modification_time(path: &Path) -> Option<UnixMillis> {
+    let metadata = path.metadata().ok()?;
+    modified(&metadata).ok()
 }
 
 #[cfg(test)]

@@ -1,15 +1,21 @@
 //! Stores a node's blobs in a directory.
+//!
+//! The *root* is the configured directory. If another cluster owns it, this cluster uses a subdirectory (`layout.rs`).
+//! `survey.rs` finds out which blobs are on the disk, `scrub.rs` verifies their hashes in the background, and `gc.rs`
+//! removes unreferenced ones. All disk access runs on blocking threads.
 
 mod gc;
 mod scrub;
 mod survey;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use image_cloud_base::fs::create_private_directory;
+use image_cloud_base::id::{ClusterId, MemberId};
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_core::blob_lifecycle::{BlobInventory, BlobQuarantineTracker, RepairOutcome};
@@ -26,7 +32,8 @@ use super::store::CopyError;
 use super::{BlobDiskGuard, BlobStore, BlobStoreError, BlobWriter};
 use crate::services::ledger::LedgerService;
 
-/// Moving or deleting this many files takes a fraction of a second.
+/// Number of garbage collection actions that one read of the ledger authorizes. Moving or deleting this many files
+/// takes a fraction of a second.
 const ACTIONS_PER_READ: usize = 1000;
 
 pub(super) struct DirectoryBackend {
@@ -36,7 +43,7 @@ pub(super) struct DirectoryBackend {
     monitor: Arc<BlobMonitor>,
     /// Only blocking threads may take this lock.
     survey: Arc<Mutex<DirectorySurvey>>,
-    /// Kept in memory once loaded, so that the quarantine also expires on a full disk.
+    /// The quarantine timers. They stay in memory, so that they advance even if a full disk prevents saving them.
     timers: Mutex<Option<BlobQuarantineTracker>>,
 }
 
@@ -55,21 +62,25 @@ impl DirectoryBackend {
         &self,
         access: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, BlobStoreError> {
-        let (root, guard) = (self.root.clone(), self.guard.clone());
-        let guarded = move || match guard.map_or(Ok(()), |guard| guard.check(&root)) {
-            Ok(()) => access().map(Ok),
-            Err(error) => Ok(Err(error)),
+        let root = self.root.clone();
+        let guard = self.guard.clone();
+        let guarded = move || {
+            if let Some(guard) = guard {
+                guard.check(&root)?;
+            }
+            access().map_err(|error| root.disk_error(error))
         };
-        self.root.run_blocking(guarded).await?
+        self.root.run_blocking(move || Ok(guarded())).await?
     }
 
-    /// Calls `access` on a blocking thread.
+    /// Resolves this cluster's directory, and calls `access` with it on a blocking thread.
     fn with_directory<T: Send + 'static>(
         &self,
         access: impl FnOnce(&BlobMonitor, &BlobDirectory) -> io::Result<T> + Send + 'static,
     ) -> Reply<'_, T> {
         Box::pin(async move {
-            let (monitor, directory) = (self.monitor.clone(), self.directory().await?);
+            let monitor = self.monitor.clone();
+            let directory = self.directory().await?;
             self.root.run_blocking(move || access(&monitor, &directory)).await
         })
     }
@@ -77,49 +88,59 @@ impl DirectoryBackend {
     /// This cluster's directory. It is resolved on every use, because a disk can be mounted or emptied while the node
     /// runs.
     async fn directory(&self) -> Result<BlobDirectory, BlobStoreError> {
-        let cluster = self.ledger.raft.cluster_id();
-        let cluster =
-            cluster.ok_or_else(|| self.root.disk_error(io::Error::other("the node has not joined a cluster")))?;
-        let resolve = async || {
-            let (root, (_, ledger)) = (self.root.clone(), self.ledger.raft.ledger());
-            self.on_mounted_disk(move || BlobDirectory::resolve(&root, cluster, || ledger.referenced_blobs())).await
+        let Some(cluster) = self.ledger.raft.cluster_id() else {
+            return Err(self.root.disk_error(io::Error::other("the node has not joined a cluster")));
         };
-        let mut directory = resolve().await?;
-        // Giving up the directory is permanent, so it must not be decided from a stale ledger.
+        let mut directory = self.resolve(cluster).await?;
+
+        // Giving up the root is permanent, so catch up with the leader and check again before doing so.
         if !directory.is_owned && self.ledger.read_barrier().await.is_ok() {
-            directory = resolve().await?;
+            directory = self.resolve(cluster).await?;
             if !directory.is_owned {
-                // The subdirectory also records the decision: otherwise the cluster's own uploads would later make it
-                // adopt the root.
+                // Creating the subdirectory records the decision. Otherwise the cluster would upload to the root, and
+                // later claim the root because it finds referenced blobs there.
                 let subdirectory = BlobDirectory::subdirectory(&self.root, cluster);
                 let create = move || create_private_directory(&subdirectory.store.directory).map(|_| subdirectory);
-                directory = self.root.run_blocking(create).await.unwrap_or(directory);
+                if let Ok(created) = self.root.run_blocking(create).await {
+                    directory = created;
+                }
             }
         }
+
         // While the cluster can still be downgraded, new blobs must go where the older release looks for them.
-        if directory.store.directory != directory.root
-            && self.ledger.raft.cluster_version() < ClusterVersion::BLOB_SUBDIRECTORIES
-        {
+        let is_subdirectory = directory.store.directory != directory.root;
+        if is_subdirectory && self.ledger.raft.cluster_version() < ClusterVersion::BLOB_SUBDIRECTORIES {
             return Ok(BlobDirectory::unowned(&self.root));
         }
         Ok(directory)
     }
 
+    async fn resolve(&self, cluster: ClusterId) -> Result<BlobDirectory, BlobStoreError> {
+        let root = self.root.clone();
+        let (_, ledger) = self.ledger.raft.ledger();
+        self.on_mounted_disk(move || BlobDirectory::resolve(&root, cluster, || ledger.referenced_blobs())).await
+    }
+
     async fn check_disk(&self, request: SurveyRequest) -> Result<(), BlobStoreError> {
-        let (root, monitor, survey) = (self.root.clone(), self.monitor.clone(), self.survey.clone());
-        let is_unused = move || {
-            let is_unreferenced = monitor.core.lock().status().referenced == 0;
-            let is_unused = is_unreferenced && root.is_unused()?;
-            if is_unused {
-                survey.lock().forget_disk(&monitor);
-            }
-            Ok(is_unused)
-        };
+        let root = self.root.clone();
+        let monitor = self.monitor.clone();
+        let survey = self.survey.clone();
+        let is_unused = self
+            .on_mounted_disk(move || {
+                let is_unreferenced = monitor.core.lock().status().referenced == 0;
+                let is_unused = is_unreferenced && root.is_unused()?;
+                if is_unused {
+                    survey.lock().forget_disk(&monitor);
+                }
+                Ok(is_unused)
+            })
+            .await?;
         // A cluster that has never stored a blob claims no directory.
-        if self.on_mounted_disk(is_unused).await? {
+        if is_unused {
             return Ok(());
         }
-        let (survey, node) = (self.survey.clone(), self.ledger.shared.node());
+        let survey = self.survey.clone();
+        let node = self.ledger.shared.node();
         self.with_directory(move |monitor, directory| survey.lock().check_disk(node, monitor, directory, request)).await
     }
 }
@@ -131,8 +152,13 @@ impl BlobBackend for DirectoryBackend {
     }
 
     fn touch(&self, blob: BlobRef) -> Reply<'_, bool> {
-        let touch =
-            self.with_directory(move |_, directory| Ok(directory.restore(blob)? && directory.store.renew(blob)));
+        let touch = self.with_directory(move |_, directory| {
+            let exists = directory.restore(blob)?;
+            if !exists {
+                return Ok(false);
+            }
+            Ok(directory.store.renew(blob))
+        });
         Box::pin(async move { Ok(touch.await.unwrap_or(false)) })
     }
 
@@ -150,7 +176,12 @@ impl BlobBackend for DirectoryBackend {
 
     fn open(&self, blob: BlobRef) -> Reply<'_, Option<StoredCopy>> {
         let open = self.with_directory(move |monitor, directory| Ok(monitor.open(directory, blob).ok()));
-        Box::pin(async move { Ok(open.await.unwrap_or(None).map(StoredCopy::File)) })
+        Box::pin(async move {
+            match open.await {
+                Ok(Some(file)) => Ok(Some(StoredCopy::File(file))),
+                Ok(None) | Err(_) => Ok(None),
+            }
+        })
     }
 
     fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Reply<'_, Vec<BlobChunk>> {
@@ -162,15 +193,20 @@ impl BlobBackend for DirectoryBackend {
     fn survey(&self, request: SurveyRequest) -> BoxFuture<'_, SurveyResult> {
         Box::pin(async move {
             let error = self.check_disk(request).await.err();
-            let (root, monitor, survey) = (self.root.clone(), self.monitor.clone(), self.survey.clone());
+            let root = self.root.clone();
+            let monitor = self.monitor.clone();
+            let survey = self.survey.clone();
             let has_failed = error.is_some();
-            let measure = move || {
-                if has_failed {
-                    survey.lock().forget_disk(&monitor);
-                }
-                root.free_bytes()
-            };
-            let free_bytes = self.root.run_blocking(measure).await.ok().filter(|_| !has_failed);
+            let measured = self
+                .root
+                .run_blocking(move || {
+                    if has_failed {
+                        survey.lock().forget_disk(&monitor);
+                    }
+                    root.free_bytes()
+                })
+                .await;
+            let free_bytes = if has_failed { None } else { measured.ok() };
             SurveyResult { error, is_current: true, free_bytes }
         })
     }
@@ -178,16 +214,12 @@ impl BlobBackend for DirectoryBackend {
     fn inspect(&self, blobs: Vec<BlobRef>) -> Reply<'_, (Outcomes, Result<(), BlobStoreError>)> {
         let member = self.ledger.shared.member;
         self.with_directory(move |monitor, directory| {
-            let inspect = |blob: BlobRef| match monitor.open(directory, blob) {
-                Ok(_) => {
-                    directory.store.discard_corrupt(blob.hash);
-                    RepairOutcome::Stored
-                }
-                Err(CopyError::Unreadable(_)) => RepairOutcome::AbsentOn([].into()),
-                Err(CopyError::Absent | CopyError::Corrupt { .. }) => RepairOutcome::AbsentOn([member].into()),
-            };
-            let local: Outcomes = blobs.iter().map(|blob| (*blob, inspect(*blob))).collect();
-            Ok((local, directory.store.check_space(blobs.iter().map(|blob| blob.bytes).sum())))
+            let mut outcomes = Outcomes::new();
+            for &blob in &blobs {
+                outcomes.insert(blob, inspect_copy(monitor, directory, member, blob));
+            }
+            let total_bytes = blobs.iter().map(|blob| blob.bytes).sum();
+            Ok((outcomes, directory.store.check_space(total_bytes)))
         })
     }
 
@@ -197,19 +229,22 @@ impl BlobBackend for DirectoryBackend {
 
     fn inventory(&self, ledger: Ledger, are_timers_due: bool) -> Reply<'_, Option<BlobInventory>> {
         Box::pin(async move {
-            // Otherwise the directory is unused, or the survey reports why it is unavailable.
             let survey = self.survey.clone();
-            if !self.root.run_blocking(move || Ok(survey.lock().has_scanned())).await? {
+            let has_scanned = self.root.run_blocking(move || Ok(survey.lock().has_scanned())).await?;
+            // A directory that has not been scanned is unused or unavailable. The survey reports the latter.
+            if !has_scanned {
                 return Ok(None);
             }
-            let (node, timers) = (self.ledger.shared.node(), self.timers.lock().clone());
+            let node = self.ledger.shared.node();
+            let timers = self.timers.lock().clone();
             let list = self.with_directory(move |monitor, directory| {
                 let mut inventory =
                     BlobInventory { copies: directory.withdrawn_in_foreign_root(ledger.withdrawals())?, timers: None };
                 if directory.is_owned {
                     inventory.copies.extend(monitor.core.lock().unreferenced());
-                    inventory.timers =
-                        are_timers_due.then(|| timers.unwrap_or_else(|| directory.store.load_timers(node)));
+                    if are_timers_due {
+                        inventory.timers = Some(timers.unwrap_or_else(|| directory.store.load_timers(node)));
+                    }
                 }
                 Ok(Some(inventory))
             });
@@ -226,8 +261,10 @@ impl BlobBackend for DirectoryBackend {
 
     fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> Reply<'_, ()> {
         Box::pin(async move {
-            let (Some(timers), node) = (timers, self.ledger.shared.node()) else { return Ok(()) };
-            if self.timers.lock().replace(timers.clone()).unwrap_or_default() == timers {
+            let Some(timers) = timers else { return Ok(()) };
+            let node = self.ledger.shared.node();
+            let previous = self.timers.lock().replace(timers.clone());
+            if previous.unwrap_or_default() == timers {
                 return Ok(());
             }
             let save = self.with_directory(move |_, directory| {
@@ -236,5 +273,18 @@ impl BlobBackend for DirectoryBackend {
             });
             save.await
         })
+    }
+}
+
+/// Verifies the copy that `member`, which is this node, has of a blob that is due for repair.
+fn inspect_copy(monitor: &BlobMonitor, directory: &BlobDirectory, member: MemberId, blob: BlobRef) -> RepairOutcome {
+    match monitor.open(directory, blob) {
+        Ok(_) => {
+            directory.store.discard_corrupt(blob.hash);
+            RepairOutcome::Stored
+        }
+        // An unreadable copy may still be intact, so this node does not confirm that the blob is absent.
+        Err(CopyError::Unreadable(_)) => RepairOutcome::AbsentOn(BTreeSet::new()),
+        Err(CopyError::Absent | CopyError::Corrupt { .. }) => RepairOutcome::AbsentOn(BTreeSet::from([member])),
     }
 }

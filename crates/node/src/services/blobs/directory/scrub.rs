@@ -1,4 +1,7 @@
-//! Runs the scrub, which the core paces (`blob_lifecycle/scrub.rs`).
+//! Runs the scrub, which rereads the stored blobs in the background to find corrupt copies.
+//!
+//! The core (`blob_lifecycle/scrub.rs`) decides when the next batch is due. Nodes that share a directory take turns,
+//! and keep their common progress in a locked file.
 
 use std::time::Duration;
 
@@ -21,35 +24,50 @@ impl DirectoryBackend {
             sleep(POLL_INTERVAL).await;
             if self.monitor.report.borrow().status.stored > 0 {
                 let turn = self.with_directory(move |monitor, directory| Ok(take_turn(monitor, directory, unsaved)));
-                unsaved = turn.await.unwrap_or(unsaved);
+                if let Ok(still_unsaved) = turn.await {
+                    unsaved = still_unsaved;
+                }
             }
         }
     }
 }
 
-/// Verifies one batch if it is due. Returns the progress if it could not be saved: a full or read-only disk must be
-/// scrubbed too.
+/// Verifies one batch if it is due. Returns the progress if it could not be saved, and the caller passes that back as
+/// `unsaved`. This lets the scrub advance on a full or read-only disk.
 fn take_turn(
     monitor: &BlobMonitor,
     directory: &BlobDirectory,
     unsaved: Option<ScrubProgress>,
 ) -> Option<ScrubProgress> {
-    let file = match ScrubFile::lock(directory) {
+    let progress_file = match ScrubFile::lock(directory) {
+        Ok(Some(file)) => Some(file),
         // Another node that shares the directory is scrubbing.
         Ok(None) => return unsaved,
-        result => result.ok().flatten(),
+        Err(_) => None,
     };
-    let progress = unsaved.or_else(|| file.as_ref()?.load()).unwrap_or_default();
+    let progress = match unsaved {
+        Some(progress) => progress,
+        None => progress_file.as_ref().and_then(ScrubFile::load).unwrap_or_default(),
+    };
     let Some(batch) = monitor.core.lock().next_scrub(UnixMillis(unix_millis()), progress) else { return unsaved };
+
     let started = now();
     for &blob in &batch.blobs {
+        // Opening a blob verifies it, and queues a damaged copy for repair.
         if let Ok(file) = monitor.open(directory, blob) {
-            // Background work must not displace what clients read.
+            // Background work must not push the blobs that clients read out of the page cache.
             evict_from_cache(&file);
         }
         monitor.counters.lock().scrubbed_bytes += blob.bytes;
     }
-    monitor.counters.lock().scrub_passes += u64::from(batch.ends_pass);
+    if batch.ends_pass {
+        monitor.counters.lock().scrub_passes += 1;
+    }
+
     let progress = batch.finish(UnixMillis(unix_millis()), now().since(started));
-    file.is_none_or(|file| file.save(&progress).is_err()).then_some(progress)
+    let Some(file) = progress_file else { return Some(progress) };
+    match file.save(&progress) {
+        Ok(()) => None,
+        Err(_) => Some(progress),
+    }
 }

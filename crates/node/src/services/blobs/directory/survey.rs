@@ -1,7 +1,9 @@
-//! Tells the core what has changed on the disk. A survey runs every second, so it normally costs two `stat` calls.
+//! The survey, which tells the core (`blob_lifecycle`) what has changed on the disk. It runs every second and must be
+//! cheap: normally it costs two `stat` calls.
 //!
-//! The directory is listed only after it has changed, and for at most 1% of the time. Until a listing is affordable, a
-//! sample of the blobs is checked, which detects an emptied disk immediately. A thorough survey never relies on a sample.
+//! A *scan* lists the whole directory. A change triggers a scan only as long as scans take at most 1% of the time.
+//! Until a scan is affordable, a sample of the blobs is checked, which detects an emptied disk immediately.
+//! A *thorough* survey, which a status request asks for, always scans a directory that has changed.
 
 use std::io;
 use std::time::Duration;
@@ -45,7 +47,7 @@ impl DirectorySurvey {
         self.last_scan.is_some()
     }
 
-    /// Compares the directory with the references.
+    /// Compares the directory with the blobs that the ledger references.
     pub fn check_disk(
         &mut self,
         node: NodeId,
@@ -53,56 +55,71 @@ impl DirectorySurvey {
         directory: &BlobDirectory,
         request: SurveyRequest,
     ) -> io::Result<()> {
-        if directory.store.directory != directory.root && !std::mem::replace(&mut self.has_reported_subdirectory, true)
-        {
-            let (root, subdirectory) = (directory.root.display(), directory.store.directory.display());
+        let is_subdirectory = directory.store.directory != directory.root;
+        if is_subdirectory && !self.has_reported_subdirectory {
+            self.has_reported_subdirectory = true;
+            let root = directory.root.display();
+            let subdirectory = directory.store.directory.display();
             log::warn!("node {node}: {root} belongs to another cluster; storing blobs in {subdirectory}");
         }
-        if let Some(scan) = self.last_scan.as_mut().filter(|_| request.has_removals) {
+
+        // Only a scan finds the files that have lost their reference, so treat the directory as changed.
+        if request.has_removals
+            && let Some(scan) = &mut self.last_scan
+        {
             scan.stamp = None;
         }
         let stamp = directory.stamp()?;
-        if self.needs_scan(monitor, directory, stamp, request) {
-            let started = now();
-            monitor.step(BlobInput::Scanned(directory.store.scan()?));
-            let finished = now();
-            self.last_scan = Some(Scan { stamp, finished, duration: finished.since(started) });
+        let Some(last_scan) = &self.last_scan else { return self.scan(monitor, directory, stamp) };
+        let has_changed = stamp.is_none() || stamp != last_scan.stamp;
+        let age = now().since(last_scan.finished);
+        let is_affordable = age >= last_scan.duration.saturating_mul(SCAN_PAUSE_FACTOR);
+        let may_scan = request.is_thorough || is_affordable;
+        if age >= MAX_SCAN_INTERVAL || (has_changed && may_scan) {
+            return self.scan(monitor, directory, stamp);
+        }
+
+        // In place of a scan, look up the newly referenced blobs, and the lost blobs that may have been restored.
+        let mut blobs = request.added;
+        if has_changed {
+            blobs.extend(monitor.core.lock().lost().iter().take(MAX_LOST_LOOKUPS));
+        }
+        blobs.retain(|blob| directory.store.has(*blob));
+        monitor.step(BlobInput::Found(blobs));
+
+        if has_changed && !is_sample_present(monitor, directory) {
+            return self.scan(monitor, directory, stamp);
         }
         Ok(())
     }
 
     /// Counts every blob as missing, because the directory cannot be read.
     pub fn forget_disk(&mut self, monitor: &BlobMonitor) {
-        if self.last_scan.take().is_some() {
+        if self.has_scanned() {
+            self.last_scan = None;
             monitor.step(BlobInput::Scanned(Vec::new()));
         }
     }
 
-    /// Whether to list the directory. Otherwise, looks up the files of the new references and of lost blobs.
-    fn needs_scan(
-        &self,
+    fn scan(
+        &mut self,
         monitor: &BlobMonitor,
         directory: &BlobDirectory,
         stamp: Option<DirectoryStamp>,
-        SurveyRequest { added: mut wanted, is_thorough, .. }: SurveyRequest,
-    ) -> bool {
-        let Some(scan) = &self.last_scan else { return true };
-        let (age, has_changed) = (now().since(scan.finished), stamp.is_none() || stamp != scan.stamp);
-        let is_affordable = age >= scan.duration.saturating_mul(SCAN_PAUSE_FACTOR);
-        if age >= MAX_SCAN_INTERVAL || (has_changed && (is_thorough || is_affordable)) {
-            return true;
-        }
-        if has_changed {
-            wanted.extend(monitor.core.lock().lost().iter().take(MAX_LOST_LOOKUPS));
-        }
-        wanted.retain(|blob| directory.store.has(*blob));
-        monitor.step(BlobInput::Found(wanted));
-        has_changed && {
-            let start = FileHash(rand::random());
-            let sample: Vec<BlobRef> = monitor.core.lock().sample_stored(start, SAMPLE_BLOBS).collect();
-            !sample.into_iter().all(|blob| directory.store.has(blob))
-        }
+    ) -> io::Result<()> {
+        let started = now();
+        monitor.step(BlobInput::Scanned(directory.store.scan()?));
+        let finished = now();
+        self.last_scan = Some(Scan { stamp, finished, duration: finished.since(started) });
+        Ok(())
     }
+}
+
+/// Whether a random sample of the blobs that the core counts as stored is still on the disk.
+fn is_sample_present(monitor: &BlobMonitor, directory: &BlobDirectory) -> bool {
+    let start = FileHash(rand::random());
+    let sample: Vec<BlobRef> = monitor.core.lock().sample_stored(start, SAMPLE_BLOBS).collect();
+    sample.into_iter().all(|blob| directory.store.has(blob))
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! Removes foreign keys from listings before `object_store` parses them. It would fail the whole page for a key such as
-//! `a//b`, and report `HASH/` as `HASH`.
+//! Removes foreign keys from listings before `object_store` parses them.
+//!
+//! A foreign key is one that another program wrote and that `object_store` may misread: it would fail the whole page
+//! for a key such as `a//b`, and report `HASH/` as `HASH`.
 
 use futures::future::BoxFuture;
 use object_store::ClientOptions;
@@ -13,7 +15,8 @@ pub(super) struct ListingFilterConnector;
 
 impl HttpConnector for ListingFilterConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(ListingFilter(ReqwestConnector::default().connect(options)?)))
+        let client = ReqwestConnector::default().connect(options)?;
+        Ok(HttpClient::new(ListingFilter(client)))
     }
 }
 
@@ -38,17 +41,33 @@ impl HttpService for ListingFilter {
     }
 }
 
-/// Leaves malformed entries for the parser to reject. XML escapes `<` in a key, so a key cannot imitate a tag.
+/// Removes the `<Contents>` element of each foreign key, and leaves malformed entries for the parser to reject.
+/// Splitting at tags is safe: XML escapes `<` in a key, so a key cannot imitate a tag.
 fn remove_foreign_keys(page: &str) -> String {
-    let is_foreign = |key: &str| key.contains('&') || !Path::parse(key).is_ok_and(|path| path.as_ref() == key);
     let mut entries = page.split("<Contents>");
-    let mut filtered = entries.next().unwrap_or_default().to_owned();
+    let header = entries.next().unwrap_or_default();
+    let mut filtered = header.to_owned();
     for entry in entries {
-        let key = entry.split_once("<Key>").and_then(|(_, rest)| rest.split_once("</Key>"));
-        match (key, entry.split_once("</Contents>")) {
-            (Some((key, _)), Some((_, rest))) if is_foreign(key) => filtered.push_str(rest),
-            _ => filtered.extend(["<Contents>", entry]),
+        if entry_key(entry).is_some_and(is_foreign)
+            && let Some((_, after_entry)) = entry.split_once("</Contents>")
+        {
+            filtered.push_str(after_entry);
+        } else {
+            filtered.push_str("<Contents>");
+            filtered.push_str(entry);
         }
     }
     filtered
+}
+
+fn entry_key(entry: &str) -> Option<&str> {
+    let (_, rest) = entry.split_once("<Key>")?;
+    let (key, _) = rest.split_once("</Key>")?;
+    Some(key)
+}
+
+fn is_foreign(key: &str) -> bool {
+    let has_xml_escape = key.contains('&');
+    let parses_unchanged = Path::parse(key).is_ok_and(|path| path.as_ref() == key);
+    has_xml_escape || !parses_unchanged
 }

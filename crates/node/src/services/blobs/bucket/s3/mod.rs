@@ -38,132 +38,17 @@ struct Timeouts {
 
 const TIMEOUTS: Timeouts = Timeouts { response: Duration::from_secs(10), transfer: Duration::from_secs(120) };
 
-/// With exponential backoff from 100 ms, these take about a second.
+/// With exponential backoff from 100 ms, the retries take about a second.
 const MAX_RETRIES: usize = 4;
+
+/// An S3 error code is shown to the user only if it is shorter than this.
+const ERROR_CODE_LENGTH_LIMIT: usize = 64;
 
 const STORE_HINT: &str = "check that the store is running, and AWS_ENDPOINT_URL and AWS_REGION";
 
 pub(super) fn connect(url: &BucketUrl, runtime: &Handle) -> Result<Arc<dyn ObjectClient>, String> {
     let builder = configure(|name| std::env::var(name).ok(), TIMEOUTS)?;
     Ok(Arc::new(S3Client::new(builder, url, runtime, TIMEOUTS)?))
-}
-
-/// Always sets static credentials: without them, `object_store` would ask an instance metadata service.
-fn configure(variable: impl Fn(&str) -> Option<String>, timeouts: Timeouts) -> Result<AmazonS3Builder, String> {
-    let optional = |names: &[&str]| match names
-        .iter()
-        .find_map(|name| Some((name, variable(name).filter(|value| !value.is_empty())?)))
-    {
-        Some((name, value)) if !value.bytes().all(|byte| byte.is_ascii_graphic()) => {
-            Err(format!("{name} contains a space or an invalid character; hint: correct the variable"))
-        }
-        found => Ok(found.map(|(_, value)| value)),
-    };
-    let required = |name: &str| {
-        let hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the credentials for the bucket";
-        optional(&[name])?.ok_or_else(|| format!("{name} is not set; hint: {hint}"))
-    };
-    let region = optional(&["AWS_REGION", "AWS_DEFAULT_REGION"])?.unwrap_or_else(|| "us-east-1".to_owned());
-    if !is_plain(&region, b"-_") {
-        return Err("the region is invalid; hint: set AWS_REGION to a name such as us-east-1".to_owned());
-    }
-    // This limit counts from the start of the first attempt, so it must outlast one that times out.
-    let retry_timeout = timeouts.transfer + timeouts.response;
-    let mut builder = AmazonS3Builder::new()
-        .with_access_key_id(required("AWS_ACCESS_KEY_ID")?)
-        .with_secret_access_key(required("AWS_SECRET_ACCESS_KEY")?)
-        .with_region(region)
-        .with_retry(RetryConfig { max_retries: MAX_RETRIES, retry_timeout, ..RetryConfig::default() })
-        .with_http_connector(ListingFilterConnector)
-        .with_disable_bulk_delete(true);
-    if let Some(token) = optional(&["AWS_SESSION_TOKEN"])? {
-        builder = builder.with_token(token);
-    }
-    let mut options = ClientOptions::new().with_timeout_disabled().with_read_timeout(timeouts.transfer);
-    if let Some(endpoint) = optional(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])? {
-        let allows_http =
-            optional(&["AWS_ALLOW_HTTP"])?.is_some_and(|value| ["true", "1"].contains(&&*value.to_lowercase()));
-        match endpoint.split_once("://").filter(|(_, address)| is_valid_address(address)) {
-            Some(("https", _)) => {}
-            Some(("http", _)) if allows_http => {
-                options = options.with_allow_http(true).with_no_system_certificates(true);
-            }
-            Some(("http", _)) => {
-                return Err("the endpoint does not use TLS; hint: use https://, or set AWS_ALLOW_HTTP=true".to_owned());
-            }
-            _ => return Err("the endpoint is invalid; hint: set AWS_ENDPOINT_URL to https://HOST:PORT".to_owned()),
-        }
-        builder = builder.with_endpoint(endpoint);
-    }
-    Ok(builder.with_client_options(options))
-}
-
-fn is_plain(text: &str, punctuation: &[u8]) -> bool {
-    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
-}
-
-/// Checks `HOST[:PORT][/PATH]`, because `object_store` panics on a URL that it cannot parse.
-fn is_valid_address(address: &str) -> bool {
-    let (authority, path) = address.split_once('/').unwrap_or((address, ""));
-    let (host, port) = authority.rsplit_once(':').filter(|_| !authority.ends_with(']')).unwrap_or((authority, "0"));
-    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        Some(ip) => ip.parse::<Ipv6Addr>().is_ok(),
-        // This includes an empty host.
-        None if host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') => host.parse::<Ipv4Addr>().is_ok(),
-        None => is_plain(host, b"-_."),
-    };
-    is_host && port.parse::<u16>().is_ok() && is_plain(path, b"-_./")
-}
-
-/// The outer errors contain the endpoint.
-fn root_cause(error: &(dyn Error + 'static)) -> String {
-    error.source().map_or_else(|| error.to_string(), root_cause)
-}
-
-/// Omits the response body, which can repeat the request's credentials.
-fn describe(error: object_store::Error) -> io::Error {
-    let cause = root_cause(&error);
-    let Some(response) = cause.strip_prefix("Server returned ") else {
-        let kind =
-            if matches!(error, object_store::Error::NotFound { .. }) { ErrorKind::NotFound } else { ErrorKind::Other };
-        return io::Error::new(kind, format!("{cause}; hint: {STORE_HINT}"));
-    };
-    let status = response.strip_prefix("non-2xx status code: ").and_then(|rest| rest.split(':').next());
-    let code = response.split_once("<Code>").and_then(|(_, rest)| rest.split('<').next());
-    let code = code.filter(|code| code.len() < 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-    let has_status = |expected| status.is_some_and(|status| status.starts_with(expected));
-    let kind = match error {
-        object_store::Error::NotFound { .. } if code != Some("NoSuchBucket") => ErrorKind::NotFound,
-        _ if has_status("501") => ErrorKind::Unsupported,
-        _ => ErrorKind::Other,
-    };
-    let hint = match code {
-        Some("NoSuchBucket") => "create the bucket, or correct its name",
-        Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired") => {
-            "renew AWS_SESSION_TOKEN and its keys, and restart the node"
-        }
-        Some("RequestTimeTooSkewed") => "correct this machine's clock",
-        // The response to a HEAD request has no body, and so no code.
-        None if has_status("400") => "check AWS_REGION, and that AWS_SESSION_TOKEN has not expired",
-        // Without the permission to list, S3 also responds with 403 for an absent key.
-        _ if has_status("401") || has_status("403") => {
-            "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and their permission to list, read, write and delete"
-        }
-        _ if kind == ErrorKind::Unsupported => "use a store that supports multipart uploads and copying objects",
-        _ => STORE_HINT,
-    };
-    let (status, code) = (status.unwrap_or("an error"), code.map(|code| format!(" ({code})")).unwrap_or_default());
-    io::Error::new(kind, format!("the store responded with {status}{code}; hint: {hint}"))
-}
-
-async fn respond<T>(limit: Duration, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
-    let timed_out = |_| io::Error::other(format!("the store did not respond in time; hint: {STORE_HINT}"));
-    timeout(limit, request).await.map_err(timed_out)?.map_err(describe)
-}
-
-fn object_info(meta: &ObjectMeta) -> ObjectInfo {
-    let seconds = u64::try_from(meta.last_modified.timestamp()).unwrap_or(0);
-    ObjectInfo { bytes: meta.size, modified: UnixMillis(seconds * 1000), etag: meta.e_tag.clone() }
 }
 
 struct S3Client {
@@ -184,20 +69,29 @@ impl S3Client {
 
 impl ObjectClient for S3Client {
     fn head(&self, key: &str) -> Response<ObjectInfo> {
-        let (store, path, limit) = (self.store.clone(), Path::from(key), self.response_timeout);
-        spawn(&self.runtime, async move { Ok(object_info(&respond(limit, store.head(&path)).await?)) })
+        let store = self.store.clone();
+        let path = Path::from(key);
+        let limit = self.response_timeout;
+        spawn(&self.runtime, async move {
+            let meta = with_timeout(limit, store.head(&path)).await?;
+            Ok(object_info(&meta))
+        })
     }
 
     fn get(&self, key: &str, range: Option<Range<u64>>) -> Response<(ObjectInfo, Chunks)> {
-        let (store, path, limit) = (self.store.clone(), Path::from(key), self.response_timeout);
+        let store = self.store.clone();
+        let path = Path::from(key);
+        let limit = self.response_timeout;
         spawn(&self.runtime, async move {
-            let object = respond(limit, store.get_opts(&path, GetOptions::new().with_range(range))).await?;
+            let object = with_timeout(limit, store.get_opts(&path, GetOptions::new().with_range(range))).await?;
             Ok((object_info(&object.meta), object.into_stream().map_err(describe).boxed()))
         })
     }
 
     fn put(&self, key: &str, mut parts: Chunks, is_multipart: bool) -> Response<()> {
-        let (store, path, limit) = (self.store.clone(), Path::from(key), self.response_timeout);
+        let store = self.store.clone();
+        let path = Path::from(key);
+        let limit = self.response_timeout;
         spawn(&self.runtime, async move {
             if !is_multipart {
                 let content = parts.try_next().await?.unwrap_or_default();
@@ -213,14 +107,16 @@ impl ObjectClient for S3Client {
             let result = send.await;
             if result.is_err() {
                 // Best effort: a store that is down needs a lifecycle rule to discard the parts.
-                let _ = respond(limit, upload.abort()).await;
+                let _ = with_timeout(limit, upload.abort()).await;
             }
             result
         })
     }
 
     fn create(&self, key: &str, content: Bytes) -> Response<()> {
-        let (store, path, limit) = (self.store.clone(), Path::from(key), self.response_timeout);
+        let store = self.store.clone();
+        let path = Path::from(key);
+        let limit = self.response_timeout;
         spawn(&self.runtime, async move {
             let error = match store.put_opts(&path, content.clone().into(), PutMode::Create.into()).await {
                 Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => return Ok(()),
@@ -230,26 +126,198 @@ impl ObjectClient for S3Client {
                 return Err(error);
             }
             // Some stores, such as Backblaze B2, do not implement `If-None-Match`.
-            match respond(limit, store.head(&path)).await {
+            match with_timeout(limit, store.head(&path)).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     store.put(&path, content.into()).await.map(drop).map_err(describe)
                 }
-                result => result.map(drop),
+                Err(error) => Err(error),
+                Ok(_) => Ok(()),
             }
         })
     }
 
     fn copy(&self, from: &str, to: &str) -> Response<()> {
-        let (store, from, to) = (self.store.clone(), Path::from(from), Path::from(to));
+        let store = self.store.clone();
+        let from = Path::from(from);
+        let to = Path::from(to);
         spawn(&self.runtime, async move { store.copy(&from, &to).await.map_err(describe) })
     }
 
     fn delete(&self, key: &str) -> Response<()> {
-        let (store, path, limit) = (self.store.clone(), Path::from(key), self.response_timeout);
-        spawn(&self.runtime, async move { respond(limit, store.delete(&path)).await })
+        let store = self.store.clone();
+        let path = Path::from(key);
+        let limit = self.response_timeout;
+        spawn(&self.runtime, async move { with_timeout(limit, store.delete(&path)).await })
     }
 
     fn list(&self) -> BoxStream<'static, io::Result<(String, ObjectInfo)>> {
         self.store.list(None).map_ok(|meta| (meta.location.to_string(), object_info(&meta))).map_err(describe).boxed()
     }
+}
+
+/// Configures the client from the `AWS_*` environment variables, which `variable` looks up.
+///
+/// Always sets static credentials: without them, `object_store` would ask an instance metadata service.
+fn configure(variable: impl Fn(&str) -> Option<String>, timeouts: Timeouts) -> Result<AmazonS3Builder, String> {
+    let optional = |names: &[&str]| first_set_variable(&variable, names);
+
+    let region = optional(&["AWS_REGION", "AWS_DEFAULT_REGION"])?.unwrap_or_else(|| "us-east-1".to_owned());
+    if !is_plain(&region, b"-_") {
+        return Err("the region is invalid; hint: set AWS_REGION to a name such as us-east-1".to_owned());
+    }
+    // This limit counts from the start of the first attempt, so it must outlast one that times out.
+    let retry_timeout = timeouts.transfer + timeouts.response;
+    let mut builder = AmazonS3Builder::new()
+        .with_access_key_id(credential(&variable, "AWS_ACCESS_KEY_ID")?)
+        .with_secret_access_key(credential(&variable, "AWS_SECRET_ACCESS_KEY")?)
+        .with_region(region)
+        .with_retry(RetryConfig { max_retries: MAX_RETRIES, retry_timeout, ..RetryConfig::default() })
+        .with_http_connector(ListingFilterConnector)
+        .with_disable_bulk_delete(true);
+    if let Some(token) = optional(&["AWS_SESSION_TOKEN"])? {
+        builder = builder.with_token(token);
+    }
+
+    let mut options = ClientOptions::new().with_timeout_disabled().with_read_timeout(timeouts.transfer);
+    if let Some(endpoint) = optional(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])? {
+        let allows_http =
+            optional(&["AWS_ALLOW_HTTP"])?.is_some_and(|value| matches!(value.to_lowercase().as_str(), "true" | "1"));
+        match scheme_if_valid(&endpoint) {
+            Some("https") => {}
+            Some("http") if allows_http => {
+                options = options.with_allow_http(true).with_no_system_certificates(true);
+            }
+            Some("http") => {
+                return Err("the endpoint does not use TLS; hint: use https://, or set AWS_ALLOW_HTTP=true".to_owned());
+            }
+            _ => return Err("the endpoint is invalid; hint: set AWS_ENDPOINT_URL to https://HOST:PORT".to_owned()),
+        }
+        builder = builder.with_endpoint(endpoint);
+    }
+    Ok(builder.with_client_options(options))
+}
+
+/// Returns the value of the first of the variables `names` that is set and not empty.
+fn first_set_variable(variable: &dyn Fn(&str) -> Option<String>, names: &[&str]) -> Result<Option<String>, String> {
+    for name in names {
+        let value = variable(name).unwrap_or_default();
+        if value.is_empty() {
+            continue;
+        }
+        if !value.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(format!("{name} contains a space or an invalid character; hint: correct the variable"));
+        }
+        return Ok(Some(value));
+    }
+    Ok(None)
+}
+
+fn credential(variable: &dyn Fn(&str) -> Option<String>, name: &str) -> Result<String, String> {
+    let hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the credentials for the bucket";
+    first_set_variable(variable, &[name])?.ok_or_else(|| format!("{name} is not set; hint: {hint}"))
+}
+
+/// Returns the scheme of `SCHEME://ADDRESS`, or `None` if the endpoint is malformed.
+fn scheme_if_valid(endpoint: &str) -> Option<&str> {
+    let (scheme, address) = endpoint.split_once("://")?;
+    is_valid_address(address).then_some(scheme)
+}
+
+/// Whether `text` consists only of ASCII letters, digits and the given punctuation.
+fn is_plain(text: &str, punctuation: &[u8]) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
+}
+
+/// Checks `HOST[:PORT][/PATH]`, because `object_store` panics on a URL that it cannot parse.
+fn is_valid_address(address: &str) -> bool {
+    let (authority, path) = address.split_once('/').unwrap_or((address, ""));
+    let (host, port) = match authority.rsplit_once(':') {
+        // In a bare IPv6 address such as `[::1]`, the last colon does not start a port.
+        Some((host, port)) if !authority.ends_with(']') => (host, Some(port)),
+        _ => (authority, None),
+    };
+    let is_valid_port = port.is_none_or(|port| port.parse::<u16>().is_ok());
+    is_valid_host(host) && is_valid_port && is_plain(path, b"-_./")
+}
+
+fn is_valid_host(host: &str) -> bool {
+    if let Some(ip) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        return ip.parse::<Ipv6Addr>().is_ok();
+    }
+    // An empty host counts as numeric, and is rejected as an invalid IPv4 address.
+    let is_numeric = host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    if is_numeric { host.parse::<Ipv4Addr>().is_ok() } else { is_plain(host, b"-_.") }
+}
+
+/// Returns the message of the innermost error. The outer errors contain the endpoint, which must not be shown.
+fn root_cause(error: &(dyn Error + 'static)) -> String {
+    match error.source() {
+        Some(source) => root_cause(source),
+        None => error.to_string(),
+    }
+}
+
+/// Converts an error to one with a hint. Omits the response body, which can repeat the request's credentials.
+fn describe(error: object_store::Error) -> io::Error {
+    let is_not_found = matches!(error, object_store::Error::NotFound { .. });
+    let cause = root_cause(&error);
+    let Some(response) = cause.strip_prefix("Server returned ") else {
+        let kind = if is_not_found { ErrorKind::NotFound } else { ErrorKind::Other };
+        return io::Error::new(kind, format!("{cause}; hint: {STORE_HINT}"));
+    };
+
+    let status = parse_status(response).unwrap_or("an error");
+    let code = parse_error_code(response);
+    let kind = if is_not_found && code != Some("NoSuchBucket") {
+        ErrorKind::NotFound
+    } else if status.starts_with("501") {
+        ErrorKind::Unsupported
+    } else {
+        ErrorKind::Other
+    };
+    let hint = error_hint(status, code, kind);
+    let code_suffix = code.map(|code| format!(" ({code})")).unwrap_or_default();
+    io::Error::new(kind, format!("the store responded with {status}{code_suffix}; hint: {hint}"))
+}
+
+/// Extracts the HTTP status, e.g. `403 Forbidden`, from `object_store`'s description of a response.
+fn parse_status(response: &str) -> Option<&str> {
+    let rest = response.strip_prefix("non-2xx status code: ")?;
+    rest.split(':').next()
+}
+
+/// Extracts the S3 error code, e.g. `NoSuchBucket`, from the XML body of a response.
+fn parse_error_code(response: &str) -> Option<&str> {
+    let (_, rest) = response.split_once("<Code>")?;
+    let code = rest.split('<').next()?;
+    let is_plausible = code.len() < ERROR_CODE_LENGTH_LIMIT && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    is_plausible.then_some(code)
+}
+
+fn error_hint(status: &str, code: Option<&str>, kind: ErrorKind) -> &'static str {
+    match code {
+        Some("NoSuchBucket") => "create the bucket, or correct its name",
+        Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired") => {
+            "renew AWS_SESSION_TOKEN and its keys, and restart the node"
+        }
+        Some("RequestTimeTooSkewed") => "correct this machine's clock",
+        // The response to a HEAD request has no body, and so no code.
+        None if status.starts_with("400") => "check AWS_REGION, and that AWS_SESSION_TOKEN has not expired",
+        // Without the permission to list, S3 also responds with 403 for an absent key.
+        _ if status.starts_with("401") || status.starts_with("403") => {
+            "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and their permission to list, read, write and delete"
+        }
+        _ if kind == ErrorKind::Unsupported => "use a store that supports multipart uploads and copying objects",
+        _ => STORE_HINT,
+    }
+}
+
+async fn with_timeout<T>(limit: Duration, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+    let timed_out = |_| io::Error::other(format!("the store did not respond in time; hint: {STORE_HINT}"));
+    timeout(limit, request).await.map_err(timed_out)?.map_err(describe)
+}
+
+fn object_info(meta: &ObjectMeta) -> ObjectInfo {
+    let seconds = u64::try_from(meta.last_modified.timestamp()).unwrap_or(0);
+    ObjectInfo { bytes: meta.size, modified: UnixMillis(seconds * 1000), etag: meta.e_tag.clone() }
 }
