@@ -18,7 +18,12 @@ use super::{BlobCopy, CopyLocation};
 /// Interval between garbage collections.
 pub const COLLECTION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Interval at which the quarantine timers advance and are saved. Uncounted time only lengthens the quarantine.
+/// The most running time that is counted between two collections. A longer gap means that the process was suspended or
+/// partitioned.
+const MAX_COLLECTION_GAP: Duration = COLLECTION_INTERVAL.saturating_mul(2);
+
+/// Interval at which the quarantine timers advance and are saved. A restart loses the time since the last save, which
+/// is safe because it only lengthens the quarantine.
 pub const TIMER_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How long a new upload may stay unreferenced while its owner creates the offer or share link.
@@ -38,6 +43,14 @@ pub struct UnreferencedBlob {
     pub is_quarantined: bool,
 }
 
+impl UnreferencedBlob {
+    /// Whether this copy, rather than another copy of the same blob, determines the action. A live copy wins over a
+    /// quarantined one, because quarantining it restarts the quarantine period. Otherwise the newer copy wins.
+    fn takes_precedence_over(&self, other: &UnreferencedBlob) -> bool {
+        if self.is_quarantined == other.is_quarantined { self.modified > other.modified } else { other.is_quarantined }
+    }
+}
+
 /// Garbage collection action for an unreferenced blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlobGcAction {
@@ -50,7 +63,8 @@ pub enum BlobGcAction {
 #[derive(Clone, Debug, Default)]
 pub struct BlobInventory {
     pub copies: Vec<BlobCopy>,
-    /// The timers, if they are to advance. Then `copies` must include the whole quarantine.
+    /// The quarantine timers, if this collection advances them. In that case `copies` must include every quarantined
+    /// copy, because the timer of a blob that is not listed is dropped.
     pub timers: Option<BlobQuarantineTracker>,
 }
 
@@ -64,16 +78,24 @@ pub struct BlobClaims {
 }
 
 impl BlobClaims {
-    /// A reservation overrides a withdrawal. Unlike a modification time, it does not depend on a clock, and also shows
-    /// an upload that is in progress.
+    /// Returns when the blob was withdrawn, unless it is reserved for a new upload. The file's modification time also
+    /// reveals a new upload, but it depends on a clock, and does not show an upload that is still in progress.
     fn withdrawal(&self, hash: FileHash) -> Option<UnixMillis> {
-        self.withdrawn.get(&hash).copied().filter(|_| !self.reserved.contains(&hash))
+        if self.reserved.contains(&hash) {
+            return None;
+        }
+        self.withdrawn.get(&hash).copied()
     }
 
     /// Whether an action that was planned from earlier claims is still valid.
     pub fn permits(&self, blob: &UnreferencedBlob, action: BlobGcAction) -> bool {
-        !self.referenced.contains(&blob.hash)
-            && (action != BlobGcAction::DeleteWithdrawn || self.withdrawal(blob.hash) == blob.withdrawn)
+        if self.referenced.contains(&blob.hash) {
+            return false;
+        }
+        match action {
+            BlobGcAction::DeleteWithdrawn => self.withdrawal(blob.hash) == blob.withdrawn,
+            BlobGcAction::Quarantine | BlobGcAction::DeleteAfterQuarantine => true,
+        }
     }
 }
 
@@ -86,12 +108,16 @@ pub struct BlobCollector {
 }
 
 impl BlobCollector {
-    /// Starts a collection. Returns whether the timers are due.
+    /// Starts a collection. Returns whether it is time to advance the quarantine timers.
     pub fn start(&mut self, now: MonotonicTime) -> bool {
-        // A longer gap means that the process was suspended or partitioned, which is not running time.
-        self.uncounted += now.since(self.last_collection.replace(now).unwrap_or(now)).min(2 * COLLECTION_INTERVAL);
-        // If the timers stay due, the store is unavailable. Nobody can recover a blob then, so that time does not count.
-        self.uncounted = self.uncounted.min(TIMER_INTERVAL + 2 * COLLECTION_INTERVAL);
+        if let Some(previous) = self.last_collection {
+            self.uncounted += now.since(previous).min(MAX_COLLECTION_GAP);
+        }
+        self.last_collection = Some(now);
+
+        // `plan` resets `uncounted` when it advances the timers, so this cap applies only while the store is
+        // unavailable. Nobody can recover a blob during such an outage, so it must not use up the quarantine.
+        self.uncounted = self.uncounted.min(TIMER_INTERVAL + MAX_COLLECTION_GAP);
         self.uncounted >= TIMER_INTERVAL
     }
 
@@ -104,18 +130,21 @@ impl BlobCollector {
     ) -> Vec<(UnreferencedBlob, BlobGcAction)> {
         let mut candidates: BTreeMap<FileHash, UnreferencedBlob> = BTreeMap::new();
         for copy in inventory.copies.iter().filter(|copy| !claims.referenced.contains(&copy.blob.hash)) {
-            let (hash, is_quarantined) = (copy.blob.hash, copy.location != CopyLocation::Live);
+            let hash = copy.blob.hash;
+            let is_quarantined = copy.location != CopyLocation::Live;
             let blob =
                 UnreferencedBlob { hash, modified: copy.modified, withdrawn: claims.withdrawal(hash), is_quarantined };
-            // A live copy takes precedence, because quarantining it restarts the period. Then the newest one does.
-            let rank = |blob: &UnreferencedBlob| (!blob.is_quarantined, blob.modified);
-            if candidates.get(&hash).is_none_or(|other| rank(&blob) > rank(other)) {
+            if candidates.get(&hash).is_none_or(|other| blob.takes_precedence_over(other)) {
                 candidates.insert(hash, blob);
             }
         }
         let candidates: Vec<UnreferencedBlob> = candidates.into_values().collect();
         match &mut inventory.timers {
-            Some(timers) => timers.step(wall_time, std::mem::take(&mut self.uncounted), &candidates),
+            Some(timers) => {
+                let elapsed = std::mem::take(&mut self.uncounted);
+                timers.step(wall_time, elapsed, &candidates)
+            }
+            // A new tracker starts every timer at zero, so no quarantine ends in this collection.
             None => BlobQuarantineTracker::default().step(wall_time, Duration::ZERO, &candidates),
         }
     }
@@ -144,22 +173,31 @@ impl BlobQuarantineTracker {
         blobs: &[UnreferencedBlob],
     ) -> Vec<(UnreferencedBlob, BlobGcAction)> {
         let previous = std::mem::take(&mut self.timers);
-        let decide = |blob: &UnreferencedBlob| {
+        let mut actions = Vec::new();
+        for &blob in blobs {
             // An upload after the withdrawal belongs to a newer offer, which this ledger may not know.
-            if blob.withdrawn.is_some_and(|withdrawn| blob.modified <= withdrawn) {
-                return Some((*blob, BlobGcAction::DeleteWithdrawn));
-            }
-            if !blob.is_quarantined {
+            let is_withdrawn = blob.withdrawn.is_some_and(|withdrawn| blob.modified <= withdrawn);
+            if is_withdrawn {
+                actions.push((blob, BlobGcAction::DeleteWithdrawn));
+            } else if blob.is_quarantined {
+                let elapsed_ms = match previous.get(&blob.hash) {
+                    Some(timer) if timer.modified == blob.modified => {
+                        timer.elapsed_ms.saturating_add(elapsed.as_millis() as u64)
+                    }
+                    _ => 0,
+                };
+                self.timers.insert(blob.hash, BlobQuarantineTimer { modified: blob.modified, elapsed_ms });
+                if Duration::from_millis(elapsed_ms) >= QUARANTINE_PERIOD {
+                    actions.push((blob, BlobGcAction::DeleteAfterQuarantine));
+                }
+            } else {
                 let age = Duration::from_millis(now.0.saturating_sub(blob.modified.0));
-                return (age > UPLOAD_GRACE_PERIOD).then_some((*blob, BlobGcAction::Quarantine));
+                if age > UPLOAD_GRACE_PERIOD {
+                    actions.push((blob, BlobGcAction::Quarantine));
+                }
             }
-            let timer = previous.get(&blob.hash).filter(|timer| timer.modified == blob.modified);
-            let elapsed_ms = timer.map_or(0, |timer| timer.elapsed_ms.saturating_add(elapsed.as_millis() as u64));
-            self.timers.insert(blob.hash, BlobQuarantineTimer { modified: blob.modified, elapsed_ms });
-            (Duration::from_millis(elapsed_ms) >= QUARANTINE_PERIOD)
-                .then_some((*blob, BlobGcAction::DeleteAfterQuarantine))
-        };
-        blobs.iter().filter_map(decide).collect()
+        }
+        actions
     }
 }
 

@@ -8,6 +8,8 @@
 //! unreferenced: on disk ── 1 hour ──▶ quarantined ── 7 days, or withdrawn ──▶ deleted
 //! ```
 //!
+//! A blob is a file that is identified by its hash. It is *referenced* while an offer or a share link uses it.
+//!
 //! Every member stores every referenced blob. The node reports the ledger's references, the membership and what it
 //! finds on its disk, and executes the repairs. `repair.rs` schedules the transfers, `scrub.rs` paces the search for
 //! bit rot, and `gc.rs` handles unreferenced blobs. `tests/` checks the whole against random faults.
@@ -60,9 +62,9 @@ pub enum BlobInput {
     Members(BTreeSet<MemberId>),
     /// Changes to the ledger's references. A blob can have several. New blobs are missing until they are found.
     References { added: Vec<BlobRef>, removed: Vec<BlobRef> },
-    /// These blobs are on disk.
+    /// These blobs have a file on disk. A blob that is known to be damaged still needs its repair.
     Found(Vec<BlobRef>),
-    /// These blobs are stored, and none is a copy that was found damaged.
+    /// These blobs are stored, and any damaged copies have been replaced, so they need no repair.
     Replaced(Vec<BlobRef>),
     /// The complete contents of the directory.
     Scanned(Vec<BlobCopy>),
@@ -109,16 +111,29 @@ impl BlobLifecycle {
             BlobInput::Repaired(outcomes) => return self.repairs.finish(now, outcomes, &self.members),
             BlobInput::Members(members) => {
                 if members != self.members {
-                    self.repairs.restart(!members.is_subset(&self.members));
+                    let has_new_member = !members.is_subset(&self.members);
+                    self.repairs.restart(has_new_member);
                     self.members = members;
                 }
             }
             BlobInput::References { added, removed } => {
-                added.into_iter().for_each(|blob| self.add_reference(blob));
-                removed.into_iter().for_each(|blob| self.remove_reference(blob));
+                for blob in added {
+                    self.add_reference(blob);
+                }
+                for blob in removed {
+                    self.remove_reference(blob);
+                }
             }
-            BlobInput::Found(blobs) => blobs.into_iter().for_each(|blob| self.repairs.record_found(blob)),
-            BlobInput::Replaced(blobs) => blobs.into_iter().for_each(|blob| self.repairs.remove(blob)),
+            BlobInput::Found(blobs) => {
+                for blob in blobs {
+                    self.repairs.record_found(blob);
+                }
+            }
+            BlobInput::Replaced(blobs) => {
+                for blob in blobs {
+                    self.repairs.remove(blob);
+                }
+            }
             BlobInput::Scanned(copies) => self.record_scan(copies),
             BlobInput::Damaged(blob) => {
                 if self.referenced.contains_key(&blob) {
@@ -139,11 +154,13 @@ impl BlobLifecycle {
         self.scrub.next_batch(wall_time, progress, remaining.filter(|blob| !self.repairs.contains(*blob)))
     }
 
-    /// Returns the counts. Only the caller can tell whether they are current.
+    /// Counts the blobs in each state. The caller sets `is_current`, since it knows whether the inputs are up to date.
     pub fn status(&self) -> BlobStatus {
         let mut status = BlobStatus::default();
-        (status.referenced, status.referenced_bytes) = (self.referenced.len() as u64, self.referenced_bytes);
-        (status.missing, status.missing_bytes) = self.repairs.missing();
+        status.referenced = self.referenced.len() as u64;
+        status.referenced_bytes = self.referenced_bytes;
+        status.missing = self.repairs.missing_count();
+        status.missing_bytes = self.repairs.missing_bytes();
         status.lost = self.repairs.lost().len() as u64;
         status.lost_checksum = Some(self.repairs.lost_checksum);
         status.stored = status.referenced - status.missing - status.lost;
@@ -160,7 +177,8 @@ impl BlobLifecycle {
     }
 
     fn is_referenced(&self, hash: FileHash) -> bool {
-        self.referenced.range(BlobRef { hash, bytes: 0 }..=BlobRef { hash, bytes: u64::MAX }).next().is_some()
+        let any_size = BlobRef { hash, bytes: 0 }..=BlobRef { hash, bytes: u64::MAX };
+        self.referenced.range(any_size).next().is_some()
     }
 
     /// Returns the stored blobs among the `count` referenced ones that follow `start`, wrapping around at the end.
@@ -194,14 +212,22 @@ impl BlobLifecycle {
         }
     }
 
+    /// Compares the directory's contents with the references, to find the blobs to repair and those to collect.
     fn record_scan(&mut self, copies: Vec<BlobCopy>) {
-        let (mut live, mut set_aside, mut unreferenced) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let mut live = Vec::new();
+        let mut set_aside = BTreeSet::new();
+        let mut unreferenced = Vec::new();
         for copy in copies {
+            if !self.is_referenced(copy.blob.hash) {
+                unreferenced.push(copy);
+                continue;
+            }
             match copy.location {
-                _ if !self.is_referenced(copy.blob.hash) => unreferenced.push(copy),
                 CopyLocation::Live => live.push(copy.blob),
-                CopyLocation::SetAside => _ = set_aside.insert(copy.blob.hash),
-                // The repair moves it back.
+                CopyLocation::SetAside => {
+                    set_aside.insert(copy.blob.hash);
+                }
+                // A quarantined copy counts as absent. The resulting repair moves it out of quarantine.
                 CopyLocation::Quarantined => {}
             }
         }

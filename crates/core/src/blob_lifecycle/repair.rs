@@ -1,7 +1,10 @@
 //! The queue of referenced blobs that this node lacks, and the rule that declares one lost.
 //!
-//! First attempts run at full speed. A failed blob waits behind them, and retries start at one batch per second, so
-//! neither a bad blob nor an outage costs much. Each retry that makes progress starts more, up to full speed.
+//! A repair obtains a copy of a missing blob. The blob is *lost* once every member has confirmed that it has no copy.
+//!
+//! Repairs run in batches. First attempts have priority and run at full speed, with up to [`MAX_REPAIRS`] batches at a
+//! time. Retries start at one batch per second, so neither a bad blob nor an outage costs much. When a retry makes
+//! progress, more retries start immediately, up to full speed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,8 +38,11 @@ pub enum RepairOutcome {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
+    /// The first attempt has not finished yet.
     New,
+    /// An attempt failed, but a member may still have a copy.
     Failed,
+    /// Every member confirmed that it has no intact copy.
     Lost,
 }
 
@@ -44,7 +50,7 @@ enum Stage {
 struct Repair {
     stage: Stage,
     due: MonotonicTime,
-    /// The presence of a file proves nothing: only a repair, which verifies it, ends this state.
+    /// Whether the local copy was found corrupt. If so, finding a file is not enough: a repair must verify it.
     is_damaged: bool,
     /// Whether a file was present when last checked.
     has_file: bool,
@@ -56,21 +62,17 @@ const NEW_REPAIR: Repair = Repair { stage: Stage::New, due: MonotonicTime(0), is
 pub(super) struct RepairQueue {
     /// All missing and lost blobs.
     repairs: BTreeMap<BlobRef, Repair>,
-    /// The repairs that are not in progress.
+    /// The repairs that are not in progress, ordered by stage and then by due time.
     waiting: BTreeSet<(Stage, MonotonicTime, BlobRef)>,
     lost: BTreeSet<BlobRef>,
     /// The exclusive or of the [`checksum`] of each lost blob.
     pub lost_checksum: u32,
     missing_bytes: u64,
+    /// The number of batches in progress.
     running: usize,
     next_retry: MonotonicTime,
     /// Overrides [`LOST_RETRY_DELAY`].
     pub lost_retry_delay: Option<Duration>,
-}
-
-fn checksum(blob: BlobRef) -> u32 {
-    let [a, b, c, d, ..] = blob.hash.0;
-    u32::from_le_bytes([a, b, c, d])
 }
 
 impl RepairQueue {
@@ -78,9 +80,14 @@ impl RepairQueue {
         self.repairs.contains_key(&blob)
     }
 
-    /// The number and total size of the blobs that are missing but not lost.
-    pub fn missing(&self) -> (u64, u64) {
-        ((self.repairs.len() - self.lost.len()) as u64, self.missing_bytes)
+    /// The number of blobs that are missing but not lost.
+    pub fn missing_count(&self) -> u64 {
+        (self.repairs.len() - self.lost.len()) as u64
+    }
+
+    /// The total size of the blobs that are missing but not lost.
+    pub fn missing_bytes(&self) -> u64 {
+        self.missing_bytes
     }
 
     pub fn lost(&self) -> &BTreeSet<BlobRef> {
@@ -93,7 +100,12 @@ impl RepairQueue {
 
     pub fn record_damaged(&mut self, blob: BlobRef) {
         let was_stored = !self.contains(blob);
-        self.update(blob, |repair| (repair.is_damaged, repair.has_file) = (true, repair.has_file || was_stored));
+        self.update(blob, |repair| {
+            repair.is_damaged = true;
+            if was_stored {
+                repair.has_file = true;
+            }
+        });
     }
 
     pub fn record_found(&mut self, blob: BlobRef) {
@@ -108,7 +120,8 @@ impl RepairQueue {
         }
     }
 
-    /// Queues the blob if necessary. `change` must not modify the stage or the due time.
+    /// Changes the blob's repair, first queuing one if there is none. `change` must not modify the stage or the due
+    /// time, because `waiting` is keyed by them.
     fn update(&mut self, blob: BlobRef, change: impl FnOnce(&mut Repair)) {
         if !self.contains(blob) {
             self.insert(blob, NEW_REPAIR);
@@ -166,43 +179,53 @@ impl RepairQueue {
         members: &BTreeSet<MemberId>,
     ) -> Vec<Vec<BlobRef>> {
         self.running = self.running.saturating_sub(1);
-        let mut progressing = BTreeSet::from([Stage::New]);
+        // First attempts always run at full speed. Any other stage does so if this batch moved a blob out of it.
+        let mut full_speed_stages = BTreeSet::from([Stage::New]);
         for (blob, outcome) in outcomes {
             let Some(repair) = self.repairs.get(&blob).copied() else { continue };
-            let stage = match outcome {
-                RepairOutcome::Stored => None,
-                RepairOutcome::Exists => Some(Stage::Failed),
-                RepairOutcome::AbsentOn(confirmed) if !members.is_empty() && members.is_subset(&confirmed) => {
-                    Some(Stage::Lost)
-                }
-                // An outage does not undo an earlier confirmation.
-                RepairOutcome::AbsentOn(_) => Some(repair.stage.max(Stage::Failed)),
-            };
-            if stage != Some(repair.stage) {
-                progressing.insert(repair.stage);
+            let next_stage = stage_after(repair.stage, &outcome, members);
+            if next_stage != Some(repair.stage) {
+                full_speed_stages.insert(repair.stage);
             }
-            match stage {
+            match next_stage {
                 None => self.remove(blob),
                 Some(stage) => {
-                    let lost_delay = self.lost_retry_delay.unwrap_or(LOST_RETRY_DELAY);
-                    let delay = if stage == Stage::Lost { lost_delay } else { MISSING_RETRY_DELAY };
-                    self.insert(blob, Repair { stage, due: now + delay, ..repair });
+                    let due = now + self.retry_delay(stage);
+                    self.insert(blob, Repair { stage, due, ..repair });
                 }
             }
         }
-        progressing.into_iter().flat_map(|stage| self.start(now, stage, MAX_REPAIRS)).collect()
+
+        let mut batches = Vec::new();
+        for stage in full_speed_stages {
+            batches.extend(self.start(now, stage, MAX_REPAIRS));
+        }
+        batches
+    }
+
+    fn retry_delay(&self, stage: Stage) -> Duration {
+        match stage {
+            Stage::New | Stage::Failed => MISSING_RETRY_DELAY,
+            Stage::Lost => self.lost_retry_delay.unwrap_or(LOST_RETRY_DELAY),
+        }
     }
 
     fn start(&mut self, now: MonotonicTime, stage: Stage, max_batches: usize) -> Vec<Vec<BlobRef>> {
         let limit = max_batches.min(MAX_REPAIRS - self.running);
-        let batches: Vec<_> = (0..limit).map_while(|_| self.take_batch(now, stage)).collect();
+        let mut batches = Vec::new();
+        for _ in 0..limit {
+            let Some(batch) = self.take_batch(now, stage) else { break };
+            batches.push(batch);
+        }
         self.running += batches.len();
         batches
     }
 
+    /// Dequeues as many of the stage's due repairs as fit in one batch. The first blob fits regardless of its size.
     fn take_batch(&mut self, now: MonotonicTime, stage: Stage) -> Option<Vec<BlobRef>> {
         let first = (stage, MonotonicTime(0), BlobRef { hash: FileHash([0; 32]), bytes: 0 });
-        let (mut batch, mut bytes) = (Vec::new(), 0_u64);
+        let mut batch = Vec::new();
+        let mut bytes = 0_u64;
         while let Some(&key) = self.waiting.range(first..).next() {
             let (next_stage, due, blob) = key;
             bytes = bytes.saturating_add(blob.bytes);
@@ -213,6 +236,25 @@ impl RepairQueue {
             self.waiting.remove(&key);
             batch.push(blob);
         }
-        (!batch.is_empty()).then_some(batch)
+        if batch.is_empty() { None } else { Some(batch) }
     }
+}
+
+/// Returns a blob's stage after an attempt to repair it, or `None` if the repair is complete.
+fn stage_after(stage: Stage, outcome: &RepairOutcome, members: &BTreeSet<MemberId>) -> Option<Stage> {
+    match outcome {
+        RepairOutcome::Stored => None,
+        RepairOutcome::Exists => Some(Stage::Failed),
+        RepairOutcome::AbsentOn(confirmed) => {
+            let is_absent_everywhere = !members.is_empty() && members.is_subset(confirmed);
+            // A lost blob stays lost even if some members were unreachable this time.
+            if is_absent_everywhere || stage == Stage::Lost { Some(Stage::Lost) } else { Some(Stage::Failed) }
+        }
+    }
+}
+
+/// The first four bytes of the blob's hash.
+fn checksum(blob: BlobRef) -> u32 {
+    let [a, b, c, d, ..] = blob.hash.0;
+    u32::from_le_bytes([a, b, c, d])
 }

@@ -2,7 +2,7 @@
 //!
 //! A pass starts when the node starts, when a read finds a damaged copy, and a day after the previous pass. Its
 //! position and its next due time are in [`ScrubProgress`], which is stored with the blobs: a restarted node resumes
-//! the pass, and nodes that share a directory take turns at a single one.
+//! the pass, and nodes that share a directory work on the same pass in turns.
 
 use std::time::Duration;
 
@@ -50,18 +50,19 @@ impl ScrubBatch {
     pub fn finish(&self, wall_time: UnixMillis, duration: Duration) -> ScrubProgress {
         let pause = duration.saturating_mul(PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
         ScrubProgress {
-            cursor: self.blobs.last().copied().filter(|_| !self.ends_pass),
+            cursor: if self.ends_pass { None } else { self.blobs.last().copied() },
             updated_at: wall_time,
             resume_at: UnixMillis(wall_time.0.saturating_add(pause.as_millis() as u64)),
         }
     }
 }
 
+/// Decides when this node scrubs its next batch.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ScrubSchedule {
-    /// When the node started, until a scrub has run since then.
+    /// When the node started. Cleared once this node, or one that shares its directory, has scrubbed since that time.
     started_at: Option<UnixMillis>,
-    /// A disk that damaged one blob may have damaged others.
+    /// Whether a read found a damaged blob. That triggers a new pass, because the disk may have damaged others too.
     is_disk_suspect: bool,
     last_batch: Vec<BlobRef>,
 }
@@ -72,11 +73,13 @@ impl ScrubSchedule {
     }
 
     pub fn record_damage(&mut self, blob: BlobRef) {
-        // What the scrub finds does not start another pass.
-        self.is_disk_suspect |= !self.last_batch.contains(&blob);
+        // Damage that the scrub itself found does not trigger another pass.
+        if !self.last_batch.contains(&blob) {
+            self.is_disk_suspect = true;
+        }
     }
 
-    /// `remaining` are the stored blobs after the cursor.
+    /// Returns the next batch, if one is due. `remaining` are the stored blobs after the cursor.
     pub fn next_batch(
         &mut self,
         wall_time: UnixMillis,
@@ -84,20 +87,33 @@ impl ScrubSchedule {
         remaining: impl Iterator<Item = BlobRef>,
     ) -> Option<ScrubBatch> {
         self.last_batch.clear();
+        let is_between_passes = progress.cursor.is_none();
         // If the clock went back, the stored times mean nothing, and the scrub is due.
         if let Some(idle_ms) = wall_time.0.checked_sub(progress.updated_at.0) {
-            self.started_at = self.started_at.filter(|started_at| progress.updated_at < *started_at);
+            let has_scrubbed_since_start = self.started_at.is_some_and(|started_at| progress.updated_at >= started_at);
+            if has_scrubbed_since_start {
+                self.started_at = None;
+            }
+            if wall_time < progress.resume_at {
+                return None;
+            }
             let is_pass_due =
                 self.started_at.is_some() || self.is_disk_suspect || Duration::from_millis(idle_ms) >= PASS_INTERVAL;
-            if wall_time < progress.resume_at || (progress.cursor.is_none() && !is_pass_due) {
+            if is_between_passes && !is_pass_due {
                 return None;
             }
         }
+
         self.started_at = None;
-        self.is_disk_suspect &= progress.cursor.is_some();
-        let (mut remaining, mut bytes) = (remaining.peekable(), 0_u64);
-        while let Some(blob) = remaining.next_if(|_| bytes < MAX_BATCH_BYTES && self.last_batch.len() < MAX_BATCH_BLOBS)
-        {
+        if is_between_passes {
+            // This batch starts a new pass, which checks the whole disk.
+            self.is_disk_suspect = false;
+        }
+
+        let mut remaining = remaining.peekable();
+        let mut bytes = 0_u64;
+        while bytes < MAX_BATCH_BYTES && self.last_batch.len() < MAX_BATCH_BLOBS {
+            let Some(blob) = remaining.next() else { break };
             bytes = bytes.saturating_add(blob.bytes);
             self.last_batch.push(blob);
         }

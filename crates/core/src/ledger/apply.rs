@@ -10,8 +10,9 @@
 //! | one whose signature is rejected | nowhere, so that the caller can sign it again | |
 //! | any other | in `Ledger::command_results` | as long as its signature can be valid |
 //!
-//! Before cluster version 10, a key reset has no receipt, and the last row covers only image commands. The other tables
-//! then recognize a duplicate only by the record that it created, so one that follows a later change is applied again.
+//! Before cluster version 10, a key reset has no receipt, and the last row covers only image commands. A duplicate of
+//! any other command is then recognized only by the record that the original created. If that record has changed in
+//! the meantime, the duplicate is applied again.
 
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
@@ -26,7 +27,7 @@ use image_cloud_base::protocol::user::{SignatureKeyAndTime, UserAccountCommand};
 
 use super::Ledger;
 use super::dedup::{DedupLookup, RequestFingerprint, WriteKey, fingerprint};
-use super::image_rights::{AppliedCommandOutput, ImageCommandContext};
+use super::image_rights::AppliedCommandOutput;
 use super::inbox::InboxCommandContext;
 
 /// The outcome of evaluating a command, and whether the deduplication table must remember it.
@@ -41,31 +42,18 @@ impl Ledger {
     pub fn apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> LedgerCommandResult {
         let result = match &write.request {
             LedgerRequest::Kv(operations) => self.apply_operations(commit, write, operations),
-            LedgerRequest::User { signed, command } => self.apply_once(write, |ledger| {
-                let output = ledger.users.apply(write, *signed, command, ledger.entry_timestamp, ledger.version);
-                let needs_caching = !matches!(output, Err(LedgerError::NotOfThisTime { .. }));
-                Evaluation { result: ledger.result(commit, output.map(|()| LedgerCommandOutput::User)), needs_caching }
-            }),
-            LedgerRequest::Image(command) => self
-                .authenticate(write, Some(command.signed))
-                .and_then(|caller| self.apply_once(write, |ledger| ledger.apply_image(commit, caller, write, command))),
+            LedgerRequest::User { signed, command } => self.apply_user(commit, write, *signed, command),
+            LedgerRequest::Image(command) => self.apply_image(commit, write, command),
             LedgerRequest::Letter(command) => {
                 self.apply_signed(commit, write, Some(command.signed), |ledger, caller| {
                     ledger.apply_inbox(commit, caller, write, command).map(LedgerCommandOutput::Letter)
                 })
             }
-            LedgerRequest::Link(command) => match **command {
-                ShareLinkCommand { action: ShareLinkAction::View { image }, node, .. } => {
-                    self.view_link_image(commit, write, node, image).map(|view| self.image_result(&view))
-                }
-                _ => self.apply_signed(commit, write, command.signed, |ledger, caller| {
-                    let item = ledger.edit_link(commit, caller, write.id, command)?;
-                    Ok(LedgerCommandOutput::Letter(InboxOutcome { letter: Some(item) }))
-                }),
-            },
+            LedgerRequest::Link(command) => self.apply_link(commit, write, command),
             LedgerRequest::ReserveUpload { signed, blob, quota_bytes } => {
                 self.apply_signed(commit, write, Some(*signed), |ledger, owner| {
-                    ledger.reserve_upload(owner, *blob, *quota_bytes).map(|()| LedgerCommandOutput::User)
+                    ledger.reserve_upload(owner, *blob, *quota_bytes)?;
+                    Ok(LedgerCommandOutput::User)
                 })
             }
         };
@@ -80,12 +68,12 @@ impl Ledger {
             _ => self.command_results.lookup(write.caller, write.id, fingerprint),
         };
         let is_cached = !matches!(lookup, DedupLookup::Miss);
-        match (&write.request, write.caller) {
-            (LedgerRequest::Image(command), CommandCaller::User(user)) => {
-                is_cached || self.images.is_no_op(user, write.id, command)
-            }
-            _ => self.is_deduplicated(write) && is_cached,
+        if let LedgerRequest::Image(command) = &write.request
+            && let CommandCaller::User(user) = write.caller
+        {
+            return is_cached || self.images.is_no_op(user, write.id, command);
         }
+        self.is_deduplicated(write) && is_cached
     }
 
     /// Whether the write's result can be in a deduplication table.
@@ -93,7 +81,7 @@ impl Ledger {
         match &write.request {
             LedgerRequest::Kv(_) | LedgerRequest::Image(_) => true,
             LedgerRequest::Link(command) if matches!(command.action, ShareLinkAction::View { .. }) => false,
-            // Once the invitation has expired, the same ID creates a new one.
+            // The invitation's receipt detects duplicates instead. Once it has expired, the same ID invites again.
             LedgerRequest::User { command: UserAccountCommand::InviteOnce { .. }, .. } => false,
             _ => self.version >= ClusterVersion::COMMAND_DEDUPLICATION,
         }
@@ -113,7 +101,8 @@ impl Ledger {
         write: &LedgerWriteCommand,
         signed: Option<SignatureKeyAndTime>,
     ) -> Result<UserId, LedgerError> {
-        self.users.authenticate(write.caller, signed.ok_or(LedgerError::UnknownCaller)?, self.entry_timestamp)
+        let signed = signed.ok_or(LedgerError::UnknownCaller)?;
+        self.users.authenticate(write.caller, signed, self.entry_timestamp)
     }
 
     /// Looks for an earlier copy of a key-value write. The history may have one even if another write has reused the ID.
@@ -122,7 +111,10 @@ impl Ledger {
         if matches!(recent, DedupLookup::Hit(_)) {
             return recent;
         }
-        self.write_history.get(WriteKey::new(write, fingerprint)).map_or(recent, DedupLookup::Hit)
+        match self.write_history.get(WriteKey::new(write, fingerprint)) {
+            Some(result) => DedupLookup::Hit(result),
+            None => recent,
+        }
     }
 
     fn apply_operations(
@@ -137,12 +129,15 @@ impl Ledger {
             DedupLookup::IdReused => return Err(LedgerError::IdReused),
             DedupLookup::Miss => {}
         }
+
         let outcome = self.kv.apply(operations, self.time, self.revision + 1);
-        let (outcome, changed) = match outcome {
-            Ok((results, changed)) => (Ok(LedgerCommandOutput::Kv(results)), changed),
-            Err(error) => (Err(error), false),
-        };
-        self.revision += u64::from(changed);
+        if let Ok(results) = &outcome
+            && results.iter().any(|result| result.is_mutation())
+        {
+            self.revision += 1;
+        }
+
+        let outcome = outcome.map(LedgerCommandOutput::Kv);
         let result = LedgerCommandResult { commit, revision: self.revision, outcome };
         self.dedup.insert(self.time, write.caller, write.id, fingerprint, &result);
         if self.version >= ClusterVersion::WRITE_HISTORY {
@@ -188,34 +183,73 @@ impl Ledger {
         Ok(result)
     }
 
+    fn apply_user(
+        &mut self,
+        commit: u64,
+        write: &LedgerWriteCommand,
+        signed: Option<SignatureKeyAndTime>,
+        command: &UserAccountCommand,
+    ) -> Result<LedgerCommandResult, LedgerError> {
+        self.apply_once(write, |ledger| {
+            let outcome = ledger.users.apply(write, signed, command, ledger.entry_timestamp, ledger.version);
+            let must_sign_again = matches!(outcome, Err(LedgerError::NotOfThisTime { .. }));
+            let result = ledger.result(commit, outcome.map(|()| LedgerCommandOutput::User));
+            Evaluation { result, needs_caching: !must_sign_again }
+        })
+    }
+
+    fn apply_link(
+        &mut self,
+        commit: u64,
+        write: &LedgerWriteCommand,
+        command: &ShareLinkCommand,
+    ) -> Result<LedgerCommandResult, LedgerError> {
+        // A view comes from a visitor, who has no keys to sign it with.
+        if let ShareLinkAction::View { image } = command.action {
+            let view = self.view_link_image(commit, write, command.node, image)?;
+            return Ok(self.image_result(&view));
+        }
+        self.apply_signed(commit, write, command.signed, |ledger, caller| {
+            let item = ledger.edit_link(commit, caller, write.id, command)?;
+            Ok(LedgerCommandOutput::Letter(InboxOutcome { letter: Some(item) }))
+        })
+    }
+
     fn apply_image(
+        &mut self,
+        commit: u64,
+        write: &LedgerWriteCommand,
+        command: &ImageRightsCommand,
+    ) -> Result<LedgerCommandResult, LedgerError> {
+        let caller = self.authenticate(write, Some(command.signed))?;
+        self.apply_once(write, |ledger| ledger.evaluate_image(commit, caller, write, command))
+    }
+
+    fn evaluate_image(
         &mut self,
         commit: u64,
         caller: UserId,
         write: &LedgerWriteCommand,
         command: &ImageRightsCommand,
     ) -> Evaluation {
-        let (max_timestamp, entry_timestamp) = (self.latest_timestamp, self.entry_timestamp);
-        let context = ImageCommandContext {
-            commit,
-            caller,
-            id: write.id,
-            command,
-            max_timestamp,
-            entry_timestamp,
-            version: self.version,
+        let context = self.image_context(commit, caller, write.id, command);
+        let can_hold_rights = |user| self.users.can_hold_rights(user) || self.share_links.get(user).is_some();
+        let outcome = self.images.apply(&context, can_hold_rights);
+
+        let is_id_recorded = match &outcome {
+            Ok(applied) => applied.is_recorded,
+            // The image's record already holds a reused ID, with the command that first used it.
+            Err(reason) => *reason == LedgerError::IdReused,
         };
-        let applied = self
-            .images
-            .apply(&context, |user| self.users.can_hold_rights(user) || self.share_links.get(user).is_some());
-        let (result, is_recorded) = match applied {
-            Ok(applied) => (self.image_result(&applied), applied.is_recorded),
-            // The record already holds a reused ID, with the command that first used it.
-            Err(reason) => (self.result(commit, Err(reason)), reason == LedgerError::IdReused),
+        let result = match outcome {
+            Ok(applied) => self.image_result(&applied),
+            Err(reason) => self.result(commit, Err(reason)),
         };
-        Evaluation { result, needs_caching: !is_recorded && !command.action.is_reevaluated_on_retry() }
+        Evaluation { result, needs_caching: !is_id_recorded && !command.action.is_reevaluated_on_retry() }
     }
 
+    /// Applies an inbox command, and tracks which blobs it withdraws or offers again. The protocol calls an inbox item
+    /// a letter, and an offer whose blob the cluster stores `OfferKept`.
     fn apply_inbox(
         &mut self,
         commit: u64,
@@ -223,16 +257,14 @@ impl Ledger {
         write: &LedgerWriteCommand,
         command: &InboxLedgerCommand,
     ) -> Result<InboxOutcome, LedgerError> {
-        let (id, max_timestamp, entry_timestamp) = (write.id, self.latest_timestamp, self.entry_timestamp);
-        let link_blob_bytes = self.share_links.blobs().owner_bytes(caller);
         let context = InboxCommandContext {
             commit,
             caller,
-            id,
+            id: write.id,
             command,
-            max_timestamp,
-            entry_timestamp,
-            link_blob_bytes,
+            max_timestamp: self.latest_timestamp,
+            entry_timestamp: self.entry_timestamp,
+            link_blob_bytes: self.share_links.blobs().owner_bytes(caller),
             version: self.version,
         };
         if let InboxAction::OfferKept { kept: blob, .. } = &command.action {
@@ -242,7 +274,9 @@ impl Ledger {
             InboxAction::Close { number } => self.inbox.offer_blobs().owner_and_blob(number),
             _ => None,
         };
+
         let output = self.inbox.apply(&context, &mut self.images, |user| self.users.can_hold_rights(user))?;
+
         if let Some((owner, blob)) = closed_offer {
             self.record_withdrawal(owner, blob);
         }

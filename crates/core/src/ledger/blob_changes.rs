@@ -14,12 +14,14 @@ impl Ledger {
     /// offers it, and one for each owner who links it. If one ledger is an earlier state of the other, the cost is
     /// proportional to the difference.
     ///
-    /// After a ban, the result is all references, in both directions.
+    /// Expelling a user invalidates their references without changing the tables that are compared here. So if the
+    /// ledgers differ in who is expelled, this returns all valid references. A caller that compares in both directions
+    /// then replaces all of the old references with all of the new ones.
     pub fn blob_references_not_in(&self, other: &Ledger) -> Vec<BlobRef> {
         let empty = Ledger::default();
-        let other = if self.users.differs_in_bans(&other.users) { &empty } else { other };
-        let offers = self.inbox.offer_blobs().blobs().added_since(other.inbox.offer_blobs().blobs());
-        let links = self.share_links.blobs().added_since(other.share_links.blobs());
+        let baseline = if self.users.differs_in_bans(&other.users) { &empty } else { other };
+        let offers = self.inbox.offer_blobs().blobs().added_since(baseline.inbox.offer_blobs().blobs());
+        let links = self.share_links.blobs().added_since(baseline.share_links.blobs());
         offers.chain(links).filter(|(owner, _)| self.users.can_hold_rights(*owner)).map(|(_, blob)| blob).collect()
     }
 }

@@ -12,6 +12,8 @@ use super::uploads::UploadDecision;
 /// How far an upload may exceed the storage quota. Removing an image from a share link takes a new image list, which
 /// must be possible with a full quota.
 const MAX_QUOTA_OVERRUN_BYTES: u64 = 1 << 20;
+/// The overrun is also limited to the quota divided by this number, which matters for small quotas.
+const QUOTA_OVERRUN_DIVISOR: u64 = 16;
 
 impl Ledger {
     /// Returns the blobs that the nodes must store. Blobs of expelled owners are excluded.
@@ -24,9 +26,14 @@ impl Ledger {
     /// Returns the blob of an offer that the user sent or received, or the image list blob of one of the user's share
     /// links.
     pub fn find_blob(&self, user: UserId, number: u64) -> Option<BlobRef> {
-        let record = self.inbox.get_for_user(user, number).filter(|record| self.users.can_hold_rights(record.from));
-        let offer_blob = record.and_then(|_| self.inbox.offer_blobs().offer(number)).map(|offer| offer.file);
-        offer_blob.or_else(|| Some(self.share_links.get(self.share_links.id_by_number(user, number)?)?.list))
+        if let Some(item) = self.inbox.get_for_user(user, number)
+            && self.users.can_hold_rights(item.from)
+            && let Some(offer) = self.inbox.offer_blobs().offer(number)
+        {
+            return Some(offer.file);
+        }
+        let link_id = self.share_links.id_by_number(user, number)?;
+        self.share_links.get(link_id).map(|link| link.list)
     }
 
     /// Whether an offer or a share link of `owner` references the blob.
@@ -48,21 +55,26 @@ impl Ledger {
     /// Returns [`LedgerError::TooMuchKept`] if the blob would exceed the quota.
     pub fn check_upload_quota(&self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
         let shared = self.share_links.blobs().owner_bytes(owner) + self.inbox.offer_blobs().blobs().owner_bytes(owner);
-        let limit = quota_bytes.saturating_add(MAX_QUOTA_OVERRUN_BYTES.min(quota_bytes / 16));
+        let allowed_overrun = MAX_QUOTA_OVERRUN_BYTES.min(quota_bytes / QUOTA_OVERRUN_DIVISOR);
+        let limit = quota_bytes.saturating_add(allowed_overrun);
         let fits = shared.saturating_add(blob.bytes) <= limit || self.references(owner, blob);
         if fits { Ok(()) } else { Err(LedgerError::TooMuchKept { most_bytes: quota_bytes }) }
     }
 
+    /// Counts an upload against its owner. Earlier uploads that are discarded to make space are marked for deletion.
     pub(super) fn reserve_upload(&mut self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
         self.check_upload_quota(owner, blob, quota_bytes)?;
         if self.references(owner, blob) {
             return Ok(());
         }
+        // The table is moved out during the call, so that the closure can borrow the rest of the ledger.
         let mut uploads = std::mem::take(&mut self.uploads);
         let UploadDecision { result, discarded } =
-            uploads.reserve(self.time, owner, blob, quota_bytes, |blob| self.references(owner, blob));
+            uploads.reserve(self.time, owner, blob, quota_bytes, |upload| self.references(owner, upload));
         self.uploads = uploads;
-        discarded.into_iter().for_each(|blob| self.withdrawals.insert(blob.hash, self.entry_timestamp));
+        for upload in discarded {
+            self.withdrawals.insert(upload.hash, self.entry_timestamp);
+        }
         result
     }
 

@@ -31,17 +31,18 @@ impl BlobRefCounts {
     }
 
     pub fn remove(&mut self, owner: UserId, blob: BlobRef) {
-        match self.ref_counts.get(&(owner, blob)).copied() {
-            Some(count) if count > 1 => _ = self.ref_counts.insert((owner, blob), count - 1),
-            _ => {
-                self.ref_counts.remove(&(owner, blob));
-                let remaining = self.owner_bytes(owner).saturating_sub(blob.bytes);
-                if remaining == 0 {
-                    self.bytes.remove(&owner)
-                } else {
-                    self.bytes.insert(owner, remaining)
-                };
-            }
+        let count = self.ref_counts.get(&(owner, blob)).copied().unwrap_or_default();
+        if count > 1 {
+            self.ref_counts.insert((owner, blob), count - 1);
+            return;
+        }
+
+        self.ref_counts.remove(&(owner, blob));
+        let remaining = self.owner_bytes(owner).saturating_sub(blob.bytes);
+        if remaining == 0 {
+            self.bytes.remove(&owner);
+        } else {
+            self.bytes.insert(owner, remaining);
         }
     }
 
@@ -51,7 +52,8 @@ impl BlobRefCounts {
 
     /// Returns the owner's total blob size if this blob were added.
     pub fn owner_bytes_with(&self, owner: UserId, blob: BlobRef) -> u64 {
-        self.owner_bytes(owner).saturating_add(if self.contains(owner, blob) { 0 } else { blob.bytes })
+        let added_bytes = if self.contains(owner, blob) { 0 } else { blob.bytes };
+        self.owner_bytes(owner).saturating_add(added_bytes)
     }
 
     pub fn contains(&self, owner: UserId, blob: BlobRef) -> bool {
@@ -93,7 +95,9 @@ struct OfferBlobsSnapshot {
 impl From<OfferBlobsSnapshot> for OfferBlobTable {
     fn from(OfferBlobsSnapshot { offers }: OfferBlobsSnapshot) -> OfferBlobTable {
         let mut table = OfferBlobTable::default();
-        offers.into_iter().for_each(|(number, (owner, offer))| table.insert(number, owner, offer));
+        for (number, (owner, offer)) in offers {
+            table.insert(number, owner, offer);
+        }
         table
     }
 }

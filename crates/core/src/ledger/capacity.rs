@@ -11,8 +11,7 @@ pub(super) const KEY_OVERHEAD_BYTES: u64 = 128;
 impl Ledger {
     /// Returns the number of users, images and keys.
     pub fn record_counts(&self) -> RecordCounts {
-        let [users, images, keys] = [self.users.len(), self.images.len(), self.kv.len()].map(|number| number as u64);
-        RecordCounts { users, images, keys }
+        RecordCounts { users: self.users.len() as u64, images: self.images.len() as u64, keys: self.kv.len() as u64 }
     }
 
     /// Total size of all keys and values, in bytes.
@@ -24,9 +23,12 @@ impl Ledger {
     /// Approximate size of all tables, in bytes. It excludes cached results and the write history, which have their own
     /// limits, and which users cannot delete.
     pub fn footprint_bytes(&self) -> u64 {
-        let sharing_bytes = self.users.footprint_bytes() + self.images.footprint_bytes() + self.inbox.footprint_bytes();
-        let sharing_bytes = sharing_bytes + self.share_links.footprint_bytes() + self.uploads.footprint_bytes();
-        self.kv.footprint_bytes(KEY_OVERHEAD_BYTES) + sharing_bytes
+        self.users.footprint_bytes()
+            + self.images.footprint_bytes()
+            + self.inbox.footprint_bytes()
+            + self.share_links.footprint_bytes()
+            + self.uploads.footprint_bytes()
+            + self.kv.footprint_bytes(KEY_OVERHEAD_BYTES)
     }
 
     /// Whether the write can be applied under a size limit of `limit` bytes. A full ledger still accepts pure deletions

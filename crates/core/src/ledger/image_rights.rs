@@ -6,6 +6,9 @@
 //! expiry, the record is permanent, so that spent views cannot be restored. From cluster version 9, a removed record
 //! leaves a tombstone, so its wrap stays expired even if the cluster time moves back.
 //!
+//! The wrap's *terms* are the image's owner, initial rights and expiry. A *lease* reserves views for offline use. The
+//! *audit chain* lists the commands that changed a record, and each entry's hash covers that of the previous entry.
+//!
 //! The audit chain also stores the request ID of each applied command, so duplicates are detected for the lifetime of
 //! the record. The key-value deduplication table is insufficient here, because a signature is valid for two minutes on
 //! either side of its timestamp, which exceeds that table's TTL. The signature is checked before the ID is looked up,
@@ -85,21 +88,14 @@ struct ImageTableSnapshot {
 
 impl From<ImageTableSnapshot> for ImageTable {
     fn from(ImageTableSnapshot { records }: ImageTableSnapshot) -> ImageTable {
-        let due = records.iter().filter_map(|(image, record)| Some((record.removable_at()?, *image))).collect();
-        let owned = records.iter().map(|(image, record)| (record.terms.owner, *image)).collect();
+        let by_expiry = records.iter().filter_map(|(image, record)| Some((record.removable_at()?, *image))).collect();
+        let by_owner = records.iter().map(|(image, record)| (record.terms.owner, *image)).collect();
         let mut bytes: OrdMap<UserId, u64> = OrdMap::new();
         for record in records.values() {
             *bytes.entry(record.terms.owner).or_default() += record.footprint_bytes();
         }
         let footprint_bytes = bytes.values().sum();
-        ImageTable {
-            records,
-            by_expiry: due,
-            by_owner: owned,
-            bytes,
-            footprint_bytes,
-            tombstones: ImageTombstoneTable::default(),
-        }
+        ImageTable { records, by_expiry, by_owner, bytes, footprint_bytes, tombstones: ImageTombstoneTable::default() }
     }
 }
 
@@ -118,6 +114,7 @@ struct LedgerImageRecord {
     /// Returned views per lease, keyed by the request that created the lease.
     #[serde(deserialize_with = "snapshot_serde::map::<(UserId, RequestId), _, _, _>")]
     returned: OrdMap<(UserId, RequestId), ReturnedViewCounts>,
+    /// The hash at the end of the audit chain.
     #[serde(rename = "link")]
     audit_hash: Link,
 }
@@ -162,248 +159,12 @@ pub(super) struct ImageCommandContext<'a> {
     pub version: ClusterVersion,
 }
 
-impl LedgerImageRecord {
-    fn new(image: ImageId, terms: &UnwrappedAccessTerms) -> LedgerImageRecord {
-        LedgerImageRecord {
-            terms: terms.clone(),
-            state: ImageRightsState::new(terms),
-            audit: Vector::new(),
-            applied_requests: OrdMap::new(),
-            returned: OrdMap::new(),
-            audit_hash: genesis_hash(image, terms),
-        }
-    }
-
-    /// Creates an image's first record from its wrap, unless the wrap has expired. The expiry is revealed only to the
-    /// owner and the users listed in the wrap.
-    fn from_wrap(
-        image: ImageId,
-        terms: &UnwrappedAccessTerms,
-        caller: UserId,
-        max_timestamp: UnixMillis,
-        tombstones: &ImageTombstoneTable,
-    ) -> Result<LedgerImageRecord, LedgerError> {
-        if terms.expires.is_some_and(|expires| expires <= max_timestamp || tombstones.covers(image, expires)) {
-            let is_listed = terms.owner == caller || terms.rights.contains_key(&caller);
-            return Err(if is_listed { LedgerError::Expired } else { LedgerError::NoRight });
-        }
-        // Nodes run the same check when sealing, so a wrap that fails it was not created by a node.
-        check_rights(&terms.rights)?;
-        Ok(LedgerImageRecord::new(image, terms))
-    }
-
-    /// When the record can be removed, or `None` if it is permanent.
-    fn removable_at(&self) -> Option<UnixMillis> {
-        Some(self.terms.expires?.max(self.state.expires?))
-    }
-
-    fn footprint_bytes(&self) -> u64 {
-        let rights = (self.state.rights.len() + self.returned.len()) as u64;
-        RECORD_BYTES + RIGHT_BYTES * rights + AUDIT_ENTRY_BYTES * self.audit.len() as u64
-    }
-
-    /// Returns the audit entry of an already applied request, or an error if its ID was used for a different action.
-    fn find_duplicate(
-        &self,
-        caller: UserId,
-        id: RequestId,
-        action: &ImageRightsAction,
-    ) -> Option<Result<&ImageAuditEntry, LedgerError>> {
-        let number = *self.applied_requests.get(&(caller, id))?;
-        let entry = self.audit.get(number as usize - 1)?;
-        Some(if entry.action == *action { Ok(entry) } else { Err(LedgerError::IdReused) })
-    }
-
-    /// Returns the lease created by the given request, or `None` if there is none or the user has reached the return
-    /// limit.
-    fn returnable_lease(&self, caller: UserId, id: RequestId) -> Option<ReturnableViewLease> {
-        let number = *self.applied_requests.get(&(caller, id))?;
-        let ImageAuditEntry { at: leased_at, action: ImageRightsAction::Lease { views, for_ms: duration_ms }, .. } =
-            *self.audit.get(number as usize - 1)?
-        else {
-            return None;
-        };
-        let (first, last) = ((caller, RequestId([0; 16])), (caller, RequestId([255; 16])));
-        let return_count: u64 = self.returned.range(first..=last).map(|(_, returned)| returned.times).sum();
-        let returned = self.returned.get(&(caller, id)).copied().unwrap_or_default();
-        let views = views.checked_sub(returned.views)?;
-        (return_count < MAX_RETURNS_PER_USER).then_some(ReturnableViewLease { leased_at, duration_ms, views })
-    }
-
-    /// Appends an applied command to the audit chain.
-    fn append_to_audit(&mut self, context: &ImageCommandContext<'_>, right: Option<ViewBalance>) {
-        let number = self.audit.len() as u64 + 1;
-        let ImageCommandContext { commit, caller, id, command, entry_timestamp, .. } = *context;
-        let (node, action) = (command.node, command.action);
-        let mut entry = ImageAuditEntry {
-            number,
-            commit,
-            at: entry_timestamp,
-            by: caller,
-            node,
-            id,
-            action,
-            right,
-            link: self.audit_hash,
-        };
-        entry.link = entry.compute_hash(self.audit_hash);
-        self.audit_hash = entry.link;
-        self.audit.push_back(entry);
-        self.applied_requests.insert((caller, id), number);
-    }
-
-    fn to_image_record(&self) -> ImageRightsRecord {
-        ImageRightsRecord {
-            terms: self.terms.clone(),
-            expires: self.state.expires,
-            rights: self.state.rights.clone(),
-            leases_returnable: self.state.leases_returnable,
-            entries: self.audit.len() as u64,
-            link: self.audit_hash,
-        }
-    }
-}
-
-impl ImageRightsState {
-    fn new(terms: &UnwrappedAccessTerms) -> ImageRightsState {
-        let rights = terms.rights.iter().map(|(user, views)| (*user, ViewBalance::with_views(*views))).collect();
-        let UnwrappedAccessTerms { expires, leases_returnable, .. } = *terms;
-        ImageRightsState { expires, rights, leases_returnable }
-    }
-
-    /// Performs the action if the rights permit it. `lease` is the lease that an [`ImageRightsAction::Return`] refers
-    /// to.
-    fn perform(
-        &mut self,
-        context: &ImageCommandContext<'_>,
-        owner: UserId,
-        lease: Option<ReturnableViewLease>,
-    ) -> Result<Option<ViewBalance>, LedgerError> {
-        let caller = context.caller;
-        let is_owner = caller == owner;
-        let action = &context.command.action;
-        if !is_owner && !self.rights.contains_key(&caller) {
-            return Err(LedgerError::NoRight);
-        }
-        if !is_owner && action.is_owner_only() {
-            return Err(LedgerError::NotTheOwner);
-        }
-        match *action {
-            ImageRightsAction::View => self.spend(caller, context.max_timestamp, 1, |right| right.spent += 1).map(Some),
-            ImageRightsAction::Lease { views, .. } => {
-                self.spend(caller, context.max_timestamp, views, |right| right.leased += views).map(Some)
-            }
-            ImageRightsAction::Burn => {
-                let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
-                right.burnt += std::mem::take(&mut right.left);
-                Ok(Some(*right))
-            }
-            ImageRightsAction::Return { views, .. } => {
-                self.return_views(caller, context.entry_timestamp, lease, views).map(Some)
-            }
-            ImageRightsAction::Grant { user, views } => {
-                let left = self.rights.get(&user).map_or(0, |right| right.left);
-                self.set_left(user, left.checked_add(views).ok_or(LedgerError::TooManyViews)?, context.version)
-                    .map(Some)
-            }
-            ImageRightsAction::SetQuota { user, left } => self.set_left(user, left, context.version).map(Some),
-            ImageRightsAction::Revoke { user } => {
-                let right = self.rights.get_mut(&user).ok_or(LedgerError::NotNamed)?;
-                right.revoked += std::mem::take(&mut right.left);
-                right.is_revoked = true;
-                Ok(Some(*right))
-            }
-            ImageRightsAction::Expire { at } => {
-                self.expires = at;
-                Ok(None)
-            }
-            ImageRightsAction::AllowReturns { allowed } => {
-                self.leases_returnable = allowed;
-                Ok(None)
-            }
-        }
-    }
-
-    /// Deducts `views` from the remaining views. `record_usage` records them as spent or leased.
-    fn spend(
-        &mut self,
-        caller: UserId,
-        max_timestamp: UnixMillis,
-        views: u64,
-        record_usage: impl FnOnce(&mut ViewBalance),
-    ) -> Result<ViewBalance, LedgerError> {
-        let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
-        if self.expires.is_some_and(|expires| expires <= max_timestamp) {
-            return Err(LedgerError::Expired);
-        }
-        match right.left {
-            0 if right.is_revoked => return Err(LedgerError::RightRevoked),
-            0 => return Err(LedgerError::NoneLeft),
-            left if views == 0 || views > left => return Err(LedgerError::NotSoMany { left }),
-            _ => {}
-        }
-        right.left -= views;
-        record_usage(right);
-        Ok(*right)
-    }
-
-    fn return_views(
-        &mut self,
-        caller: UserId,
-        entry_timestamp: UnixMillis,
-        lease: Option<ReturnableViewLease>,
-        views: u64,
-    ) -> Result<ViewBalance, LedgerError> {
-        let ReturnableViewLease { leased_at, duration_ms, views: left } = lease.ok_or(LedgerError::NotReturnable)?;
-        if !self.leases_returnable || lease_end(leased_at, duration_ms, self.expires) <= entry_timestamp {
-            return Err(LedgerError::NotReturnable);
-        }
-        if views == 0 || views > left {
-            return Err(LedgerError::NotSoMany { left });
-        }
-        let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
-        right.leased = right.leased.checked_sub(views).ok_or(LedgerError::NotReturnable)?;
-        // A revoked right stays revoked: views returned to it count as revoked.
-        *(if right.is_revoked { &mut right.revoked } else { &mut right.left }) += views;
-        Ok(*right)
-    }
-
-    /// Sets the number of remaining views. An increase counts as granted, a decrease as revoked.
-    fn set_left(&mut self, user: UserId, left: u64, version: ClusterVersion) -> Result<ViewBalance, LedgerError> {
-        let existing = self.rights.get(&user).copied();
-        if existing.is_none() && self.rights.len() >= MAX_RIGHTS {
-            return Err(LedgerError::TooManyRights);
-        }
-        let previous = existing.unwrap_or_default();
-        let right = with_views_left(previous, left);
-        let is_too_many = if version >= ClusterVersion::REMAINING_VIEWS_LIMIT {
-            left > MAX_VIEWS
-        } else {
-            right.granted > previous.granted.max(MAX_VIEWS)
-        };
-        if is_too_many {
-            return Err(LedgerError::TooManyViews);
-        }
-        self.rights.insert(user, right);
-        Ok(right)
-    }
-}
-
-fn with_views_left(right: ViewBalance, left: u64) -> ViewBalance {
-    let increase = left.saturating_sub(right.left);
-    ViewBalance {
-        granted: right.granted.saturating_add(increase),
-        revoked: right.revoked + right.left.saturating_sub(left),
-        left,
-        is_revoked: right.is_revoked && increase == 0,
-        ..right
-    }
-}
-
-/// Returns when a lease ends: after `duration_ms`, or when the image expires if that is earlier.
-fn lease_end(leased_at: UnixMillis, duration_ms: u64, expires: Option<UnixMillis>) -> UnixMillis {
-    let end = UnixMillis(leased_at.0.saturating_add(duration_ms));
-    expires.map_or(end, |expires| expires.min(end))
+/// A command's output and the log index at which it was applied.
+pub(super) struct AppliedCommandOutput {
+    pub commit: u64,
+    pub output: ImageRightsOutcome,
+    /// Whether the command, including its request ID, is stored in the image's record.
+    pub is_recorded: bool,
 }
 
 impl ImageTable {
@@ -413,39 +174,59 @@ impl ImageTable {
         context: &ImageCommandContext<'_>,
         can_hold_rights: impl Fn(UserId) -> bool,
     ) -> Result<AppliedCommandOutput, LedgerError> {
-        let (image, action) = (context.command.image, &context.command.action);
-        let existing = self.records.get(&image);
-        if let Some(duplicate) = existing.and_then(|record| record.find_duplicate(context.caller, context.id, action)) {
-            let (expires, entry) = (existing.and_then(|record| record.state.expires), duplicate?);
-            let output = build_output(entry.at, &entry.action, entry.right, expires);
+        let ImageCommandContext { commit, caller, id, command, max_timestamp, .. } = *context;
+        let existing = self.records.get(&command.image);
+        if let Some(record) = existing
+            && let Some(entry) = record.applied_entry(caller, id)
+        {
+            if entry.action != command.action {
+                return Err(LedgerError::IdReused);
+            }
+            let output = build_output(entry.at, &entry.action, entry.right, record.state.expires);
             return Ok(AppliedCommandOutput { commit: entry.commit, output, is_recorded: true });
         }
-        let unrecorded = |output| Ok(AppliedCommandOutput { commit: context.commit, output, is_recorded: false });
-        // The node omits the terms if it has seen a record. If that record was removed, do not reveal that it existed.
-        let terms =
-            existing.map(|record| &record.terms).or(context.command.terms.as_ref()).ok_or(LedgerError::NoRight)?;
-        if is_owner_view(terms, context.caller, action) {
+
+        let terms = match existing {
+            Some(record) => &record.terms,
+            // The node omits the terms if it has seen a record. The error does not reveal that the record existed.
+            None => command.terms.as_ref().ok_or(LedgerError::NoRight)?,
+        };
+        if is_owner_view(terms, caller, &command.action) {
             // The owner's own views are not counted, so nothing is stored.
-            return unrecorded(ImageRightsOutcome { right: None, until: None });
+            let output = ImageRightsOutcome { right: None, until: None };
+            return Ok(AppliedCommandOutput { commit, output, is_recorded: false });
         }
-        let owner = terms.owner;
+
         let new_record = match existing {
             Some(_) => None,
-            None => Some(LedgerImageRecord::from_wrap(
-                image,
-                terms,
-                context.caller,
-                context.max_timestamp,
-                &self.tombstones,
-            )?),
+            None => Some(LedgerImageRecord::from_wrap(command.image, terms, caller, max_timestamp, &self.tombstones)?),
         };
-        let Some(record) = existing.or(new_record.as_ref()) else { return Err(LedgerError::NoRight) };
+        self.change_rights(context, new_record, &can_hold_rights)
+    }
+
+    /// Performs a command that is not a duplicate. If the image has no record yet, the command acts on `new_record`,
+    /// which is stored only if the command changes it.
+    fn change_rights(
+        &mut self,
+        context: &ImageCommandContext<'_>,
+        new_record: Option<LedgerImageRecord>,
+        can_hold_rights: &dyn Fn(UserId) -> bool,
+    ) -> Result<AppliedCommandOutput, LedgerError> {
+        let image = context.command.image;
+        let action = &context.command.action;
+        let record = match &new_record {
+            Some(record) => record,
+            None => self.records.get(&image).ok_or(LedgerError::NoRight)?,
+        };
+        let owner = record.terms.owner;
+        // Only the owner gets this error. `perform` rejects a grant by anyone else.
         if let ImageRightsAction::Grant { user, .. } | ImageRightsAction::SetQuota { user, .. } = action
             && owner == context.caller
             && !can_hold_rights(*user)
         {
             return Err(LedgerError::NoSuchUser);
         }
+
         let lease = match *action {
             ImageRightsAction::Return { lease, .. } => record.returnable_lease(context.caller, lease),
             _ => None,
@@ -455,34 +236,50 @@ impl ImageTable {
         let output = build_output(context.entry_timestamp, action, right, updated.expires);
         if updated == record.state {
             // No-op commands are never recorded, no matter how often they are repeated.
-            return unrecorded(output);
+            return Ok(AppliedCommandOutput { commit: context.commit, output, is_recorded: false });
         }
-        let added_bytes =
-            new_record.as_ref().map_or(0, LedgerImageRecord::footprint_bytes) + RIGHT_BYTES + AUDIT_ENTRY_BYTES;
-        let is_within_quota = self.owner_bytes(owner) + added_bytes <= MAX_BYTES_PER_OWNER;
-        if !is_within_quota && (new_record.is_some() || !action.only_reduces_rights()) {
-            return Err(LedgerError::OwnerIsFull);
-        }
+
+        self.check_owner_quota(owner, new_record.as_ref(), action)?;
         self.update(image, owner, new_record, |record| {
             record.state = updated;
             if let ImageRightsAction::Return { lease, views } = *action {
                 let returned = record.returned.entry((context.caller, lease)).or_default();
-                (returned.views, returned.times) = (returned.views + views, returned.times + 1);
+                returned.views += views;
+                returned.times += 1;
             }
             record.append_to_audit(context, right);
         });
         Ok(AppliedCommandOutput { commit: context.commit, output, is_recorded: true })
     }
 
-    /// Applies the owner's [`ImageRightsAction::SetQuota`] to an existing right, without version 9's limit on the total
-    /// of granted views. A share link with unlimited views has reached that limit, so its quota could otherwise never rise.
+    /// Checks that the owner has space to record the action. Reducing rights in an existing record is always allowed.
+    fn check_owner_quota(
+        &self,
+        owner: UserId,
+        new_record: Option<&LedgerImageRecord>,
+        action: &ImageRightsAction,
+    ) -> Result<(), LedgerError> {
+        let new_record_bytes = new_record.map_or(0, LedgerImageRecord::footprint_bytes);
+        let added_bytes = new_record_bytes + RIGHT_BYTES + AUDIT_ENTRY_BYTES;
+        let is_within_quota = self.owner_bytes(owner) + added_bytes <= MAX_BYTES_PER_OWNER;
+        let is_exempt = new_record.is_none() && action.only_reduces_rights();
+        if is_within_quota || is_exempt { Ok(()) } else { Err(LedgerError::OwnerIsFull) }
+    }
+
+    /// Applies the owner's [`ImageRightsAction::SetQuota`] to an existing right, without checking [`MAX_VIEWS`].
+    ///
+    /// Up to cluster version 9, that limit applies to the total of views ever granted. A share link with unlimited
+    /// views starts at the limit, so [`ImageTable::apply`] would never let its remaining views rise again.
     pub fn reset_quota(&mut self, context: &ImageCommandContext<'_>) -> Result<(), LedgerError> {
-        let ImageRightsCommand { image, action: ImageRightsAction::SetQuota { user, left }, .. } = *context.command
-        else {
+        let ImageRightsAction::SetQuota { user, left } = context.command.action else {
             return Err(LedgerError::NoRight);
         };
-        let record = self.records.get(&image).filter(|record| record.terms.owner == context.caller);
-        let previous = *record.and_then(|record| record.state.rights.get(&user)).ok_or(LedgerError::NoRight)?;
+        let image = context.command.image;
+        let record = self.records.get(&image).ok_or(LedgerError::NoRight)?;
+        if record.terms.owner != context.caller {
+            return Err(LedgerError::NoRight);
+        }
+        let previous = *record.state.rights.get(&user).ok_or(LedgerError::NoRight)?;
         if left == previous.left {
             return Ok(());
         }
@@ -499,17 +296,19 @@ impl ImageTable {
 
     /// Whether the command adds nothing to the ledger, because it is a duplicate or the owner's own view.
     pub fn is_no_op(&self, caller: UserId, id: RequestId, command: &ImageRightsCommand) -> bool {
-        let existing = self.records.get(&command.image);
-        let is_repeated = existing.is_some_and(|record| record.find_duplicate(caller, id, &command.action).is_some());
-        let terms = existing.map(|record| &record.terms).or(command.terms.as_ref());
-        is_repeated || terms.is_some_and(|terms| is_owner_view(terms, caller, &command.action))
+        match self.records.get(&command.image) {
+            Some(record) => {
+                let is_duplicate = record.applied_entry(caller, id).is_some();
+                is_duplicate || is_owner_view(&record.terms, caller, &command.action)
+            }
+            None => command.terms.as_ref().is_some_and(|terms| is_owner_view(terms, caller, &command.action)),
+        }
     }
 
     /// Returns when the user's request was applied, if it was.
     pub fn applied_at(&self, image: ImageId, caller: UserId, id: RequestId) -> Option<UnixMillis> {
         let record = self.records.get(&image)?;
-        let number = *record.applied_requests.get(&(caller, id))?;
-        record.audit.get(number as usize - 1).map(|entry| entry.at)
+        record.applied_entry(caller, id).map(|entry| entry.at)
     }
 
     /// Approximate size of an owner's records, in bytes.
@@ -536,49 +335,55 @@ impl ImageTable {
             self.by_owner.insert((owner, image));
             self.records.insert(image, new_record);
         } else if let Some(record) = self.records.get(&image) {
+            // Subtract the record's old size. Its new size is added after the update.
             *bytes -= record.footprint_bytes();
             self.footprint_bytes -= record.footprint_bytes();
         }
+
         let Some(record) = self.records.get_mut(&image) else { return };
-        let before = record.removable_at();
+        let old_expiry = record.removable_at();
         update(record);
         *bytes += record.footprint_bytes();
         self.footprint_bytes += record.footprint_bytes();
-        let after = record.removable_at();
-        if after != before
-            && let Some(before) = before
+
+        let new_expiry = record.removable_at();
+        if new_expiry != old_expiry
+            && let Some(expiry) = old_expiry
         {
-            self.by_expiry.remove(&(before, image));
+            self.by_expiry.remove(&(expiry, image));
         }
-        if let Some(after) = after {
-            self.by_expiry.insert((after, image));
+        if let Some(expiry) = new_expiry {
+            self.by_expiry.insert((expiry, image));
         }
     }
 
     /// Removes expired records, up to a limit.
     pub fn expire(&mut self, max_timestamp: UnixMillis, leaves_tombstones: bool) {
-        let due = self.by_expiry.iter().take_while(|(date, _)| *date <= max_timestamp).take(MAX_EXPIRIES_PER_ENTRY);
-        for (date, image) in due.copied().collect::<Vec<_>>() {
-            self.by_expiry.remove(&(date, image));
-            if let Some(record) = self.records.remove(&image) {
-                if leaves_tombstones && let Some(wrap_expiry) = record.terms.expires {
-                    self.tombstones.insert(image, wrap_expiry);
-                }
-                let owner = record.terms.owner;
-                self.footprint_bytes -= record.footprint_bytes();
-                self.by_owner.remove(&(owner, image));
-                if let Some(bytes) = self.bytes.get_mut(&owner) {
-                    *bytes -= record.footprint_bytes();
-                    if *bytes == 0 {
-                        self.bytes.remove(&owner);
-                    }
+        for _ in 0..MAX_EXPIRIES_PER_ENTRY {
+            let Some(&(expiry, image)) = self.by_expiry.get_min() else { break };
+            if expiry > max_timestamp {
+                break;
+            }
+            self.by_expiry.remove(&(expiry, image));
+            let Some(record) = self.records.remove(&image) else { continue };
+            if leaves_tombstones && let Some(wrap_expiry) = record.terms.expires {
+                self.tombstones.insert(image, wrap_expiry);
+            }
+
+            let owner = record.terms.owner;
+            self.footprint_bytes -= record.footprint_bytes();
+            self.by_owner.remove(&(owner, image));
+            if let Some(bytes) = self.bytes.get_mut(&owner) {
+                *bytes -= record.footprint_bytes();
+                if *bytes == 0 {
+                    self.bytes.remove(&owner);
                 }
             }
         }
     }
 
     pub fn has_expired_records(&self, now: UnixMillis) -> bool {
-        self.by_expiry.get_min().is_some_and(|(date, _)| *date <= now)
+        self.by_expiry.get_min().is_some_and(|(expiry, _)| *expiry <= now)
     }
 
     /// Whether the owner has revoked the user's right to the image.
@@ -613,16 +418,20 @@ impl ImageTable {
     /// Lists an owner's images in ID order, starting after `after`.
     pub fn owned_by(&self, owner: UserId, after: Option<ImageId>, limit: usize) -> Vec<(ImageId, ImageRightsRecord)> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
-        let start = after.map_or(Included((owner, ImageId([0; 32]))), |after| Excluded((owner, after)));
+        let start = match after {
+            Some(after) => Excluded((owner, after)),
+            None => Included((owner, ImageId([0; 32]))),
+        };
         let owned_images = self.by_owner.range((start, Unbounded)).take_while(|(user, _)| *user == owner).take(limit);
         owned_images.filter_map(|(_, image)| Some((*image, self.get(*image)?))).collect()
     }
 
     /// Lists an image's audit entries, starting after entry number `after`.
     pub fn audit(&self, image: ImageId, after: u64, limit: usize) -> Vec<ImageAuditEntry> {
-        let entries = self.records.get(&image).map(|record| &record.audit);
-        let Some(entries) = entries else { return Vec::new() };
-        (after as usize..entries.len()).take(limit).filter_map(|index| entries.get(index).cloned()).collect()
+        let Some(record) = self.records.get(&image) else { return Vec::new() };
+        // Entries are numbered from 1, so the one that follows number `after` is at index `after`.
+        let indexes = after as usize..record.audit.len();
+        indexes.take(limit).filter_map(|index| record.audit.get(index).cloned()).collect()
     }
 
     pub fn len(&self) -> usize {
@@ -635,12 +444,258 @@ impl ImageTable {
     }
 }
 
-/// A command's output and the log index at which it was applied.
-pub(super) struct AppliedCommandOutput {
-    pub commit: u64,
-    pub output: ImageRightsOutcome,
-    /// Whether the command, including its request ID, is stored in the image's record.
-    pub is_recorded: bool,
+impl LedgerImageRecord {
+    fn new(image: ImageId, terms: &UnwrappedAccessTerms) -> LedgerImageRecord {
+        LedgerImageRecord {
+            terms: terms.clone(),
+            state: ImageRightsState::new(terms),
+            audit: Vector::new(),
+            applied_requests: OrdMap::new(),
+            returned: OrdMap::new(),
+            audit_hash: genesis_hash(image, terms),
+        }
+    }
+
+    /// Creates an image's first record from its wrap, unless the wrap has expired. The expiry is revealed only to the
+    /// owner and the users listed in the wrap.
+    fn from_wrap(
+        image: ImageId,
+        terms: &UnwrappedAccessTerms,
+        caller: UserId,
+        max_timestamp: UnixMillis,
+        tombstones: &ImageTombstoneTable,
+    ) -> Result<LedgerImageRecord, LedgerError> {
+        if terms.expires.is_some_and(|expires| expires <= max_timestamp || tombstones.covers(image, expires)) {
+            let is_listed = terms.owner == caller || terms.rights.contains_key(&caller);
+            return Err(if is_listed { LedgerError::Expired } else { LedgerError::NoRight });
+        }
+        // Nodes run the same check when sealing, so a wrap that fails it was not created by a node.
+        check_rights(&terms.rights)?;
+        Ok(LedgerImageRecord::new(image, terms))
+    }
+
+    /// When the record can be removed, or `None` if it is permanent.
+    fn removable_at(&self) -> Option<UnixMillis> {
+        let wrap_expiry = self.terms.expires?;
+        let current_expiry = self.state.expires?;
+        Some(wrap_expiry.max(current_expiry))
+    }
+
+    fn footprint_bytes(&self) -> u64 {
+        // A lease's return counts are charged like one user's rights.
+        let rights = (self.state.rights.len() + self.returned.len()) as u64;
+        RECORD_BYTES + RIGHT_BYTES * rights + AUDIT_ENTRY_BYTES * self.audit.len() as u64
+    }
+
+    /// Returns the audit entry of a request that was already applied.
+    fn applied_entry(&self, caller: UserId, id: RequestId) -> Option<&ImageAuditEntry> {
+        let number = *self.applied_requests.get(&(caller, id))?;
+        // Entries are numbered from 1.
+        self.audit.get(number as usize - 1)
+    }
+
+    /// Returns the lease created by the given request, or `None` if there is none or the user has reached the return
+    /// limit.
+    fn returnable_lease(&self, caller: UserId, id: RequestId) -> Option<ReturnableViewLease> {
+        let entry = self.applied_entry(caller, id)?;
+        let ImageRightsAction::Lease { views: leased_views, for_ms: duration_ms } = entry.action else {
+            return None;
+        };
+
+        let callers_leases = (caller, RequestId([0; 16]))..=(caller, RequestId([u8::MAX; 16]));
+        let return_count: u64 = self.returned.range(callers_leases).map(|(_, returned)| returned.times).sum();
+        if return_count >= MAX_RETURNS_PER_USER {
+            return None;
+        }
+
+        let returned = self.returned.get(&(caller, id)).copied().unwrap_or_default();
+        let views = leased_views.checked_sub(returned.views)?;
+        Some(ReturnableViewLease { leased_at: entry.at, duration_ms, views })
+    }
+
+    /// Appends an applied command to the audit chain.
+    fn append_to_audit(&mut self, context: &ImageCommandContext<'_>, right: Option<ViewBalance>) {
+        let number = self.audit.len() as u64 + 1;
+        let ImageCommandContext { commit, caller, id, command, entry_timestamp, .. } = *context;
+        let mut entry = ImageAuditEntry {
+            number,
+            commit,
+            at: entry_timestamp,
+            by: caller,
+            node: command.node,
+            id,
+            action: command.action,
+            right,
+            link: self.audit_hash,
+        };
+        entry.link = entry.compute_hash(self.audit_hash);
+        self.audit_hash = entry.link;
+        self.audit.push_back(entry);
+        self.applied_requests.insert((caller, id), number);
+    }
+
+    fn to_image_record(&self) -> ImageRightsRecord {
+        ImageRightsRecord {
+            terms: self.terms.clone(),
+            expires: self.state.expires,
+            rights: self.state.rights.clone(),
+            leases_returnable: self.state.leases_returnable,
+            entries: self.audit.len() as u64,
+            link: self.audit_hash,
+        }
+    }
+}
+
+impl ImageRightsState {
+    fn new(terms: &UnwrappedAccessTerms) -> ImageRightsState {
+        let rights = terms.rights.iter().map(|(user, views)| (*user, ViewBalance::with_views(*views))).collect();
+        let UnwrappedAccessTerms { expires, leases_returnable, .. } = *terms;
+        ImageRightsState { expires, rights, leases_returnable }
+    }
+
+    /// Performs the action if the rights permit it. `lease` is the lease that an [`ImageRightsAction::Return`] refers
+    /// to. Returns the affected user's new balance, or `None` if the action applies to the whole image.
+    fn perform(
+        &mut self,
+        context: &ImageCommandContext<'_>,
+        owner: UserId,
+        lease: Option<ReturnableViewLease>,
+    ) -> Result<Option<ViewBalance>, LedgerError> {
+        let caller = context.caller;
+        let is_owner = caller == owner;
+        let action = &context.command.action;
+        if !is_owner && !self.rights.contains_key(&caller) {
+            return Err(LedgerError::NoRight);
+        }
+        if !is_owner && action.is_owner_only() {
+            return Err(LedgerError::NotTheOwner);
+        }
+        match *action {
+            ImageRightsAction::View => self.spend(caller, context.max_timestamp, 1, |right| right.spent += 1).map(Some),
+            ImageRightsAction::Lease { views, .. } => {
+                self.spend(caller, context.max_timestamp, views, |right| right.leased += views).map(Some)
+            }
+            ImageRightsAction::Burn => {
+                let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
+                right.burnt += right.left;
+                right.left = 0;
+                Ok(Some(*right))
+            }
+            ImageRightsAction::Return { views, .. } => {
+                self.return_views(caller, context.entry_timestamp, lease, views).map(Some)
+            }
+            ImageRightsAction::Grant { user, views } => {
+                let left = self.rights.get(&user).map_or(0, |right| right.left);
+                let new_left = left.checked_add(views).ok_or(LedgerError::TooManyViews)?;
+                self.set_left(user, new_left, context.version).map(Some)
+            }
+            ImageRightsAction::SetQuota { user, left } => self.set_left(user, left, context.version).map(Some),
+            ImageRightsAction::Revoke { user } => {
+                let right = self.rights.get_mut(&user).ok_or(LedgerError::NotNamed)?;
+                right.revoked += right.left;
+                right.left = 0;
+                right.is_revoked = true;
+                Ok(Some(*right))
+            }
+            ImageRightsAction::Expire { at } => {
+                self.expires = at;
+                Ok(None)
+            }
+            ImageRightsAction::AllowReturns { allowed } => {
+                self.leases_returnable = allowed;
+                Ok(None)
+            }
+        }
+    }
+
+    /// Deducts `views` from the remaining views. `record_usage` records them as spent or leased.
+    fn spend(
+        &mut self,
+        caller: UserId,
+        max_timestamp: UnixMillis,
+        views: u64,
+        record_usage: impl FnOnce(&mut ViewBalance),
+    ) -> Result<ViewBalance, LedgerError> {
+        let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
+        if self.expires.is_some_and(|expires| expires <= max_timestamp) {
+            return Err(LedgerError::Expired);
+        }
+        if right.left == 0 {
+            return Err(if right.is_revoked { LedgerError::RightRevoked } else { LedgerError::NoneLeft });
+        }
+        if views == 0 || views > right.left {
+            return Err(LedgerError::NotSoMany { left: right.left });
+        }
+        right.left -= views;
+        record_usage(right);
+        Ok(*right)
+    }
+
+    fn return_views(
+        &mut self,
+        caller: UserId,
+        entry_timestamp: UnixMillis,
+        lease: Option<ReturnableViewLease>,
+        views: u64,
+    ) -> Result<ViewBalance, LedgerError> {
+        let lease = lease.ok_or(LedgerError::NotReturnable)?;
+        let has_ended = lease_end(lease.leased_at, lease.duration_ms, self.expires) <= entry_timestamp;
+        if !self.leases_returnable || has_ended {
+            return Err(LedgerError::NotReturnable);
+        }
+        if views == 0 || views > lease.views {
+            return Err(LedgerError::NotSoMany { left: lease.views });
+        }
+        let right = self.rights.get_mut(&caller).ok_or(LedgerError::NoRight)?;
+        right.leased = right.leased.checked_sub(views).ok_or(LedgerError::NotReturnable)?;
+        // A revoked right stays revoked: views returned to it count as revoked.
+        if right.is_revoked {
+            right.revoked += views;
+        } else {
+            right.left += views;
+        }
+        Ok(*right)
+    }
+
+    /// Sets the number of remaining views. An increase counts as granted, a decrease as revoked.
+    fn set_left(&mut self, user: UserId, left: u64, version: ClusterVersion) -> Result<ViewBalance, LedgerError> {
+        let existing = self.rights.get(&user).copied();
+        if existing.is_none() && self.rights.len() >= MAX_RIGHTS {
+            return Err(LedgerError::TooManyRights);
+        }
+        let previous = existing.unwrap_or_default();
+        let right = with_views_left(previous, left);
+        let is_too_many = if version >= ClusterVersion::REMAINING_VIEWS_LIMIT {
+            left > MAX_VIEWS
+        } else {
+            // Earlier versions limit the total ever granted. A total that is already over the limit must not grow.
+            right.granted > MAX_VIEWS && right.granted > previous.granted
+        };
+        if is_too_many {
+            return Err(LedgerError::TooManyViews);
+        }
+        self.rights.insert(user, right);
+        Ok(right)
+    }
+}
+
+/// Returns the balance with `left` remaining views. An increase also lifts a revocation.
+fn with_views_left(right: ViewBalance, left: u64) -> ViewBalance {
+    let increase = left.saturating_sub(right.left);
+    let decrease = right.left.saturating_sub(left);
+    ViewBalance {
+        granted: right.granted.saturating_add(increase),
+        revoked: right.revoked + decrease,
+        left,
+        is_revoked: right.is_revoked && increase == 0,
+        ..right
+    }
+}
+
+/// Returns when a lease ends: after `duration_ms`, or when the image expires if that is earlier.
+fn lease_end(leased_at: UnixMillis, duration_ms: u64, expires: Option<UnixMillis>) -> UnixMillis {
+    let end = UnixMillis(leased_at.0.saturating_add(duration_ms));
+    expires.map_or(end, |expires| expires.min(end))
 }
 
 /// Builds the output of an action applied at `applied_at`.

@@ -1,5 +1,8 @@
 //! The inbox table: view requests, image offers and user presence.
 //!
+//! An *item*, which the protocol calls a letter, goes from one user to another. It either requests views of an image or
+//! offers an image. A user's *presence* lists the addresses at which they can currently be reached.
+//!
 //! Items are numbered in log order and all have the same TTL regardless of state.
 //! Resending an open item does not create a second one, so recipients are not flooded with identical requests. If the
 //! resent item requests a different number of views, it replaces the original under a new number. The request that a
@@ -8,6 +11,7 @@
 //! Items count toward their sender's ledger quota.
 
 use image_cloud_base::id::{ImageId, RequestId, UserId};
+use image_cloud_base::protocol::blobs::OfferBlob;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::inbox::{
     INBOX_ITEM_TTL_MS, InboxAction, InboxItemKind, InboxItemState, InboxLedgerCommand, InboxOutcome, MAX_OPEN_OFFERS,
@@ -81,13 +85,12 @@ struct InboxTableSnapshot {
 }
 
 impl From<InboxTableSnapshot> for InboxTable {
-    fn from(
-        InboxTableSnapshot { last_number: last, items: letters, presence: present }: InboxTableSnapshot,
-    ) -> InboxTable {
-        let leaving = present.iter().map(|(user, record)| (record.until, *user)).collect();
-        let mut table =
-            InboxTable { last_number: last, presence: present, presence_by_expiry: leaving, ..InboxTable::default() };
-        letters.into_iter().for_each(|(number, record)| table.insert(number, record));
+    fn from(InboxTableSnapshot { last_number, items, presence }: InboxTableSnapshot) -> InboxTable {
+        let presence_by_expiry = presence.iter().map(|(user, record)| (record.until, *user)).collect();
+        let mut table = InboxTable { last_number, presence, presence_by_expiry, ..InboxTable::default() };
+        for (number, record) in items {
+            table.insert(number, record);
+        }
         table
     }
 }
@@ -111,6 +114,17 @@ pub struct InboxRecord {
 }
 
 impl InboxRecord {
+    fn new(context: &InboxCommandContext<'_>, item: &NewInboxItem) -> InboxRecord {
+        InboxRecord {
+            from: context.caller,
+            letter: item.clone(),
+            at: context.max_timestamp,
+            state: InboxItemState::Open,
+            id: context.id,
+            resolved_by: None,
+        }
+    }
+
     /// When the item expires.
     pub fn expires_at(&self) -> UnixMillis {
         UnixMillis(self.at.0.saturating_add(INBOX_ITEM_TTL_MS))
@@ -156,124 +170,164 @@ impl InboxTable {
         images: &mut ImageTable,
         can_hold_rights: impl Fn(UserId) -> bool,
     ) -> Result<InboxOutcome, LedgerError> {
-        let caller = context.caller;
         let number = match &context.command.action {
-            InboxAction::Write(item) => self.create_item(context, item, images, can_hold_rights)?,
+            InboxAction::Write(item) => self.create_item(context, item, images, &can_hold_rights)?,
             InboxAction::OfferKept { letter: item, kept: blob, most_bytes: max_bytes } => {
-                let is_duplicate = self.ids.contains_key(&(caller, context.id));
-                let bytes =
-                    context.link_blob_bytes.saturating_add(self.blobs.blobs().owner_bytes_with(caller, blob.file));
-                if !is_duplicate && bytes > *max_bytes {
-                    return Err(LedgerError::TooMuchKept { most_bytes: *max_bytes });
-                }
-                let number = self.create_item(context, item, images, can_hold_rights)?;
+                self.check_storage_quota(context, blob, *max_bytes)?;
+                let number = self.create_item(context, item, images, &can_hold_rights)?;
+                // A retry may find its offer already closed, and must not attach the blob again.
                 if self.items.get(&number).is_some_and(|record| is_fetchable(record.state)) {
-                    self.blobs.insert(number, caller, blob.clone());
+                    self.blobs.insert(number, context.caller, blob.clone());
                 }
                 number
             }
             InboxAction::Approve { number, views } => {
-                let record = self.get_for_user(caller, *number).filter(|record| record.letter.to == caller);
-                let InboxRecord { from, letter: item, state, resolved_by: answered_by, .. } =
-                    record.ok_or(LedgerError::NoSuchLetter)?;
-                let InboxItemKind::Request { views: requested } = item.matter else {
-                    return Err(LedgerError::NoSuchLetter);
-                };
-                if *answered_by == Some(context.id) {
-                    return Ok(InboxOutcome { letter: Some((*number, *state)) });
-                }
-                if *state != InboxItemState::Open {
-                    return Err(LedgerError::LetterAnswered { state: *state });
-                }
-                let views = views.unwrap_or(requested);
-                let InboxCommandContext { commit, id, command, max_timestamp, entry_timestamp, version, .. } = *context;
-                let command = ImageRightsCommand {
-                    image: item.image,
-                    terms: Some(item.terms.clone()),
-                    node: command.node,
-                    signed: command.signed,
-                    action: ImageRightsAction::Grant { user: *from, views },
-                };
-                images.apply(
-                    &ImageCommandContext {
-                        commit,
-                        caller,
-                        id,
-                        command: &command,
-                        max_timestamp,
-                        entry_timestamp,
-                        version,
-                    },
-                    can_hold_rights,
-                )?;
-                self.set_state(*number, InboxItemState::Approved { views }, id);
+                self.approve(context, *number, *views, images, &can_hold_rights)?;
                 *number
             }
             InboxAction::Close { number } => {
-                let InboxRecord { from, state, .. } =
-                    self.get_for_user(caller, *number).ok_or(LedgerError::NoSuchLetter)?;
-                let closed_state = if *from == caller { InboxItemState::Withdrawn } else { InboxItemState::Refused };
-                match *state {
-                    InboxItemState::Open | InboxItemState::Fetched => self.set_state(*number, closed_state, context.id),
-                    state if state == closed_state => {}
-                    state => return Err(LedgerError::LetterAnswered { state }),
-                }
+                self.close(context, *number)?;
                 *number
             }
             InboxAction::Fetched { number } => {
-                let record = self
-                    .get_for_user(caller, *number)
-                    .filter(|record| record.letter.to == caller && !record.is_request());
-                match record.ok_or(LedgerError::NoSuchLetter)?.state {
-                    InboxItemState::Open => self.set_state(*number, InboxItemState::Fetched, context.id),
-                    InboxItemState::Fetched => {}
-                    state => return Err(LedgerError::LetterAnswered { state }),
-                }
+                self.mark_fetched(context, *number)?;
                 *number
             }
             InboxAction::Appear(presence) => {
-                if let Some(previous) = self.presence.remove(&caller) {
-                    self.presence_by_expiry.remove(&(previous.until, caller));
-                }
-                if !presence.is_offline() {
-                    let until = UnixMillis(context.entry_timestamp.0.saturating_add(PRESENCE_TTL_MS));
-                    self.presence.insert(caller, UserPresenceRecord { until, presence: presence.clone() });
-                    self.presence_by_expiry.insert((until, caller));
-                }
+                self.set_presence(context.caller, presence, context.entry_timestamp);
                 return Ok(InboxOutcome { letter: None });
             }
         };
-        let state = self.items.get(&number).map(|record| (number, record.state));
-        Ok(InboxOutcome { letter: state })
+        let number_and_state = self.items.get(&number).map(|record| (number, record.state));
+        Ok(InboxOutcome { letter: number_and_state })
     }
 
+    /// Checks that the caller's shared blobs, including this one, fit in `max_bytes`. A duplicate always passes.
+    fn check_storage_quota(
+        &self,
+        context: &InboxCommandContext<'_>,
+        blob: &OfferBlob,
+        max_bytes: u64,
+    ) -> Result<(), LedgerError> {
+        let is_duplicate = self.ids.contains_key(&(context.caller, context.id));
+        let offer_bytes = self.blobs.blobs().owner_bytes_with(context.caller, blob.file);
+        let total_bytes = context.link_blob_bytes.saturating_add(offer_bytes);
+        if !is_duplicate && total_bytes > max_bytes {
+            return Err(LedgerError::TooMuchKept { most_bytes: max_bytes });
+        }
+        Ok(())
+    }
+
+    /// Approves a view request that the caller received. Grants `views`, or by default the requested number.
+    fn approve(
+        &mut self,
+        context: &InboxCommandContext<'_>,
+        number: u64,
+        views: Option<u64>,
+        images: &mut ImageTable,
+        can_hold_rights: &dyn Fn(UserId) -> bool,
+    ) -> Result<(), LedgerError> {
+        let record = self.received_item(context.caller, number)?;
+        let InboxItemKind::Request { views: requested } = record.letter.matter else {
+            return Err(LedgerError::NoSuchLetter);
+        };
+        let is_retry = record.resolved_by == Some(context.id);
+        if is_retry {
+            return Ok(());
+        }
+        if record.state != InboxItemState::Open {
+            return Err(LedgerError::LetterAnswered { state: record.state });
+        }
+
+        let views = views.unwrap_or(requested);
+        let grant = ImageRightsCommand {
+            image: record.letter.image,
+            terms: Some(record.letter.terms.clone()),
+            node: context.command.node,
+            signed: context.command.signed,
+            action: ImageRightsAction::Grant { user: record.from, views },
+        };
+        let grant_context = ImageCommandContext {
+            commit: context.commit,
+            caller: context.caller,
+            id: context.id,
+            command: &grant,
+            max_timestamp: context.max_timestamp,
+            entry_timestamp: context.entry_timestamp,
+            version: context.version,
+        };
+        images.apply(&grant_context, can_hold_rights)?;
+        self.set_state(number, InboxItemState::Approved { views }, context.id);
+        Ok(())
+    }
+
+    /// Withdraws an item that the caller sent, or declines one that the caller received.
+    fn close(&mut self, context: &InboxCommandContext<'_>, number: u64) -> Result<(), LedgerError> {
+        let record = self.get_for_user(context.caller, number).ok_or(LedgerError::NoSuchLetter)?;
+        let is_sender = record.from == context.caller;
+        let closed_state = if is_sender { InboxItemState::Withdrawn } else { InboxItemState::Refused };
+        match record.state {
+            InboxItemState::Open | InboxItemState::Fetched => self.set_state(number, closed_state, context.id),
+            state if state == closed_state => {}
+            state => return Err(LedgerError::LetterAnswered { state }),
+        }
+        Ok(())
+    }
+
+    /// Records that the caller has fetched the image of an offer.
+    fn mark_fetched(&mut self, context: &InboxCommandContext<'_>, number: u64) -> Result<(), LedgerError> {
+        let record = self.received_item(context.caller, number)?;
+        if record.is_request() {
+            return Err(LedgerError::NoSuchLetter);
+        }
+        match record.state {
+            InboxItemState::Open => self.set_state(number, InboxItemState::Fetched, context.id),
+            InboxItemState::Fetched => {}
+            state => return Err(LedgerError::LetterAnswered { state }),
+        }
+        Ok(())
+    }
+
+    fn received_item(&self, recipient: UserId, number: u64) -> Result<&InboxRecord, LedgerError> {
+        match self.items.get(&number) {
+            Some(record) if record.letter.to == recipient => Ok(record),
+            _ => Err(LedgerError::NoSuchLetter),
+        }
+    }
+
+    fn set_presence(&mut self, user: UserId, presence: &UserPresence, entry_timestamp: UnixMillis) {
+        if let Some(previous) = self.presence.remove(&user) {
+            self.presence_by_expiry.remove(&(previous.until, user));
+        }
+        if !presence.is_offline() {
+            let until = UnixMillis(entry_timestamp.0.saturating_add(PRESENCE_TTL_MS));
+            self.presence.insert(user, UserPresenceRecord { until, presence: presence.clone() });
+            self.presence_by_expiry.insert((until, user));
+        }
+    }
+
+    /// Creates an item, unless the request is a retry or an identical item is open. Returns the item's number.
     fn create_item(
         &mut self,
-        InboxCommandContext { caller, id, max_timestamp, .. }: &InboxCommandContext<'_>,
+        context: &InboxCommandContext<'_>,
         item: &NewInboxItem,
         images: &ImageTable,
-        can_hold_rights: impl Fn(UserId) -> bool,
+        can_hold_rights: &dyn Fn(UserId) -> bool,
     ) -> Result<u64, LedgerError> {
-        if let Some(number) = self.ids.get(&(*caller, *id)) {
+        let InboxCommandContext { caller, id, .. } = *context;
+        if let Some(number) = self.ids.get(&(caller, id)) {
             return Ok(*number);
         }
-        let to = item.to;
-        let new_record = InboxRecord {
-            from: *caller,
-            letter: item.clone(),
-            at: *max_timestamp,
-            state: InboxItemState::Open,
-            id: *id,
-            resolved_by: None,
-        };
-        if to == *caller {
+        let new_record = InboxRecord::new(context, item);
+        if item.to == caller {
             return Err(LedgerError::ToOneself);
         }
         // A view request must not reveal whether the owner was expelled.
-        if !new_record.is_request() && !can_hold_rights(to) {
+        if !new_record.is_request() && !can_hold_rights(item.to) {
             return Err(LedgerError::NoSuchUser);
         }
-        let open_items: Vec<(u64, ImageId)> = self.open_between(*caller, to, new_record.is_request()).collect();
+
+        let open_items: Vec<(u64, ImageId)> = self.open_between(caller, item.to, new_record.is_request()).collect();
         let existing = open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
         if let Some(number) = existing
             && self.items.get(&number).is_some_and(|record| record.letter.matter == item.matter)
@@ -281,23 +335,24 @@ impl InboxTable {
             // Store the new request's ID. If the response is lost, the client retries, possibly after the item was
             // closed, and must still get this item.
             if let Some(record) = self.remove(number) {
-                self.insert(number, InboxRecord { id: *id, ..record });
+                self.insert(number, InboxRecord { id, ..record });
             }
             return Ok(number);
         }
-        if existing.is_none()
-            && open_items.len() >= if new_record.is_request() { MAX_OPEN_REQUESTS } else { MAX_OPEN_OFFERS }
-        {
+
+        let max_open = if new_record.is_request() { MAX_OPEN_REQUESTS } else { MAX_OPEN_OFFERS };
+        if existing.is_none() && open_items.len() >= max_open {
             return Err(LedgerError::TooManyLetters);
         }
-        let used_bytes = self.bytes.get(caller).copied().unwrap_or_default() + images.owner_bytes(*caller);
+        let used_bytes = self.sender_bytes(caller) + images.owner_bytes(caller);
         if used_bytes + new_record.footprint_bytes() > MAX_BYTES_PER_OWNER {
             return Err(LedgerError::OwnerIsFull);
         }
+
         if let Some(number) = existing {
-            // Assign a new number. Otherwise the recipient, having seen only the old item, could approve more views
-            // than intended.
-            self.set_state(number, InboxItemState::Withdrawn, *id);
+            // The changed item replaces the old one under a new number. Otherwise the recipient, having seen only the
+            // old item, could approve more views than intended.
+            self.set_state(number, InboxItemState::Withdrawn, id);
         }
         self.last_number += 1;
         self.insert(self.last_number, new_record);
@@ -312,6 +367,11 @@ impl InboxTable {
         records
             .filter(move |(_, record)| record.is_request() == want_requests)
             .map(|(number, record)| (number, record.letter.image))
+    }
+
+    /// Approximate size of the items that the user sent, in bytes.
+    fn sender_bytes(&self, sender: UserId) -> u64 {
+        self.bytes.get(&sender).copied().unwrap_or_default()
     }
 
     /// Sets an item's state and records the request that changed it.
@@ -347,12 +407,12 @@ impl InboxTable {
         self.ids.remove(&(from, record.id));
         self.items_by_expiry.remove(&(record.expires_at(), number));
         self.footprint_bytes -= record.footprint_bytes();
-        let remaining = self.bytes.get(&from).copied().unwrap_or_default().saturating_sub(record.footprint_bytes());
+        let remaining = self.sender_bytes(from).saturating_sub(record.footprint_bytes());
         if remaining == 0 {
-            self.bytes.remove(&from)
+            self.bytes.remove(&from);
         } else {
-            self.bytes.insert(from, remaining)
-        };
+            self.bytes.insert(from, remaining);
+        }
         Some(record)
     }
 
@@ -364,12 +424,12 @@ impl InboxTable {
             self.blobs.remove(number);
         }
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
-            let Some(oldest) = self.presence_by_expiry.get_min().copied().filter(|(until, _)| *until <= max_timestamp)
-            else {
+            let Some(&(until, user)) = self.presence_by_expiry.get_min() else { break };
+            if until > max_timestamp {
                 break;
-            };
-            self.presence_by_expiry.remove(&oldest);
-            self.presence.remove(&oldest.1);
+            }
+            self.presence_by_expiry.remove(&(until, user));
+            self.presence.remove(&user);
         }
     }
 
@@ -410,8 +470,8 @@ impl InboxTable {
     }
 
     /// Attaches the offer blobs, which a snapshot stores separately.
-    pub fn with_offer_blobs(self, kept: OfferBlobTable) -> InboxTable {
-        InboxTable { blobs: kept, ..self }
+    pub fn with_offer_blobs(self, blobs: OfferBlobTable) -> InboxTable {
+        InboxTable { blobs, ..self }
     }
 
     /// Approximate size of the table, in bytes.

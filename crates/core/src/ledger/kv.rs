@@ -1,4 +1,7 @@
 //! The key-value table.
+//!
+//! A write is a list of operations that succeed or fail together. Each key records the revisions that created and last
+//! modified it, so that a write can require it to be unchanged. A key may have a TTL, which is measured in ledger time.
 
 use bytes::Bytes;
 use image_cloud_base::protocol::ledger::{
@@ -43,9 +46,9 @@ struct KvTableSnapshot {
 }
 
 impl From<KvTableSnapshot> for KvTable {
-    fn from(KvTableSnapshot { values, by_expiry: due, size_bytes }: KvTableSnapshot) -> KvTable {
-        let due_bytes = due.iter().map(|(_, key)| key.len() as u64).sum();
-        KvTable { values, by_expiry: due, size_bytes, expiry_index_bytes: due_bytes }
+    fn from(KvTableSnapshot { values, by_expiry, size_bytes }: KvTableSnapshot) -> KvTable {
+        let expiry_index_bytes = by_expiry.iter().map(|(_, key)| key.len() as u64).sum();
+        KvTable { values, by_expiry, size_bytes, expiry_index_bytes }
     }
 }
 
@@ -81,15 +84,15 @@ pub struct KvPage {
 }
 
 impl KvTable {
-    /// Applies the operations atomically. Also returns whether anything changed.
+    /// Applies the operations atomically. The keys that they modify are marked with `revision`.
     pub fn apply(
         &mut self,
         operations: &[KvOperation],
         now: LedgerTime,
         revision: u64,
-    ) -> Result<(Vec<KvOperationResult>, bool), LedgerCommandRejection> {
+    ) -> Result<Vec<KvOperationResult>, LedgerCommandRejection> {
         // Take a cheap clone for rollback. A single operation needs none, because it fails before modifying anything.
-        let checkpoint = (operations.len() > 1).then(|| self.clone());
+        let checkpoint = if operations.len() > 1 { Some(self.clone()) } else { None };
         let mut results = Vec::with_capacity(operations.len());
         for (index, operation) in operations.iter().enumerate() {
             match self.apply_operation(operation, now, revision) {
@@ -102,8 +105,7 @@ impl KvTable {
                 }
             }
         }
-        let changed = results.iter().any(|result| result.is_mutation());
-        Ok((results, changed))
+        Ok(results)
     }
 
     fn apply_operation(
@@ -128,27 +130,23 @@ impl KvTable {
             }
             KvOperation::Require { key, expect } => {
                 let current = self.get_live(key, now);
-                let is_satisfied = match (expect, current) {
-                    (KvPrecondition::Absent, current) => current.is_none(),
-                    (_, None) => false,
-                    (KvPrecondition::Present, Some(_)) => true,
-                    (KvPrecondition::ModRevision(expected), Some(value)) => value.mod_revision == *expected,
-                    (KvPrecondition::Value(expected), Some(value)) => value.value == *expected,
-                };
-                let mod_revision = current.map(|value| value.mod_revision);
-                if is_satisfied {
+                if is_satisfied(expect, current) {
                     Ok(KvOperationResult::AsExpected)
                 } else {
-                    Err(LedgerError::NotAsExpected { mod_revision })
+                    Err(LedgerError::NotAsExpected { mod_revision: current.map(|value| value.mod_revision) })
                 }
             }
             KvOperation::Add { key, by, floor } => {
                 let current = self.get_live(key, now);
                 let expires = current.and_then(|value| value.expires);
-                let value =
-                    current.map_or(Some(0), |value| parse_integer(&value.value)).ok_or(LedgerError::NotANumber)?;
+                let value = match current {
+                    Some(current) => parse_integer(&current.value).ok_or(LedgerError::NotANumber)?,
+                    None => 0,
+                };
                 let sum = value.checked_add(*by).ok_or(LedgerError::Overflow)?;
-                if let Some(floor) = floor.filter(|floor| sum < *floor) {
+                if let Some(floor) = *floor
+                    && sum < floor
+                {
                     return Err(LedgerError::BelowFloor { value, floor });
                 }
                 self.put(key, Bytes::from(sum.to_string()), expires, now, revision);
@@ -158,10 +156,9 @@ impl KvTable {
     }
 
     fn put(&mut self, key: &Bytes, value: Bytes, expires: Option<LedgerTime>, now: LedgerTime, revision: u64) {
-        let (create_revision, version) = match self.get_live(key, now) {
-            Some(old) => (old.create_revision, old.version + 1),
-            None => (revision, 1),
-        };
+        let current = self.get_live(key, now);
+        let create_revision = current.map_or(revision, |current| current.create_revision);
+        let version = current.map_or(1, |current| current.version + 1);
         self.size_bytes += (key.len() + value.len()) as u64;
         let value = VersionedValue { value, create_revision, mod_revision: revision, version, expires };
         let old = self.values.insert(key.clone(), value);
@@ -195,7 +192,9 @@ impl KvTable {
     pub fn expire(&mut self, now: LedgerTime) -> Vec<Bytes> {
         let expired = self.by_expiry.iter().take_while(|(expires, _)| *expires <= now).take(MAX_KEY_EXPIRIES_PER_ENTRY);
         let expired: Vec<Bytes> = expired.map(|(_, key)| key.clone()).collect();
-        expired.iter().for_each(|key| self.remove(key));
+        for key in &expired {
+            self.remove(key);
+        }
         expired
     }
 
@@ -210,17 +209,23 @@ impl KvTable {
 
     pub fn list(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize, now: LedgerTime) -> KvPage {
         use std::ops::Bound::{Excluded, Included, Unbounded};
-        let start = match after.filter(|after| *after >= prefix) {
-            Some(after) => Excluded(Bytes::copy_from_slice(after)),
-            None => Included(Bytes::copy_from_slice(prefix)),
+        let start = match after {
+            Some(after) if after >= prefix => Excluded(Bytes::copy_from_slice(after)),
+            _ => Included(Bytes::copy_from_slice(prefix)),
         };
         let mut page = KvPage::default();
         let mut bytes = 0;
         let range = self.values.range::<_, Bytes>((start, Unbounded));
-        for (key, value) in range.take_while(|(key, _)| key.starts_with(prefix)).filter(|(_, value)| value.is_live(now))
-        {
+        for (key, value) in range {
+            if !key.starts_with(prefix) {
+                break;
+            }
+            if !value.is_live(now) {
+                continue;
+            }
             let size = key.len() + value.value.len();
-            if page.items.len() == limit || (bytes + size > MAX_PAGE_BYTES && !page.items.is_empty()) {
+            let fits = page.items.is_empty() || bytes + size <= MAX_PAGE_BYTES;
+            if page.items.len() == limit || !fits {
                 page.more = true;
                 break;
             }
@@ -249,6 +254,16 @@ impl KvTable {
     /// Whether any key has a TTL.
     pub fn has_expiring_keys(&self) -> bool {
         !self.by_expiry.is_empty()
+    }
+}
+
+/// Whether the precondition holds for a key with this value. `current` is `None` if the key is absent or expired.
+fn is_satisfied(precondition: &KvPrecondition, current: Option<&VersionedValue>) -> bool {
+    match precondition {
+        KvPrecondition::Absent => current.is_none(),
+        KvPrecondition::Present => current.is_some(),
+        KvPrecondition::ModRevision(expected) => current.is_some_and(|current| current.mod_revision == *expected),
+        KvPrecondition::Value(expected) => current.is_some_and(|current| current.value == *expected),
     }
 }
 

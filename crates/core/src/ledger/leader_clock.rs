@@ -52,17 +52,26 @@ impl LeaderClock {
         wall_time: LedgerTime,
         ledger_time: LedgerTime,
     ) -> LedgerTime {
-        let start = if ledger_time == LedgerTime::default() { wall_time } else { ledger_time };
-        let first = LeaderClockReading { term, read_at: now, micros: to_micros(start) };
-        let last = self.last.filter(|last| last.term == term).unwrap_or(first);
+        let last = match self.last {
+            Some(last) if last.term == term => last,
+            // This is the first reading of the term.
+            _ => {
+                let is_ledger_empty = ledger_time == LedgerTime::default();
+                let start = if is_ledger_empty { wall_time } else { ledger_time };
+                LeaderClockReading { term, read_at: now, micros: to_micros(start) }
+            }
+        };
+
+        // Advance by the elapsed time, and move toward the wall clock by at most 1% of it.
         let elapsed = now.since(last.read_at).as_micros() as u64;
-        let (expected, drift) = (last.micros.saturating_add(elapsed), elapsed / MAX_DRIFT_DIVISOR);
-        let corrected = to_micros(wall_time).clamp(expected - drift, expected.saturating_add(drift));
+        let expected = last.micros.saturating_add(elapsed);
+        let max_drift = elapsed / MAX_DRIFT_DIVISOR;
+        let corrected = to_micros(wall_time).clamp(expected - max_drift, expected.saturating_add(max_drift));
+
         // A new leader may still be applying its predecessor's entries, whose timestamps can be later than its own.
-        let reading =
-            LeaderClockReading { term, read_at: last.read_at.max(now), micros: corrected.max(to_micros(ledger_time)) };
-        self.last = Some(reading);
-        LedgerTime(reading.micros / 1000)
+        let micros = corrected.max(to_micros(ledger_time));
+        self.last = Some(LeaderClockReading { term, read_at: last.read_at.max(now), micros });
+        LedgerTime(micros / 1000)
     }
 }
 

@@ -79,44 +79,68 @@ impl MajorityClock {
     ) -> Option<UnixMillis> {
         self.readings.retain(|_, reading| now.since(reading.received_at) < READING_TTL);
         let floor = self.last_returned.max(last_applied_timestamp);
-        let expected = self
-            .last_quorum_reading
-            .map_or(floor, |last_quorum_reading| last_quorum_reading.extrapolate(now).max(floor));
-        let mut clocks: Vec<UnixMillis> =
-            voters.iter().filter_map(|voter| Some(self.readings.get(voter)?.extrapolate(now))).collect();
-        clocks.sort_unstable_by(|a, b| b.cmp(a));
+        let expected = match self.last_quorum_reading {
+            Some(reading) => reading.extrapolate(now).max(floor),
+            None => floor,
+        };
+
+        let mut clocks = self.voter_clocks_latest_first(now, voters);
         let quorum = majority(voters.len());
         if clocks.len() < quorum {
-            self.last_quorum_reading?;
+            let has_had_quorum = self.last_quorum_reading.is_some();
+            if !has_had_quorum {
+                return None;
+            }
             self.last_returned = expected;
             return Some(expected);
         }
+
+        // Clocks that are far behind are excluded as faulty, unless they are the majority.
         let lagging = clocks.iter().filter(|wall_time| is_far_behind(**wall_time, expected)).count();
         if lagging < quorum {
             clocks.truncate(clocks.len() - lagging);
         }
-        let quorum_time = clocks[quorum.min(clocks.len()) - 1];
-        let time = if is_far_behind(quorum_time, floor) { quorum_time } else { quorum_time.max(floor) };
-        (self.last_quorum_reading, self.last_returned) =
-            (Some(PeerClockReading { wall_time: time, received_at: now }), time);
+
+        // Take the latest time that a majority has reached, or the earliest clock if fewer than a majority remain.
+        let counted_clocks = quorum.min(clocks.len());
+        let quorum_time = clocks[counted_clocks - 1];
+        let must_move_back = is_far_behind(quorum_time, floor);
+        let time = if must_move_back { quorum_time } else { quorum_time.max(floor) };
+
+        self.last_quorum_reading = Some(PeerClockReading { wall_time: time, received_at: now });
+        self.last_returned = time;
         Some(time)
+    }
+
+    /// Returns the current wall-clock time of each voter for which there is a reading.
+    fn voter_clocks_latest_first(&self, now: MonotonicTime, voters: &BTreeSet<MemberId>) -> Vec<UnixMillis> {
+        let readings = voters.iter().filter_map(|voter| self.readings.get(voter));
+        let mut clocks: Vec<UnixMillis> = readings.map(|reading| reading.extrapolate(now)).collect();
+        clocks.sort_unstable_by(|a, b| b.cmp(a));
+        clocks
     }
 
     /// Returns the members whose clocks have been skewed relative to `time` for a second. Must be called regularly. For
     /// hysteresis, a skewed clock clears only at half the threshold, so that a borderline clock is not reported
     /// repeatedly.
     pub fn skewed_clocks(&mut self, now: MonotonicTime, time: UnixMillis) -> Vec<ClockSkew> {
-        let ahead_ms =
-            |reading: &PeerClockReading| reading.extrapolate(now).0.checked_signed_diff(time.0).unwrap_or(i64::MAX);
-        let threshold =
-            |member: &MemberId| if self.skewed_since.contains_key(member) { MAX_SKEW_MS / 2 } else { MAX_SKEW_MS };
-        let offsets = self.readings.iter().map(|(member, reading)| (*member, ahead_ms(reading)));
-        let skewed: Vec<_> = offsets.filter(|(member, ahead_ms)| ahead_ms.unsigned_abs() > threshold(member)).collect();
-        let since = |member| self.skewed_since.get(&member).copied().unwrap_or(now);
-        self.skewed_since = skewed.iter().map(|(member, _)| (*member, since(*member))).collect();
-        let reported =
-            skewed.into_iter().filter(|(member, _)| now.since(self.skewed_since[member]) >= SKEW_REPORT_DELAY);
-        reported.map(|(member, ahead_ms)| ClockSkew { node: member.node, ahead_ms }).collect()
+        let previously_skewed = std::mem::take(&mut self.skewed_since);
+        let mut reported = Vec::new();
+        for (member, reading) in &self.readings {
+            let member_time = reading.extrapolate(now);
+            let ahead_ms = member_time.0.checked_signed_diff(time.0).unwrap_or(i64::MAX);
+            let threshold_ms = if previously_skewed.contains_key(member) { MAX_SKEW_MS / 2 } else { MAX_SKEW_MS };
+            if ahead_ms.unsigned_abs() <= threshold_ms {
+                continue;
+            }
+
+            let skewed_since = previously_skewed.get(member).copied().unwrap_or(now);
+            self.skewed_since.insert(*member, skewed_since);
+            if now.since(skewed_since) >= SKEW_REPORT_DELAY {
+                reported.push(ClockSkew { node: member.node, ahead_ms });
+            }
+        }
+        reported
     }
 }
 

@@ -4,6 +4,9 @@
 //! The ledger is deterministic: it has no clock (the leader timestamps the entries), no randomness and only ordered
 //! maps. Nodes that apply the same entries hold byte-identical state.
 //!
+//! Each entry carries two times. *Ledger time* (`leader_clock.rs`) measures durations, such as a key's TTL. The
+//! *timestamp* is the cluster's wall-clock time (`majority_clock.rs`), which signatures and expiry dates refer to.
+//!
 //! Users, images, inbox items and keys have separate tables and commands, so key-value commands cannot modify users or
 //! images.
 
@@ -35,6 +38,11 @@ mod uploads;
 mod users;
 mod withdrawn_blobs;
 
+use image_cloud_base::id::{RequestId, UserId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::ledger::{KvChange, LedgerTime};
+use image_cloud_base::protocol::rights::ImageRightsCommand;
+use image_cloud_base::protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 pub use self::blobs::OfferBlobTable;
@@ -46,17 +54,13 @@ pub use self::majority_clock::MajorityClock;
 pub use self::share_links::{ShareLinkRecord, ShareLinkTable};
 pub use self::tombstones::ImageTombstoneTable;
 pub use self::uploads::UploadTable;
+pub use self::users::UserKeyResetTable;
 pub use self::withdrawn_blobs::WithdrawnBlobTable;
 
 use self::dedup::DedupTable;
-use self::image_rights::ImageTable;
+use self::image_rights::{ImageCommandContext, ImageTable};
 use self::kv::KvTable;
 use self::majority_clock::is_far_behind;
-pub use self::users::UserKeyResetTable;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::{KvChange, LedgerTime};
-use image_cloud_base::protocol::user::UnixMillis;
-
 use self::users::UserTable;
 
 /// Number of revisions that [`Ledger::skip_lost_revisions`] skips if the clock is wrong. Exceeds what the fastest
@@ -83,6 +87,7 @@ pub struct Ledger {
     entry_timestamp: UnixMillis,
     #[serde(rename = "table")]
     kv: KvTable,
+    /// Cached results of key-value writes, which are returned to retries.
     #[serde(rename = "answers")]
     dedup: DedupTable,
     /// Cached results of the commands other than key-value writes. `apply.rs` says which.
@@ -139,17 +144,39 @@ impl Ledger {
         self.share_links.expire(self.latest_timestamp);
         self.withdrawals.expire(timestamp);
         let expired = self.kv.expire(self.time);
-        self.revision += u64::from(!expired.is_empty());
+        if !expired.is_empty() {
+            self.revision += 1;
+        }
         self.dedup.expire(self.time, DEDUP_TTL_MS);
         self.command_results.expire(self.time, dedup::command_ttl_ms(self.version));
         expired.into_iter().map(|key| KvChange::Gone { key, revision: self.revision }).collect()
+    }
+
+    /// Combines an image command with the current entry's timestamps and the cluster version.
+    fn image_context<'a>(
+        &self,
+        commit: u64,
+        caller: UserId,
+        id: RequestId,
+        command: &'a ImageRightsCommand,
+    ) -> ImageCommandContext<'a> {
+        ImageCommandContext {
+            commit,
+            caller,
+            id,
+            command,
+            max_timestamp: self.latest_timestamp,
+            entry_timestamp: self.entry_timestamp,
+            version: self.version,
+        }
     }
 
     fn has_tombstones(&self) -> bool {
         self.version >= ClusterVersion::IMAGE_TOMBSTONES
     }
 
-    /// Whether an entry with this timestamp moves expiry back. Without tombstones, that would restore spent views.
+    /// Whether an entry with this timestamp moves `latest_timestamp` back. That makes expired images valid again, so it
+    /// requires tombstones, which keep their spent views from being restored.
     fn is_clock_correction(&self, timestamp: UnixMillis) -> bool {
         self.has_tombstones() && is_far_behind(timestamp, self.latest_timestamp)
     }

@@ -1,4 +1,6 @@
 //! Reads of keys, users, images and share links.
+//!
+//! An image's *wrap* is the part of its encrypted file that holds its initial rights. See `image_rights.rs`.
 
 use std::collections::BTreeSet;
 
@@ -30,9 +32,12 @@ impl Ledger {
         let Ok(results) = result.kv() else { return Vec::new() };
         let mutations = write.operations().iter().zip(results).filter(|(_, result)| result.is_mutation());
         let keys: BTreeSet<&Bytes> = mutations.map(|(operation, _)| operation.key()).collect();
-        let deleted = |key: &Bytes| KvChange::Gone { key: key.clone(), revision: self.revision };
-        let change = |key: &Bytes| self.get(key).map_or_else(|| deleted(key), KvChange::Written);
-        keys.into_iter().map(change).collect()
+        keys.into_iter()
+            .map(|key| match self.get(key) {
+                Some(entry) => KvChange::Written(entry),
+                None => KvChange::Gone { key: key.clone(), revision: self.revision },
+            })
+            .collect()
     }
 
     pub fn user(&self, id: UserId) -> Option<User> {
@@ -113,6 +118,7 @@ impl Ledger {
     /// Returns the share link with this ID if it has not expired and its owner is still allowed to share.
     pub fn active_link(&self, id: UserId) -> Option<&ShareLinkRecord> {
         let link = self.share_links.get(id)?;
-        (link.until > self.latest_timestamp && self.users.can_hold_rights(link.owner)).then_some(link)
+        let is_active = link.until > self.latest_timestamp && self.users.can_hold_rights(link.owner);
+        is_active.then_some(link)
     }
 }

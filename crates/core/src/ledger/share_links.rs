@@ -55,7 +55,9 @@ struct ShareLinkTableSnapshot {
 impl From<ShareLinkTableSnapshot> for ShareLinkTable {
     fn from(ShareLinkTableSnapshot { links }: ShareLinkTableSnapshot) -> ShareLinkTable {
         let mut table = ShareLinkTable::default();
-        links.into_iter().for_each(|(id, link)| table.insert(id, link));
+        for (id, link) in links {
+            table.insert(id, link);
+        }
         table
     }
 }
@@ -67,7 +69,9 @@ pub struct ShareLinkRecord {
     /// The link's number, from the same sequence as inbox items.
     pub number: u64,
     pub owner: UserId,
+    /// When the link was created.
     pub at: UnixMillis,
+    /// When the link expires.
     pub until: UnixMillis,
     /// The blob that holds the encrypted image list.
     pub list: BlobRef,
@@ -126,7 +130,9 @@ impl ShareLinkTable {
     pub(super) fn insert(&mut self, id: UserId, link: ShareLinkRecord) {
         self.by_owner.insert((link.owner, link.number), id);
         self.by_expiry.insert((link.until, id));
-        link.blobs().for_each(|blob| self.blobs.add(link.owner, blob));
+        for blob in link.blobs() {
+            self.blobs.add(link.owner, blob);
+        }
         self.footprint_bytes += link.footprint_bytes();
         self.links.insert(id, link);
     }
@@ -135,16 +141,19 @@ impl ShareLinkTable {
         let Some(link) = self.links.remove(&id) else { return };
         self.by_owner.remove(&(link.owner, link.number));
         self.by_expiry.remove(&(link.until, id));
-        link.blobs().for_each(|blob| self.blobs.remove(link.owner, blob));
+        for blob in link.blobs() {
+            self.blobs.remove(link.owner, blob);
+        }
         self.footprint_bytes -= link.footprint_bytes();
     }
 
     /// Removes expired links, up to a limit.
     pub(super) fn expire(&mut self, max_timestamp: UnixMillis) {
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
-            let Some((_, id)) = self.by_expiry.get_min().copied().filter(|(until, _)| *until <= max_timestamp) else {
+            let Some(&(expires_at, id)) = self.by_expiry.get_min() else { break };
+            if expires_at > max_timestamp {
                 break;
-            };
+            }
             self.remove(id);
         }
     }

@@ -44,8 +44,8 @@ impl From<SnapshotKvKey> for Bytes {
 }
 
 impl From<KvExpiryIndexEntry> for (LedgerTime, Bytes) {
-    fn from(due: KvExpiryIndexEntry) -> (LedgerTime, Bytes) {
-        (due.0, due.1)
+    fn from(KvExpiryIndexEntry(expires, key): KvExpiryIndexEntry) -> (LedgerTime, Bytes) {
+        (expires, key)
     }
 }
 

@@ -1,5 +1,8 @@
 //! Tombstones of removed image records, from cluster version 9.
 //!
+//! An image's *wrap* is the part of its encrypted file that holds its initial rights and its expiry. The ledger creates
+//! the image's *record* from the wrap, and counts the spent views there.
+//!
 //! A record is removed once its wrap has expired. If the cluster time then moves back, the wrap is valid again, and a
 //! new record would restore the spent views. A tombstone prevents that for one image, so new images are unaffected.
 //!
@@ -19,7 +22,7 @@ const MAX_TOMBSTONES: usize = 100_000;
 /// The wraps that must never create a record again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageTombstoneTable {
-    /// The latest wrap expiry that a removed record without a tombstone may have had.
+    /// Wraps that expire at or before this time are rejected, because their tombstones may be missing.
     floor: UnixMillis,
     /// The wrap expiry and ID of each removed record.
     #[serde(deserialize_with = "snapshot_serde::set::<(UnixMillis, ImageId), _, _>")]
@@ -37,10 +40,14 @@ impl ImageTombstoneTable {
 
     pub(super) fn insert(&mut self, image: ImageId, wrap_expiry: UnixMillis) {
         self.removed.insert((wrap_expiry, image));
-        if self.removed.len() > MAX_TOMBSTONES
-            && let Some((evicted, _)) = self.removed.remove_min()
-        {
-            self.floor = self.floor.max(evicted);
+        if self.removed.len() > MAX_TOMBSTONES {
+            self.evict_earliest();
+        }
+    }
+
+    fn evict_earliest(&mut self) {
+        if let Some((wrap_expiry, _)) = self.removed.remove_min() {
+            self.floor = self.floor.max(wrap_expiry);
         }
     }
 

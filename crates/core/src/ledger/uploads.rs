@@ -9,9 +9,10 @@
 //! | uploads of the last 8 days, unless withdrawn | 2 × the quota | Unshared uploads are discarded. |
 //! | the same, plus uploads awaiting deletion | 3 × the quota | The upload is rejected for up to 5 minutes. |
 //!
-//! The second quota lets a new share follow an interrupted one. If discarding abandoned uploads makes enough room, the
-//! upload proceeds. Otherwise the share in progress is probably too large: the upload is rejected and all unshared
-//! uploads are discarded, and the third quota lets the next share start while the nodes delete them.
+//! The limit of 2 × the quota lets a full-size share follow an interrupted one. At that limit, abandoned uploads are
+//! discarded, and the upload proceeds if that frees enough space. Otherwise the share in progress is probably too
+//! large, so the upload is rejected and all unshared uploads are discarded. The limit of 3 × the quota lets the next
+//! share start while the nodes are still deleting them.
 //!
 //! All durations are in ledger time, so a clock jump does not affect them.
 
@@ -59,7 +60,9 @@ struct UploadTableSnapshot {
 impl From<UploadTableSnapshot> for UploadTable {
     fn from(UploadTableSnapshot { uploads }: UploadTableSnapshot) -> UploadTable {
         let mut table = UploadTable::default();
-        uploads.into_iter().for_each(|((owner, blob), record)| table.insert(owner, blob, record));
+        for ((owner, blob), record) in uploads {
+            table.insert(owner, blob, record);
+        }
         table
     }
 }
@@ -107,29 +110,39 @@ impl UploadTable {
         quota: u64,
         is_shared: impl Fn(BlobRef) -> bool,
     ) -> UploadDecision {
+        let max_reserved = quota.saturating_mul(2);
+        let max_total = quota.saturating_mul(3);
+
+        // A retry replaces the blob's earlier record, so that it is not charged twice.
         let previous = self.remove(owner, blob);
         let charge = blob.bytes.max(quota / MIN_CHARGE_DIVISOR);
-        let reserved = |table: &UploadTable| table.charge(owner, UploadState::Reserved).saturating_add(charge);
-        let total = reserved(self).saturating_add(self.charge(owner, UploadState::Discarded));
-        if previous.is_none() && total > quota.saturating_mul(3) {
+        let reserved = self.reserved_with(owner, charge);
+        let total = reserved.saturating_add(self.charge(owner, UploadState::Discarded));
+        if previous.is_none() && total > max_total {
             return UploadDecision { result: Err(LedgerError::UploadsAwaitDeletion), discarded: Vec::new() };
         }
-        let fits = |table: &UploadTable| reserved(table) <= quota.saturating_mul(2);
-        let unshared = if fits(self) { Vec::new() } else { self.unshared_oldest_first(owner, is_shared) };
+
+        // If space is short, discard abandoned uploads until one quota's worth is left. That spares the share in
+        // progress, which fits in one quota and consists of the newest uploads.
+        let candidates =
+            if reserved > max_reserved { self.unshared_oldest_first(owner, is_shared) } else { Vec::new() };
         let mut discarded = Vec::new();
-        // A share in progress fits in one quota and has the newest uploads, so this loop stops short of it.
-        for &(since, candidate) in &unshared {
-            if reserved(self) <= quota || since.0.saturating_add(MIN_ABANDONED_AGE_MS) > now.0 {
+        for &(since, candidate) in &candidates {
+            let is_recent = since.0.saturating_add(MIN_ABANDONED_AGE_MS) > now.0;
+            if self.reserved_with(owner, charge) <= quota || is_recent {
                 break;
             }
             self.discard(now, owner, candidate);
             discarded.push(candidate);
         }
-        if fits(self) {
+        if self.reserved_with(owner, charge) <= max_reserved {
             self.insert(owner, blob, UploadRecord { state: UploadState::Reserved, since: now, charge });
             return UploadDecision { result: Ok(()), discarded };
         }
-        for &(_, candidate) in &unshared[discarded.len()..] {
+
+        // The upload still does not fit, so reject it and discard the other candidates too.
+        let remaining = &candidates[discarded.len()..];
+        for &(_, candidate) in remaining {
             self.discard(now, owner, candidate);
             discarded.push(candidate);
         }
@@ -155,9 +168,14 @@ impl UploadTable {
         owner: UserId,
         blobs: impl IntoIterator<Item = BlobRef>,
     ) -> Result<(), LedgerError> {
-        let is_discarded =
-            |blob| self.uploads.get(&(owner, blob)).is_some_and(|record| record.state == UploadState::Discarded);
-        if blobs.into_iter().any(is_discarded) { Err(LedgerError::UploadsDiscarded) } else { Ok(()) }
+        for blob in blobs {
+            if let Some(record) = self.uploads.get(&(owner, blob))
+                && record.state == UploadState::Discarded
+            {
+                return Err(LedgerError::UploadsDiscarded);
+            }
+        }
+        Ok(())
     }
 
     /// Stops counting a withdrawn blob.
@@ -168,9 +186,10 @@ impl UploadTable {
     /// Removes expired records, up to a limit.
     pub(super) fn expire(&mut self, now: LedgerTime) {
         for _ in 0..MAX_EXPIRIES_PER_ENTRY {
-            let Some((_, owner, blob)) = self.by_expiry.get_min().copied().filter(|(until, ..)| *until <= now) else {
+            let Some(&(expires_at, owner, blob)) = self.by_expiry.get_min() else { break };
+            if expires_at > now {
                 break;
-            };
+            }
             self.remove(owner, blob);
         }
     }
@@ -183,6 +202,12 @@ impl UploadTable {
         self.charges.get(&(owner, state)).copied().unwrap_or_default()
     }
 
+    /// Returns the total charge of the owner's reserved uploads if one with `new_charge` were added.
+    fn reserved_with(&self, owner: UserId, new_charge: u64) -> u64 {
+        self.charge(owner, UploadState::Reserved).saturating_add(new_charge)
+    }
+
+    /// Returns the owner's reserved uploads that are not shared, each with the time of its reservation.
     fn unshared_oldest_first(&self, owner: UserId, is_shared: impl Fn(BlobRef) -> bool) -> Vec<(LedgerTime, BlobRef)> {
         let first = (owner, BlobRef { hash: FileHash([0; 32]), bytes: 0 });
         let owned = self.uploads.range(first..).take_while(|((user, _), _)| *user == owner);
@@ -201,7 +226,8 @@ impl UploadTable {
     }
 
     fn insert(&mut self, owner: UserId, blob: BlobRef, record: UploadRecord) {
-        self.set_charge(owner, record.state, self.charge(owner, record.state).saturating_add(record.charge));
+        let total = self.charge(owner, record.state).saturating_add(record.charge);
+        self.set_charge(owner, record.state, total);
         self.by_expiry.insert((record.expires_at(), owner, blob));
         self.uploads.insert((owner, blob), record);
     }
@@ -209,7 +235,8 @@ impl UploadTable {
     fn remove(&mut self, owner: UserId, blob: BlobRef) -> Option<UploadRecord> {
         let record = self.uploads.remove(&(owner, blob))?;
         self.by_expiry.remove(&(record.expires_at(), owner, blob));
-        self.set_charge(owner, record.state, self.charge(owner, record.state).saturating_sub(record.charge));
+        let total = self.charge(owner, record.state).saturating_sub(record.charge);
+        self.set_charge(owner, record.state, total);
         Some(record)
     }
 

@@ -2,8 +2,13 @@
 //!
 //! The table stores only the hash of an invitation, never its secret, because every node stores the log and the
 //! snapshots.
+//!
+//! A *receipt* records that an administrator's command was applied, so that a retry has no effect. It is derived from
+//! the request ID and stored among the invitations until it expires, but nobody can register with it.
+//!
+//! A *key reset* lets a user who has lost their keys register their name again with new ones.
 
-use image_cloud_base::id::{UserId, UserKeyId};
+use image_cloud_base::id::{RequestId, UserId, UserKeyId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerWriteCommand};
 use image_cloud_base::protocol::user::{
@@ -11,12 +16,15 @@ use image_cloud_base::protocol::user::{
     UserAccountCommand, UserPublicKeys,
 };
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use super::snapshot_serde;
 
 /// Approximate size of a user record, excluding the name.
 const USER_BYTES: u64 = 256;
+/// Approximate size of an invitation or a receipt.
+const INVITATION_BYTES: u64 = 64;
 
 /// Maximum number of outstanding invitations.
 const MAX_INVITATIONS: usize = 10_000;
@@ -64,6 +72,7 @@ impl From<UserTableSnapshot> for UserTable {
 struct UserRecord {
     name: String,
     keys: UserPublicKeys,
+    /// The ID of `keys`, or [`REVOKED_KEY`].
     key: UserKeyId,
     is_expelled: bool,
 }
@@ -85,21 +94,11 @@ pub struct UserKeyResetTable(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Reset")]
 struct UserKeyResetRecord {
-    /// Deadline for registering the name with new keys.
+    /// Deadline for registering the name with new keys. Zero once the user has done so.
     until: UnixMillis,
     /// When the keys were last reset.
     #[serde(rename = "done")]
     reset_at: Option<UnixMillis>,
-}
-
-fn fold_case(name: &str) -> String {
-    name.to_lowercase()
-}
-
-/// Rejects a signature whose timestamp is too far from the entry's.
-fn check_signature_time(signed: SignatureKeyAndTime, entry_timestamp: UnixMillis) -> Result<(), LedgerError> {
-    let is_within_window = signed.at.0.abs_diff(entry_timestamp.0) <= MAX_SIGNATURE_SKEW_MS;
-    if is_within_window { Ok(()) } else { Err(LedgerError::NotOfThisTime { now_unix_ms: entry_timestamp.0 }) }
 }
 
 impl UserTable {
@@ -129,61 +128,83 @@ impl UserTable {
     /// Applies a command. A command that was already applied succeeds without effect.
     pub fn apply(
         &mut self,
-        &LedgerWriteCommand { caller, id, .. }: &LedgerWriteCommand,
+        write: &LedgerWriteCommand,
         signed: Option<SignatureKeyAndTime>,
         command: &UserAccountCommand,
         entry_timestamp: UnixMillis,
         version: ClusterVersion,
     ) -> Result<(), LedgerError> {
+        let caller = write.caller;
         match command {
             UserAccountCommand::Register { name, keys, admission } => {
-                let signed =
-                    signed.filter(|signed| signed.key == keys.id() && caller == CommandCaller::User(keys.user()));
-                check_signature_time(signed.ok_or(LedgerError::KeyReplaced)?, entry_timestamp)?;
+                let signed = signed.ok_or(LedgerError::KeyReplaced)?;
+                let is_self_signed = signed.key == keys.id() && caller == CommandCaller::User(keys.user());
+                if !is_self_signed {
+                    return Err(LedgerError::KeyReplaced);
+                }
+                check_signature_time(signed, entry_timestamp)?;
                 self.register(name, *keys, *admission, entry_timestamp)
             }
             UserAccountCommand::Rotate { to: new_keys } => {
-                let user = self.authenticate(caller, signed.ok_or(LedgerError::KeyReplaced)?, entry_timestamp)?;
-                if let Some(record) = self.users.get_mut(&user) {
-                    (record.keys, record.key) = (*new_keys, new_keys.id());
-                }
+                let signed = signed.ok_or(LedgerError::KeyReplaced)?;
+                let user = self.authenticate(caller, signed, entry_timestamp)?;
+                self.replace_keys(user, *new_keys);
                 Ok(())
             }
             // The remaining commands require an administrator. The node that received the request has checked the admin
             // token.
             _ if caller != CommandCaller::Administrator => Err(LedgerError::NotAnAdministrator),
             UserAccountCommand::Invite { invitation, until } => self.invite(&[*invitation], *until, entry_timestamp),
-            UserAccountCommand::InviteOnce { receipt, .. } if self.is_invited(*receipt, entry_timestamp) => Ok(()),
             UserAccountCommand::InviteOnce { invitation, receipt, until } => {
+                if self.has_receipt(*receipt, entry_timestamp) {
+                    return Ok(());
+                }
                 self.invite(&[*invitation, *receipt], *until, entry_timestamp)
             }
             UserAccountCommand::Expel { user } => {
-                self.users.get_mut(user).ok_or(LedgerError::NoSuchUser)?.is_expelled = true;
+                let record = self.users.get_mut(user).ok_or(LedgerError::NoSuchUser)?;
+                record.is_expelled = true;
                 Ok(())
             }
             UserAccountCommand::Reset { user, until } => {
-                // Unlike a signature, the admin token does not expire, so a duplicate can outlive its cached result.
-                let receipt = blake3::derive_key("image-cloud 2026 reset receipt v1", &[&id.0[..], &user.0].concat());
-                if self.is_invited(InvitationId(receipt), entry_timestamp) {
-                    return Ok(());
-                }
-                let record = self.users.get_mut(user).ok_or(LedgerError::NoSuchUser)?;
-                if record.is_expelled {
-                    return Err(LedgerError::UserExpelled);
-                }
-                if version >= ClusterVersion::KEY_REVOCATION {
-                    record.key = REVOKED_KEY;
-                }
-                if version >= ClusterVersion::COMMAND_DEDUPLICATION {
-                    self.invitations.insert(InvitationId(receipt), *until);
-                }
-                let last_reset = self.resets.0.get(user).and_then(|reset| reset.reset_at);
-                self.resets.0.insert(*user, UserKeyResetRecord { until: *until, reset_at: last_reset });
-                Ok(())
+                self.allow_key_reset(write.id, *user, *until, entry_timestamp, version)
             }
         }
     }
 
+    /// Lets the user register new keys before `until`. From cluster version 9, also revokes the current keys.
+    fn allow_key_reset(
+        &mut self,
+        request: RequestId,
+        user: UserId,
+        until: UnixMillis,
+        entry_timestamp: UnixMillis,
+        version: ClusterVersion,
+    ) -> Result<(), LedgerError> {
+        // Unlike a signature, the admin token does not expire, so a duplicate is still valid after its cached result
+        // has been dropped. The receipt detects such a duplicate.
+        let request_and_user = [&request.0[..], &user.0].concat();
+        let receipt = InvitationId(blake3::derive_key("image-cloud 2026 reset receipt v1", &request_and_user));
+        if self.has_receipt(receipt, entry_timestamp) {
+            return Ok(());
+        }
+
+        let record = self.users.get_mut(&user).ok_or(LedgerError::NoSuchUser)?;
+        if record.is_expelled {
+            return Err(LedgerError::UserExpelled);
+        }
+        if version >= ClusterVersion::KEY_REVOCATION {
+            record.key = REVOKED_KEY;
+        }
+        if version >= ClusterVersion::COMMAND_DEDUPLICATION {
+            self.invitations.insert(receipt, until);
+        }
+        let last_reset = self.resets.0.get(&user).and_then(|reset| reset.reset_at);
+        self.resets.0.insert(user, UserKeyResetRecord { until, reset_at: last_reset });
+        Ok(())
+    }
+
+    /// Creates a user, or completes the key reset of the user who owns the name.
     fn register(
         &mut self,
         name: &str,
@@ -191,51 +212,64 @@ impl UserTable {
         admission: RegistrationAuthorization,
         entry_timestamp: UnixMillis,
     ) -> Result<(), LedgerError> {
-        let (user, folded) = (keys.user(), fold_case(name));
-        let (existing, owner) = (self.users.get(&user), self.names.get(&folded));
-        let is_lost_key = |owner: &UserId| {
-            let record = self.users.get(owner);
-            record.is_some_and(|record| record.key == REVOKED_KEY && (record.keys == keys || *owner == user))
-        };
-        if owner.is_some_and(is_lost_key) {
-            return Err(LedgerError::KeysReset);
+        let user = keys.user();
+        let folded_name = fold_case(name);
+        let name_owner = self.names.get(&folded_name).copied();
+        if let Some(owner) = name_owner
+            && let Some(record) = self.users.get(&owner)
+        {
+            // A user's ID is derived from the keys with which they first registered.
+            let are_original_keys = owner == user;
+            let are_known_keys = record.keys == keys || are_original_keys;
+            if record.key == REVOKED_KEY && are_known_keys {
+                return Err(LedgerError::KeysReset);
+            }
+            let repeats_first_registration = are_original_keys && !record.is_expelled;
+            if repeats_first_registration || record.key == keys.id() {
+                // This is a retry: the name was already registered with these keys.
+                return Ok(());
+            }
         }
-        if existing.is_some_and(|record| !record.is_expelled) && owner == Some(&user) {
-            return Ok(());
-        }
-        let owner = owner.copied();
-        // On a retry, the name already has these keys.
-        if owner.and_then(|owner| self.users.get(&owner)).is_some_and(|record| record.key == keys.id()) {
-            return Ok(());
-        }
+
         // Check the invitation first, so that uninvited callers cannot probe for names.
         if let RegistrationAuthorization::Invited(invitation) = admission
             && !self.is_invited(invitation, entry_timestamp)
         {
             return Err(LedgerError::NotInvited);
         }
-        match (existing, owner) {
-            (Some(_), _) => return Err(LedgerError::KeysTaken),
-            (None, Some(owner)) if !self.is_key_reset_allowed(owner, entry_timestamp) => {
-                return Err(LedgerError::NameTaken);
-            }
-            _ => {}
+        if self.users.contains_key(&user) {
+            return Err(LedgerError::KeysTaken);
         }
+        if let Some(owner) = name_owner
+            && !self.is_key_reset_allowed(owner, entry_timestamp)
+        {
+            return Err(LedgerError::NameTaken);
+        }
+
         if let RegistrationAuthorization::Invited(invitation) = admission {
             self.invitations.remove(&invitation);
         }
-        if let Some(owner) = owner {
-            // The user keeps their ID and all rights.
-            if let Some(record) = self.users.get_mut(&owner) {
-                (record.keys, record.key) = (keys, keys.id());
-            }
+        if let Some(owner) = name_owner {
+            // This completes a key reset. The user keeps their ID and all rights.
+            self.replace_keys(owner, keys);
             self.resets.0.insert(owner, UserKeyResetRecord { until: UnixMillis(0), reset_at: Some(entry_timestamp) });
             return Ok(());
         }
         self.name_bytes += name.len() as u64;
-        self.names.insert(folded, user);
+        self.names.insert(folded_name, user);
         self.users.insert(user, UserRecord { name: name.to_owned(), keys, key: keys.id(), is_expelled: false });
         Ok(())
+    }
+
+    fn replace_keys(&mut self, user: UserId, keys: UserPublicKeys) {
+        if let Some(record) = self.users.get_mut(&user) {
+            record.keys = keys;
+            record.key = keys.id();
+        }
+    }
+
+    fn has_receipt(&self, receipt: InvitationId, entry_timestamp: UnixMillis) -> bool {
+        self.invitation_expiry(receipt, entry_timestamp).is_some()
     }
 
     /// Whether an administrator has allowed this user to register with new keys.
@@ -250,8 +284,9 @@ impl UserTable {
         until: UnixMillis,
         entry_timestamp: UnixMillis,
     ) -> Result<(), LedgerError> {
-        let unexpired = self.invitations.iter().filter(|(_, until)| **until > entry_timestamp);
-        self.invitations = unexpired.map(|(id, until)| (*id, *until)).collect();
+        let unexpired = self.invitations.iter().filter(|(_, expiry)| **expiry > entry_timestamp);
+        self.invitations = unexpired.map(|(id, expiry)| (*id, *expiry)).collect();
+        // With receipts, each invitation takes two entries, so the limit on entries doubles.
         if self.invitations.len() >= MAX_INVITATIONS * ids.len() {
             return Err(LedgerError::TooManyInvitations);
         }
@@ -281,9 +316,10 @@ impl UserTable {
 
     /// Whether a user of both tables is expelled in only one of them.
     pub fn differs_in_bans(&self, other: &UserTable) -> bool {
-        self.users.diff(&other.users).any(
-            |change| matches!(change, imbl::ordmap::DiffItem::Update { old, new } if old.1.is_expelled != new.1.is_expelled),
-        )
+        self.users.diff(&other.users).any(|change| match change {
+            DiffItem::Update { old: (_, old), new: (_, new) } => old.is_expelled != new.is_expelled,
+            _ => false,
+        })
     }
 
     pub fn get(&self, user: UserId) -> Option<User> {
@@ -297,7 +333,8 @@ impl UserTable {
     /// Lists users in ID order, starting after `after`.
     pub fn list(&self, after: Option<UserId>, limit: usize) -> Vec<User> {
         use std::ops::Bound::{Excluded, Unbounded};
-        let range = self.users.range((after.map_or(Unbounded, Excluded), Unbounded));
+        let start = after.map_or(Unbounded, Excluded);
+        let range = self.users.range((start, Unbounded));
         range.take(limit).map(|(id, record)| record.to_user(*id, &self.resets)).collect()
     }
 
@@ -307,6 +344,17 @@ impl UserTable {
 
     /// Approximate size of the table, in bytes.
     pub fn footprint_bytes(&self) -> u64 {
-        2 * self.name_bytes + USER_BYTES * self.users.len() as u64 + 64 * self.invitations.len() as u64
+        // Each name is stored twice: in the user's record and in the index.
+        2 * self.name_bytes + USER_BYTES * self.users.len() as u64 + INVITATION_BYTES * self.invitations.len() as u64
     }
+}
+
+fn fold_case(name: &str) -> String {
+    name.to_lowercase()
+}
+
+/// Rejects a signature whose timestamp is too far from the entry's.
+fn check_signature_time(signed: SignatureKeyAndTime, entry_timestamp: UnixMillis) -> Result<(), LedgerError> {
+    let is_within_window = signed.at.0.abs_diff(entry_timestamp.0) <= MAX_SIGNATURE_SKEW_MS;
+    if is_within_window { Ok(()) } else { Err(LedgerError::NotOfThisTime { now_unix_ms: entry_timestamp.0 }) }
 }

@@ -34,9 +34,9 @@ struct WithdrawnBlobsSnapshot {
 }
 
 impl From<WithdrawnBlobsSnapshot> for WithdrawnBlobTable {
-    fn from(WithdrawnBlobsSnapshot { withdrawn_at: dates }: WithdrawnBlobsSnapshot) -> WithdrawnBlobTable {
-        let by_date = dates.iter().map(|(hash, timestamp)| (*timestamp, *hash)).collect();
-        WithdrawnBlobTable { withdrawn_at: dates, by_time: by_date }
+    fn from(WithdrawnBlobsSnapshot { withdrawn_at }: WithdrawnBlobsSnapshot) -> WithdrawnBlobTable {
+        let by_time = withdrawn_at.iter().map(|(hash, timestamp)| (*timestamp, *hash)).collect();
+        WithdrawnBlobTable { withdrawn_at, by_time }
     }
 }
 
@@ -48,7 +48,8 @@ impl WithdrawnBlobTable {
 
     /// The withdrawals after `time`, oldest first.
     pub fn after(&self, time: UnixMillis) -> impl Iterator<Item = (UnixMillis, FileHash)> {
-        self.by_time.range((UnixMillis(time.0.saturating_add(1)), FileHash([0; 32]))..).copied()
+        let first = (UnixMillis(time.0.saturating_add(1)), FileHash([0; 32]));
+        self.by_time.range(first..).copied()
     }
 
     pub(super) fn insert(&mut self, hash: FileHash, timestamp: UnixMillis) {
@@ -66,9 +67,11 @@ impl WithdrawnBlobTable {
 
     /// Evicts entries that are too old or exceed the size limit.
     pub(super) fn expire(&mut self, now: UnixMillis) {
-        while let Some(&(timestamp, hash)) = self.by_time.get_min()
-            && (self.withdrawn_at.len() > MAX_ENTRIES || timestamp.0.saturating_add(ENTRY_TTL_MS) <= now.0)
-        {
+        while let Some(&(timestamp, hash)) = self.by_time.get_min() {
+            let is_recent = timestamp.0.saturating_add(ENTRY_TTL_MS) > now.0;
+            if is_recent && self.withdrawn_at.len() <= MAX_ENTRIES {
+                break;
+            }
             self.remove(hash);
         }
     }

@@ -2,42 +2,33 @@
 
 use super::DedupId;
 
-/// The hash of an ID, computed once and reused for every filter.
-#[derive(Clone, Copy)]
-pub(super) struct RequestIdHash(u64);
-
-/// The odd number nearest to 2^64 divided by the golden ratio (Knuth, The Art of Computer Programming 3, 6.4).
-const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
-
-impl RequestIdHash {
-    /// Mixes both halves of the ID into all bits, since clients may put a counter in any of its bytes. A client that
-    /// picks colliding IDs only slows down its own lookups, which then search each run.
-    pub fn new(id: &DedupId) -> RequestIdHash {
-        let id = u128::from_be_bytes(*id);
-        let mixed = ((id >> 64) as u64).wrapping_mul(MULTIPLIER);
-        let mixed = (mixed ^ (mixed >> 32)).wrapping_add(id as u64).wrapping_mul(MULTIPLIER);
-        let mixed = (mixed ^ (mixed >> 32)).wrapping_mul(MULTIPLIER);
-        RequestIdHash(mixed ^ (mixed >> 32))
-    }
-}
-
 /// A Bloom filter (Bloom 1970) over a set of IDs. It rules out almost every new request ID without a
 /// search. All bits for an ID are in one cache line, so a lookup costs one memory access (Putze, Sanders and Singler,
 /// Cache-, Hash- and Space-Efficient Bloom Filters, 2007).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct BloomFilter(Vec<BloomFilterBlock>);
+pub(super) struct BloomFilter {
+    blocks: Vec<BloomFilterBlock>,
+}
 
+/// One cache line of the filter: 512 bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[repr(align(64))]
-struct BloomFilterBlock([u64; 8]);
+struct BloomFilterBlock {
+    words: [u64; 8],
+}
 
 /// Number of bits set per ID.
 const BITS_PER_ID: u32 = 6;
+/// Number of IDs that a block is sized for, which gives each ID 16 bits of space.
+const IDS_PER_BLOCK: usize = 32;
+/// Number of hash bits that it takes to select one of a block's 512 bits.
+const POSITION_BITS: u32 = 9;
+const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
 
 impl BloomFilter {
-    /// Creates an empty filter for `count` IDs, sized at 16 bits per ID.
+    /// Creates an empty filter for `count` IDs.
     pub fn with_capacity(count: usize) -> BloomFilter {
-        BloomFilter(vec![BloomFilterBlock::default(); count / 32 + 1])
+        BloomFilter { blocks: vec![BloomFilterBlock::default(); count / IDS_PER_BLOCK + 1] }
     }
 
     /// Builds a filter for `count` IDs that contains `ids`.
@@ -50,29 +41,57 @@ impl BloomFilter {
     }
 
     pub fn insert(&mut self, id: RequestIdHash) {
-        let line = self.line_index(id);
-        for (word, bit) in bit_positions(id) {
-            self.0[line].0[word] |= bit;
+        let index = self.block_index(id);
+        for (word, mask) in bit_positions(id) {
+            self.blocks[index].words[word] |= mask;
         }
     }
 
     pub fn may_contain(&self, id: RequestIdHash) -> bool {
-        let BloomFilterBlock(line) = &self.0[self.line_index(id)];
-        bit_positions(id).all(|(word, bit)| line[word] & bit != 0)
+        let block = &self.blocks[self.block_index(id)];
+        bit_positions(id).all(|(word, mask)| block.words[word] & mask != 0)
     }
 
-    fn line_index(&self, RequestIdHash(hash): RequestIdHash) -> usize {
-        ((u128::from(hash) * self.0.len() as u128) >> 64) as usize
+    /// Scales the hash from `0..2^64` down to `0..blocks.len()`. Unlike a remainder, this needs no division.
+    fn block_index(&self, RequestIdHash(hash): RequestIdHash) -> usize {
+        let product = u128::from(hash) * self.blocks.len() as u128;
+        (product >> 64) as usize
     }
 }
 
-/// Returns the bits that an ID sets in its cache line, as (word index, mask) pairs derived from nine hash bits each.
-/// The hash is remixed first, because its top bits already selected the line.
+/// The hash of an ID, computed once and reused for every filter.
+#[derive(Clone, Copy)]
+pub(super) struct RequestIdHash(u64);
+
+/// The odd number nearest to 2^64 divided by the golden ratio (Knuth, The Art of Computer Programming 3, 6.4).
+const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+impl RequestIdHash {
+    /// Mixes both halves of the ID into all bits, since clients may put a counter in any of its bytes. A client that
+    /// picks colliding IDs only slows down its own lookups, which then search each run.
+    pub fn new(id: &DedupId) -> RequestIdHash {
+        let id = u128::from_be_bytes(*id);
+        let high = (id >> 64) as u64;
+        let low = id as u64;
+        // Each multiplication spreads the low bits upward, and each shift folds the high bits back down.
+        let mixed = high.wrapping_mul(MULTIPLIER);
+        let mixed = (mixed ^ (mixed >> 32)).wrapping_add(low).wrapping_mul(MULTIPLIER);
+        let mixed = (mixed ^ (mixed >> 32)).wrapping_mul(MULTIPLIER);
+        RequestIdHash(mixed ^ (mixed >> 32))
+    }
+}
+
+/// Returns the bits that an ID sets in its block, as (word index, mask) pairs. The hash is remixed first, because its
+/// top bits already selected the block.
 fn bit_positions(RequestIdHash(hash): RequestIdHash) -> impl Iterator<Item = (usize, u64)> {
     let mixed = hash.wrapping_mul(MULTIPLIER);
     (1..=BITS_PER_ID).map(move |number| {
-        let bit_index = mixed >> (64 - 9 * number);
-        ((bit_index >> 6 & 7) as usize, 1 << (bit_index & 63))
+        // Each position takes the next bits of the hash, starting from the top.
+        let shift = u64::BITS - POSITION_BITS * number;
+        let position = (mixed >> shift) & POSITION_MASK;
+        let word = (position / 64) as usize;
+        let mask = 1 << (position % 64);
+        (word, mask)
     })
 }
 

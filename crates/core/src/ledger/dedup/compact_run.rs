@@ -24,10 +24,11 @@ impl SortedDedupRun {
     /// Encodes `entries`, which must be sorted by ID.
     pub fn from_sorted(entries: &[(DedupId, CachedWriteResult)]) -> SortedDedupRun {
         debug_assert!(entries.is_sorted_by(|previous, next| previous.0 < next.0), "run entries must be sorted by ID");
-        let min_of =
-            |field: fn(&CachedWriteResult) -> u64| entries.iter().map(|(_, cached)| field(cached)).min().unwrap_or(0);
-        let (base_commit, base_revision) = (min_of(|cached| cached.commit), min_of(|cached| cached.revision));
-        let (mut ends, mut data) = (Vec::with_capacity(entries.len()), Vec::new());
+        let base_commit = entries.iter().map(|(_, cached)| cached.commit).min().unwrap_or(0);
+        let base_revision = entries.iter().map(|(_, cached)| cached.revision).min().unwrap_or(0);
+
+        let mut ends = Vec::with_capacity(entries.len());
+        let mut data = Vec::new();
         for (_, cached) in entries {
             let fingerprint = cached.content.to_be_bytes();
             let row = (fingerprint, cached.commit - base_commit, cached.revision - base_revision, &cached.outcome);
@@ -48,14 +49,15 @@ impl SortedDedupRun {
 
     /// Decodes the result for the ID at `index` in [`SortedDedupRun::ids`].
     pub fn result_at(&self, index: usize) -> CachedWriteResult {
-        let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
-        let row = &self.data[start as usize..self.ends[index] as usize];
-        let (fingerprint, commit, revision, outcome): EncodedDedupResult =
+        let start = if index == 0 { 0 } else { self.ends[index - 1] as usize };
+        let end = self.ends[index] as usize;
+        let row = &self.data[start..end];
+        let (fingerprint, commit_delta, revision_delta, outcome): EncodedDedupResult =
             codec::decode(row).expect("rows are encoded by this type");
         CachedWriteResult {
             content: RequestFingerprint::from_be_bytes(fingerprint),
-            commit: self.base_commit + commit,
-            revision: self.base_revision + revision,
+            commit: self.base_commit + commit_delta,
+            revision: self.base_revision + revision_delta,
             outcome,
         }
     }

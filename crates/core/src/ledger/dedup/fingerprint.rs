@@ -1,4 +1,7 @@
 //! Request fingerprints, which tell a retry from a different request with the same ID.
+//!
+//! The numbers passed to [`hash_fields`] are arbitrary tags that distinguish the kinds of command. Fingerprints are
+//! replicated state, so a tag must never change.
 
 use image_cloud_base::protocol::inbox::InboxAction;
 use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest};
@@ -14,7 +17,7 @@ pub(in crate::ledger) type RequestFingerprint = u64;
 /// therefore hash only their kind and target.
 pub(in crate::ledger) fn fingerprint(request: &LedgerRequest) -> RequestFingerprint {
     let mut hasher = blake3::Hasher::new();
-    let mut hash = |kind, fields: &[&[u8]]| hash_fields(&mut hasher, kind, fields);
+    let mut hash = |tag, fields: &[&[u8]]| hash_fields(&mut hasher, tag, fields);
     match request {
         LedgerRequest::Kv(operations) => hash_operations(&mut hasher, operations),
         LedgerRequest::Image(command) => {
@@ -54,8 +57,9 @@ fn hash_operations(hasher: &mut blake3::Hasher, operations: &[KvOperation]) {
     for operation in operations {
         match operation {
             KvOperation::Put { key, value, expires_in_ms } => {
-                let expires = expires_in_ms.map_or([0; 8], |ttl_ms| ttl_ms.saturating_add(1).to_be_bytes());
-                hash_fields(hasher, 0, &[key, value, &expires]);
+                // Adding one distinguishes a TTL of zero from no TTL.
+                let encoded_ttl: u64 = expires_in_ms.map_or(0, |ttl_ms| ttl_ms.saturating_add(1));
+                hash_fields(hasher, 0, &[key, value, &encoded_ttl.to_be_bytes()]);
             }
             KvOperation::Delete { key } => hash_fields(hasher, 1, &[key]),
             KvOperation::Require { key, expect } => match expect {
@@ -73,8 +77,8 @@ fn hash_operations(hasher: &mut blake3::Hasher, operations: &[KvOperation]) {
 }
 
 /// Hashes a tag followed by its length-prefixed fields, which makes the encoding unambiguous.
-fn hash_fields(hasher: &mut blake3::Hasher, kind: u8, fields: &[&[u8]]) {
-    hasher.update(&[kind]);
+fn hash_fields(hasher: &mut blake3::Hasher, tag: u8, fields: &[&[u8]]) {
+    hasher.update(&[tag]);
     for field in fields {
         hasher.update(&(field.len() as u64).to_be_bytes()).update(field);
     }

@@ -7,7 +7,8 @@
 //! cluster has nothing to expire. A Bloom filter rules out almost every new write. Late copies are rare,
 //! and scan the segments.
 //!
-//! The limits decide what is applied, so changing one requires a new cluster version.
+//! The size limits determine which late copies are recognized. All nodes must agree on that, so changing a limit
+//! requires a new cluster version.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -29,14 +30,15 @@ pub(super) const MIN_WRITES: usize = if cfg!(test) { 32 } else { 100_000 };
 /// history rather than enlarge it, which keeps it below 11 MiB.
 pub(super) const RESULT_BUDGET_BYTES: usize = 64;
 
-/// Number of full segments that are kept besides the newest. Fewer would hold more surplus writes, and more would
-/// rebuild the filter more often.
+/// Number of full segments that are kept besides the newest. With fewer, larger segments, the history would exceed
+/// [`MIN_WRITES`] by more. With more, smaller ones, the filter would be rebuilt more often.
 const FULL_SEGMENTS: usize = 8;
 
 pub(super) const MAX_SEGMENT_WRITES: usize = MIN_WRITES / FULL_SEGMENTS;
 const MAX_SEGMENT_BYTES: usize = MAX_SEGMENT_WRITES * RESULT_BUDGET_BYTES;
 
-/// A false positive costs a scan, so the filter stays half empty, which makes them over ten times rarer.
+/// The filter is sized for twice as many writes as it holds. That makes false positives, each of which costs a scan,
+/// over ten times rarer.
 const FILTER_CAPACITY_PER_SEGMENT: usize = 2 * MAX_SEGMENT_WRITES;
 
 /// Identifies a write and its copies.
@@ -99,7 +101,8 @@ impl WriteHistory {
         Arc::make_mut(&mut self.segments[newest]).push(key, result)
     }
 
-    /// May evict the oldest segment. Rebuilds the filter, which can neither grow nor forget.
+    /// Appends an empty segment, and evicts the oldest one if the history is full. The filter is rebuilt, because a
+    /// Bloom filter supports neither resizing nor removal.
     fn start_segment(&mut self) {
         if self.segments.len() > FULL_SEGMENTS {
             self.segments.pop_front();
@@ -117,7 +120,7 @@ struct Segment {
     keys: Vec<WriteKey>,
     /// End offset of each write's result in `results`.
     ends: Vec<u32>,
-    /// The encoded results. That of a put takes about 14 bytes.
+    /// The encoded results. The result of a put takes about 14 bytes.
     results: Vec<u8>,
 }
 

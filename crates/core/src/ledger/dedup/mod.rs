@@ -42,11 +42,16 @@ use super::leader_clock;
 /// its request was applied.
 pub const DEDUP_TTL_MS: u64 = 60_000;
 
-/// Returns the minimum retention of the result of any other command, in milliseconds. It covers the validity of the
-/// command's signature, whose timestamp may be two minutes ahead and is accepted for another two minutes. From cluster
-/// version 10, it also covers a retry that was signed up to a minute later.
+/// Returns the minimum retention of the result of a command other than a key-value write, in milliseconds.
 pub(super) fn command_ttl_ms(version: ClusterVersion) -> u64 {
-    2 * MAX_SIGNATURE_SKEW_MS + if version >= ClusterVersion::COMMAND_DEDUPLICATION { DEDUP_TTL_MS } else { 0 }
+    // A signature's timestamp may be two minutes ahead, and is then accepted for another two minutes.
+    let signature_lifetime_ms = 2 * MAX_SIGNATURE_SKEW_MS;
+    if version >= ClusterVersion::COMMAND_DEDUPLICATION {
+        // A retry may be signed up to a minute after the original.
+        signature_lifetime_ms + DEDUP_TTL_MS
+    } else {
+        signature_lifetime_ms
+    }
 }
 
 /// Time span covered by one generation, in milliseconds. A generation's results expire together.
@@ -126,20 +131,24 @@ pub(super) enum DedupLookup {
 
 impl DedupKey {
     fn new(caller: CommandCaller, request: RequestId) -> DedupKey {
-        let hashed_key = |parts: &[&[u8]]| {
-            let mut hasher = blake3::Hasher::new();
-            for part in parts {
-                hasher.update(part);
-            }
-            let mut id = DedupId::default();
-            hasher.update(&request.0).finalize_xof().fill(&mut id);
-            DedupKey::Authenticated(id)
-        };
+        const ADMINISTRATOR_TAG: &[u8] = &[1];
+        const USER_TAG: &[u8] = &[2];
         match caller {
             CommandCaller::Anyone => DedupKey::Anonymous(request.0),
-            CommandCaller::Administrator => hashed_key(&[&[1]]),
-            CommandCaller::User(user) => hashed_key(&[&[2], &user.0]),
+            CommandCaller::Administrator => DedupKey::authenticated(&[ADMINISTRATOR_TAG, &request.0]),
+            CommandCaller::User(user) => DedupKey::authenticated(&[USER_TAG, &user.0, &request.0]),
         }
+    }
+
+    /// Derives an authenticated caller's key by hashing the concatenation of `parts`.
+    fn authenticated(parts: &[&[u8]]) -> DedupKey {
+        let mut hasher = blake3::Hasher::new();
+        for part in parts {
+            hasher.update(part);
+        }
+        let mut id = DedupId::default();
+        hasher.finalize_xof().fill(&mut id);
+        DedupKey::Authenticated(id)
     }
 }
 
@@ -174,8 +183,12 @@ impl DedupTable {
         fingerprint: RequestFingerprint,
         result: &LedgerCommandResult,
     ) {
-        if self.generations.back().is_none_or(|newest| now.0 - newest.started_at.0 >= GENERATION_WINDOW_MS) {
-            self.generations.back_mut().into_iter().for_each(DedupGeneration::close);
+        let needs_new_generation =
+            self.generations.back().is_none_or(|newest| now.0 - newest.started_at.0 >= GENERATION_WINDOW_MS);
+        if needs_new_generation {
+            if let Some(previous) = self.generations.back_mut() {
+                previous.close();
+            }
             self.generations.push_back(DedupGeneration { started_at: now, ..DedupGeneration::default() });
         }
         let Some(newest) = self.generations.back_mut() else { return };
@@ -216,14 +229,14 @@ impl DedupGeneration {
 
 impl CachedWriteResult {
     fn size_bytes(&self) -> u64 {
-        let results = match &self.outcome {
+        let heap_bytes = match &self.outcome {
             CachedCommandOutcome::One(_) | CachedCommandOutcome::User => 0,
             CachedCommandOutcome::Several(results) => size_of_val(results.as_slice()),
             CachedCommandOutcome::Refused(_) => size_of::<LedgerCommandRejection>(),
             CachedCommandOutcome::Image(_) => size_of::<ImageRightsOutcome>(),
             CachedCommandOutcome::Inbox(_) => size_of::<InboxOutcome>(),
         };
-        RESULT_OVERHEAD_BYTES + results as u64
+        RESULT_OVERHEAD_BYTES + heap_bytes as u64
     }
 
     fn new(fingerprint: RequestFingerprint, result: &LedgerCommandResult) -> Self {

@@ -1,5 +1,8 @@
 //! A map from ID to cached result. The newest results are in a memtable; the rest are in compact runs that use a fifth
 //! of the memory.
+//!
+//! A full memtable is flushed into a sorted, immutable *run*. Runs form *groups* that share a Bloom filter, and groups
+//! are merged as they accumulate, so that a lookup checks only a few filters.
 
 use std::fmt;
 use std::sync::Arc;
@@ -51,7 +54,10 @@ impl DedupRunGroup {
 
 impl DedupResultStore {
     pub fn get(&self, id: &DedupId, hash: RequestIdHash) -> Option<CachedWriteResult> {
-        self.memtable.get(id).cloned().or_else(|| self.groups.iter().find_map(|group| group.get(id, hash)))
+        if let Some(result) = self.memtable.get(id) {
+            return Some(result.clone());
+        }
+        self.groups.iter().find_map(|group| group.get(id, hash))
     }
 
     /// Inserts a result. `id` must not already be in the table.
@@ -61,7 +67,7 @@ impl DedupResultStore {
         self.memtable.insert(id, result);
         if self.memtable.len() >= RUN_LENGTH {
             self.flush_memtable();
-            self.merge_groups(|last, previous| previous <= last);
+            self.merge_groups(|merged_runs, previous_runs| previous_runs <= merged_runs);
         }
     }
 
@@ -74,8 +80,10 @@ impl DedupResultStore {
     /// Flushes the memtable into a new run.
     fn flush_memtable(&mut self) {
         if !self.memtable.is_empty() {
-            let entries: Vec<(DedupId, CachedWriteResult)> = std::mem::take(&mut self.memtable).into_iter().collect();
-            self.groups.push(DedupRunGroup::new(vec![Arc::new(SortedDedupRun::from_sorted(&entries))]));
+            let memtable = std::mem::take(&mut self.memtable);
+            let entries: Vec<(DedupId, CachedWriteResult)> = memtable.into_iter().collect();
+            let run = Arc::new(SortedDedupRun::from_sorted(&entries));
+            self.groups.push(DedupRunGroup::new(vec![run]));
         }
     }
 
@@ -87,7 +95,10 @@ impl DedupResultStore {
         while let Some(previous) = self.groups.pop_if(|previous| should_merge(runs.len(), previous.runs.len())) {
             runs.extend(previous.runs.iter().cloned());
         }
-        self.groups.push(if runs.len() > last.runs.len() { DedupRunGroup::new(runs) } else { last });
+        // If nothing was merged, the last group is reused, which saves rebuilding its filter.
+        let has_merged = runs.len() > last.runs.len();
+        let group = if has_merged { DedupRunGroup::new(runs) } else { last };
+        self.groups.push(group);
     }
 
     fn runs(&self) -> impl Iterator<Item = &SortedDedupRun> {
@@ -110,11 +121,15 @@ impl DedupResultStore {
 
     /// Iterates over all results in ID order. Results in runs are decoded lazily.
     fn iter_sorted(&self) -> impl ExactSizeIterator<Item = (&DedupId, CachedWriteResult)> {
-        let in_runs = self
-            .runs()
-            .flat_map(|run| (0..run.ids().len()).map(move |index| DedupResultLocation::InRun { run, index }));
-        let in_memtable = self.memtable.iter().map(|(id, result)| DedupResultLocation::InMemtable { id, result });
-        let mut locations: Vec<DedupResultLocation<'_>> = in_runs.chain(in_memtable).collect();
+        let mut locations = Vec::with_capacity(self.len());
+        for run in self.runs() {
+            for index in 0..run.ids().len() {
+                locations.push(DedupResultLocation::InRun { run, index });
+            }
+        }
+        for (id, result) in &self.memtable {
+            locations.push(DedupResultLocation::InMemtable { id, result });
+        }
         locations.sort_unstable_by_key(|location| location.id());
         locations.into_iter().map(|location| (location.id(), location.result()))
     }
@@ -168,12 +183,15 @@ impl<'de> Deserialize<'de> for DedupResultStore {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<DedupResultStore, A::Error> {
-                let (mut runs, mut run) = (Vec::new(), Vec::<(DedupId, CachedWriteResult)>::new());
-                let (mut last_id, mut size_bytes) = (None, 0);
+                let mut runs = Vec::new();
+                let mut run = Vec::new();
+                let mut last_id = None;
+                let mut size_bytes = 0;
                 while let Some((id, result)) = access.next_entry::<DedupId, CachedWriteResult>()? {
-                    if last_id.replace(id).is_some_and(|last_id| last_id >= id) {
+                    if last_id.is_some_and(|last_id| last_id >= id) {
                         return Err(A::Error::custom("cached results are not sorted by ID"));
                     }
+                    last_id = Some(id);
                     size_bytes += result.size_bytes();
                     run.push((id, result));
                     if run.len() >= RUN_LENGTH {

@@ -1,4 +1,7 @@
 //! The ledger commands of share links. [`ShareLinkAction::Put`] is in `put.rs`.
+//!
+//! A link holds views like a user, with the link's ID as its user ID. Links share their numbers, states and errors with
+//! inbox items, which the protocol calls letters.
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId, UserKeyId};
 use image_cloud_base::protocol::blobs::BlobRef;
@@ -13,10 +16,14 @@ use image_cloud_base::protocol::user::SignatureKeyAndTime;
 use super::ShareLinkRecord;
 use super::put::PutLinkContext;
 use crate::ledger::Ledger;
-use crate::ledger::image_rights::{AppliedCommandOutput, ImageCommandContext, MAX_BYTES_PER_OWNER};
+use crate::ledger::image_rights::{AppliedCommandOutput, ImageTable, MAX_BYTES_PER_OWNER};
+
+/// Views through links stop when the owner's image records exceed this size. Link holders are untrusted and must not
+/// exhaust the owner's quota for all other recipients.
+const MAX_OWNER_BYTES_FOR_LINK_VIEWS: u64 = MAX_BYTES_PER_OWNER / 2;
 
 impl Ledger {
-    /// Spends a view of the link that is the write's caller.
+    /// Spends one of a link's views of an image. The write's caller is the link's ID.
     pub(in crate::ledger) fn view_link_image(
         &mut self,
         commit: u64,
@@ -24,37 +31,32 @@ impl Ledger {
         node: NodeId,
         image: ImageId,
     ) -> Result<AppliedCommandOutput, LedgerError> {
-        let (id, max_timestamp, entry_timestamp) = (write.id, self.latest_timestamp, self.entry_timestamp);
-        let CommandCaller::User(caller) = write.caller else { return Err(LedgerError::NoSuchLink) };
-        let link = self.active_link(caller).filter(|link| link.pictures.contains_key(&image));
-        let owner = link.ok_or(LedgerError::NoSuchLink)?.owner;
-        // Link holders are untrusted and must not exhaust the owner's quota for all other recipients.
-        if self.images.owner_bytes(owner) > MAX_BYTES_PER_OWNER / 2
-            && self.images.applied_at(image, caller, id).is_none()
-        {
+        let CommandCaller::User(link_id) = write.caller else { return Err(LedgerError::NoSuchLink) };
+        let link = self.active_link(link_id).ok_or(LedgerError::NoSuchLink)?;
+        if !link.pictures.contains_key(&image) {
+            return Err(LedgerError::NoSuchLink);
+        }
+
+        // A visitor can repeat a request to see the image again without spending a view, until the view expires.
+        let first_viewed_at = self.images.applied_at(image, link_id, write.id);
+        let is_new_view = first_viewed_at.is_none();
+        if is_new_view && self.images.owner_bytes(link.owner) > MAX_OWNER_BYTES_FOR_LINK_VIEWS {
             return Err(LedgerError::OwnerIsFull);
         }
-        if self.images.is_revoked(image, caller) {
+        if self.images.is_revoked(image, link_id) {
             return Err(LedgerError::RightRevoked);
         }
-        if self
-            .images
-            .applied_at(image, caller, id)
-            .is_some_and(|at| at.0.saturating_add(VIEW_TTL_MS) <= entry_timestamp.0)
+        if let Some(viewed_at) = first_viewed_at
+            && viewed_at.0.saturating_add(VIEW_TTL_MS) <= self.entry_timestamp.0
         {
             return Err(LedgerError::ViewOver);
         }
-        let signed = SignatureKeyAndTime { key: UserKeyId([0; 8]), at: entry_timestamp };
+
+        // A link has no keys, so this signature is a placeholder. The image table does not read it.
+        let signed = SignatureKeyAndTime { key: UserKeyId([0; 8]), at: self.entry_timestamp };
         let command = ImageRightsCommand { image, terms: None, node, signed, action: ImageRightsAction::View };
-        let context = ImageCommandContext {
-            commit,
-            caller,
-            id,
-            command: &command,
-            max_timestamp,
-            entry_timestamp,
-            version: self.version,
-        };
+        let context = self.image_context(commit, link_id, write.id, &command);
+        // A view grants no rights, so the predicate for who can receive them is never called.
         self.images.apply(&context, |_| false)
     }
 
@@ -66,98 +68,126 @@ impl Ledger {
         id: RequestId,
         command: &ShareLinkCommand,
     ) -> Result<(u64, InboxItemState), LedgerError> {
-        let (node, signed) = (command.node, command.signed.ok_or(LedgerError::UnknownCaller)?);
-        let context = |max_bytes: &u64| PutLinkContext { commit, caller, id, node, signed, max_bytes: *max_bytes };
+        let node = command.node;
+        let signed = command.signed.ok_or(LedgerError::UnknownCaller)?;
         if let ShareLinkAction::Make { link, .. } | ShareLinkAction::Put { link, .. } = &command.action {
             let blobs = link.pictures.iter().map(|(blob, ..)| *blob).chain([link.list]);
             self.uploads.check_not_discarded(caller, blobs)?;
         }
-        Ok(match &command.action {
+
+        match &command.action {
             ShareLinkAction::Make { link, most_bytes } => {
-                (self.make_link(&context(most_bytes), link)?, InboxItemState::Open)
+                let context = PutLinkContext { commit, caller, id, node, signed, max_bytes: *most_bytes };
+                let number = self.make_link(&context, link)?;
+                Ok((number, InboxItemState::Open))
             }
             ShareLinkAction::Put { link, change, max_bytes } => {
-                (self.put_link(&context(max_bytes), link, change)?, InboxItemState::Open)
+                let context = PutLinkContext { commit, caller, id, node, signed, max_bytes: *max_bytes };
+                let number = self.put_link(&context, link, change)?;
+                Ok((number, InboxItemState::Open))
             }
             ShareLinkAction::Close { number } => {
                 self.close_link(caller, *number)?;
-                (*number, InboxItemState::Withdrawn)
+                Ok((*number, InboxItemState::Withdrawn))
             }
-            ShareLinkAction::View { .. } => return Err(LedgerError::NoSuchLink),
-        })
+            ShareLinkAction::View { .. } => Err(LedgerError::NoSuchLink),
+        }
     }
 
     /// Creates a link or adds images to one. Returns the link's number.
     fn make_link(&mut self, context: &PutLinkContext, link: &NewShareLink) -> Result<u64, LedgerError> {
-        let PutLinkContext { commit, caller, id, node, signed, max_bytes } = *context;
-        let (max_timestamp, entry_timestamp) = (self.latest_timestamp, self.entry_timestamp);
+        let PutLinkContext { caller, id, .. } = *context;
+        let now = self.latest_timestamp;
         let existing = self.share_links.get(link.id);
-        match existing {
-            Some(existing) if existing.owner != caller => return Err(LedgerError::IdReused),
-            Some(existing) if existing.made_by == id => {
+        if let Some(existing) = existing {
+            if existing.owner != caller {
+                return Err(LedgerError::IdReused);
+            }
+            let is_retry = existing.made_by == id;
+            if is_retry {
                 return Ok(existing.number);
             }
-            None if self.share_links.owned_by(caller).count() >= MAX_OPEN_LINKS => {
-                return Err(LedgerError::TooManyLetters);
-            }
-            _ => {}
+        } else if self.share_links.owned_by(caller).count() >= MAX_OPEN_LINKS {
+            return Err(LedgerError::TooManyLetters);
         }
-        if link.until <= max_timestamp || link.until.0 > max_timestamp.0.saturating_add(MAX_LINK_TTL_MS) {
+        if link.until <= now || link.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS) {
             return Err(LedgerError::Expired);
         }
+
         let updated = match existing {
-            None => ShareLinkRecord::new(self.inbox.next_number(), caller, max_timestamp, id, link),
+            None => ShareLinkRecord::new(self.inbox.next_number(), caller, now, id, link),
             Some(existing) => existing.extended(id, link),
         };
         if updated.pictures.len() > MAX_IMAGES_PER_LINK {
             return Err(LedgerError::TooManyLetters);
         }
-        let used_bytes =
-            self.share_links.blobs().owner_bytes(caller) + self.inbox.offer_blobs().blobs().owner_bytes(caller);
-        let added_blobs =
-            updated.blobs().filter(|blob| existing.is_none_or(|existing| existing.file(blob.hash).is_none()));
-        if added_blobs.fold(used_bytes, |sum, blob| sum.saturating_add(blob.bytes)) > max_bytes {
-            return Err(LedgerError::TooMuchKept { most_bytes: max_bytes });
-        }
-        // Grant the views atomically, on a cheap clone of the table.
-        let mut images = self.images.clone();
-        for (_, image, terms) in &link.pictures {
-            let action = ImageRightsAction::SetQuota { user: link.id, left: link.views };
-            let command = ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action };
-            let context = ImageCommandContext {
-                commit,
-                caller,
-                id,
-                command: &command,
-                max_timestamp,
-                entry_timestamp,
-                version: self.version,
-            };
-            images.apply(&context, |user| user == link.id)?;
-        }
-        self.images = images;
+        self.check_added_blobs_fit(context, existing, &updated)?;
+
+        self.images = self.images_with_link_views(context, link)?;
         let number = updated.number;
         if existing.is_none() {
             self.inbox.reserve_number(number);
         }
-        updated.blobs().for_each(|blob| self.withdrawals.remove(blob.hash));
+        for blob in updated.blobs() {
+            self.withdrawals.remove(blob.hash);
+        }
         self.share_links.remove(link.id);
         self.share_links.insert(link.id, updated);
         Ok(number)
     }
 
-    fn close_link(&mut self, owner: UserId, number: u64) -> Result<(), LedgerError> {
-        match self.share_links.id_by_number(owner, number) {
-            Some(id) => {
-                let blobs: Vec<BlobRef> =
-                    self.share_links.get(id).into_iter().flat_map(ShareLinkRecord::blobs).collect();
-                self.share_links.remove(id);
-                blobs.into_iter().for_each(|blob| self.record_withdrawal(owner, blob));
-                Ok(())
+    /// Checks that the blobs that `updated` adds to the link fit in the owner's storage quota.
+    fn check_added_blobs_fit(
+        &self,
+        context: &PutLinkContext,
+        existing: Option<&ShareLinkRecord>,
+        updated: &ShareLinkRecord,
+    ) -> Result<(), LedgerError> {
+        let link_bytes = self.share_links.blobs().owner_bytes(context.caller);
+        let offer_bytes = self.inbox.offer_blobs().blobs().owner_bytes(context.caller);
+        let mut total_bytes = link_bytes + offer_bytes;
+        for blob in updated.blobs() {
+            let is_already_linked = existing.is_some_and(|existing| existing.file(blob.hash).is_some());
+            if !is_already_linked {
+                total_bytes = total_bytes.saturating_add(blob.bytes);
             }
-            // A retry finds the link already removed.
-            None if number < self.inbox.next_number() && self.inbox.get_for_user(owner, number).is_none() => Ok(()),
-            None => Err(LedgerError::NoSuchLetter),
         }
+        if total_bytes > context.max_bytes {
+            return Err(LedgerError::TooMuchKept { most_bytes: context.max_bytes });
+        }
+        Ok(())
+    }
+
+    /// Grants the link its views of each new image. Works on a cheap copy of the image table, so that a rejection
+    /// changes nothing.
+    fn images_with_link_views(&self, context: &PutLinkContext, link: &NewShareLink) -> Result<ImageTable, LedgerError> {
+        let PutLinkContext { commit, caller, id, node, signed, .. } = *context;
+        let mut images = self.images.clone();
+        for (_, image, terms) in &link.pictures {
+            let action = ImageRightsAction::SetQuota { user: link.id, left: link.views };
+            let command = ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action };
+            let image_context = self.image_context(commit, caller, id, &command);
+            images.apply(&image_context, |user| user == link.id)?;
+        }
+        Ok(images)
+    }
+
+    /// Removes the owner's link with this number, and withdraws its blobs.
+    fn close_link(&mut self, owner: UserId, number: u64) -> Result<(), LedgerError> {
+        let Some(id) = self.share_links.id_by_number(owner, number) else {
+            // A retry finds the link already removed, so any number that may have been a link's is accepted.
+            let was_assigned = number < self.inbox.next_number();
+            let may_be_retry = was_assigned && self.inbox.get_for_user(owner, number).is_none();
+            return if may_be_retry { Ok(()) } else { Err(LedgerError::NoSuchLetter) };
+        };
+        let blobs: Vec<BlobRef> = match self.share_links.get(id) {
+            Some(link) => link.blobs().collect(),
+            None => Vec::new(),
+        };
+        self.share_links.remove(id);
+        for blob in blobs {
+            self.record_withdrawal(owner, blob);
+        }
+        Ok(())
     }
 }

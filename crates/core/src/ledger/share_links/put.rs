@@ -1,18 +1,20 @@
 //! Creates or edits a share link in one atomic step.
+//!
+//! An edit changes both the link table and the image table, where the link holds its views like a user. It is made on
+//! cheap copies of the two tables, which replace the originals only after every check has passed.
 
-use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
-use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_base::id::{NodeId, RequestId, UserId};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::ledger::LedgerError;
-use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand, UnwrappedAccessTerms};
+use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand};
 use image_cloud_base::protocol::share_links::{
     MAX_IMAGES_PER_EDITABLE_LINK, MAX_LINK_TTL_MS, MAX_OPEN_LINKS, NewShareLink, ShareLinkChange,
 };
-use image_cloud_base::protocol::user::SignatureKeyAndTime;
+use image_cloud_base::protocol::user::{SignatureKeyAndTime, UnixMillis};
 
-use super::ShareLinkRecord;
+use super::{ShareLinkRecord, ShareLinkTable};
 use crate::ledger::Ledger;
-use crate::ledger::image_rights::{ImageCommandContext, ImageTable};
+use crate::ledger::image_rights::ImageTable;
 
 /// The authenticated request that carries the edit.
 pub(super) struct PutLinkContext {
@@ -34,53 +36,100 @@ impl Ledger {
         link: &NewShareLink,
         change: &ShareLinkChange,
     ) -> Result<u64, LedgerError> {
-        let (owner, now) = (context.caller, self.latest_timestamp);
+        let owner = context.caller;
+        let now = self.latest_timestamp;
         let existing = self.share_links.get(link.id);
-        match existing {
-            Some(existing) if existing.owner != owner => return Err(LedgerError::IdReused),
-            Some(existing) if existing.made_by == context.id => return Ok(existing.number),
-            Some(existing) if existing.until <= now => return Err(LedgerError::NoSuchLink),
-            Some(existing) if change.previous_list != Some(existing.list.hash) => return Err(LedgerError::LinkChanged),
-            None if change.previous_list.is_some() => return Err(LedgerError::NoSuchLink),
-            None if self.share_links.owned_by(owner).count() >= MAX_OPEN_LINKS => {
-                return Err(LedgerError::TooManyLetters);
+        if let Some(existing) = existing {
+            if existing.owner != owner {
+                return Err(LedgerError::IdReused);
             }
-            _ => {}
+            let is_retry = existing.made_by == context.id;
+            if is_retry {
+                return Ok(existing.number);
+            }
         }
-        if link.until <= now || link.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS) {
-            return Err(LedgerError::Expired);
-        }
+        self.check_link_edit(owner, existing, link, change)?;
 
         let mut updated = match existing {
             None => ShareLinkRecord::new(self.inbox.next_number(), owner, now, context.id, link),
             Some(existing) => ShareLinkRecord { until: link.until, ..existing.extended(context.id, link) },
         };
-        let removed: Vec<BlobRef> = change.removed.iter().filter_map(|image| updated.pictures.remove(image)).collect();
+        let mut removed_blobs = Vec::new();
+        for image in &change.removed {
+            if let Some(blob) = updated.pictures.remove(image) {
+                removed_blobs.push(blob);
+            }
+        }
         if updated.pictures.len() > MAX_IMAGES_PER_EDITABLE_LINK {
             return Err(LedgerError::TooManyLinkImages { max: MAX_IMAGES_PER_EDITABLE_LINK as u64 });
         }
         let images = self.updated_link_rights(context, link, change, &updated)?;
+        let links = self.updated_link_table(context, link.id, &updated)?;
 
-        let (number, is_new) = (updated.number, existing.is_none());
+        if existing.is_none() {
+            self.inbox.reserve_number(updated.number);
+        }
+        self.images = images;
+        self.share_links = links;
+        for blob in updated.blobs() {
+            self.withdrawals.remove(blob.hash);
+        }
+        for blob in removed_blobs {
+            self.record_withdrawal(owner, blob);
+        }
+        Ok(updated.number)
+    }
+
+    /// Checks that the edit is based on the link's current state, and respects the limits on open links and expiry.
+    fn check_link_edit(
+        &self,
+        owner: UserId,
+        existing: Option<&ShareLinkRecord>,
+        link: &NewShareLink,
+        change: &ShareLinkChange,
+    ) -> Result<(), LedgerError> {
+        let now = self.latest_timestamp;
+        if let Some(existing) = existing {
+            if existing.until <= now {
+                return Err(LedgerError::NoSuchLink);
+            }
+            if change.previous_list != Some(existing.list.hash) {
+                return Err(LedgerError::LinkChanged);
+            }
+        } else {
+            if change.previous_list.is_some() {
+                return Err(LedgerError::NoSuchLink);
+            }
+            if self.share_links.owned_by(owner).count() >= MAX_OPEN_LINKS {
+                return Err(LedgerError::TooManyLetters);
+            }
+        }
+        if link.until <= now || link.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS) {
+            return Err(LedgerError::Expired);
+        }
+        Ok(())
+    }
+
+    /// Returns a cheap copy of the link table that holds the updated link, if the owner's storage quota allows it.
+    fn updated_link_table(
+        &self,
+        context: &PutLinkContext,
+        link_id: UserId,
+        updated: &ShareLinkRecord,
+    ) -> Result<ShareLinkTable, LedgerError> {
         let mut links = self.share_links.clone();
-        links.remove(link.id);
-        links.insert(link.id, updated.clone());
+        links.remove(link_id);
+        links.insert(link_id, updated.clone());
+
         // An owner who is over the quota can still make edits that use no more space.
+        let owner = context.caller;
         let link_bytes = links.blobs().owner_bytes(owner);
         let offer_bytes = self.inbox.offer_blobs().blobs().owner_bytes(owner);
-        if link_bytes > self.share_links.blobs().owner_bytes(owner)
-            && link_bytes.saturating_add(offer_bytes) > context.max_bytes
-        {
+        let uses_more_space = link_bytes > self.share_links.blobs().owner_bytes(owner);
+        if uses_more_space && link_bytes.saturating_add(offer_bytes) > context.max_bytes {
             return Err(LedgerError::TooMuchKept { most_bytes: context.max_bytes });
         }
-
-        (self.images, self.share_links) = (images, links);
-        if is_new {
-            self.inbox.reserve_number(number);
-        }
-        updated.blobs().for_each(|blob| self.withdrawals.remove(blob.hash));
-        removed.into_iter().for_each(|blob| self.record_withdrawal(owner, blob));
-        Ok(number)
+        Ok(links)
     }
 
     /// Returns a cheap copy of the image table in which the link's rights match the edit.
@@ -92,64 +141,73 @@ impl Ledger {
         updated: &ShareLinkRecord,
     ) -> Result<ImageTable, LedgerError> {
         let PutLinkContext { commit, caller, id, node, signed, .. } = *context;
-        let (max_timestamp, entry_timestamp) = (self.latest_timestamp, self.entry_timestamp);
-        let command = |image: ImageId, terms: Option<UnwrappedAccessTerms>, action| ImageRightsCommand {
-            image,
-            terms,
-            node,
-            signed,
-            action,
-        };
-        let apply = |images: &mut ImageTable, id: RequestId, command: &ImageRightsCommand| {
-            let context = ImageCommandContext {
-                commit,
-                caller,
-                id,
-                command,
-                max_timestamp,
-                entry_timestamp,
-                version: self.version,
-            };
-            images.apply(&context, |user| user == link.id).map(drop)
-        };
+        let existing = self.share_links.get(link.id);
         let set_quota = ImageRightsAction::SetQuota { user: link.id, left: link.views };
         let mut images = self.images.clone();
 
-        let previous_images = self.share_links.get(link.id).into_iter().flat_map(|link| link.pictures.keys().copied());
-        for image in previous_images.filter(|image| self.images.contains(*image)) {
-            if !updated.pictures.contains_key(&image) {
-                apply(&mut images, id, &command(image, None, ImageRightsAction::Revoke { user: link.id }))?;
-            } else if change.resets_views {
-                let command = &command(image, None, set_quota);
-                let context = ImageCommandContext {
-                    commit,
-                    caller,
-                    id,
-                    command,
-                    max_timestamp,
-                    entry_timestamp,
-                    version: self.version,
-                };
-                images.reset_quota(&context)?;
-            }
-        }
-        for (_, image, terms) in link.pictures.iter().filter(|(_, image, _)| updated.pictures.contains_key(image)) {
-            apply(&mut images, id, &command(*image, Some(terms.clone()), set_quota))?;
-        }
-
-        if let Some(existing) = self.share_links.get(link.id).filter(|existing| existing.until != link.until) {
-            // An image's record holds one action per request ID, so the second action needs an ID of its own.
-            let id = RequestId(id.0.map(|byte| !byte));
-            for image in updated.pictures.keys().copied() {
-                let Some(record) = images.get(image) else { continue };
-                let ends_earlier = self.version >= ClusterVersion::OWN_IMAGE_EXPIRY
-                    && record.expires.is_some_and(|expires| expires < existing.until.min(link.until));
-                // An image's expiry applies to all of its recipients, so it follows only a link that is the only one.
-                if record.rights.len() == 1 && !ends_earlier {
-                    apply(&mut images, id, &command(image, None, ImageRightsAction::Expire { at: Some(link.until) }))?;
+        // Revoke the views of the removed images. If requested, reset the views of the images that stay.
+        if let Some(existing) = existing {
+            for &image in existing.pictures.keys() {
+                if !self.images.contains(image) {
+                    continue;
+                }
+                if !updated.pictures.contains_key(&image) {
+                    let revoke = ImageRightsAction::Revoke { user: link.id };
+                    let command = ImageRightsCommand { image, terms: None, node, signed, action: revoke };
+                    images.apply(&self.image_context(commit, caller, id, &command), |user| user == link.id)?;
+                } else if change.resets_views {
+                    let command = ImageRightsCommand { image, terms: None, node, signed, action: set_quota };
+                    images.reset_quota(&self.image_context(commit, caller, id, &command))?;
                 }
             }
         }
+
+        // Grant views of the added images, except for those that the same edit removes.
+        for (_, image, terms) in &link.pictures {
+            if updated.pictures.contains_key(image) {
+                let command =
+                    ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action: set_quota };
+                images.apply(&self.image_context(commit, caller, id, &command), |user| user == link.id)?;
+            }
+        }
+
+        if let Some(existing) = existing
+            && existing.until != link.until
+        {
+            self.move_image_expiries(&mut images, context, link, updated, existing.until)?;
+        }
         Ok(images)
+    }
+
+    /// Gives the link's images the link's new expiry. An image's expiry applies to all of its recipients, so an image
+    /// that has other recipients is skipped. From cluster version 10, so is one that has its own, earlier expiry.
+    fn move_image_expiries(
+        &self,
+        images: &mut ImageTable,
+        context: &PutLinkContext,
+        link: &NewShareLink,
+        updated: &ShareLinkRecord,
+        previous_expiry: UnixMillis,
+    ) -> Result<(), LedgerError> {
+        let PutLinkContext { commit, caller, node, signed, .. } = *context;
+        // An image's record holds one action per request ID, and the edit's ID may already have set the views.
+        // Inverting its bits gives this second action an ID of its own.
+        let id = RequestId(context.id.0.map(|byte| !byte));
+        let earlier_link_expiry = previous_expiry.min(link.until);
+
+        for &image in updated.pictures.keys() {
+            let Some(record) = images.get(image) else { continue };
+            let expires_before_link = record.expires.is_some_and(|expires| expires < earlier_link_expiry);
+            if self.version >= ClusterVersion::OWN_IMAGE_EXPIRY && expires_before_link {
+                continue;
+            }
+            let is_only_recipient = record.rights.len() == 1;
+            if is_only_recipient {
+                let action = ImageRightsAction::Expire { at: Some(link.until) };
+                let command = ImageRightsCommand { image, terms: None, node, signed, action };
+                images.apply(&self.image_context(commit, caller, id, &command), |user| user == link.id)?;
+            }
+        }
+        Ok(())
     }
 }
