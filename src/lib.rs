@@ -33,9 +33,15 @@
 //! request.to = vec![("bob".to_owned(), 3)];
 //! request.links = vec!["Grandma=3".parse()?];
 //! let outcome = session.share(&[ImageSource::file("photo.jpg")], &request).await?;
-//! outcome.links.iter().for_each(|link| println!("{}", link.url));
-//! outcome.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-//! outcome.failures.iter().for_each(|failure| eprintln!("error: {failure}"));
+//! for link in &outcome.links {
+//!     println!("{}", link.url);
+//! }
+//! for warning in &outcome.warnings {
+//!     eprintln!("warning: {warning}");
+//! }
+//! for failure in &outcome.failures {
+//!     eprintln!("error: {failure}");
+//! }
 //! # Ok(())
 //! # }
 //! ```

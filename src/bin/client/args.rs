@@ -1,4 +1,7 @@
 //! The `client` CLI definition: subcommands, help groups and dispatch.
+//!
+//! [`parse`] rewrites shorthands such as `client 1 5`, runs clap, and combines `--json` and `-o` into one format.
+//! [`ClientSubcommand::run`] then calls the command's function in [`crate::commands`].
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -214,7 +217,8 @@ impl ClientSubcommand {
         }
     }
 
-    /// Runs the command. Commands with `-o json` need no reporter, because [`parse_with`] sets that flag for them.
+    /// Runs the command. Only some commands need the `reporter`. The others take their format from their own `-o` flag,
+    /// which [`parse_with`] sets to `json` if `--json` is given.
     pub async fn run(self, target: &ClusterConnectionArguments, reporter: Reporter) -> Result<(), CommandError> {
         if let Some(destination) = self.raw_output() {
             reporter.check_raw_output(destination)?;
@@ -285,8 +289,10 @@ pub fn build_command() -> clap::Command {
         commands += &format!("{group}:\n");
         for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let alias =
-                command.get_visible_aliases().next().map_or(String::new(), |alias| format!(" [alias: {alias}]"));
+            let alias = match command.get_visible_aliases().next() {
+                Some(alias) => format!(" [alias: {alias}]"),
+                None => String::new(),
+            };
             commands += &format!("  {:<16}  {about}{alias}\n", command.get_name());
         }
         commands.push('\n');
@@ -298,15 +304,21 @@ pub fn build_command() -> clap::Command {
 /// Parses the arguments, including the program name. `client 1 5` is parsed as `client send 1 5`.
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<ClientCli, clap::Error> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    // Only help and errors mention other subcommands, and preparing them all takes a quarter of the startup time.
-    let parsed = with_named_subcommand(&arguments).and_then(|root| parse_with(root, arguments.clone()).ok());
-    parsed.map_or_else(|| parse_with(build_command(), arguments), Ok)
+    // Preparing all subcommands takes a quarter of the startup time, so first try with only the named one. Help and
+    // errors can mention the others, so they come from a second attempt with the full command.
+    if let Some(root) = with_named_subcommand(&arguments)
+        && let Ok(cli) = parse_with(root, arguments.clone())
+    {
+        return Ok(cli);
+    }
+    parse_with(build_command(), arguments)
 }
 
 /// Builds the command with only the subcommand that the arguments name.
 fn with_named_subcommand(arguments: &[OsString]) -> Option<clap::Command> {
     let all = ClientCli::command();
-    let subcommand = all.find_subcommand(find_positional(&all, arguments, 1)?.1)?.clone();
+    let (_, name) = find_positional(&all, arguments, 1)?;
+    let subcommand = all.find_subcommand(name)?.clone();
     let root = clap::Command::new("client").args(all.get_arguments()).groups(all.get_groups());
     Some(with_tilde_expansion(root.subcommand(subcommand)))
 }
@@ -326,30 +338,29 @@ pub fn parse_with(
         // Clap shows help only if there are no arguments, and counts environment variables as arguments.
         root = root.mut_args(|flag| flag.env(None));
     }
-    // With JSON output, the arguments are parsed again with other defaults. Otherwise the costly copy is avoided.
-    let has_json_default = |flag: &clap::Arg| flag.get_id() == "json" && !flag.get_default_values().is_empty();
-    let may_be_json =
-        arguments.iter().any(|argument| argument == "--json") || root.get_arguments().any(has_json_default);
-    let json_root = may_be_json.then(|| root.clone());
+
+    // With `--json`, the arguments are parsed a second time, with JSON as the default of `-o`. That needs a copy of the
+    // command, which is costly, so it is made only if the flag may be set.
+    let json_root = may_have_json_flag(&root, &arguments).then(|| root.clone());
     let mut matches = root.try_get_matches_from_mut(&arguments)?;
-    if let Some(name) = matches.subcommand_name().filter(|name| !ClientSubcommand::has_subcommand(name)) {
+    // Generators such as `completions` are known to clap, but are not variants of `ClientSubcommand`.
+    if let Some(name) = matches.subcommand_name()
+        && !ClientSubcommand::has_subcommand(name)
+    {
         let message = format!(
             "`{name}` takes no options and is not available in `client shell`; hint: run `client {name} --help` for \
              usage\n"
         );
         return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, message));
     }
-    if let Some(json_root) = json_root.filter(|_| matches.get_flag("json")) {
+    if let Some(json_root) = json_root
+        && matches.get_flag("json")
+    {
         matches = with_json_default(json_root).try_get_matches_from(&arguments)?;
     }
+
     let cli = ClientCli::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
-    let format =
-        find_flag(&matches, "output").unwrap_or(if cli.json { OutputFormat::Json } else { OutputFormat::Table });
-    // In `client --json shell`, the flag is only a default, which `-o table` overrides.
-    if format == OutputFormat::Table && matches.value_source("json") == Some(ValueSource::CommandLine) {
-        let message = "--json cannot be used with `-o table`; hint: omit one of them\n";
-        return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
-    }
+    let format = choose_output_format(&matches, &cli)?;
     let target = ClusterConnectionArguments {
         keys: find_flag(&matches, "keys"),
         user: find_flag(&matches, "user"),
@@ -360,14 +371,38 @@ pub fn parse_with(
     Ok(ClientCli { json: cli.json && format == OutputFormat::Json, format, target, ..cli })
 }
 
+/// Whether `--json` is among the arguments or is a default, as it is inside `client --json shell`.
+fn may_have_json_flag(root: &clap::Command, arguments: &[OsString]) -> bool {
+    let has_json_default = |flag: &clap::Arg| flag.get_id() == "json" && !flag.get_default_values().is_empty();
+    arguments.iter().any(|argument| argument == "--json") || root.get_arguments().any(has_json_default)
+}
+
+/// Returns the format that the subcommand's `-o` flag selects. If it has no such flag, `--json` decides.
+fn choose_output_format(matches: &ArgMatches, cli: &ClientCli) -> Result<OutputFormat, clap::Error> {
+    let global_format = if cli.json { OutputFormat::Json } else { OutputFormat::Table };
+    let format = find_flag(matches, "output").unwrap_or(global_format);
+    // In `client --json shell`, the flag is only a default, which `-o table` overrides.
+    if format == OutputFormat::Table && matches.value_source("json") == Some(ValueSource::CommandLine) {
+        let message = "--json cannot be used with `-o table`; hint: omit one of them\n";
+        return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
+    }
+    Ok(format)
+}
+
 /// Returns the image that the command names, if it is exactly one.
 fn find_image(matches: &clap::ArgMatches) -> Option<String> {
     let (_, command) = matches.subcommand()?;
-    let values: Vec<_> = IMAGE_ARGUMENTS.iter().filter_map(|id| command.try_get_raw(id).ok()?).flatten().collect();
-    if let [image] = values[..] {
-        (image != "-").then(|| image.to_string_lossy().into_owned())
-    } else {
-        find_image(command)
+    let mut images = Vec::new();
+    for id in IMAGE_ARGUMENTS {
+        if let Ok(Some(values)) = command.try_get_raw(id) {
+            images.extend(values);
+        }
+    }
+    match images[..] {
+        [image] if image == "-" => None,
+        [image] => Some(image.to_string_lossy().into_owned()),
+        // The image may be an argument of a nested subcommand, such as `lease return`.
+        _ => find_image(command),
     }
 }
 
@@ -375,64 +410,74 @@ fn find_image(matches: &clap::ArgMatches) -> Option<String> {
 pub fn print_parse_error(error: &clap::Error, prefix: &str) {
     let text = error.to_string();
     let escape = |text: &str| escape_for(&std::io::stderr(), text);
-    // Clap quotes arguments verbatim, and a wildcard can put any file name there.
+    // Clap quotes arguments verbatim, and a wildcard can put any file name there, even one with control characters.
     let needs_escaping = error.context().map(|(_, value)| value.to_string()).any(|value| escape(&value) != value);
-    match text.strip_prefix("error: ").map(|message| format!("error: {prefix}{}", split_hints(message))) {
-        Some(reformatted) if reformatted != text || needs_escaping => write_diagnostic(escape(&reformatted)),
-        _ => print_parser_message(error),
+    if let Some(message) = text.strip_prefix("error: ") {
+        let reformatted = format!("error: {prefix}{}", split_hints(message));
+        if reformatted != text || needs_escaping {
+            write_diagnostic(escape(&reformatted));
+            return;
+        }
     }
+    print_parser_message(error);
 }
 
 /// Makes JSON the default wherever `-o` selects a format rather than a file.
 fn with_json_default(command: clap::Command) -> clap::Command {
-    let with_default = |flag: clap::Arg| {
-        let is_format = flag.get_value_parser().type_id() == TypeId::of::<OutputFormat>();
-        if is_format { flag.default_value("json") } else { flag }
-    };
-    command.mut_args(with_default).mut_subcommands(with_json_default)
+    command.mut_args(default_to_json_if_format).mut_subcommands(with_json_default)
+}
+
+fn default_to_json_if_format(flag: clap::Arg) -> clap::Arg {
+    let is_format = flag.get_value_parser().type_id() == TypeId::of::<OutputFormat>();
+    if is_format { flag.default_value("json") } else { flag }
 }
 
 /// Returns the value of a flag, if the subcommand has that flag with that type.
 fn find_flag<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Option<T> {
-    let value = matches.try_get_one::<T>(id).ok().flatten();
-    value.cloned().or_else(|| find_flag(matches.subcommand()?.1, id))
+    if let Ok(Some(value)) = matches.try_get_one::<T>(id) {
+        return Some(value.clone());
+    }
+    let (_, subcommand) = matches.subcommand()?;
+    find_flag(subcommand, id)
 }
 
 /// Returns the index of the first positional argument if it is a number, which implies the `send` subcommand.
 fn find_implicit_send(root: &clap::Command, arguments: &[OsString]) -> Option<usize> {
     let (position, argument) = find_positional(root, arguments, 1)?;
-    (!argument.is_empty() && argument.bytes().all(|byte| byte.is_ascii_digit())).then_some(position)
+    let is_number = !argument.is_empty() && argument.bytes().all(|byte| byte.is_ascii_digit());
+    is_number.then_some(position)
 }
 
 /// Turns `lease --json return` into `lease return --json`. After any flag, clap would take `return` for a file name.
 fn move_lease_return_forward(root: &clap::Command, arguments: &mut [OsString]) {
     if arguments.iter().any(|argument| argument == "return")
-        && let Some((lease, "lease")) = find_positional(root, arguments, 1)
-        && let Some((position, "return")) = find_positional(root, arguments, lease + 1)
+        && let Some((lease_index, "lease")) = find_positional(root, arguments, 1)
+        && let Some((return_index, "return")) = find_positional(root, arguments, lease_index + 1)
     {
-        arguments[lease + 1..=position].rotate_right(1);
+        arguments[lease_index + 1..=return_index].rotate_right(1);
     }
 }
 
-/// Returns the first argument from `position` on that is neither a flag nor the value of a global flag.
+/// Returns the first argument from `position` on that is neither a flag nor the value of a global flag, with its index.
 fn find_positional<'a>(
     root: &clap::Command,
     arguments: &'a [OsString],
     mut position: usize,
 ) -> Option<(usize, &'a str)> {
-    let takes_value = |argument: &str| {
-        argument.strip_prefix("--").is_some_and(|name| {
-            let mut flags = root.get_arguments().filter(|flag| flag.get_action().takes_values());
-            flags.any(|flag| flag.get_long() == Some(name))
-        })
-    };
     loop {
         let argument = arguments.get(position)?;
         if !argument.as_encoded_bytes().starts_with(b"-") {
             return Some((position, argument.to_str()?));
         }
-        position += if argument.to_str().is_some_and(takes_value) { 2 } else { 1 };
+        let has_value = argument.to_str().is_some_and(|flag| takes_value(root, flag));
+        position += if has_value { 2 } else { 1 };
     }
+}
+
+/// Whether `argument` is a global flag whose value is the next argument, such as `--nodes`.
+fn takes_value(root: &clap::Command, argument: &str) -> bool {
+    let Some(name) = argument.strip_prefix("--") else { return false };
+    root.get_arguments().any(|flag| flag.get_action().takes_values() && flag.get_long() == Some(name))
 }
 
 #[cfg(test)]

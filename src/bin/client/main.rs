@@ -34,10 +34,11 @@ fn run() -> ExitCode {
         .parse_filters(&filters_from_env("error"))
         .init();
     image_cloud_base::config::secrets::disable_core_dumps();
-    // The generators do not print JSON, so let the parser reject `--json`.
-    if !std::env::args_os().any(|argument| argument == "--json")
-        && let Some(exit_code) = image_cloud_base::cli::run_generator(args::build_command)
-    {
+
+    // The generators (`completions` and `manpages`) cannot print JSON. With `--json`, skip them so that the parser
+    // rejects the flag.
+    let wants_json = std::env::args_os().any(|argument| argument == "--json");
+    if !wants_json && let Some(exit_code) = image_cloud_base::cli::run_generator(args::build_command) {
         return exit_code;
     }
     let cli = match args::parse(std::env::args_os()) {
@@ -48,6 +49,7 @@ fn run() -> ExitCode {
             return ExitCode::from(error.exit_code() as u8);
         }
     };
+
     let format = cli.format;
     let result = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime.block_on(run_until_interrupted(cli)),
@@ -72,14 +74,17 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
         // In an interactive shell, Ctrl-C cancels the running command instead of exiting.
         return shell::run_interactive(arguments, &cli.target, reporter).await;
     }
-    let (mut interrupt, mut terminate) =
-        (listen_for_signal(SignalKind::Interrupt)?, listen_for_signal(SignalKind::Terminate)?);
+
+    let mut interrupt = listen_for_signal(SignalKind::Interrupt)?;
+    let mut terminate = listen_for_signal(SignalKind::Terminate)?;
     // `client serve` handles signals itself so that it can deregister from the cluster.
     let handles_signals = matches!(cli.command, ClientSubcommand::Sharing(SharingSubcommand::Serve(_)));
     spawn(force_exit_after_signal(
         listen_for_signal(SignalKind::Interrupt)?,
         listen_for_signal(SignalKind::Terminate)?,
     ));
+
+    // Ctrl-C is the normal way to stop these commands, so it counts as success.
     let runs_until_interrupted = match &cli.command {
         ClientSubcommand::Status(status) => status.watch,
         ClientSubcommand::Events(events) => events.follow,
@@ -95,10 +100,13 @@ async fn run_until_interrupted(cli: ClientCli) -> Result<(), CommandError> {
     };
     tokio::select! {
         result = command => result,
-        () = interrupt.recv(), if !handles_signals => match runs_until_interrupted {
-            true => Ok(()),
-            false => Err(CommandError::silent(CliExitCode::Interrupted)),
-        },
+        () = interrupt.recv(), if !handles_signals => {
+            if runs_until_interrupted {
+                Ok(())
+            } else {
+                Err(CommandError::silent(CliExitCode::Interrupted))
+            }
+        }
         () = terminate.recv(), if !handles_signals => Err(CommandError::silent(CliExitCode::Terminated)),
     }
 }

@@ -23,8 +23,10 @@ use crate::support::output::{OutputFormat, format_size};
 use crate::support::report::Reporter;
 use crate::support::user_identity::UserIdentityArguments;
 
-/// Maximum length of a piped line. It leaves room for the two largest values of a `cas`.
+/// Maximum length of a piped line. It leaves room for a `cas` command whose old and new values have the maximum size.
 const MAX_LINE_BYTES: usize = 4 << 20;
+
+const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Returns whether stdin and stdout are both terminals.
 pub fn is_interactive() -> bool {
@@ -40,11 +42,9 @@ pub async fn run_piped(
     let shell = InteractiveShell::new(arguments, target, reporter);
     let mut last_failure = None;
     for number in 1_u64.. {
-        let mut line = Vec::new();
-        // Release the stdin lock before running the command, which may read the following lines.
-        let read = io::stdin().lock().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line);
-        let read_error = |error| CommandError::from_io("cannot read standard input", &error, "pipe commands into it");
-        if read.map_err(read_error)? == 0 {
+        let line = read_piped_line()
+            .map_err(|error| CommandError::from_io("cannot read standard input", &error, "pipe commands into it"))?;
+        if line.is_empty() {
             break;
         }
         if line.len() > MAX_LINE_BYTES {
@@ -53,14 +53,25 @@ pub async fn run_piped(
             return Err(CommandError::new(CliExitCode::Usage, message));
         }
         // Some editors write a byte order mark before the first line.
-        let line = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line);
+        let line = line.strip_prefix(UTF8_BYTE_ORDER_MARK).unwrap_or(&line);
         match shell.run(line, &format!("line {number}: ")).await {
             ShellLineOutcome::Done => {}
             ShellLineOutcome::Failed(exit) => last_failure = Some(exit),
             ShellLineOutcome::Quit => break,
         }
     }
-    last_failure.map_or(Ok(()), |exit| Err(CommandError::silent(exit)))
+    match last_failure {
+        Some(exit) => Err(CommandError::silent(exit)),
+        None => Ok(()),
+    }
+}
+
+/// Reads a line with its line ending, or nothing at the end of the input. A line that is too long is cut off one byte
+/// after the limit. Stdin is locked only during this call, because a command may read the following lines itself.
+fn read_piped_line() -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    io::stdin().lock().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
+    Ok(line)
 }
 
 /// Parses and runs shell input lines.
@@ -85,8 +96,9 @@ impl InteractiveShell {
     fn new(arguments: &ShellArguments, target: &ClusterConnectionArguments, reporter: Reporter) -> InteractiveShell {
         let path = |path: &Option<PathBuf>| path.clone().map(OsString::from);
         let UserIdentityArguments { user, keys } = &arguments.user;
+        let nodes = target.nodes.join(",");
         let flags = [
-            ("nodes", Some(target.nodes.join(",").into()).filter(|nodes: &OsString| !nodes.is_empty())),
+            ("nodes", if nodes.is_empty() { None } else { Some(OsString::from(nodes)) }),
             ("cluster", target.cluster.clone().map(OsString::from)),
             ("config", path(&target.config)),
             ("ca", path(&target.ca)),
@@ -97,24 +109,23 @@ impl InteractiveShell {
             ("keys", path(&keys.store.keys)),
             ("passphrase-file", path(&keys.passphrase_file)),
         ];
-        // Clap requires `'static` defaults, so they are leaked once per shell.
-        let defaults = flags.into_iter().filter_map(|(name, value)| Some((name, &*value?.leak())));
+
+        let mut defaults: Vec<(&str, &'static OsStr)> = Vec::new();
+        for (name, value) in flags {
+            if let Some(value) = value {
+                // Clap requires `'static` defaults, so they are leaked once per shell.
+                defaults.push((name, value.leak()));
+            }
+        }
         let format = if reporter.is_json { OutputFormat::Json } else { OutputFormat::Table };
-        InteractiveShell { command_line: with_defaults(args::build_command(), &defaults.collect::<Vec<_>>()), format }
+        InteractiveShell { command_line: with_defaults(args::build_command(), &defaults), format }
     }
 
     /// Runs the command on `line`, if any. Errors are prefixed with `prefix`, e.g. "line 3: ".
     async fn run(&self, line: &[u8], prefix: &str) -> ShellLineOutcome {
-        let fail = |mut error: CommandError, format| {
-            error.message = error.message.map(|text| format!("{prefix}{text}"));
-            if let Some(line) = error.render(format) {
-                diagnostic!("{line}");
-            }
-            ShellLineOutcome::Failed(error.exit)
-        };
         let mut words = match split_words(line, ShellSyntax::NATIVE) {
             Ok(words) => words,
-            Err(message) => return fail(CommandError::new(CliExitCode::Usage, message), self.format),
+            Err(message) => return report_failure(CommandError::new(CliExitCode::Usage, message), prefix, self.format),
         };
         // Accept an optional leading `client`, as in the documentation's examples.
         if words.first().is_none_or(|word| word != "client") {
@@ -125,6 +136,7 @@ impl InteractiveShell {
             Some(word) if word == "exit" || word == "quit" => return ShellLineOutcome::Quit,
             Some(_) => {}
         }
+
         let cli = match args::parse_with(self.command_line.clone(), words) {
             Ok(cli) => cli,
             Err(error) => {
@@ -140,8 +152,20 @@ impl InteractiveShell {
         };
         let format = cli.format;
         let result = Box::pin(cli.command.run(&cli.target, Reporter { is_json: cli.json })).await;
-        result.map_or_else(|error| fail(error, format), |()| ShellLineOutcome::Done)
+        match result {
+            Ok(()) => ShellLineOutcome::Done,
+            Err(error) => report_failure(error, prefix, format),
+        }
     }
+}
+
+/// Prints `error` with `prefix` before its message, and returns the outcome of the failed line.
+fn report_failure(mut error: CommandError, prefix: &str, format: OutputFormat) -> ShellLineOutcome {
+    error.message = error.message.map(|text| format!("{prefix}{text}"));
+    if let Some(line) = error.render(format) {
+        diagnostic!("{line}");
+    }
+    ShellLineOutcome::Failed(error.exit)
 }
 
 /// Splits a line into arguments, or returns an error message.
@@ -149,21 +173,31 @@ fn split_words(line: &[u8], syntax: ShellSyntax) -> Result<Vec<OsString>, &'stat
     // Accept Windows line endings.
     let line = line.strip_suffix(b"\r\n").unwrap_or(line);
     let words = syntax.split(line).ok_or("unterminated quote")?;
-    // On Windows, the conversion replaces invalid UTF-8.
-    let convert =
-        |word: Vec<u8>| Some(os_string_from_bytes(word.clone())).filter(|text| text.as_encoded_bytes() == word);
-    let arguments: Option<_> = words.into_iter().map(convert).collect();
-    arguments.ok_or("the input is not UTF-8; hint: save the commands as UTF-8")
+    let mut arguments = Vec::new();
+    for word in words {
+        let argument = os_string_from_bytes(word.clone());
+        // On Windows, the conversion replaces invalid UTF-8, which changes the bytes.
+        if argument.as_encoded_bytes() != word {
+            return Err("the input is not UTF-8; hint: save the commands as UTF-8");
+        }
+        arguments.push(argument);
+    }
+    Ok(arguments)
 }
 
 /// Applies `defaults` to the matching flags of `command` and its subcommands.
 fn with_defaults(command: clap::Command, defaults: &[(&str, &'static OsStr)]) -> clap::Command {
-    let with_default = |flag: clap::Arg| match defaults.iter().find(|(name, _)| flag.get_long() == Some(name)) {
+    command
+        .mut_args(|flag| with_default(flag, defaults))
+        .mut_subcommands(|subcommand| with_defaults(subcommand, defaults))
+}
+
+fn with_default(flag: clap::Arg, defaults: &[(&str, &'static OsStr)]) -> clap::Arg {
+    match defaults.iter().find(|(name, _)| flag.get_long() == Some(name)) {
         // The shell's own flags override environment variables.
         Some((_, value)) => flag.env(None).default_value(*value),
         None => flag,
-    };
-    command.mut_args(with_default).mut_subcommands(|command| with_defaults(command, defaults))
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! `cloud-node down` and `restart`: stop or restart the nodes that `cloud-node up` started.
+//!
+//! Both commands send a request to the runner, the process that supervises those nodes, and return an exit code.
 
 use image_cloud_base::cli::print_error;
 use image_cloud_base::diagnostic;
@@ -68,10 +70,9 @@ fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<
         for node in nodes.unwrap_or(&all_nodes) {
             // If the cluster is unreachable, a restart cannot make things worse.
             let Ok(remaining_voters) = cluster.remaining_voters(*node).await else { continue };
-            if remaining_voters.is_degraded()
-                && !remaining_voters.has_quorum()
-                && cluster.ready_for_store(*node).await.is_ok()
-            {
+            let others_lack_quorum = remaining_voters.is_degraded() && !remaining_voters.has_quorum();
+            // Restarting a node that is not ready does not make things worse either.
+            if others_lack_quorum && cluster.ready_for_store(*node).await.is_ok() {
                 return Ok(Some(format!(
                     "another node is down, so restarting node {node} would break quorum; hint: start the other node \
                      with `cloud-node up` first, or pass --yes to restart anyway"
@@ -84,25 +85,28 @@ fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<
 
 fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequest) -> Result<u8, NodeRunnerError> {
     let directory = paths.select_cluster()?.directory();
-    runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        match send_to_runner(&directory, request).await? {
-            Some(succeeded) => {
-                if *request == RunnerControlRequest::Stop(None) {
-                    control_socket::wait_for_exit(&directory).await;
-                }
-                Ok(if succeeded { 0 } else { EXIT_FAILED })
-            }
-            None if matches!(request, RunnerControlRequest::Stop(_)) => {
-                diagnostic!(
-                    "No nodes started by `cloud-node up` are running.\nhint: to stop a node that runs in its own \
-                     terminal, press Ctrl-C there"
-                );
-                Ok(0)
-            }
-            None => {
-                print_error("no nodes started by `cloud-node up` are running; hint: run `cloud-node up` to start them");
-                Ok(EXIT_FAILED)
-            }
+    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let Some(succeeded) = send_to_runner(&directory, request).await? else {
+            return Ok(report_missing_runner(request));
+        };
+        let stops_all_nodes = *request == RunnerControlRequest::Stop(None);
+        if stops_all_nodes {
+            control_socket::wait_for_exit(&directory).await;
         }
+        Ok(if succeeded { 0 } else { EXIT_FAILED })
     })
+}
+
+/// Reports that no nodes are running, and returns the exit code. For a request to stop them, that is a success.
+fn report_missing_runner(request: &RunnerControlRequest) -> u8 {
+    if matches!(request, RunnerControlRequest::Stop(_)) {
+        diagnostic!(
+            "No nodes started by `cloud-node up` are running.\nhint: to stop a node that runs in its own \
+             terminal, press Ctrl-C there"
+        );
+        return 0;
+    }
+    print_error("no nodes started by `cloud-node up` are running; hint: run `cloud-node up` to start them");
+    EXIT_FAILED
 }

@@ -26,13 +26,14 @@ pub struct ArgsWithEnv {
 /// Makes the node argument required unless `NODE_ID` is set.
 pub fn command(mut command: Command) -> Command {
     let has_no_args = std::env::args_os().len() == 1;
-    if has_no_args && EnvOverrides::new(env_var).is_none() && env_var(PEERS_JSON).is_some_and(|peers| !peers.is_empty())
-    {
+    let has_node_id = EnvOverrides::new(env_var).is_some();
+    let has_peers = env_var(PEERS_JSON).is_some_and(|peers| !peers.is_empty());
+    if has_no_args && has_peers && !has_node_id {
         let text =
             format!("{PEERS_JSON} is set but {NODE_ID} is not\nhint: set it to this node's ID, e.g. {NODE_ID}=1");
         exit_with_parser_message(&command.error(ErrorKind::MissingRequiredArgument, text));
     }
-    command.mut_arg("node", |node| node.required(EnvOverrides::new(env_var).is_none()))
+    command.mut_arg("node", |node| node.required(!has_node_id))
 }
 
 fn env_var(name: &str) -> Option<String> {
@@ -52,31 +53,46 @@ impl ArgsWithEnv {
             variables: None,
             matches: matches.clone(),
         };
-        let mut ignored = Vec::new();
-        match (EnvOverrides::new(env_var), args.node) {
-            (Some(variables), Some(node)) => {
-                ignored.push(format!("ignoring {variables}: the command line specifies node {node}"));
-            }
-            (Some(mut variables), None) => {
-                if is_rust_log_set()
-                    && let Some(level) = variables.remove(LOG_LEVEL)
-                {
-                    ignored.push(format!("ignoring {LOG_LEVEL}={level}: RUST_LOG is set"));
-                }
-                if let (Some(listen), Some(origin)) = (&args.arguments.listen, args.origin("listen"))
-                    && let Some(port) = variables.remove(PORT)
-                    && port.trim() != listen.port().to_string()
-                {
-                    ignored.push(format!("ignoring {PORT}={port}: {origin} specifies {listen}"));
-                }
+
+        // The warnings have to wait until logging is initialized.
+        let mut warnings = Vec::new();
+        let mut log_level = None;
+        if let Some(mut variables) = EnvOverrides::new(env_var) {
+            if let Some(node) = args.node {
+                warnings.push(format!("ignoring {variables}: the command line specifies node {node}"));
+            } else {
+                args.remove_overridden(&mut variables, &mut warnings);
                 args.node = Some(variables.node()?);
+                log_level = variables.log_level()?;
                 args.variables = Some(variables);
             }
-            (None, _) => {}
         }
-        init_logging(args.variables.as_ref().map_or(Ok(None), EnvOverrides::log_level)?);
-        ignored.iter().for_each(|text| log::warn!("{text}"));
+
+        init_logging(log_level);
+        for warning in &warnings {
+            log::warn!("{warning}");
+        }
         Ok(args)
+    }
+
+    /// Removes the variables that `RUST_LOG` and `--listen` override, and adds warnings about them.
+    fn remove_overridden(&self, variables: &mut EnvOverrides, warnings: &mut Vec<String>) {
+        if is_rust_log_set() {
+            let removed_level = variables.remove(LOG_LEVEL);
+            if let Some(level) = removed_level {
+                warnings.push(format!("ignoring {LOG_LEVEL}={level}: RUST_LOG is set"));
+            }
+        }
+        if let Some(origin) = self.origin("listen")
+            && let Some(listen) = &self.arguments.listen
+        {
+            let removed_port = variables.remove(PORT);
+            if let Some(port) = removed_port
+                && port.trim() != listen.port().to_string()
+            {
+                warnings.push(format!("ignoring {PORT}={port}: {origin} specifies {listen}"));
+            }
+        }
     }
 
     /// Returns the flag or variable that set an argument, or `None` if it has its default value.

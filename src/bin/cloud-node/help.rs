@@ -28,6 +28,7 @@ Examples:
 Run `cloud-node --help` for all commands and options.
 ";
 
+/// Each heading, with the long names of its options separated by spaces.
 pub const HEADINGS: &[(&str, &str)] = &[
     ("Files", "config data secrets"),
     ("Network", "listen peer-listen home via insecure-http"),

@@ -1,4 +1,8 @@
-//! `cloud-node create`, `join` and `code`: a cluster on several computers.
+//! `cloud-node create`, `join` and `code`: set up a cluster on several computers.
+//!
+//! `create` starts the first node and prints a join code, a secret with which `join` adds a node on another computer.
+//! Both commands first prepare the node's files. The node then runs as usual, while [`finish_in_background`] completes
+//! its setup. `code` replaces or revokes the join code.
 
 use std::io::{IsTerminal, stdout};
 use std::net::IpAddr;
@@ -6,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::cli::{fit_terminal, print_error};
-use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
+use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinStage, JoinedNode};
 use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::output::{flush_queues, write_diagnostic, write_result};
@@ -22,7 +26,7 @@ use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::start_over::StoppedCluster;
 use image_cloud_node::transport::lan_addresses::plausible_addresses;
 
-use crate::local_cluster::ClusterPathArguments;
+use crate::local_cluster::{ClusterPathArguments, EXIT_FAILED, EXIT_USAGE};
 
 const DEFAULT_CODE_TTL: Duration = Duration::from_hours(1);
 
@@ -82,7 +86,8 @@ impl NewNodeArguments {
         Ok(NodeLocation { host, is_explicit: self.address.is_some(), port: self.port })
     }
 
-    /// Locks the data directory. Its cluster may be moved if the user asks for it, or no other computer needs it.
+    /// Locks the data directory. If it holds a previous cluster, that data may be moved aside, provided that the user
+    /// passed `--start-over` or that no other computer depends on it.
     fn lock_data<'a>(&self, config: &'a ClusterConfig) -> Result<ExistingData<'a>, JoinError> {
         let usage_error = |error: NodeError| JoinError::Usage(error.to_string());
         let mut previous = match StoppedCluster::open(config) {
@@ -90,7 +95,8 @@ impl NewNodeArguments {
             Err(error) if self.start_over => return Err(usage_error(error)),
             Err(error) => return Ok(ExistingData::unavailable(error.to_string())),
         };
-        let can_move = !previous.is_empty() && (self.start_over || !previous.may_be_needed());
+        let has_data = !previous.is_empty();
+        let can_move = has_data && (self.start_over || !previous.may_be_needed());
         Ok(ExistingData::locked(previous.members(), can_move, move || {
             let path = previous.move_aside().map_err(usage_error)?.display().to_string();
             diagnostic!(
@@ -102,7 +108,8 @@ impl NewNodeArguments {
 }
 
 fn block_on<T>(task: impl Future<Output = Result<T, JoinError>>) -> Result<T, JoinError> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(NodeRunnerError::from)?.block_on(task)
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(NodeRunnerError::from)?;
+    runtime.block_on(task)
 }
 
 /// Prepares the first node, and returns its ID.
@@ -116,12 +123,15 @@ pub fn create(arguments: &NewNodeArguments) -> Result<NodeId, JoinError> {
     Ok(node.id())
 }
 
-/// Prepares a further node. Returns its ID, and the hosts at which a resumed node finds a cluster that has moved.
+/// Prepares an additional node, and returns its ID and the hosts to pass as `--via`.
+///
+/// A node that has joined before may know only outdated addresses, so it gets the remote hosts in the join code. For a
+/// new node, the list is empty.
 pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinError> {
     let config = arguments.node.paths.select_cluster()?.config;
     block_on(async {
-        let PastedCode::Join(code) = read_code(arguments.file.as_deref(), |prompt| write_diagnostic(prompt)).await?
-        else {
+        let pasted = read_code(arguments.file.as_deref(), |prompt| write_diagnostic(prompt)).await?;
+        let PastedCode::Join(code) = pasted else {
             let text = "this is a user's invitation code; hint: run `cloud-node code` on a server for a join code";
             return Err(JoinError::Usage(text.to_owned()));
         };
@@ -131,15 +141,11 @@ pub fn join(arguments: &JoinArguments) -> Result<(NodeId, Vec<IpAddr>), JoinErro
             .filter_map(|node| Some(node.to_socket_addr()?.ip()))
             .filter(|host| !is_local(*host))
             .collect();
+
         let is_resumed = JoinedNode::exists(&config);
-        let node = joining::prepare_node(
-            &config,
-            &code,
-            arguments.node.location()?,
-            arguments.replace,
-            arguments.node.lock_data(&config)?,
-        )
-        .await?;
+        let location = arguments.node.location()?;
+        let existing_data = arguments.node.lock_data(&config)?;
+        let node = joining::prepare_node(&config, &code, location, arguments.replace, existing_data).await?;
         if arguments.node.start_over && node.stage == JoinStage::Done {
             diagnostic!(
                 "note: continuing as node {}, because the cluster has not confirmed its removal\nhint: if it was removed, \
@@ -170,7 +176,7 @@ async fn print_new_code(selected: &SelectedCluster, ttl: Duration) -> Result<(),
         format_duration(ttl)
     );
     write_diagnostic(fit_terminal(&instructions));
-    // The code must not overtake its instructions.
+    // Diagnostics may be queued. Flush them, so that the instructions appear before the code.
     flush_queues();
     write_result(format!("{code}\n").as_bytes())
         .map_err(|error| NodeRunnerError::from(std::io::Error::other(error)).into())
@@ -178,41 +184,52 @@ async fn print_new_code(selected: &SelectedCluster, ttl: Duration) -> Result<(),
 
 /// Completes the setup of a node while it runs, and then prints the next steps, with a join code if `prints_code`.
 pub fn finish_in_background(selected: SelectedCluster, joined: &JoinedNode, prints_code: bool) {
-    let (id, node) = (joined.id(), joined.current().clone());
+    let id = joined.id();
+    let node = joined.current().clone();
     let finish = async move {
         let warn = |reason: &str| log::warn!("node {id}: not a member yet, still trying: {reason}");
         let members = joining::finish_joining(&selected, warn).await?;
-        let next = match members {
-            2 => "\nTwo nodes tolerate no failure, so run `cloud-node join` on a third computer.",
-            3.. => "\nRun `client status` here, or `client join` on another computer.",
-            _ => "",
-        };
-        diagnostic!(
-            "\nNode {id} is a voter, and the cluster has {}.\nAllow incoming TCP ports {} and {} in this computer's \
-             firewall.\nTo start this node again, run `cloud-node {id}` in this directory.{next}",
-            pluralize(members as u64, "node", "nodes"),
-            node.http.port(),
-            node.peer_address().port()
-        );
+        print_next_steps(id, &node, members);
         if members == 1 {
-            // Output that is collected together with the log must not contain the code.
-            let can_print = prints_code && (stdout().is_terminal() || !is_stdout(Path::new(STDERR_PATH)));
             let hint = "run `cloud-node code` in this directory for a join code";
-            match can_print {
-                false => diagnostic!("To add computers, {hint}."),
-                true => print_new_code(&selected, DEFAULT_CODE_TTL).await.unwrap_or_else(|error| {
+            if prints_code && !is_stdout_logged() {
+                if let Err(error) = print_new_code(&selected, DEFAULT_CODE_TTL).await {
                     print_error(format!("{error}; hint: {hint}"));
-                }),
+                }
+            } else {
+                diagnostic!("To add computers, {hint}.");
             }
         }
         Ok(())
     };
+
     std::thread::spawn(move || {
         if let Err(error) = block_on(finish) {
             print_error(&error);
             flush_queues();
-            // The node is not a member, so it has nothing to finish.
-            std::process::exit(if error.is_usage_error() { 2 } else { 1 });
+            // The node is not a member, so it needs no graceful shutdown.
+            let exit_code = if error.is_usage_error() { EXIT_USAGE } else { EXIT_FAILED };
+            std::process::exit(exit_code.into());
         }
     });
+}
+
+fn print_next_steps(id: NodeId, node: &ConfiguredNode, members: usize) {
+    let next = match members {
+        2 => "\nTwo nodes tolerate no failure, so run `cloud-node join` on a third computer.",
+        3.. => "\nRun `client status` here, or `client join` on another computer.",
+        _ => "",
+    };
+    diagnostic!(
+        "\nNode {id} is a voter, and the cluster has {}.\nAllow incoming TCP ports {} and {} in this computer's \
+         firewall.\nTo start this node again, run `cloud-node {id}` in this directory.{next}",
+        pluralize(members as u64, "node", "nodes"),
+        node.http.port(),
+        node.peer_address().port()
+    );
+}
+
+/// Whether stdout is redirected to the same place as the log on stderr. The secret join code must not end up there.
+fn is_stdout_logged() -> bool {
+    !stdout().is_terminal() && is_stdout(Path::new(STDERR_PATH))
 }

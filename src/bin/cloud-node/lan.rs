@@ -29,13 +29,14 @@ const LAN_MARKER_FILE: &str = "home";
 pub fn startup_notice(selected: &SelectedCluster, addresses: Option<&[IpAddr]>) -> Option<String> {
     let marker = selected.directory().join(LAN_MARKER_FILE);
     let Some(addresses) = addresses else {
-        // Removal succeeds only if the marker existed.
-        return fs::remove_file(marker).is_ok().then(|| {
-            format_warning(
-                "now listening on localhost only; hint: to serve the home network too, stop the nodes and start them \
-                 with --home",
-            )
-        });
+        let had_marker = fs::remove_file(marker).is_ok();
+        if !had_marker {
+            return None;
+        }
+        return Some(format_warning(
+            "now listening on localhost only; hint: to serve the home network too, stop the nodes and start them \
+             with --home",
+        ));
     };
     // Best effort: the marker is used only for the warning.
     let _ = fs::write(marker, "");
@@ -54,9 +55,11 @@ pub fn format_addresses(addresses: &[IpAddr]) -> String {
 
 /// Returns whether a running node already listens on these addresses.
 pub fn is_served(selected: &SelectedCluster, addresses: &[IpAddr]) -> bool {
-    let is_listening =
-        |port: u16| addresses.iter().all(|address| is_listening(&SocketAddr::new(*address, port).into()));
-    selected.config.nodes.iter().any(|node| is_listening(node.http.port()))
+    selected.config.nodes.iter().any(|node| is_listening_on_all(addresses, node.http.port()))
+}
+
+fn is_listening_on_all(addresses: &[IpAddr], port: u16) -> bool {
+    addresses.iter().all(|address| is_listening(&SocketAddr::new(*address, port).into()))
 }
 
 #[cfg(test)]

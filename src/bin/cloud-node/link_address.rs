@@ -1,4 +1,6 @@
 //! The `--link-address` flag of `cloud-node up`, which sets up public share links.
+//!
+//! The links reach the nodes through the reverse proxy Caddy, whose configuration file is called a Caddyfile.
 
 use std::fs;
 
@@ -23,13 +25,17 @@ pub struct LinkAddressArgument {
 impl LinkAddressArgument {
     /// Saves the address and updates the Caddyfile. Returns whether the address has changed.
     pub fn apply(&self, config: &ClusterConfig) -> Result<bool, NodeRunnerError> {
-        let has_changed = self.link_address.as_ref().map_or(Ok(false), |address| address.save(config))?;
+        let has_changed = match &self.link_address {
+            Some(address) => address.save(config)?,
+            None => false,
+        };
         let Some(address) = LinkAddress::for_proxy(config)? else { return Ok(false) };
         let path = caddyfile_path(config);
         match update_caddyfile(config, &address)? {
             CaddyfileUpdate::Written => diagnostic!("wrote {}", path.display()),
             CaddyfileUpdate::WrittenBeside(new) => {
-                let (path, new) = (path.display(), new.display());
+                let path = path.display();
+                let new = new.display();
                 let warning = format!("{path} was edited, so it was not updated; hint: merge {new} into it");
                 print_warning(warning);
             }
@@ -39,9 +45,10 @@ impl LinkAddressArgument {
     }
 }
 
-/// Returns the address of share links, and the next steps unless the Caddy service has the current configuration.
+/// Returns the address of share links, followed by the steps to publish them. The steps are omitted if the Caddy
+/// service already has the current Caddyfile.
 pub fn startup_notice(config: &ClusterConfig) -> Option<String> {
-    let address = LinkAddress::for_proxy(config).ok()??;
+    let Ok(Some(address)) = LinkAddress::for_proxy(config) else { return None };
     let path = caddyfile_path(config);
     let name = path.to_string_lossy();
     let file = ShellSyntax::NATIVE.quote(&name);

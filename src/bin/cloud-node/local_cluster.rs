@@ -1,4 +1,6 @@
 //! Selects the cluster and the nodes on this machine, and connects to them and to their runner.
+//!
+//! The runner is the process that `cloud-node up` starts to supervise the nodes.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -65,7 +67,14 @@ impl FromStr for NodeSelector {
 
 /// Returns the selected node IDs, or `None` if `all` is among the selectors.
 pub fn node_ids(nodes: &[NodeSelector]) -> Option<Vec<NodeId>> {
-    nodes.iter().map(|selector| if let NodeSelector::Node(node) = selector { Some(*node) } else { None }).collect()
+    let mut ids = Vec::new();
+    for selector in nodes {
+        match selector {
+            NodeSelector::All => return None,
+            NodeSelector::Node(id) => ids.push(*id),
+        }
+    }
+    Some(ids)
 }
 
 /// Sends a request to the runner for `directory` and prints its output. Returns whether the request succeeded, or

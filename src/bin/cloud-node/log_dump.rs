@@ -32,17 +32,21 @@ pub struct LogDumpArguments {
 }
 
 /// Renders the last entries of each directory's log as a table, followed by each node's stored term and vote.
-pub fn render_log(LogDumpArguments { directories, last, all }: &LogDumpArguments) -> Result<String, NodeError> {
-    let tails = directories.iter().map(|directory| DataDir::last_entries(directory, *last, *all));
-    let tails = tails.collect::<Result<Vec<_>, _>>()?;
-    if let Some(node) = tails
-        .iter()
-        .enumerate()
-        .find_map(|(index, tail)| tails[..index].iter().find(|earlier| earlier.node == tail.node))
-    {
-        return Err(NodeError::SameNode { node: node.node });
+pub fn render_log(arguments: &LogDumpArguments) -> Result<String, NodeError> {
+    let LogDumpArguments { directories, last, all } = arguments;
+    let mut tails = Vec::new();
+    for directory in directories {
+        tails.push(DataDir::last_entries(directory, *last, *all)?);
     }
-    let mut lines = RaftLogComparison::from_tails(&tails, *last).lines(terminal_width().map(usize::from));
+    for (index, tail) in tails.iter().enumerate() {
+        let is_duplicate = tails[..index].iter().any(|earlier| earlier.node == tail.node);
+        if is_duplicate {
+            return Err(NodeError::SameNode { node: tail.node });
+        }
+    }
+
+    let width = terminal_width().map(usize::from);
+    let mut lines = RaftLogComparison::from_tails(&tails, *last).lines(width);
     lines.push(String::new());
     for (directory, tail) in directories.iter().zip(&tails) {
         lines.push(format!("node {}: {}", tail.node, DataDir::describe_vote(directory)?));

@@ -20,7 +20,7 @@ mod up;
 
 use std::ffi::OsString;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -33,13 +33,19 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command
 use image_cloud_base::id::{KeyId, NodeId};
 use image_cloud_base::output::print_result;
 use image_cloud_client::joining::JoinError;
-use image_cloud_client::node_runner::SelectedCluster;
+use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_node::admin::key_command::{self, ClusterKeyLocation};
 use image_cloud_node::admin::reset::{reset, reset_all};
 use image_cloud_node::admin::{NodeError, init};
 use image_cloud_node::daemon::init_command_logging;
 
-use local_cluster::{ClusterPathArguments, NodeSelector};
+use local_cluster::{ClusterPathArguments, EXIT_FAILED, EXIT_USAGE, NodeSelector};
+
+/// Exit code when the node has been removed from the cluster.
+const EXIT_REMOVED: u8 = 5;
+
+/// Exit code when data is corrupt.
+const EXIT_CORRUPT: u8 = 6;
 
 #[cfg(feature = "dist")]
 #[global_allocator]
@@ -185,6 +191,7 @@ struct ClusterKeyArguments {
 }
 
 impl ClusterKeyArguments {
+    /// Returns where the keys are. If they are in the data directory, also returns a lock on that directory.
     fn location(&self) -> Result<(ClusterKeyLocation, Option<DataLock>), NodeError> {
         if let Some(out) = &self.out {
             return Ok((ClusterKeyLocation::Bundles(out.clone()), None));
@@ -192,7 +199,7 @@ impl ClusterKeyArguments {
         let mut config = ClusterConfig::load(self.config.as_deref())?;
         config.data = self.data.clone().unwrap_or(config.data);
         config.secrets = self.secrets.clone().or(config.secrets);
-        let lock = config.secrets.is_none().then(|| DataLock::shared(&config.data)).transpose()?;
+        let lock = if config.secrets.is_none() { Some(DataLock::shared(&config.data)?) } else { None };
         Ok((ClusterKeyLocation::Directory(config.secrets_directory()), lock))
     }
 }
@@ -204,130 +211,159 @@ fn parse_added_node(text: &str) -> Result<ConfiguredNode, String> {
     Ok(ConfiguredNode { id: id.parse()?, http: http.parse().map_err(|_| invalid())?, peer: None })
 }
 
-fn run(arguments: NodeCli, matches: &ArgMatches) -> Result<(), NodeError> {
-    match (&arguments.command, arguments.node.node) {
-        (Some(NodeSubcommand::Init { out, config, renew, add }), _) => {
-            let action = if *renew { BundleAction::Renew } else { BundleAction::Create };
-            let text = match add {
-                Some(node) => init::add(node, out)?,
-                None => init::init(&ClusterConfig::load(config.as_deref())?, out, action)?,
-            };
-            print_result(&text);
-            Ok(())
-        }
-        (Some(NodeSubcommand::Reset { node, yes, paths: place }), _) => {
-            let SelectedCluster { config, .. } = place.select_cluster_for_admin()?;
-            print_result(&match node {
-                NodeSelector::Node(node) => reset(&config, *node, *yes)?,
-                NodeSelector::All => reset_all(&config, *yes)?,
-            });
-            Ok(())
-        }
-        (Some(NodeSubcommand::Restore(arguments)), _) => restore::restore(arguments).map(|text| print_result(&text)),
-        (Some(NodeSubcommand::Rescue(arguments)), _) => restore::rescue(arguments).map(|text| print_result(&text)),
-        (Some(NodeSubcommand::MigrateImages(arguments)), _) => {
-            migrate_images::migrate(arguments).map(|text| print_result(&text))
-        }
-        (Some(NodeSubcommand::Key { action, paths: place }), _) => {
-            let (location, _lock) = place.location()?;
-            print_result(&match action {
-                ClusterKeySubcommand::Rotate => key_command::rotate(&location)?,
-                ClusterKeySubcommand::Retire { id } => key_command::retire(&location, *id)?,
-                ClusterKeySubcommand::Import { source } => key_command::import(&location, source)?,
-                ClusterKeySubcommand::List => key_command::list(&location)?,
-                ClusterKeySubcommand::NewToken => key_command::rotate_admin_token(&location)?,
-            });
-            Ok(())
-        }
-        (Some(NodeSubcommand::Log(arguments)), _) => log_dump::render_log(arguments).map(|text| print_result(&text)),
-        (Some(NodeSubcommand::Openapi), _) => {
-            print_result(&(image_cloud_node::http::openapi_json() + "\n"));
-            Ok(())
-        }
-        (Some(NodeSubcommand::Config(arguments)), _) => {
-            print_result(&show_config::render_config(arguments, matches)?);
-            Ok(())
-        }
-        (None, _) => run_node::run(&arguments.node, matches, false),
-        (Some(_), _) => unreachable!("handled in `main`"),
-    }
-}
-
-/// Runs a node that `create` or `join` has prepared, as `cloud-node N` does.
-fn run_prepared(
-    prepared: Result<(NodeId, Vec<IpAddr>), JoinError>,
-    paths: &ClusterPathArguments,
-    is_create: bool,
-) -> ExitCode {
-    let (node, via) = match prepared {
-        Ok(prepared) => prepared,
-        Err(error) => return join_error(&error),
-    };
-    let mut words: Vec<OsString> = vec!["cloud-node".into(), node.to_string().into()];
-    words.extend(paths.config.iter().flat_map(|file| ["--config".into(), file.into()]));
-    words.extend(paths.data.iter().flat_map(|data| ["--data".into(), data.into()]));
-    words.extend(via.iter().map(|host| format!("--via={host}").into()));
-    let matches = NodeCli::command().get_matches_from(words);
-    let arguments = NodeCli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_parser_message(&error));
-    node_exit_code(run_node::run(&arguments.node, &matches, is_create))
-}
-
-fn join_error(error: &JoinError) -> ExitCode {
-    print_error(error);
-    ExitCode::from(if error.is_usage_error() { 2 } else { 1 })
-}
-
 fn main() -> ExitCode {
     image_cloud_base::cli::run_main(parse_and_run)
 }
 
 fn parse_and_run() -> ExitCode {
+    // The generators are the `completions` and `manpages` commands.
     let build_command = || with_generators(with_headings(NodeCli::command(), help::HEADINGS));
     if let Some(exit_code) = run_generator(build_command) {
         return exit_code;
     }
     let command = with_short_help(build_command(), &Vec::from_iter(std::env::args_os()), help::SHORT_HELP);
-    let (arguments, matches): (NodeCli, _) = parse_with_command(env_args::command(command));
-    // A node initializes logging itself, after loading the configured log level.
-    if !matches!(
-        arguments.command,
-        None | Some(NodeSubcommand::Config(_) | NodeSubcommand::Create(_) | NodeSubcommand::Join(_))
-    ) {
-        init_command_logging(None);
+    let (cli, matches): (NodeCli, _) = parse_with_command(env_args::command(command));
+
+    match &cli.command {
+        Some(subcommand) => run_subcommand(subcommand, &matches),
+        None => {
+            let is_create = false;
+            node_exit_code(run_node::run(&cli.node, &matches, is_create))
+        }
     }
-    let result = match &arguments.command {
-        Some(NodeSubcommand::Up(arguments)) => up::up(arguments),
-        Some(NodeSubcommand::Down(arguments)) => down::down(arguments),
-        Some(NodeSubcommand::Restart(arguments)) => down::restart(arguments),
-        Some(NodeSubcommand::Ready(arguments)) => ready::ready(arguments),
-        Some(NodeSubcommand::Create(arguments)) => {
-            return run_prepared(join::create(arguments).map(|node| (node, Vec::new())), &arguments.paths, true);
-        }
-        Some(NodeSubcommand::Join(arguments)) => {
-            return run_prepared(join::join(arguments), &arguments.node.paths, false);
-        }
-        Some(NodeSubcommand::Code(arguments)) => {
-            return join::code(arguments).map_or_else(|error| join_error(&error), |()| ExitCode::SUCCESS);
-        }
-        _ => return node_exit_code(run(arguments, &matches)),
-    };
-    ExitCode::from(result.unwrap_or_else(|error| {
-        print_error(&error);
-        if error.is_usage_error() { 2 } else { 1 }
-    }))
 }
 
-fn node_exit_code(result: Result<(), NodeError>) -> ExitCode {
+fn run_subcommand(subcommand: &NodeSubcommand, matches: &ArgMatches) -> ExitCode {
+    // Commands that load a node's settings initialize logging themselves, once they know the configured log level.
+    let loads_node_settings =
+        matches!(subcommand, NodeSubcommand::Config(_) | NodeSubcommand::Create(_) | NodeSubcommand::Join(_));
+    if !loads_node_settings {
+        init_command_logging(None);
+    }
+
+    match subcommand {
+        NodeSubcommand::Up(arguments) => runner_exit_code(up::up(arguments)),
+        NodeSubcommand::Down(arguments) => runner_exit_code(down::down(arguments)),
+        NodeSubcommand::Restart(arguments) => runner_exit_code(down::restart(arguments)),
+        NodeSubcommand::Ready(arguments) => runner_exit_code(ready::ready(arguments)),
+        NodeSubcommand::Create(arguments) => match join::create(arguments) {
+            Ok(id) => run_prepared(PreparedNode { id, via: Vec::new(), is_create: true }, &arguments.paths),
+            Err(error) => report_join_error(&error),
+        },
+        NodeSubcommand::Join(arguments) => match join::join(arguments) {
+            Ok((id, via)) => run_prepared(PreparedNode { id, via, is_create: false }, &arguments.node.paths),
+            Err(error) => report_join_error(&error),
+        },
+        NodeSubcommand::Code(arguments) => match join::code(arguments) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => report_join_error(&error),
+        },
+        NodeSubcommand::Init { add: Some(node), out, .. } => print_outcome(init::add(node, out)),
+        NodeSubcommand::Init { add: None, out, config, renew } => {
+            print_outcome(write_bundles(config.as_deref(), out, *renew))
+        }
+        NodeSubcommand::Reset { node, yes, paths } => print_outcome(reset_nodes(*node, *yes, paths)),
+        NodeSubcommand::Restore(arguments) => print_outcome(restore::restore(arguments)),
+        NodeSubcommand::Rescue(arguments) => print_outcome(restore::rescue(arguments)),
+        NodeSubcommand::MigrateImages(arguments) => print_outcome(migrate_images::migrate(arguments)),
+        NodeSubcommand::Key { action, paths } => node_exit_code(run_key_command(action, paths)),
+        NodeSubcommand::Log(arguments) => print_outcome(log_dump::render_log(arguments)),
+        NodeSubcommand::Config(arguments) => print_outcome(show_config::render_config(arguments, matches)),
+        NodeSubcommand::Openapi => print_outcome(Ok(image_cloud_node::http::openapi_json() + "\n")),
+    }
+}
+
+fn write_bundles(config_file: Option<&Path>, out: &Path, renew: bool) -> Result<String, NodeError> {
+    let action = if renew { BundleAction::Renew } else { BundleAction::Create };
+    init::init(&ClusterConfig::load(config_file)?, out, action)
+}
+
+fn reset_nodes(selector: NodeSelector, is_confirmed: bool, paths: &ClusterPathArguments) -> Result<String, NodeError> {
+    let SelectedCluster { config, .. } = paths.select_cluster_for_admin()?;
+    match selector {
+        NodeSelector::Node(node) => reset(&config, node, is_confirmed),
+        NodeSelector::All => reset_all(&config, is_confirmed),
+    }
+}
+
+fn run_key_command(action: &ClusterKeySubcommand, paths: &ClusterKeyArguments) -> Result<(), NodeError> {
+    let (location, _lock) = paths.location()?;
+    let text = match action {
+        ClusterKeySubcommand::Rotate => key_command::rotate(&location)?,
+        ClusterKeySubcommand::Retire { id } => key_command::retire(&location, *id)?,
+        ClusterKeySubcommand::Import { source } => key_command::import(&location, source)?,
+        ClusterKeySubcommand::List => key_command::list(&location)?,
+        ClusterKeySubcommand::NewToken => key_command::rotate_admin_token(&location)?,
+    };
+    print_result(&text);
+    Ok(())
+}
+
+/// A node whose files `create` or `join` has prepared.
+struct PreparedNode {
+    id: NodeId,
+    /// The hosts at which the node looks for the other members.
+    via: Vec<IpAddr>,
+    is_create: bool,
+}
+
+/// Runs a prepared node by building and parsing the equivalent `cloud-node N` command line.
+fn run_prepared(node: PreparedNode, paths: &ClusterPathArguments) -> ExitCode {
+    let mut words: Vec<OsString> = vec!["cloud-node".into(), node.id.to_string().into()];
+    if let Some(file) = &paths.config {
+        words.extend(["--config".into(), file.into()]);
+    }
+    if let Some(data) = &paths.data {
+        words.extend(["--data".into(), data.into()]);
+    }
+    for host in &node.via {
+        words.push(format!("--via={host}").into());
+    }
+
+    let matches = NodeCli::command().get_matches_from(words);
+    let cli = NodeCli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_parser_message(&error));
+    node_exit_code(run_node::run(&cli.node, &matches, node.is_create))
+}
+
+/// Prints a command's output or its error, and returns the exit code.
+fn print_outcome(result: Result<String, NodeError>) -> ExitCode {
     match result {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(text) => {
+            print_result(&text);
+            ExitCode::SUCCESS
+        }
+        Err(error) => node_exit_code(Err(error)),
+    }
+}
+
+/// Prints the error, if any, and returns the exit code.
+fn node_exit_code(result: Result<(), NodeError>) -> ExitCode {
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    print_error(&error);
+    let code = if error.is_usage() {
+        EXIT_USAGE
+    } else if error.is_removal() {
+        EXIT_REMOVED
+    } else if error.is_corruption() {
+        EXIT_CORRUPT
+    } else {
+        EXIT_FAILED
+    };
+    ExitCode::from(code)
+}
+
+/// Like [`node_exit_code`], for the commands that control running nodes and choose their own exit code.
+fn runner_exit_code(result: Result<u8, NodeRunnerError>) -> ExitCode {
+    match result {
+        Ok(code) => ExitCode::from(code),
         Err(error) => {
             print_error(&error);
-            ExitCode::from(match () {
-                () if error.is_usage() => 2,
-                () if error.is_removal() => 5,
-                () if error.is_corruption() => 6,
-                () => 1,
-            })
+            ExitCode::from(if error.is_usage_error() { EXIT_USAGE } else { EXIT_FAILED })
         }
     }
+}
+
+fn report_join_error(error: &JoinError) -> ExitCode {
+    print_error(error);
+    ExitCode::from(if error.is_usage_error() { EXIT_USAGE } else { EXIT_FAILED })
 }

@@ -38,22 +38,22 @@ pub struct MigrateImagesArguments {
     paths: ClusterPathArguments,
 }
 
-/// Returns the text to print.
+/// Copies the images while showing the progress. Returns the text to print.
 pub fn migrate(arguments: &MigrateImagesArguments) -> Result<String, NodeError> {
     let config = arguments.paths.select_cluster_for_admin()?.config;
     let source = arguments.from.clone().unwrap_or_else(|| config.blob_directory());
     let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
     let bar = ProgressBar::no_length().with_style(style.unwrap_or(ProgressStyle::default_bar()));
-    let mut next_line = now();
-    let mut show_progress = |done, total| {
+
+    let mut next_line_at = now();
+    let result = migrate_images(&source, &arguments.target, &mut |done, total| {
         bar.set_length(total);
         bar.set_position(done);
-        if bar.is_hidden() && now() >= next_line {
+        if bar.is_hidden() && now() >= next_line_at {
             diagnostic!("migrating images: {} of {}", format_size(done), format_size(total));
-            next_line = now() + PROGRESS_INTERVAL;
+            next_line_at = now() + PROGRESS_INTERVAL;
         }
-    };
-    let result = migrate_images(&source, &arguments.target, &mut show_progress);
+    });
     bar.finish_and_clear();
     Ok(format!("{}.\n", result?))
 }

@@ -1,4 +1,8 @@
 //! `cloud-node ready`: checks that nodes accept requests and store every shared image.
+//!
+//! A stored image is called a blob. A blob is *missing* if a node has yet to copy it, and *lost* if no member has an
+//! intact copy. Only missing blobs keep a node from being ready. The runner, which supervises the nodes of
+//! `cloud-node up`, adds the state of each node's process to the output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -23,6 +27,7 @@ use crate::local_cluster::{ClusterPathArguments, EXIT_NOT_READY, NodeSelector, c
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const RUNNER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -62,6 +67,7 @@ enum NodeReadiness {
 }
 
 impl NodeReadiness {
+    /// Whether this node keeps the command from succeeding.
     fn is_blocking(&self) -> bool {
         matches!(self, NodeReadiness::Copying(_) | NodeReadiness::Unavailable(_))
     }
@@ -83,20 +89,27 @@ impl NodeReadiness {
 
     /// Describes the node. `process` is the state of its process, according to the runner.
     fn describe(&self, process: Option<&String>) -> String {
-        // The runner's "ready" describes only the process.
-        let (ready, other) =
-            (process.filter(|state| state.starts_with("ready")), process.filter(|state| !state.starts_with("ready")));
-        match (self, other) {
-            (NodeReadiness::Ready(_), _) => ready.map_or("ready", String::as_str).to_owned(),
-            (NodeReadiness::Copying(status), _) => format!("not ready, {}", describe_blob_progress(status)),
-            (NodeReadiness::Removed, _) => "not a member; hint: delete it from the configuration".to_owned(),
-            (NodeReadiness::Unavailable(_), Some(process)) => process.clone(),
-            (NodeReadiness::Unavailable(ClientError::Exchange { source, .. }), None) => format!("not ready: {source}"),
-            (NodeReadiness::Unavailable(ClientError::UnknownNode { .. }), None) => {
-                "not ready: unreachable; hint: run `client status`".to_owned()
-            }
-            (NodeReadiness::Unavailable(error), None) => format!("not ready: {error}"),
+        // The runner's "ready" describes only the process, so its state is shown only if it agrees with this check.
+        match self {
+            NodeReadiness::Ready(_) => match process {
+                Some(state) if state.starts_with("ready") => state.clone(),
+                _ => "ready".to_owned(),
+            },
+            NodeReadiness::Unavailable(error) => match process {
+                Some(state) if !state.starts_with("ready") => state.clone(),
+                _ => describe_unavailable(error),
+            },
+            NodeReadiness::Copying(status) => format!("not ready, {}", describe_blob_progress(status)),
+            NodeReadiness::Removed => "not a member; hint: delete it from the configuration".to_owned(),
         }
+    }
+}
+
+fn describe_unavailable(error: &ClientError) -> String {
+    match error {
+        ClientError::Exchange { source, .. } => format!("not ready: {source}"),
+        ClientError::UnknownNode { .. } => "not ready: unreachable; hint: run `client status`".to_owned(),
+        _ => format!("not ready: {error}"),
     }
 }
 
@@ -117,11 +130,17 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
         if !states.values().any(NodeReadiness::is_blocking) {
             return Ok(0);
         }
+
         // Only a coordinator can admit nodes, so there is nothing to suggest without one.
         let overview = ClusterOverview::from_reports(&cluster.status().await);
-        let not_ready = states.iter().filter(|(_, state)| state.is_blocking() && overview.coordinator.is_some());
-        for advice in not_ready.filter_map(|(node, _)| overview.advice_for(*node)) {
-            print_warning(advice);
+        if overview.coordinator.is_some() {
+            for (node, state) in &states {
+                if state.is_blocking()
+                    && let Some(advice) = overview.advice_for(*node)
+                {
+                    print_warning(advice);
+                }
+            }
         }
         // `cloud-node up` does not start nodes that use a secrets bundle.
         if states.values().any(NodeReadiness::is_unreachable) && config.secrets.is_none() {
@@ -138,46 +157,56 @@ async fn wait_until_ready(
     arguments: &ReadinessCheckArguments,
 ) -> ReadinessByNode {
     let deadline = now() + arguments.wait.unwrap_or_default();
-    let (mut states, mut reported_at) = (ReadinessByNode::new(), now());
+    let mut states = ReadinessByNode::new();
+    let mut reported_at = now();
     loop {
         let mut nodes: BTreeSet<NodeId> = configured.iter().copied().collect();
         let mut removed: Vec<NodeId> = Vec::new();
         if arguments.node == NodeSelector::All {
             let overview = ClusterOverview::from_reports(&cluster.status().await);
             for row in &overview.nodes {
+                let Some(node) = row.node else { continue };
                 if overview.is_former_member(row) {
-                    removed.extend(row.node);
+                    removed.push(node);
                 } else if !arguments.skip_images {
                     // A member that was added later stores images too, even if it is not configured.
-                    nodes.extend(row.node);
+                    nodes.insert(node);
                 }
             }
         }
-        // Counts of lost images are compared between nodes, so they must all be recent.
+
+        // `check_node` reuses the previous state of a ready node. Prevent that if images are lost, because their counts
+        // are compared between nodes and must all be recent.
         if states.values().filter_map(NodeReadiness::blob_status).any(|status| status.lost > 0) {
             states.clear();
         }
-        let checks = nodes
-            .iter()
-            .map(async |node| (*node, check_node(cluster, *node, states.get(node), arguments.skip_images).await));
+        let checks = nodes.iter().map(async |node| {
+            let readiness = check_node(cluster, *node, states.get(node), arguments.skip_images).await;
+            (*node, readiness)
+        });
         let results = join_all(checks).await;
         states = results.into_iter().collect();
         mark_recovering_nodes(&mut states);
         for node in removed {
             states.entry(node).and_modify(|state| *state = NodeReadiness::Removed);
         }
+
         if now() >= deadline || !states.values().any(NodeReadiness::is_blocking) {
             return states;
         }
         if now().since(reported_at) >= PROGRESS_INTERVAL {
             reported_at = now();
-            for (node, state) in &states {
-                if let NodeReadiness::Copying(status) = state {
-                    diagnostic!("{}", split_hints(format!("node {node} is {}", describe_blob_progress(status))));
-                }
-            }
+            print_copy_progress(&states);
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn print_copy_progress(states: &ReadinessByNode) {
+    for (node, state) in states {
+        if let NodeReadiness::Copying(status) = state {
+            diagnostic!("{}", split_hints(format!("node {node} is {}", describe_blob_progress(status))));
+        }
     }
 }
 
@@ -187,30 +216,41 @@ async fn check_node(
     previous: Option<&NodeReadiness>,
     skip_images: bool,
 ) -> NodeReadiness {
-    match (cluster.ready_for_store(node).await, previous) {
-        (Err(error), _) => NodeReadiness::Unavailable(error),
-        (Ok(()), _) if skip_images => NodeReadiness::Ready(None),
-        // While users keep sharing, all nodes may never be complete at the same instant.
-        (Ok(()), Some(NodeReadiness::Ready(status))) => NodeReadiness::Ready(status.clone()),
-        (Ok(()), _) => match cluster.blob_status(node).await {
-            Ok(Some(status)) if !status.is_complete() => NodeReadiness::Copying(status),
-            Ok(status) => NodeReadiness::Ready(status),
-            Err(error) => NodeReadiness::Unavailable(error),
-        },
+    if let Err(error) = cluster.ready_for_store(node).await {
+        return NodeReadiness::Unavailable(error);
+    }
+    if skip_images {
+        return NodeReadiness::Ready(None);
+    }
+    // A node that was ready once stays ready. While users keep sharing, there may be no instant at which all nodes
+    // have every image.
+    if let Some(NodeReadiness::Ready(status)) = previous {
+        return NodeReadiness::Ready(status.clone());
+    }
+    match cluster.blob_status(node).await {
+        Ok(Some(status)) if !status.is_complete() => NodeReadiness::Copying(status),
+        Ok(status) => NodeReadiness::Ready(status),
+        Err(error) => NodeReadiness::Unavailable(error),
     }
 }
 
 /// Marks the nodes that still count an image as lost although another node has recovered it.
 fn mark_recovering_nodes(states: &mut ReadinessByNode) {
-    let current = || states.values().filter_map(NodeReadiness::blob_status).filter(|status| status.is_current);
-    let Some(max_lost) = current().map(|status| status.lost + status.missing).min() else { return };
-    // Equal counts can hide that the nodes have recovered different images.
-    let checksums: BTreeSet<u32> =
-        current().filter(|status| status.lost == max_lost).filter_map(|status| status.lost_checksum).collect();
-    let is_recovering = |status: &&BlobStatus| status.lost > max_lost || checksums.len() > 1;
+    let current: Vec<&BlobStatus> =
+        states.values().filter_map(NodeReadiness::blob_status).filter(|status| status.is_current).collect();
+    // An image that is really lost is absent from every node. The node that lacks the fewest images therefore sets an
+    // upper bound on their number.
+    let Some(lost_bound) = current.iter().map(|status| status.lost + status.missing).min() else { return };
+
+    // Nodes with equal counts may still have recovered different images. Their checksums then differ.
+    let at_bound = current.iter().filter(|status| status.lost == lost_bound);
+    let checksums: BTreeSet<u32> = at_bound.filter_map(|status| status.lost_checksum).collect();
+    let nodes_disagree = checksums.len() > 1;
+
     for state in states.values_mut() {
-        if let Some(status) = state.blob_status().filter(is_recovering).cloned() {
-            *state = NodeReadiness::Copying(status);
+        let Some(status) = state.blob_status() else { continue };
+        if status.lost > lost_bound || nodes_disagree {
+            *state = NodeReadiness::Copying(status.clone());
         }
     }
 }
@@ -218,21 +258,24 @@ fn mark_recovering_nodes(states: &mut ReadinessByNode) {
 /// Returns the state of each node's process. The result is empty without a runner.
 async fn query_processes(selected: &SelectedCluster) -> BTreeMap<NodeId, String> {
     let mut processes = BTreeMap::new();
-    let record_state = |line: &str| {
-        let fields = line.trim_start_matches("node ").split_once("  ");
-        processes.extend(fields.and_then(|(node, state)| Some((node.parse::<NodeId>().ok()?, state.to_owned()))));
-    };
     let directory = selected.directory();
-    let request = control_socket::send_request(&directory, &RunnerControlRequest::Status, record_state);
-    let _ = timeout(Duration::from_secs(1), request).await;
+    let request = control_socket::send_request(&directory, &RunnerControlRequest::Status, |line: &str| {
+        // Each line has the form "node 2  STATE".
+        if let Some((id, state)) = line.trim_start_matches("node ").split_once("  ")
+            && let Ok(node) = id.parse::<NodeId>()
+        {
+            processes.insert(node, state.to_owned());
+        }
+    });
+    let _ = timeout(RUNNER_QUERY_TIMEOUT, request).await;
     processes
 }
 
 fn print_states(states: &ReadinessByNode, processes: &BTreeMap<NodeId, String>) {
     for (node, readiness) in states {
         // Hints go to stderr, so that stdout has one line per node.
-        let state = split_hints(readiness.describe(processes.get(node)));
-        let (state, hints) = state.split_once('\n').unwrap_or((&state, ""));
+        let description = split_hints(readiness.describe(processes.get(node)));
+        let (state, hints) = description.split_once('\n').unwrap_or((&description, ""));
         print_result(&format!("node {node}  {state}\n"));
         for hint in hints.lines() {
             diagnostic!("{hint}");

@@ -1,4 +1,7 @@
 //! `cloud-node restore` and `cloud-node rescue`: recover a cluster that has lost a majority of its disks.
+//!
+//! `restore` reads a backup, and `rescue` reads the data of a surviving node. Both check that no former member is still
+//! running, make one node the only member, and print the commands that add the other nodes again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -13,7 +16,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_client::api::RunningNode;
 use image_cloud_client::node_runner::SelectedCluster;
-use image_cloud_client::{ClientCredentials, ClientError, ClientSettings, Cluster, NodeAddress};
+use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::restore::{DisasterRecoveryPlan, check_backup, restore_images_only};
 use image_cloud_node::admin::restore_error::DisasterRecoveryError;
@@ -81,12 +84,86 @@ pub struct RescueClusterArguments {
     paths: ClusterPathArguments,
 }
 
+/// Restores a backup with `node` as the only member. Returns the text to print.
+pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> {
+    let RestoreBackupArguments { file, node, secrets, paths, .. } = arguments;
+    let bundle = secrets.as_deref().filter(|directory| is_bundle(directory));
+    let mut recovery = ClusterRecoveryContext::new(paths, bundle)?;
+    let secrets = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
+
+    let progress = new_progress_bar();
+    let show_progress = |done, total| {
+        progress.set_length(total);
+        progress.set_position(done);
+    };
+    let mut options = ImageRestoreOptions::default();
+    options.skip_damaged = arguments.skip_damaged;
+    options.on_progress = &show_progress;
+
+    if arguments.check {
+        let (summary, images) = check_backup(file, &recovery.config, &secrets, &options)?;
+        return Ok(summary + &report_images(&images, &progress));
+    }
+    let Some(node) = *node else {
+        // Without a node, clap guarantees that `--images-only` was passed.
+        let images = restore_images_only(file, &recovery.config, &options)?;
+        return Ok(report_images(&images, &progress));
+    };
+
+    let joined = reassign_joined_node(&mut recovery.config, &secrets, node)?;
+    block_on_runtime(async {
+        let mut plan = DisasterRecoveryPlan::from_backup(file, node, &recovery.config, &secrets)?;
+        let addresses = recovery.member_addresses(&plan, node);
+        ensure_no_member_is_running(&plan, &recovery.config, &secrets).await?;
+        plan.check_local_peers(&recovery.config).await?;
+        let summary = plan.describe()?;
+
+        let images = match plan.restore_images(&options)? {
+            Some(report) => report_images(&report, &progress),
+            None => String::new(),
+        };
+        plan.execute().await?;
+        if let Some(joined) = joined {
+            joined.save(&SecretDirectory::open(&recovery.config.secrets_directory())?)?;
+        }
+        Ok(format!(
+            "{summary}.\n{images}All changes since the backup are rolled back: spent views and revoked permissions are \
+             restored. Users who registered after the backup must register again with the same name.\n{}",
+            recovery.next_commands(node, &addresses)
+        ))
+    })
+}
+
+/// Recovers the cluster from the data of `node`, which becomes the only member. Returns the text to print.
+pub fn rescue(arguments: &RescueClusterArguments) -> Result<String, NodeError> {
+    let RescueClusterArguments { node, yes, secrets, paths } = arguments;
+    let recovery = ClusterRecoveryContext::new(paths, secrets.as_deref())?;
+    block_on_runtime(async {
+        let plan = DisasterRecoveryPlan::from_disk(*node, &recovery.config).await?;
+        let addresses = recovery.member_addresses(&plan, *node);
+        ensure_no_member_is_running(&plan, &recovery.config, &recovery.config.secrets_directory()).await?;
+        plan.check_local_peers(&recovery.config).await?;
+        let summary = plan.describe()?;
+        if !yes {
+            return Err(DisasterRecoveryError::NotConfirmed(summary).into());
+        }
+        let mut text = format!("{summary}.\nData that existed only on the other nodes is lost.\n");
+        if let Some(old_data) = plan.execute().await? {
+            let _ = writeln!(text, "The old data was kept. Once the cluster is healthy, delete {}", old_data.display());
+        }
+        Ok(text + &recovery.next_commands(*node, &addresses))
+    })
+}
+
+type AddressesByNode = BTreeMap<NodeId, MemberAddresses>;
+
 /// The configuration and paths of the cluster being recovered.
 struct ClusterRecoveryContext<'a> {
     config: ClusterConfig,
     /// The configuration file, if it is not in a default location and must be passed explicitly.
     file: Option<PathBuf>,
     data: Option<&'a Path>,
+    /// The node's own secrets directory from `cloud-node init`, if it has one.
     bundle: Option<&'a Path>,
     _lock: DataLock,
 }
@@ -101,33 +178,42 @@ impl<'a> ClusterRecoveryContext<'a> {
             None => location.select_cluster_for_admin()?,
         };
         let data = location.data.as_deref();
-        config.data = data.map_or(config.data, Path::to_owned);
-        config.secrets = bundle.map(Path::to_owned).or(config.secrets);
+        if let Some(data) = data {
+            config.data = data.to_owned();
+        }
+        if let Some(bundle) = bundle {
+            config.secrets = Some(bundle.to_owned());
+        }
         Ok(ClusterRecoveryContext { _lock: DataLock::shared(&config.data)?, config, file, data, bundle })
     }
 
     /// Returns each node's configured addresses, falling back to its former ones. The recovered `node` comes first if
     /// two nodes have the same address.
-    fn member_addresses(&self, member: &DisasterRecoveryPlan, node: NodeId) -> BTreeMap<NodeId, MemberAddresses> {
-        let configured = || self.config.nodes.iter().map(|node| (node.id, node.addresses()));
-        let former = member.former_members().iter().map(|(former, addresses)| (former.node, addresses.clone()));
-        let explicit = configured().filter(|_| self.config.has_explicit_nodes());
-        let default = configured().filter(|(id, _)| *id == node);
-        let mut candidates: Vec<_> = explicit.chain(former).chain(default).collect();
+    fn member_addresses(&self, plan: &DisasterRecoveryPlan, node: NodeId) -> AddressesByNode {
+        // In order of preference: explicitly configured addresses, former addresses, and the default ones of `node`.
+        let mut candidates = Vec::new();
+        if self.config.has_explicit_nodes() {
+            for configured in &self.config.nodes {
+                candidates.push((configured.id, configured.addresses()));
+            }
+        }
+        for (former, addresses) in plan.former_members() {
+            candidates.push((former.node, addresses.clone()));
+        }
+        for configured in &self.config.nodes {
+            if configured.id == node {
+                candidates.push((node, configured.addresses()));
+            }
+        }
+
+        // Move the candidates of `node` to the front. The sort is stable, so it keeps the order of preference.
         candidates.sort_by_key(|(id, _)| *id != node);
         assign_addresses(candidates)
     }
 
-    /// Returns the follow-up commands: start this node, then add the others.
-    fn next_commands(&self, node: NodeId, addresses: &BTreeMap<NodeId, MemberAddresses>) -> String {
-        let flag =
-            |name, path: Option<&Path>| path.map_or_else(String::new, |path| format!(" --{name} {}", path.display()));
-        let config_flag = flag("config", self.file.as_deref());
-        let location_flags = format!("{config_flag}{}", flag("data", self.data));
-        let has_custom_paths = self.data.is_some() || self.bundle.is_some();
-        let token = has_custom_paths.then(|| self.config.secrets_directory().join(ADMIN_TOKEN_FILE));
-        let client_flags = format!("{config_flag}{}", flag("admin-token-file", token.as_deref()));
-
+    /// Returns the follow-up commands: start the recovered `node`, then add the others.
+    fn next_commands(&self, node: NodeId, addresses: &AddressesByNode) -> String {
+        let location_flags = self.location_flags();
         if JoinedNode::exists(&self.config) {
             return format!(
                 "Next:\n  cloud-node {node}{location_flags}\n  cloud-node code{location_flags}\nThen, on each other \
@@ -135,67 +221,104 @@ impl<'a> ClusterRecoveryContext<'a> {
             );
         }
 
-        // A node at its configured address needs no listen flags.
-        let listen_flags = |id: NodeId| match addresses.get(&id) {
-            Some(address)
-                if !self.config.node(id).is_ok_and(|configured| configured.addresses().has_same_addresses(address)) =>
-            {
-                format!(" --listen {} --peer-listen {}", address.http, address.peer)
-            }
-            _ => String::new(),
-        };
-
-        let start_command = |id: NodeId, extra_flags: &str| {
-            let bundle = self.bundle.map(|bundle| bundle.with_file_name(format!("node-{id}")));
-            format!(
-                "  cloud-node {id}{extra_flags}{}{location_flags}{}\n",
-                listen_flags(id),
-                flag("secrets", bundle.as_deref())
-            )
-        };
-        // `cloud-node up` starts the configured nodes on this machine.
-        let is_started_by_up =
-            |id| self.bundle.is_none() && listen_flags(node).is_empty() && listen_flags(id).is_empty();
-
-        let others = || addresses.iter().filter(|(other, _)| **other != node);
+        let others: Vec<NodeId> = addresses.keys().copied().filter(|id| *id != node).collect();
         let mut text = "Next:\n".to_owned();
-        for (id, _) in others().filter(|(id, _)| self.bundle.is_none() && self.config.node_directory(**id).exists()) {
-            let _ = writeln!(text, "  cloud-node reset {id} --yes{location_flags}");
+        for &id in &others {
+            if self.bundle.is_none() && self.config.node_directory(id).exists() {
+                let _ = writeln!(text, "  cloud-node reset {id} --yes{location_flags}");
+            }
         }
-        text += &if is_started_by_up(node) {
-            let configured = || self.config.nodes.iter().map(|configured| configured.id);
-            let is_included = |id: &NodeId| addresses.contains_key(id) && is_started_by_up(*id);
-            let included: Vec<String> = configured().filter(is_included).map(|id| id.to_string()).collect();
-            // Any other configured node could occupy the address of a member.
-            let nodes_flag = if included.len() == configured().count() {
-                String::new()
-            } else {
-                format!(" --nodes {}", included.join(","))
-            };
-            format!("  cloud-node up --detach{nodes_flag}{location_flags}\n")
+
+        let uses_up = self.can_start_with_up(node, addresses);
+        if uses_up {
+            text += &self.up_command(addresses);
         } else {
-            start_command(node, "")
-        };
-        if self.bundle.is_some() && others().next().is_some() {
+            text += &self.start_command(node, "", addresses);
+        }
+
+        if self.bundle.is_some() && !others.is_empty() {
             text += "Then start the other nodes on their machines, each with an empty data directory (run `cloud-node \
                  reset NODE --yes` to clear it):\n";
         }
-        for (id, MemberAddresses { http, peer, .. }) in others() {
-            if !is_started_by_up(*id) {
-                text += &start_command(*id, " --join");
+        for id in others {
+            let is_started_by_up = uses_up && self.can_start_with_up(id, addresses);
+            if !is_started_by_up {
+                text += &self.start_command(id, " --join", addresses);
             }
-            let is_default_peer = MemberAddresses::from_http(http).is_some_and(|default| default.peer == *peer);
-            let peer = if is_default_peer { String::new() } else { format!(" --peer {peer}") };
-            let _ = writeln!(text, "  client members add {id} {http}{peer}{client_flags}");
+            text += &self.add_member_command(id, &addresses[&id]);
         }
         text
+    }
+
+    /// Whether `cloud-node up` can start the node. It passes neither a bundle nor listen addresses to its nodes.
+    fn can_start_with_up(&self, id: NodeId, addresses: &AddressesByNode) -> bool {
+        self.bundle.is_none() && self.listen_flags(id, addresses).is_empty()
+    }
+
+    /// Returns the `cloud-node up` command for the members that it can start. Other configured nodes are left out,
+    /// because they could occupy the address of a member.
+    fn up_command(&self, addresses: &AddressesByNode) -> String {
+        let mut included = Vec::new();
+        for node in &self.config.nodes {
+            if addresses.contains_key(&node.id) && self.can_start_with_up(node.id, addresses) {
+                included.push(node.id.to_string());
+            }
+        }
+        let includes_all = included.len() == self.config.nodes.len();
+        let nodes_flag = if includes_all { String::new() } else { format!(" --nodes {}", included.join(",")) };
+        format!("  cloud-node up --detach{nodes_flag}{}\n", self.location_flags())
+    }
+
+    fn start_command(&self, id: NodeId, extra_flags: &str, addresses: &AddressesByNode) -> String {
+        let listen_flags = self.listen_flags(id, addresses);
+        let location_flags = self.location_flags();
+        let bundle = self.bundle.map(|bundle| bundle.with_file_name(format!("node-{id}")));
+        let secrets_flag = path_flag("secrets", bundle.as_deref());
+        format!("  cloud-node {id}{extra_flags}{listen_flags}{location_flags}{secrets_flag}\n")
+    }
+
+    fn add_member_command(&self, id: NodeId, addresses: &MemberAddresses) -> String {
+        let MemberAddresses { http, peer, .. } = addresses;
+        let is_default_peer = MemberAddresses::from_http(http).is_some_and(|default| default.peer == *peer);
+        let peer_flag = if is_default_peer { String::new() } else { format!(" --peer {peer}") };
+
+        let mut client_flags = path_flag("config", self.file.as_deref());
+        let has_custom_paths = self.data.is_some() || self.bundle.is_some();
+        if has_custom_paths {
+            let token_file = self.config.secrets_directory().join(ADMIN_TOKEN_FILE);
+            client_flags += &path_flag("admin-token-file", Some(&token_file));
+        }
+        format!("  client members add {id} {http}{peer_flag}{client_flags}\n")
+    }
+
+    /// Returns the flags that set a node's addresses. A node at its configured addresses needs none.
+    fn listen_flags(&self, id: NodeId, addresses: &AddressesByNode) -> String {
+        let Some(assigned) = addresses.get(&id) else { return String::new() };
+        if let Ok(configured) = self.config.node(id)
+            && configured.addresses().has_same_addresses(assigned)
+        {
+            return String::new();
+        }
+        format!(" --listen {} --peer-listen {}", assigned.http, assigned.peer)
+    }
+
+    fn location_flags(&self) -> String {
+        path_flag("config", self.file.as_deref()) + &path_flag("data", self.data)
+    }
+}
+
+/// Returns " --NAME PATH", or an empty string if there is no path.
+fn path_flag(name: &str, path: Option<&Path>) -> String {
+    match path {
+        Some(path) => format!(" --{name} {}", path.display()),
+        None => String::new(),
     }
 }
 
 /// Gives each node the first of its candidate addresses that no earlier node has. A node without one is left out: its
 /// machine has been taken over by another node.
-fn assign_addresses(candidates: Vec<(NodeId, MemberAddresses)>) -> BTreeMap<NodeId, MemberAddresses> {
-    let mut assigned: BTreeMap<NodeId, MemberAddresses> = BTreeMap::new();
+fn assign_addresses(candidates: Vec<(NodeId, MemberAddresses)>) -> AddressesByNode {
+    let mut assigned = AddressesByNode::new();
     for (node, addresses) in candidates {
         if !assigned.values().any(|taken| taken.overlaps(&addresses)) {
             assigned.entry(node).or_insert(addresses);
@@ -204,84 +327,41 @@ fn assign_addresses(candidates: Vec<(NodeId, MemberAddresses)>) -> BTreeMap<Node
     assigned
 }
 
-/// Prints the report's warnings, and returns its line for stdout.
-fn report_images(images: &BackupImageReport) -> String {
+/// Returns a bar that counts bytes. `indicatif` hides it if stderr is not a terminal.
+fn new_progress_bar() -> ProgressBar {
+    let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
+    let progress = ProgressBar::no_length().with_style(style.unwrap_or(ProgressStyle::default_bar()));
+    progress.with_finish(ProgressFinish::AndClear)
+}
+
+/// Clears the progress bar, prints the report's warnings, and returns its line for stdout.
+fn report_images(images: &BackupImageReport, progress: &ProgressBar) -> String {
+    progress.finish_and_clear();
     for warning in images.warnings() {
         print_warning(warning);
     }
     format!("{images}.\n")
 }
 
-/// Restores a backup with `node` as the only member. Returns the text to print.
-pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> {
-    let RestoreBackupArguments { file, node, secrets, paths: place, .. } = arguments;
-    let mut recovery = ClusterRecoveryContext::new(place, secrets.as_deref().filter(|secrets| is_bundle(secrets)))?;
-    let secrets = secrets.clone().unwrap_or_else(|| recovery.config.secrets_directory());
-    // `indicatif` hides the bar if stderr is not a terminal.
-    let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
-    let progress = ProgressBar::no_length().with_style(style.unwrap_or(ProgressStyle::default_bar()));
-    let progress = progress.with_finish(ProgressFinish::AndClear);
-    let show_progress = |done, total| {
-        progress.set_length(total);
-        progress.set_position(done);
-    };
-    let mut options = ImageRestoreOptions::default();
-    options.skip_damaged = arguments.skip_damaged;
-    options.on_progress = &show_progress;
-    let finish = |images: BackupImageReport| {
-        progress.finish_and_clear();
-        report_images(&images)
-    };
-    if arguments.check {
-        let (summary, images) = check_backup(file, &recovery.config, &secrets, &options)?;
-        return Ok(summary + &finish(images));
-    }
-    let Some(node) = *node else { return restore_images_only(file, &recovery.config, &options).map(finish) };
-    // A cluster from `cloud-node create` remains one. The node moves to this computer's address when it starts.
-    let mut joined = JoinedNode::load(&ClusterConfig { secrets: Some(secrets.clone()), ..recovery.config.clone() })?;
-    if let Some(joined) = &mut joined {
-        (joined.stage, joined.preferred.id) = (JoinStage::Done, node);
-        joined.nodes = vec![joined.preferred.clone()];
-        recovery.config.nodes.clone_from(&joined.nodes);
-    }
-    block_on_runtime(async {
-        let mut member = DisasterRecoveryPlan::from_backup(file, node, &recovery.config, &secrets)?;
-        let addresses = recovery.member_addresses(&member, node);
-        ensure_no_member_is_running(&member, &recovery.config, &secrets).await?;
-        member.check_local_peers(&recovery.config).await?;
-        let summary = member.describe()?;
-        let images = member.restore_images(&options)?.map(finish).unwrap_or_default();
-        member.execute().await?;
-        if let Some(joined) = joined {
-            joined.save(&SecretDirectory::open(&recovery.config.secrets_directory())?)?;
-        }
-        Ok(format!(
-            "{summary}.\n{images}All changes since the backup are rolled back: spent views and revoked permissions are \
-             restored. Users who registered after the backup must register again with the same name.\n{}",
-            recovery.next_commands(node, &addresses)
-        ))
-    })
+/// Loads the record that `cloud-node create` and `join` save with the secrets. Other clusters have no such record.
+fn load_joined_node(config: &ClusterConfig, secrets: &Path) -> Result<Option<JoinedNode>, NodeError> {
+    let config = ClusterConfig { secrets: Some(secrets.to_owned()), ..config.clone() };
+    Ok(JoinedNode::load(&config)?)
 }
 
-/// Recovers the cluster from the data of `node`, which becomes the only member. Returns the text to print.
-pub fn rescue(arguments: &RescueClusterArguments) -> Result<String, NodeError> {
-    let RescueClusterArguments { node, yes, secrets, paths: place } = arguments;
-    let recovery = ClusterRecoveryContext::new(place, secrets.as_deref())?;
-    block_on_runtime(async {
-        let member = DisasterRecoveryPlan::from_disk(*node, &recovery.config).await?;
-        let addresses = recovery.member_addresses(&member, *node);
-        ensure_no_member_is_running(&member, &recovery.config, &recovery.config.secrets_directory()).await?;
-        member.check_local_peers(&recovery.config).await?;
-        let summary = member.describe()?;
-        if !yes {
-            return Err(DisasterRecoveryError::NotConfirmed(summary).into());
-        }
-        let mut text = format!("{summary}.\nData that existed only on the other nodes is lost.\n");
-        if let Some(old_data) = member.execute().await? {
-            let _ = writeln!(text, "The old data was kept. Once the cluster is healthy, delete {}", old_data.display());
-        }
-        Ok(text + &recovery.next_commands(*node, &addresses))
-    })
+/// For a cluster from `cloud-node create`, makes `node` the only node in its record and in `config`. The caller saves
+/// the returned record. The old address can stay, because the node moves to this computer's address when it starts.
+fn reassign_joined_node(
+    config: &mut ClusterConfig,
+    secrets: &Path,
+    node: NodeId,
+) -> Result<Option<JoinedNode>, NodeError> {
+    let Some(mut joined) = load_joined_node(config, secrets)? else { return Ok(None) };
+    joined.stage = JoinStage::Done;
+    joined.preferred.id = node;
+    joined.nodes = vec![joined.preferred.clone()];
+    config.nodes.clone_from(&joined.nodes);
+    Ok(Some(joined))
 }
 
 fn block_on_runtime<T>(work: impl Future<Output = Result<T, NodeError>>) -> Result<T, NodeError> {
@@ -292,32 +372,39 @@ fn block_on_runtime<T>(work: impl Future<Output = Result<T, NodeError>>) -> Resu
 /// Guards against split brain by failing if a former member is still running. Probes each member's old address and, in
 /// case it has moved, the configured addresses. `secrets` is the directory with the credentials for the probes.
 async fn ensure_no_member_is_running(
-    member: &DisasterRecoveryPlan,
+    plan: &DisasterRecoveryPlan,
     config: &ClusterConfig,
     secrets: &Path,
 ) -> Result<(), NodeError> {
-    let system_error = |error: ClientError| NodeError::System(error.to_string());
-    let former = member.former_members().values().map(|address| &address.http);
-    let last_known = JoinedNode::load(&ClusterConfig { secrets: Some(secrets.to_owned()), ..config.clone() })?;
-    let known = config.nodes.iter().chain(last_known.iter().flat_map(|joined| &joined.nodes));
-    let addresses = former.chain(known.map(|node| &node.http));
-    let urls: BTreeSet<String> = addresses.map(|address| config.http.url(address)).collect();
+    let mut urls = BTreeSet::new();
+    urls.extend(plan.former_members().values().map(|former| config.http.url(&former.http)));
+    urls.extend(config.nodes.iter().map(|node| config.http.url(&node.http)));
+    if let Some(joined) = load_joined_node(config, secrets)? {
+        urls.extend(joined.nodes.iter().map(|node| config.http.url(&node.http)));
+    }
+
     let nodes = urls.into_iter().map(|url| NodeAddress { node: None, url }).collect();
     let mut settings = ClientSettings::new(nodes, rand::random());
     let credentials_config = ClusterConfig { secrets: Some(secrets.to_owned()), ..ClusterConfig::default() };
     settings.credentials = ClientCredentials::load(&credentials_config, None, None)?;
     settings.query_timeout = MEMBER_PROBE_TIMEOUT;
-    let members = member.former_members().keys().copied().collect();
-    let running = Cluster::new(settings).map_err(system_error)?.find_running_nodes(member.cluster(), &members).await;
+
+    let members = plan.former_members().keys().copied().collect();
+    let cluster = Cluster::new(settings).map_err(|error| NodeError::System(error.to_string()))?;
+    let running = cluster.find_running_nodes(plan.cluster(), &members).await;
     if running.is_empty() {
         return Ok(());
     }
-    let describe = |RunningNode { address, node }: RunningNode| {
-        let subject = node.map_or_else(|| "a node".to_owned(), |node| format!("node {node}"));
-        format!("{subject} is running at {address}")
-    };
-    let nodes = running.into_iter().map(describe).collect::<Vec<_>>().join(", ");
+    let nodes = running.iter().map(describe_running_node).collect::<Vec<_>>().join(", ");
     Err(DisasterRecoveryError::Lives { nodes }.into())
+}
+
+fn describe_running_node(running: &RunningNode) -> String {
+    let subject = match running.node {
+        Some(node) => format!("node {node}"),
+        None => "a node".to_owned(),
+    };
+    format!("{subject} is running at {}", running.address)
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! `cloud-node N`: builds a node's options from arguments, environment variables and the configuration file, then runs
 //! the node.
+//!
+//! A node that `cloud-node create` or `join` has set up also has a saved [`JoinedNode`] record, which replaces the
+//! configured list of nodes.
 
 use clap::ArgMatches;
 use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTlsMode, JoinStage, JoinedNode};
@@ -37,14 +40,20 @@ pub fn run(arguments: &NodeArguments, matches: &ArgMatches, is_create: bool) -> 
     if let Some(variables) = &args.variables {
         log::info!("node {id}: configured by {variables}");
     }
-    if let Some(joined) =
-        JoinedNode::load(&options.config)?.filter(|joined| is_create || joined.stage != JoinStage::Done)
+    if let Some(joined) = JoinedNode::load(&options.config)?
+        && (is_create || joined.stage != JoinStage::Done)
     {
-        join::finish_in_background(SelectedCluster { config: options.config.clone(), file: None }, &joined, is_create);
+        let selected = SelectedCluster { config: options.config.clone(), file: None };
+        join::finish_in_background(selected, &joined, is_create);
     }
+
     let mut roaming = RoamingOptions::default();
-    // The parent records its own start, and a restart after a crash is not the user's choice.
-    roaming.on_start = (!options.exit_with_parent).then_some(record_start);
+    // `client` defaults to the cluster that the user last started. A supervised node leaves that record to its parent
+    // process, so that an automatic restart after a crash does not change the default.
+    if !options.exit_with_parent {
+        roaming.on_start = Some(record_start);
+    }
+    // Without explicit listen addresses, the node may move when its computer's IP address changes.
     roaming.follows_computer = arguments.listen.is_none() && arguments.peer_listen.is_none();
     roaming.via.clone_from(&arguments.via);
     image_cloud_node::daemon::run_roaming(options, &roaming)
@@ -56,8 +65,7 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
     let mut config = load_config(arguments)?;
     let default_secrets = config.secrets_directory();
     if let Some(variables) = &args.variables {
-        let listen_port = arguments.listen.as_ref().map(HostAndPort::port).zip(args.origin("listen"));
-        variables.apply(&mut config, listen_port)?;
+        variables.apply(&mut config, listen_port_and_origin(args))?;
     }
     if arguments.secrets.is_some() && !config.has_explicit_nodes() {
         log::warn!(
@@ -67,46 +75,97 @@ pub fn build_options(id: NodeId, args: &ArgsWithEnv) -> Result<NodeOptions, Node
     }
     apply_arguments(&mut config, args);
     LinkAddress::apply_saved(&mut config)?;
-    let joined = JoinedNode::apply(&mut config)?;
-    if let Some(joined) = &joined {
-        if joined.id() != id {
-            let (data, own) = (config.data.display(), joined.id());
-            let text = format!("{data} holds node {own}, not node {id}; hint: run `cloud-node {own}`");
-            return Err(ConfigError::Contradiction(text).into());
-        }
-        config.nodes = vec![joined.preferred.clone()];
-    }
-    let secrets_from = Some(default_secrets).filter(|_| arguments.join && config.secrets.is_none() && joined.is_none());
-    // A node added at runtime may be missing from the configuration file. It discovers its peers from its log.
-    let was_added = arguments.join || config.node_directory(id).exists();
-    if let (Err(_), true, Some(http)) = (config.node(id), was_added, &arguments.listen) {
-        config.nodes.push(ConfiguredNode { id, http: http.clone(), peer: None });
-    }
+    let joined = apply_joined_node(&mut config, id)?;
+
+    // With `--join`, a node without secrets of its own takes those of the cluster on this machine.
+    let has_own_secrets = config.secrets.is_some() || joined.is_some();
+    let secrets_from = if arguments.join && !has_own_secrets { Some(default_secrets) } else { None };
+
+    add_unlisted_node(&mut config, id, arguments);
     let configured = config.node(id).map_err(NodeError::NotConfigured)?.clone();
-    for node in config.nodes.iter_mut().filter(|node| node.id == id) {
-        node.http = arguments.listen.clone().unwrap_or_else(|| node.http.clone());
-        node.peer = arguments.peer_listen.clone().or_else(|| node.peer.clone());
-    }
-    let addresses: Vec<String> =
-        ["listen", "peer_listen"].into_iter().filter_map(|argument| args.origin(argument)).collect();
-    if !addresses.is_empty() {
-        config.origins.record(&format!("nodes.{id}"), addresses.join(", "));
-    }
+    apply_listen_addresses(&mut config, id, args);
     config.validate()?;
     let effective = config.node(id)?;
     let advertised = MemberAddresses::new(
         reachable_address(&effective.http, &configured.http),
         reachable_address(&effective.peer_address(), &configured.peer_address()),
     );
-    let seed = arguments.seed.unwrap_or_else(image_cloud_base::time::unix_millis);
-    let is_joining = joined.map_or(arguments.join, |joined| joined.stage != JoinStage::Create);
-    let first_start = match (is_joining, arguments.bootstrap) {
-        (true, _) => BootstrapMode::Never,
-        (false, true) => BootstrapMode::Majority,
-        (false, false) => BootstrapMode::Everybody,
+
+    Ok(NodeOptions {
+        id,
+        config,
+        first_start: bootstrap_mode(arguments, joined.as_ref()),
+        place: advertised,
+        home: arguments.home.home.clone(),
+        secrets_from,
+        seed: arguments.seed.unwrap_or_else(image_cloud_base::time::unix_millis),
+        exit_with_parent: arguments.with_parent,
+    })
+}
+
+/// Returns the port of the listen address, and the flag or variable that set it.
+fn listen_port_and_origin(args: &ArgsWithEnv) -> Option<(u16, String)> {
+    let listen = args.arguments.listen.as_ref()?;
+    let origin = args.origin("listen")?;
+    Some((listen.port(), origin))
+}
+
+/// Applies and returns the saved [`JoinedNode`] record, if there is one. Fails if it belongs to a node other than `id`.
+fn apply_joined_node(config: &mut ClusterConfig, id: NodeId) -> Result<Option<JoinedNode>, NodeError> {
+    let Some(joined) = JoinedNode::apply(config)? else { return Ok(None) };
+    let saved_id = joined.id();
+    if saved_id != id {
+        let data = config.data.display();
+        let text = format!("{data} holds node {saved_id}, not node {id}; hint: run `cloud-node {saved_id}`");
+        return Err(ConfigError::Contradiction(text).into());
+    }
+    config.nodes = vec![joined.preferred.clone()];
+    Ok(Some(joined))
+}
+
+/// Adds an entry for a node that was added at runtime and is missing from the configuration file. Such a node takes its
+/// address from `--listen`, and discovers its peers from its log.
+fn add_unlisted_node(config: &mut ClusterConfig, id: NodeId, arguments: &NodeArguments) {
+    let was_added = arguments.join || config.node_directory(id).exists();
+    let is_listed = config.node(id).is_ok();
+    if was_added
+        && !is_listed
+        && let Some(http) = &arguments.listen
+    {
+        config.nodes.push(ConfiguredNode { id, http: http.clone(), peer: None });
+    }
+}
+
+/// Overrides the addresses of node `id` with `--listen` and `--peer-listen`.
+fn apply_listen_addresses(config: &mut ClusterConfig, id: NodeId, args: &ArgsWithEnv) {
+    for node in config.nodes.iter_mut().filter(|node| node.id == id) {
+        if let Some(http) = &args.arguments.listen {
+            node.http = http.clone();
+        }
+        if let Some(peer) = &args.arguments.peer_listen {
+            node.peer = Some(peer.clone());
+        }
+    }
+    let origins: Vec<String> =
+        ["listen", "peer_listen"].into_iter().filter_map(|argument| args.origin(argument)).collect();
+    if !origins.is_empty() {
+        config.origins.record(&format!("nodes.{id}"), origins.join(", "));
+    }
+}
+
+/// Decides when the node may form a new cluster. A node that joins an existing cluster never does.
+fn bootstrap_mode(arguments: &NodeArguments, joined: Option<&JoinedNode>) -> BootstrapMode {
+    let is_joining = match joined {
+        Some(joined) => joined.stage != JoinStage::Create,
+        None => arguments.join,
     };
-    let (home, exit_with_parent) = (arguments.home.home.clone(), arguments.with_parent);
-    Ok(NodeOptions { id, config, first_start, place: advertised, home, secrets_from, seed, exit_with_parent })
+    if is_joining {
+        BootstrapMode::Never
+    } else if arguments.bootstrap {
+        BootstrapMode::Majority
+    } else {
+        BootstrapMode::Everybody
+    }
 }
 
 /// Returns the cluster-wide configuration, ignoring node-specific arguments.
@@ -139,7 +198,10 @@ fn apply_arguments(config: &mut ClusterConfig, args: &ArgsWithEnv) {
     config.jobs.workers = arguments.workers.unwrap_or(config.jobs.workers);
     config.jobs.simulated_delay_ms = arguments.simulated_delay.unwrap_or(config.jobs.simulated_delay_ms);
     config.jobs.cover = arguments.cover.or_else(|| config.jobs.cover.clone());
-    config.failures.random |= arguments.failures;
+    if arguments.failures {
+        config.failures.random = true;
+    }
+
     for (argument, key) in SETTING_OVERRIDES {
         if let Some(origin) = args.origin(argument) {
             config.origins.record(key, origin);

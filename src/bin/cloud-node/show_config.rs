@@ -44,13 +44,7 @@ pub fn render_config(arguments: &ShowConfigArguments, matches: &ArgMatches) -> R
     let config = match args.node {
         Some(id) => run_node::build_options(id, &args)?.config,
         None => {
-            let mut origins = ["listen", "peer_listen"].into_iter().filter_map(|argument| args.origin(argument));
-            if let Some(flag) = origins.find(|origin| origin.starts_with("--")) {
-                let text = format!(
-                    "{flag} applies to a single node\nhint: specify the node, e.g. cloud-node config 2 {flag} HOST:PORT"
-                );
-                exit_with_parser_message(&NodeCli::command().error(ErrorKind::MissingRequiredArgument, text))
-            }
+            reject_listen_flags(&args);
             run_node::cluster_config(&args)?
         }
     };
@@ -63,6 +57,20 @@ pub fn render_config(arguments: &ShowConfigArguments, matches: &ArgMatches) -> R
         ConfigFormat::Json => {
             let json = serde_json::to_string(&settings).map_err(|error| NodeError::System(error.to_string()))?;
             Ok(json + "\n")
+        }
+    }
+}
+
+/// Exits with a usage error if `--listen` or `--peer-listen` was passed. Their environment variables are tolerated.
+fn reject_listen_flags(args: &ArgsWithEnv) {
+    for argument in ["listen", "peer_listen"] {
+        let Some(origin) = args.origin(argument) else { continue };
+        let is_flag = origin.starts_with("--");
+        if is_flag {
+            let text = format!(
+                "{origin} applies to a single node\nhint: specify the node, e.g. cloud-node config 2 {origin} HOST:PORT"
+            );
+            exit_with_parser_message(&NodeCli::command().error(ErrorKind::MissingRequiredArgument, text));
         }
     }
 }

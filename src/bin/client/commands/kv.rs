@@ -3,6 +3,7 @@
 use std::io::Read;
 use std::time::Duration;
 
+use comfy_table::Table;
 use image_cloud_base::diagnostic;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::kv::{
@@ -24,6 +25,15 @@ use crate::support::output::{
 
 /// Keys per request of `client list`.
 const PAGE_SIZE: usize = 1000;
+
+// The columns of `client list` that a narrow terminal may hide.
+const REVISION_COLUMN: usize = 2;
+const VERSION_COLUMN: usize = 3;
+
+/// The length at which `client list` and `client watch` truncate a value.
+const MAX_DISPLAYED_CHARS: usize = 60;
+
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Arguments shared by all writes.
 #[derive(Clone, Debug, clap::Args)]
@@ -196,25 +206,15 @@ pub async fn watch(arguments: &KvWatchArguments, target: &ClusterConnectionArgum
     let mut watch = target.open(None)?.watch(&arguments.prefix, arguments.after);
     loop {
         let change = watch.next().await?;
-        print_line(&match (arguments.output, &change.item) {
-            (OutputFormat::Json, _) => json_line(&change)?,
-            (OutputFormat::Table, None) => format!("{:>8}  gone  {}", change.revision, change.key),
-            (OutputFormat::Table, Some(item)) => {
-                format!("{:>8}  set   {} = {}", change.revision, change.key, display_value(item))
-            }
-        })?;
+        let line = if arguments.output == OutputFormat::Json {
+            json_line(&change)?
+        } else if let Some(item) = &change.item {
+            format!("{:>8}  set   {} = {}", change.revision, change.key, display_value(item))
+        } else {
+            format!("{:>8}  gone  {}", change.revision, change.key)
+        };
+        print_line(&line)?;
     }
-}
-
-fn display_value(item: &KvItem) -> String {
-    match (&item.value, &item.value_base64) {
-        (Some(text), _) => truncate_for_display(text),
-        (None, encoded) => format!("base64:{}", truncate_for_display(encoded.as_deref().unwrap_or_default())),
-    }
-}
-
-fn parse_integer(text: &str) -> Result<i64, String> {
-    integer_parser(i64::MIN..=i64::MAX)(text)
 }
 
 pub async fn set(arguments: KvSetArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
@@ -292,35 +292,38 @@ pub async fn list(arguments: KvListArguments, target: &ClusterConnectionArgument
     if read.output == OutputFormat::Json {
         return print_line(&json_line(&items)?);
     }
-    let table = |_| {
-        let mut table = new_table();
-        table.set_header(["KEY", "VALUE", "REVISION", "VERSION", "EXPIRES"]);
-        for item in &items {
-            let expires =
-                item.expires_unix_ms.map_or_else(|| "never".to_owned(), |expires_ms| date(UnixMillis(expires_ms)));
-            let [revision, version] = [item.mod_revision, item.version].map(|number| number.to_string());
-            table.add_row([item.key.clone(), display_value(item), revision, version, expires]);
-        }
-        table
-    };
-    let [revision, version] = [2, 3];
-    print_table(table, &[version, revision])
+    print_table(|_| items_table(&items), &[VERSION_COLUMN, REVISION_COLUMN])
+}
+
+fn items_table(items: &[KvItem]) -> Table {
+    let mut table = new_table();
+    table.set_header(["KEY", "VALUE", "REVISION", "VERSION", "EXPIRES"]);
+    for item in items {
+        let expires =
+            item.expires_unix_ms.map_or_else(|| "never".to_owned(), |expires_ms| date(UnixMillis(expires_ms)));
+        let revision = item.mod_revision.to_string();
+        let version = item.version.to_string();
+        table.add_row([item.key.clone(), display_value(item), revision, version, expires]);
+    }
+    table
 }
 
 pub async fn cas(arguments: KvCasArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let KvCasArguments { key, expected, new, revision, write } = arguments;
-    let (expected, new) = match new {
-        Some(new) => (Some(expected), Some(new)),
-        None => (None, Some(expected)),
+    let KvCasArguments { key, expected: first_value, new: second_value, revision, write } = arguments;
+    // The two forms are `cas KEY EXPECTED NEW` and `cas KEY --revision REVISION NEW`, so a single value is the new one.
+    let (expected, new) = match second_value {
+        Some(second_value) => (Some(first_value), second_value),
+        None => (None, first_value),
     };
-    if expected.is_some() == revision.is_some() {
+    let has_exactly_one_condition = expected.is_some() != revision.is_some();
+    if !has_exactly_one_condition {
         let message = "invalid arguments for cas; hint: pass the expected value and the new value, or --revision and the new \
              value";
         return Err(CommandError::new(CliExitCode::Usage, message));
     }
     let operations = vec![
         KvBatchOperation::Require { key: key.clone(), present: None, mod_revision: revision, value: expected.clone() },
-        KvBatchOperation::Put { key: key.clone(), value: new, value_base64: None, expires_in_ms: None },
+        KvBatchOperation::Put { key: key.clone(), value: Some(new), value_base64: None, expires_in_ms: None },
     ];
     let response = match send(operations, &write, target).await {
         Err(error) => {
@@ -341,14 +344,16 @@ pub async fn incr(arguments: KvIncrementArguments, target: &ClusterConnectionArg
         }
         Ok(response) => response,
     };
-    match (write.output, response.results.first()) {
-        (OutputFormat::Table, Some(KvOperationResult::Sum(sum))) => print_line(&sum.to_string()),
-        _ => print_values(&response, write.output),
+    if write.output == OutputFormat::Table
+        && let Some(KvOperationResult::Sum(sum)) = response.results.first()
+    {
+        return print_line(&sum.to_string());
     }
+    print_values(&response, write.output)
 }
 
 /// Adds a hint if a write failed only because of invisible characters around the stored value, such as the trailing
-/// newline from `echo`.
+/// newline from `echo`. `would_match` tells whether the write would have succeeded with a given stored value.
 async fn explain_invisible_characters(
     mut error: CommandError,
     key: &str,
@@ -356,15 +361,16 @@ async fn explain_invisible_characters(
     target: &ClusterConnectionArguments,
 ) -> CommandError {
     let is_conflict = error.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::Conflict);
-    if is_conflict
-        && let Ok(cluster) = target.open(Some(QUERY_TIMEOUT))
-        && let Ok(Some(value)) = cluster.get_key(key, ReadConsistency::Linearizable).await
-        && let Ok(value) = std::str::from_utf8(&value.bytes)
-        && let trimmed = value.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
-        && trimmed != value
-        && would_match(trimmed)
-        && let Some(message) = &mut error.message
-    {
+    if !is_conflict {
+        return error;
+    }
+    let Ok(cluster) = target.open(Some(QUERY_TIMEOUT)) else { return error };
+    let Ok(Some(stored)) = cluster.get_key(key, ReadConsistency::Linearizable).await else { return error };
+    let Ok(value) = std::str::from_utf8(&stored.bytes) else { return error };
+
+    let trimmed = value.trim_matches(|c: char| c.is_whitespace() || c == BYTE_ORDER_MARK);
+    let would_match_if_trimmed = trimmed != value && would_match(trimmed);
+    if would_match_if_trimmed && let Some(message) = &mut error.message {
         let description = match value.strip_suffix('\n') {
             Some(line) if line == trimmed => "ends with a newline, e.g. from `echo`",
             _ => "has leading or trailing whitespace",
@@ -419,9 +425,10 @@ fn print_write_result(response: &KvWriteResponse, write: &CommonKvWriteFlags, ve
     Ok(())
 }
 
-/// Reads stdin as text or, if it is not valid UTF-8, as base64.
+/// Reads stdin and returns `(text, base64)`. Exactly one is set: `text` if the input is valid UTF-8.
 fn read_stdin() -> Result<(Option<String>, Option<String>), CommandError> {
     let mut bytes = Vec::new();
+    // Reading one byte more than the maximum reveals a value that is too large.
     let limit = MAX_VALUE_BYTES as u64 + 1;
     std::io::stdin().take(limit).read_to_end(&mut bytes).map_err(|error| {
         CommandError::from_io("cannot read standard input", &error, "pass the value as an argument")
@@ -433,16 +440,31 @@ fn read_stdin() -> Result<(Option<String>, Option<String>), CommandError> {
     Ok(text_or_base64(&bytes))
 }
 
-/// Flattens `text` to one line and truncates it to 60 characters.
+fn display_value(item: &KvItem) -> String {
+    if let Some(text) = &item.value {
+        return truncate_for_display(text);
+    }
+    let encoded = item.value_base64.as_deref().unwrap_or_default();
+    format!("base64:{}", truncate_for_display(encoded))
+}
+
+fn parse_integer(text: &str) -> Result<i64, String> {
+    integer_parser(i64::MIN..=i64::MAX)(text)
+}
+
+/// Flattens `text` to one line and truncates it to [`MAX_DISPLAYED_CHARS`].
 fn truncate_for_display(text: &str) -> String {
-    let to_printable = |character: char| match character {
+    let line: String = text.chars().map(to_printable).collect();
+    match line.char_indices().nth(MAX_DISPLAYED_CHARS) {
+        Some((offset, _)) => format!("{}…", &line[..offset]),
+        None => line,
+    }
+}
+
+fn to_printable(character: char) -> char {
+    match character {
         '\n' => '↵',
         other if other.is_control() => ' ',
         other => other,
-    };
-    let line: String = text.chars().map(to_printable).collect();
-    match line.char_indices().nth(60) {
-        Some((offset, _)) => format!("{}…", &line[..offset]),
-        None => line,
     }
 }

@@ -18,20 +18,26 @@ impl Completer for ShellCompleter {
     type Candidate = Pair;
 
     fn complete(&self, line: &str, position: usize, _: &Context<'_>) -> rustyline::Result<(usize, Vec<Pair>)> {
-        let start = start_of_last_word(&line[..position], self.0);
-        let candidates = find_candidates(&line[..start], &line[start..position], self.0).unwrap_or_default();
-        let suffix = |text: &str| if candidates.len() == 1 && !text.ends_with(is_separator) { " " } else { "" };
+        let ShellCompleter(syntax) = *self;
+        let start = start_of_last_word(&line[..position], syntax);
+        let candidates = find_candidates(&line[..start], &line[start..position], syntax).unwrap_or_default();
         // Tab inserts the common prefix of the replacements, so they must all be quoted or all be plain.
-        let is_quoted = candidates.iter().any(|text| text.contains(is_special));
-        let replacement = |text: &str| match self.0 {
-            ShellSyntax::Posix => {
-                escape(text.to_owned(), Some('\\'), |next| is_special(next) || next == '\\', Quote::None)
+        let needs_quotes = candidates.iter().any(|text| text.contains(is_special));
+
+        let mut pairs = Vec::new();
+        for text in &candidates {
+            let mut replacement = match syntax {
+                ShellSyntax::Posix => escape_with_backslashes(text),
+                ShellSyntax::Windows if needs_quotes => format!("\"{}\"", text.replace('"', "\"\"")),
+                ShellSyntax::Windows => text.clone(),
+            };
+            // A single candidate finishes the word, unless it is a directory.
+            if candidates.len() == 1 && !text.ends_with(is_separator) {
+                replacement.push(' ');
             }
-            ShellSyntax::Windows if is_quoted => format!("\"{}\"", text.replace('"', "\"\"")),
-            ShellSyntax::Windows => text.to_owned(),
-        };
-        let pair = |text: &String| Pair { display: text.clone(), replacement: replacement(text) + suffix(text) };
-        Ok((start, candidates.iter().map(pair).collect()))
+            pairs.push(Pair { display: text.clone(), replacement });
+        }
+        Ok((start, pairs))
     }
 }
 
@@ -45,9 +51,13 @@ impl Helper for ShellCompleter {}
 
 /// Returns the byte offset of the last word.
 fn start_of_last_word(line: &str, syntax: ShellSyntax) -> usize {
-    // Quoted or escaped whitespace is part of the word.
-    let ends_word = |index: &usize| split(&line[..*index], syntax).is_some();
-    line.rmatch_indices([' ', '\t', '\n']).map(|(index, _)| index).find(ends_word).map_or(0, |index| index + 1)
+    for (index, _) in line.rmatch_indices([' ', '\t', '\n']) {
+        // If the text before the whitespace cannot be parsed, the whitespace is quoted or escaped, and part of a word.
+        if split(&line[..index], syntax).is_some() {
+            return index + 1;
+        }
+    }
+    0
 }
 
 /// Returns the completions for `prefix`, or `None` if the line cannot be parsed.
@@ -56,12 +66,12 @@ fn find_candidates(preceding: &str, prefix: &str, syntax: ShellSyntax) -> Option
     if words.first().is_none_or(|word| word != "client") {
         words.insert(0, "client".to_owned());
     }
-    let prefix_words = ["", "\"", "'"].iter().find_map(|quote| split(&format!("{prefix}{quote}"), syntax));
-    let prefix = prefix_words?.pop().unwrap_or_default();
+    let prefix = unquote_partial_word(prefix, syntax)?;
     let word_index = words.len();
     words.push(prefix.clone());
     let words = words.into_iter().map(Into::into).collect();
     let completions = complete(&mut command_line(), words, word_index, Some(Path::new("."))).ok()?;
+
     let to_text = |candidate: &CompletionCandidate| candidate.get_value().to_str().map(str::to_owned);
     // File names are untrusted: control characters could inject terminal escape sequences.
     let is_printable = |text: &String| !text.contains(char::is_control);
@@ -73,6 +83,16 @@ fn find_candidates(preceding: &str, prefix: &str, syntax: ShellSyntax) -> Option
     Some(completions)
 }
 
+/// Removes the quotes and escapes from a word that is still being typed, and may therefore lack its closing quote.
+fn unquote_partial_word(word: &str, syntax: ShellSyntax) -> Option<String> {
+    for closing_quote in ["", "\"", "'"] {
+        if let Some(mut words) = split(&format!("{word}{closing_quote}"), syntax) {
+            return Some(words.pop().unwrap_or_default());
+        }
+    }
+    None
+}
+
 /// Returns the CLI definition plus the shell-only `exit` command, hiding commands that do not run in the shell.
 fn command_line() -> clap::Command {
     let exit = clap::Command::new("exit").visible_alias("quit");
@@ -82,6 +102,11 @@ fn command_line() -> clap::Command {
 
 fn split(line: &str, syntax: ShellSyntax) -> Option<Vec<String>> {
     syntax.split(line.as_bytes())?.into_iter().map(|word| String::from_utf8(word).ok()).collect()
+}
+
+fn escape_with_backslashes(text: &str) -> String {
+    let needs_escape = |character| is_special(character) || character == '\\';
+    escape(text.to_owned(), Some('\\'), needs_escape, Quote::None)
 }
 
 /// Whether a word that contains `character` needs quotes or escapes.

@@ -23,6 +23,7 @@ use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::keystore::KeyStorePathArguments;
 use crate::support::report::{Reporter, warn};
+use crate::support::signals::{EXIT_TIMEOUT, IS_SERVING, SERVE_EXIT_TIMEOUT, listen_for_signal};
 
 const MAX_HISTORY_LINES: usize = 1000;
 
@@ -31,6 +32,9 @@ const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Polling interval for the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often a terminating shell checks whether `client serve` has deregistered.
+const SERVE_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the interactive read-eval loop.
 pub async fn run_interactive(
@@ -41,10 +45,12 @@ pub async fn run_interactive(
     let shell = InteractiveShell::new(arguments, target, reporter);
     // Once a command installs a SIGTERM handler, the default action is gone, so the shell must handle the signal
     // itself.
-    spawn(exit_on_sigterm(crate::support::signals::listen_for_signal(SignalKind::Terminate)?));
+    spawn(exit_on_sigterm(listen_for_signal(SignalKind::Terminate)?));
+
     let (sender, mut prompt) = watch::channel("client> ".to_owned());
     let poll_now = Arc::new(Notify::new());
     spawn(watch_leader(target.clone(), sender, poll_now.clone()));
+
     let mut editor = new_editor().map_err(terminal_error)?;
     let history = load_history(&mut editor, &arguments.user.keys.store);
     diagnostic!("Type `help` to list commands, Tab to complete, Ctrl-D to exit.");
@@ -58,12 +64,12 @@ pub async fn run_interactive(
             Err(ReadlineError::Eof) => return Ok(()),
             Err(error) => return Err(terminal_error(error)),
         };
-        if editor.add_history_entry(&input).is_ok_and(|is_new| is_new)
-            && let Some(path) = &history
-        {
+        let was_added = editor.add_history_entry(&input).unwrap_or(false);
+        if was_added && let Some(path) = &history {
             // Ignore failures to write the history, e.g. on a full disk.
             let _ = editor.append_history(path);
         }
+
         // Pasted text may have several lines.
         for line in input.lines() {
             match run_until_interrupted(&shell, line).await? {
@@ -72,6 +78,7 @@ pub async fn run_interactive(
                 ShellLineOutcome::Done | ShellLineOutcome::Failed(_) => {}
             }
         }
+
         // The command may have changed the leader, so refresh the prompt.
         prompt.mark_unchanged();
         poll_now.notify_one();
@@ -85,9 +92,6 @@ fn terminal_error(error: ReadlineError) -> CommandError {
 
 /// Keeps the leader shown in the prompt up to date, even while a command is running.
 async fn watch_leader(target: ClusterConnectionArguments, prompt: watch::Sender<String>, poll_now: Arc<Notify>) {
-    let pause = async || {
-        let _ = timeout(LEADER_POLL_INTERVAL, poll_now.notified()).await;
-    };
     loop {
         // Recreate the client after each error: the nodes may since have been started with TLS.
         if let Ok(settings) = target.settings()
@@ -98,20 +102,25 @@ async fn watch_leader(target: ClusterConnectionArguments, prompt: watch::Sender<
                     Ok(leadership) => prompt.send_replace(format!("node {} (leader)> ", leadership.node)),
                     Err(error) => break error,
                 };
-                pause().await;
+                wait_for_next_poll(&poll_now).await;
             };
             let has_no_leader = matches!(error, ClientError::NoCoordinator | ClientError::NobodyAnswers { .. });
-            // Some nodes do not reveal the leader to unauthenticated clients.
-            prompt.send_replace(if has_no_leader { "no leader> " } else { "client> " }.to_owned());
+            // After any other error there may still be a leader: some nodes hide it from unauthenticated clients.
+            let text = if has_no_leader { "no leader> " } else { "client> " };
+            prompt.send_replace(text.to_owned());
         }
-        pause().await;
+        wait_for_next_poll(&poll_now).await;
     }
+}
+
+async fn wait_for_next_poll(poll_now: &Notify) {
+    let _ = timeout(LEADER_POLL_INTERVAL, poll_now.notified()).await;
 }
 
 /// Runs a line until it completes or the user presses Ctrl-C.
 async fn run_until_interrupted(shell: &InteractiveShell, line: &str) -> Result<ShellLineOutcome, CommandError> {
-    let mut interrupt = crate::support::signals::listen_for_signal(SignalKind::Interrupt)?;
-    let watchdog = spawn(exit_on_second_interrupt(crate::support::signals::listen_for_signal(SignalKind::Interrupt)?));
+    let mut interrupt = listen_for_signal(SignalKind::Interrupt)?;
+    let watchdog = spawn(exit_on_second_interrupt(listen_for_signal(SignalKind::Interrupt)?));
     let running = shell.run(line.as_bytes(), "");
     tokio::pin!(running);
     let outcome = tokio::select! {
@@ -119,10 +128,10 @@ async fn run_until_interrupted(shell: &InteractiveShell, line: &str) -> Result<S
         () = interrupt.recv() => {
             // Move past the `^C` echoed by the terminal.
             diagnostic!("");
-            if crate::support::signals::IS_SERVING.load(Ordering::Relaxed) {
+            if IS_SERVING.load(Ordering::Relaxed) {
                 // `client serve` also received the signal. Give it time to deregister from the cluster.
-                let _ = timeout(crate::support::signals::SERVE_EXIT_TIMEOUT, running).await;
-                crate::support::signals::IS_SERVING.store(false, Ordering::Relaxed);
+                let _ = timeout(SERVE_EXIT_TIMEOUT, running).await;
+                IS_SERVING.store(false, Ordering::Relaxed);
             }
             ShellLineOutcome::Failed(CliExitCode::Interrupted)
         }
@@ -134,9 +143,9 @@ async fn run_until_interrupted(shell: &InteractiveShell, line: &str) -> Result<S
 /// Exits on SIGTERM, after giving `client serve` time to deregister from the cluster.
 async fn exit_on_sigterm(mut terminate: Signal) {
     terminate.recv().await;
-    let deadline = now() + crate::support::signals::SERVE_EXIT_TIMEOUT;
-    while crate::support::signals::IS_SERVING.load(Ordering::Relaxed) && now() < deadline {
-        sleep(LEADER_LOOKUP_TIMEOUT).await;
+    let deadline = now() + SERVE_EXIT_TIMEOUT;
+    while IS_SERVING.load(Ordering::Relaxed) && now() < deadline {
+        sleep(SERVE_EXIT_POLL_INTERVAL).await;
     }
     std::process::exit(CliExitCode::Terminated as i32);
 }
@@ -145,7 +154,7 @@ async fn exit_on_sigterm(mut terminate: Signal) {
 /// finishes.
 async fn exit_on_second_interrupt(mut interrupt: Signal) {
     interrupt.recv().await;
-    sleep(crate::support::signals::EXIT_TIMEOUT).await;
+    sleep(EXIT_TIMEOUT).await;
     warn("waiting for the command to stop; hint: press Ctrl-C again to exit the shell");
     interrupt.recv().await;
     std::process::exit(CliExitCode::Interrupted as i32);

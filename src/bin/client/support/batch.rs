@@ -1,4 +1,7 @@
-//! Displays a batch: its progress, each failure as it happens, and a summary, also after Ctrl-C.
+//! Displays a batch, which is one command applied to several items, such as images.
+//!
+//! A progress bar counts the items, and each failure is printed as it happens. A summary follows at the end, even after
+//! Ctrl-C. A batch of one item has no summary: that item's error becomes the command's error.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -24,15 +27,17 @@ const MAX_LISTED_NAMES: usize = 5;
 /// The batch that is running, for the signal handler.
 static RUNNING: Mutex<Option<Batch>> = Mutex::new(None);
 
+/// The display of one batch. Clones share the progress bar and the results.
 #[derive(Clone)]
 pub struct Batch {
     /// The words of the summary, as in "encrypted all 3 images".
     verb: &'static str,
     noun: &'static str,
     total: usize,
-    /// Whether each item has exactly one result, so that "3 of 5" is true.
+    /// Whether the summary includes the total, e.g. "3 of 5". That requires each item to have exactly one result.
     states_total: bool,
     is_json: bool,
+    /// The command's `--user`, which is added to the commands that hints suggest.
     user: Option<String>,
     pub bar: ProgressBar,
     tally: Arc<Mutex<Tally>>,
@@ -41,10 +46,16 @@ pub struct Batch {
 #[derive(Default)]
 struct Tally {
     succeeded: usize,
-    failures: Vec<(String, CommandError)>,
+    failures: Vec<FailedItem>,
+    /// The labels of the items that have started but are not reported yet, oldest first.
     in_progress: VecDeque<String>,
     /// An error that stops no item, but fails the command, such as a closed output.
     deferred: Option<CommandError>,
+}
+
+struct FailedItem {
+    label: String,
+    error: CommandError,
 }
 
 impl Batch {
@@ -61,13 +72,15 @@ impl Batch {
         }
     }
 
-    /// For `share` and `album`. There, an image can fail for a link but reach a user, and an edit also sends the images
-    /// that were added earlier.
+    /// Omits the total from the summary, for commands whose results do not match their items one to one. With `share`,
+    /// an image can fail for a share link but reach a user. An `album` edit also sends images that were added earlier.
     pub fn without_total(&self) -> Batch {
         Batch { states_total: false, ..self.clone() }
     }
 
-    /// Calls `work` for each item, and `show` for each result in order. With a `link`, also shows the transferred bytes.
+    /// Calls `work` for each item, and `show` for each result in order.
+    ///
+    /// Work that transfers images passes its cluster client as `link`, so that the transferred bytes are shown too.
     pub async fn run<'a, T, R>(
         &self,
         items: &'a [T],
@@ -76,30 +89,50 @@ impl Batch {
         work: impl AsyncFn(&'a T, Turn) -> Result<R, CommandError>,
         mut show: impl FnMut(&'a T, R) -> Result<(), CommandError>,
     ) {
-        let start = |index: usize, turn| {
-            self.tally.lock().in_progress.push_back(label(&items[index]));
-            Box::pin(work(&items[index], turn))
-        };
-        let report = |index: usize, result| {
-            let label = self.tally.lock().in_progress.pop_front().unwrap_or_default();
-            match (result, link) {
-                (Ok(value), _) => {
-                    self.tally.lock().succeeded += 1;
-                    self.print(|| show(&items[index], value));
-                }
-                (Err(error), Some(cluster)) => self.fail(label, explain_timeout(cluster, error)),
-                (Err(error), None) => self.fail(label, error),
-            }
-            show_count(&self.bar, index + 1, items.len());
-            ControlFlow::<Infallible>::Continue(())
-        };
         show_count(&self.bar, 0, items.len());
-        let running = Box::pin(self.watch(run_in_order(items.len(), link, start, report)));
+        let all_items = run_in_order(
+            items.len(),
+            link,
+            // Starts an item.
+            |index, turn| {
+                self.tally.lock().in_progress.push_back(label(&items[index]));
+                Box::pin(work(&items[index], turn))
+            },
+            // Reports a finished item. A failure does not stop the batch.
+            |index, result| {
+                match result {
+                    Ok(value) => {
+                        self.record_success();
+                        self.print(|| show(&items[index], value));
+                    }
+                    Err(error) => self.record_failure(error, link),
+                }
+                show_count(&self.bar, index + 1, items.len());
+                ControlFlow::<Infallible>::Continue(())
+            },
+        );
+
+        let running = Box::pin(self.watch(all_items));
         let ControlFlow::Continue(()) = match link {
             None => running.await,
             Some(cluster) if items.len() > 1 => with_transfers(&self.bar, cluster, running).await,
             Some(cluster) => with_slow_notice(&self.bar, cluster, with_transfers(&self.bar, cluster, running)).await,
         };
+    }
+
+    /// Records that the oldest item in progress has succeeded.
+    fn record_success(&self) {
+        self.tally.lock().in_progress.pop_front();
+        self.tally.lock().succeeded += 1;
+    }
+
+    /// Records that the oldest item in progress has failed.
+    fn record_failure(&self, mut error: CommandError, link: Option<&Cluster>) {
+        let label = self.tally.lock().in_progress.pop_front().unwrap_or_default();
+        if let Some(cluster) = link {
+            error = explain_timeout(cluster, error);
+        }
+        self.fail(label, error);
     }
 
     /// Runs `work`, and prints the summary if a signal cancels it.
@@ -125,7 +158,8 @@ impl Batch {
         }
     }
 
-    /// Makes the command fail once the batch has finished. A different error that was deferred before is printed.
+    /// Makes the command fail once the batch has finished. Only one error is kept, so an earlier one is printed now,
+    /// unless it has the same message.
     pub fn defer(&self, error: CommandError) {
         let message = error.message.clone();
         let earlier = self.tally.lock().deferred.replace(error);
@@ -136,19 +170,20 @@ impl Batch {
         }
     }
 
-    /// Reports a failed item. The error of the only item becomes the command's error instead.
+    /// Reports a failed item. If the batch has only one item, the error is left for [`Self::finish`] to return.
     pub fn fail(&self, label: String, error: CommandError) {
         if self.total > 1 {
             self.print_error(&error);
         }
-        self.tally.lock().failures.push((label, error));
+        self.tally.lock().failures.push(FailedItem { label, error });
     }
 
     /// Replaces the errors of the latest failures, which were reported before their exit codes were known.
     pub fn refine_failures(&self, errors: Vec<CommandError>) {
         let mut tally = self.tally.lock();
-        for ((_, reported), error) in tally.failures.iter_mut().rev().zip(errors.into_iter().rev()) {
-            *reported = error;
+        let newest_first = tally.failures.iter_mut().rev();
+        for (failure, error) in newest_first.zip(errors.into_iter().rev()) {
+            failure.error = error;
         }
     }
 
@@ -175,20 +210,22 @@ impl Batch {
 
     fn summarize(&self, mut tally: Tally) -> Result<(), CommandError> {
         if self.total <= 1 && tally.failures.len() == 1 {
-            return Err(tally.failures.remove(0).1);
+            return Err(tally.failures.remove(0).error);
         }
-        let Some((_, first)) = tally.failures.first() else {
+        let Some(first) = tally.failures.first() else {
             if tally.succeeded > 1 {
                 notify(self.describe(&tally));
             }
             return Ok(());
         };
-        let is_uniform = tally.succeeded == 0 && tally.failures.iter().all(|(_, error)| error.exit == first.exit);
-        let exit = if is_uniform { first.exit } else { CliExitCode::Failure };
+
+        let have_same_exit = tally.failures.iter().all(|failure| failure.error.exit == first.error.exit);
+        let exit = if tally.succeeded == 0 && have_same_exit { first.error.exit } else { CliExitCode::Failure };
         let mut summary = CommandError::new(exit, self.describe(&tally));
-        // A program reads only the last line, and the errors of an only item have not been printed yet.
+        // The summary includes the individual errors in two cases: a program that parses JSON reads only the last line,
+        // and in a batch of one item, `fail` has not printed them.
         if self.is_json || self.total <= 1 {
-            summary.causes = tally.failures.into_iter().filter_map(|(_, error)| error.message).collect();
+            summary.causes = tally.failures.into_iter().filter_map(|failure| failure.error.message).collect();
         }
         Err(summary)
     }
@@ -204,7 +241,7 @@ impl Batch {
             format!("{verb} {succeeded} of {total} {noun}")
         };
         if !tally.failures.is_empty() {
-            let labels: BTreeSet<String> = tally.failures.iter().map(|(label, _)| label.clone()).collect();
+            let labels: BTreeSet<String> = tally.failures.iter().map(|failure| failure.label.clone()).collect();
             let labels = Vec::from_iter(labels);
             text += &format!("; {} failed ({})", labels.len(), list_names(&labels));
         }
@@ -216,6 +253,7 @@ impl Batch {
     }
 }
 
+/// Prints the summary if [`Batch::watch`] is cancelled. Otherwise, [`RUNNING`] is empty and nothing is printed.
 struct SummarizeOnDrop;
 
 impl Drop for SummarizeOnDrop {

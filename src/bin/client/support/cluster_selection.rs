@@ -1,4 +1,6 @@
-//! The options that select the cluster. [`image_cloud_client::selection`] has the rule.
+//! The global options that select a cluster, and the client that is built from them.
+//!
+//! [`image_cloud_client::selection`] decides which cluster the options refer to.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -49,10 +51,10 @@ pub struct ClusterConnectionArguments {
     /// Key directory passed to the command. Joined clusters are recorded next to the keys.
     #[arg(skip)]
     pub keys: Option<PathBuf>,
-    /// The `--user` passed to the command, which the commands in its hints also need.
+    /// The `--user` passed to the command. It is added to the commands that hints suggest.
     #[arg(skip)]
     pub user: Option<String>,
-    /// The image passed to the command, for the same purpose.
+    /// The image passed to the command. It replaces the `IMAGE` placeholder in hints.
     #[arg(skip)]
     pub image: Option<String>,
     /// Whether standard error is reserved for JSON.
@@ -77,17 +79,19 @@ impl ClusterConnectionArguments {
         settings.request_deadline = self.timeout.or(default_timeout).unwrap_or(settings.request_deadline);
         settings.on_wait = warn_waiting;
         let cluster = Cluster::new(settings)?;
+        // Without `--timeout`, a transfer may take any time, as long as it makes progress.
         Ok(if self.timeout.is_none() { cluster.with_stall_timeout() } else { cluster })
     }
 
     /// Returns the node addresses and credentials.
     pub fn settings(&self) -> Result<ClientSettings, CommandError> {
         let selection = self.select()?;
-        if let Some(note) = &selection.note
-            && self.alternatives.set(selection.hints()).is_ok()
-            && !self.is_json
-        {
-            diagnostic!("note: {note}");
+        if let Some(note) = &selection.note {
+            // A command may call this method repeatedly, but prints the note only once.
+            let is_first_call = self.alternatives.set(selection.hints()).is_ok();
+            if is_first_call && !self.is_json {
+                diagnostic!("note: {note}");
+            }
         }
         let Selection { nodes, credentials, .. } = selection;
         let answer_limit = self.limits().max_file_bytes();
@@ -114,8 +118,8 @@ impl ClusterConnectionArguments {
     }
 
     fn select(&self) -> Result<Selection, CommandError> {
-        let (Self { cluster, nodes, config, ca, admin_token_file, keys, .. }, defaults) =
-            (self.clone(), ClusterOptions::from_env());
+        let Self { cluster, nodes, config, ca, admin_token_file, keys, .. } = self.clone();
+        let defaults = ClusterOptions::from_env();
         let options =
             ClusterOptions { cluster, nodes, config, ca, admin_token_file, keys: keys.or(defaults.keys), ..defaults };
         options.select().map_err(|error| match error {
@@ -131,10 +135,13 @@ impl ClusterConnectionArguments {
         })
     }
 
-    /// Names the other clusters in an error that the selected one has caused by being unavailable.
+    /// If the selected cluster is unavailable, adds hints to `error` that name the other known clusters.
     pub fn with_alternatives(&self, mut error: CommandError) -> CommandError {
-        if let Some(hints) = self.alternatives.get().filter(|_| error.exit == CliExitCode::Unavailable) {
-            *error.message.get_or_insert_with(|| "the cluster is unavailable".to_owned()) += hints;
+        if let Some(hints) = self.alternatives.get()
+            && error.exit == CliExitCode::Unavailable
+        {
+            let message = error.message.get_or_insert_with(|| "the cluster is unavailable".to_owned());
+            message.push_str(hints);
         }
         error
     }

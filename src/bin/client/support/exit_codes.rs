@@ -1,4 +1,7 @@
 //! Maps errors to exit codes and messages.
+//!
+//! Every library error converts to a [`CommandError`]. Its message has the form "what failed; hint: next step", with
+//! any number of hints. Hints quote the commands that they suggest in backticks.
 
 use std::io;
 use std::path::Path;
@@ -81,35 +84,6 @@ pub struct CommandError {
     pub is_timeout: bool,
 }
 
-/// Separates a message from its next step.
-const HINT_SEPARATOR: &str = "; hint: ";
-
-/// Returns the part of a message that says what failed, for embedding in another message.
-pub fn without_hints(message: &str) -> &str {
-    message.split_once(HINT_SEPARATOR).map_or(message, |(failure, _)| failure)
-}
-
-/// Appends `detail` to the part of a message that says what failed, so that its hints remain last.
-pub fn insert_before_hints(message: &str, detail: &str) -> String {
-    let (failure, hints) = message.split_at(without_hints(message).len());
-    format!("{failure}{detail}{hints}")
-}
-
-/// The commands in hints that fail without `--user` on a machine with several users.
-const USER_COMMANDS: &str =
-    "album approve expire fetch grant images inbox lease links refuse request revoke rights serve share view withdraw";
-
-/// Adds `--user` to each quoted `client` command in `message` that needs it.
-pub fn with_user_flag(message: &str, user: Option<&str>) -> String {
-    let Some(user) = user.map(|user| ShellSyntax::NATIVE.quote(user)) else { return message.to_owned() };
-    let add_flag = |part: &str| {
-        let command = part.strip_prefix("client ").and_then(|rest| rest.split(' ').next());
-        let needs_flag = command.is_some_and(|command| USER_COMMANDS.split(' ').any(|known| known == command));
-        if needs_flag && !part.contains(" --user ") { format!("{part} --user {user}") } else { part.to_owned() }
-    };
-    message.split('`').map(add_flag).collect::<Vec<_>>().join("`")
-}
-
 impl CommandError {
     pub fn new(exit: CliExitCode, message: impl Into<String>) -> Self {
         CommandError { message: Some(message.into()), ..CommandError::silent(exit) }
@@ -142,18 +116,24 @@ impl CommandError {
     }
 
     /// Prefixes the message with a file path, unless it already contains it.
-    pub fn with_path(self, path: &Path) -> Self {
+    pub fn with_path(mut self, path: &Path) -> Self {
         let name = path.display().to_string();
-        let message =
-            self.message.map(|message| if message.contains(&name) { message } else { format!("{name}: {message}") });
-        CommandError { message, ..self }.with_image(Some(name.as_str()))
+        if let Some(message) = &mut self.message
+            && !message.contains(&name)
+        {
+            *message = format!("{name}: {message}");
+        }
+        self.with_image(Some(name.as_str()))
     }
 
-    /// Puts the user's own file into the commands of the hints, which a node writes without knowing it.
+    /// Replaces the `IMAGE` placeholder in hints with `image`. Nodes use the placeholder because they do not know the
+    /// name of the user's file.
     pub fn with_image(mut self, image: Option<&str>) -> Self {
-        let Some(image) = image.filter(|image| !image.contains(|ch: char| ch.is_control() || ch == '`')) else {
+        let Some(image) = image else { return self };
+        let would_garble_hint = image.contains(|character: char| character.is_control() || character == '`');
+        if would_garble_hint {
             return self;
-        };
+        }
         let image = ShellSyntax::NATIVE.quote(image);
         for text in self.message.iter_mut().chain(&mut self.causes) {
             for command in ["`client request", "`client lease"] {
@@ -165,7 +145,9 @@ impl CommandError {
 
     /// See [`with_user_flag`].
     pub fn with_user_flag(mut self, user: Option<&str>) -> Self {
-        self.message.iter_mut().chain(&mut self.causes).for_each(|text| *text = with_user_flag(text, user));
+        for text in self.message.iter_mut().chain(&mut self.causes) {
+            *text = with_user_flag(text, user);
+        }
         self
     }
 
@@ -194,7 +176,8 @@ impl CommandError {
     pub fn render(&self, format: OutputFormat) -> Option<String> {
         let message = self.message.as_ref()?;
         if format == OutputFormat::Table {
-            return Some(self.causes.iter().chain([message]).map(format_error).collect::<Vec<_>>().join("\n"));
+            let lines: Vec<_> = self.causes.iter().chain([message]).map(format_error).collect();
+            return Some(lines.join("\n"));
         }
         Some(escape_for(&io::stderr(), &json!({ "error": self.to_json() }).to_string()))
     }
@@ -204,8 +187,12 @@ impl CommandError {
         let causes: String = self.causes.iter().map(|cause| format!("\n  {cause}")).collect();
         let separator = if causes.is_empty() { "" } else { ":" };
         let problem = self.problem.as_deref();
+        let code = match problem {
+            Some(problem) => problem.code.name(),
+            None => self.exit.name().to_owned(),
+        };
         json!({
-            "code": problem.map_or_else(|| self.exit.name().to_owned(), |problem| problem.code.name()),
+            "code": code,
             "message": self.message.as_ref().map(|message| format!("{message}{separator}{causes}")),
             "exit_code": self.exit as u8,
             // A blind retry would use a new ID and could apply the request twice.
@@ -219,6 +206,47 @@ impl CommandError {
     pub fn from_io(context: impl std::fmt::Display, error: &io::Error, hint: &str) -> Self {
         CommandError::new(exit_for_io(error), format!("{context}: {error}; hint: {hint}"))
     }
+}
+
+/// Separates a message from its next step.
+const HINT_SEPARATOR: &str = "; hint: ";
+
+/// Returns the part of a message that says what failed, for embedding in another message.
+pub fn without_hints(message: &str) -> &str {
+    message.split_once(HINT_SEPARATOR).map_or(message, |(failure, _)| failure)
+}
+
+/// Appends `detail` to the part of a message that says what failed, so that its hints remain last.
+pub fn insert_before_hints(message: &str, detail: &str) -> String {
+    let (failure, hints) = message.split_at(without_hints(message).len());
+    format!("{failure}{detail}{hints}")
+}
+
+/// The commands in hints that fail without `--user` on a machine with several users.
+const USER_COMMANDS: &str =
+    "album approve expire fetch grant images inbox lease links refuse request revoke rights serve share view withdraw";
+
+/// Adds `--user` to each quoted `client` command in `message` that needs it.
+pub fn with_user_flag(message: &str, user: Option<&str>) -> String {
+    let Some(user) = user else { return message.to_owned() };
+    let user = ShellSyntax::NATIVE.quote(user);
+    let mut parts = Vec::new();
+    for part in message.split('`') {
+        if lacks_user_flag(part) {
+            parts.push(format!("{part} --user {user}"));
+        } else {
+            parts.push(part.to_owned());
+        }
+    }
+    parts.join("`")
+}
+
+/// Whether `text` is a command line that runs one of the [`USER_COMMANDS`] without `--user`.
+fn lacks_user_flag(text: &str) -> bool {
+    let Some(arguments) = text.strip_prefix("client ") else { return false };
+    let command = arguments.split(' ').next().unwrap_or_default();
+    let needs_user = USER_COMMANDS.split(' ').any(|known| known == command);
+    needs_user && !text.contains(" --user ")
 }
 
 fn exit_for_io(error: &io::Error) -> CliExitCode {
@@ -273,10 +301,14 @@ fn exit_for_attempt(error: &NodeRequestError) -> CliExitCode {
 
 impl From<JobError> for CommandError {
     fn from(error: JobError) -> Self {
-        // The node and the number of attempts follow the last error, which may end with a hint.
-        let (last, message) = (error.last.to_string(), error.to_string());
-        let reordered = message.strip_prefix(&last).map(|attempts| insert_before_hints(&last, attempts));
-        CommandError::from_attempt(&error.last, reordered.unwrap_or(message))
+        // The message consists of the last attempt's error, then the node and the number of attempts. That error may
+        // end with hints, so move the node and the attempts in front of them.
+        let last_error = error.last.to_string();
+        let mut message = error.to_string();
+        if let Some(node_and_attempts) = message.strip_prefix(&last_error) {
+            message = insert_before_hints(&last_error, node_and_attempts);
+        }
+        CommandError::from_attempt(&error.last, message)
     }
 }
 
@@ -403,8 +435,12 @@ impl From<SharingError> for CommandError {
             SharingError::Image(error) => return error.into(),
             SharingError::Sink(error) => return error.into(),
             SharingError::NotKept(error) => {
-                let error = CommandError::from(error);
-                return CommandError { message: error.message.map(|_| message), ..error };
+                // Use the cause's exit code with the outer message. A silent error stays silent.
+                let mut cause = CommandError::from(error);
+                if cause.message.is_some() {
+                    cause.message = Some(message);
+                }
+                return cause;
             }
             SharingError::NoKeysOf { .. } | SharingError::NoKeys => {
                 return CommandError { is_unregistered: true, ..CommandError::new(CliExitCode::NotFound, message) };

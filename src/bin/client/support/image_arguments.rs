@@ -1,7 +1,6 @@
 //! The arguments that name images: files, directories, patterns and IDs.
 
 use std::path::PathBuf;
-use std::slice;
 
 use image_cloud_client::sharing::batch::{Scan, ScanOptions, Wanted, as_id_prefix};
 
@@ -29,18 +28,20 @@ impl ImagePaths {
         ImagePaths { paths: wildcards::expand(arguments), is_recursive: directories.recursive }
     }
 
+    /// Finds the unencrypted images that the paths refer to.
     pub fn scan_originals(&self, target: &ClusterConnectionArguments) -> Scan {
         let is_recursive = self.is_recursive;
         let options = ScanOptions { wanted: Wanted::Originals, is_recursive, limits: target.limits(), store: None };
         Scan::new(&self.paths, options)
     }
 
+    /// Finds the sealed (encrypted) images that the paths or ID prefixes refer to.
     pub fn scan_sealed(
         &self,
         store: &KeyStorePathArguments,
         target: &ClusterConnectionArguments,
     ) -> Result<Scan, CommandError> {
-        // Opening the key store creates it, so that happens only for an ID.
+        // Opening the key store creates it, so open it only if an ID has to be looked up.
         let has_id = self.paths.iter().any(|path| as_id_prefix(path).is_some());
         let store = if has_id { Some(store.open()?) } else { None };
         let is_recursive = self.is_recursive;
@@ -99,8 +100,8 @@ pub struct ImagesAndUserArgument {
     #[arg(value_name = "IMAGE")]
     image: PathBuf,
     /// User name, user ID or share link name; must come after all images
-    // Also collects the remaining images. As a separate argument, the user would match an image that precedes a flag,
-    // e.g. in `a.png --views 1 bob`.
+    // Holds every image after the first, and then the user. If the user were a separate argument, clap would mistake an
+    // image that precedes a flag for the user, e.g. `a.png` in `a.png --views 1 bob`.
     #[arg(value_name = "USER", required = true)]
     others_and_user: Vec<PathBuf>,
     #[command(flatten)]
@@ -110,7 +111,9 @@ pub struct ImagesAndUserArgument {
 impl ImagesAndUserArgument {
     pub fn paths(&self) -> ImagePaths {
         let (_, others) = self.split();
-        ImagePaths::new(&[slice::from_ref(&self.image), others].concat(), self.directories)
+        let mut images = vec![self.image.clone()];
+        images.extend_from_slice(others);
+        ImagePaths::new(&images, self.directories)
     }
 
     pub fn grantee(&self) -> String {
@@ -118,6 +121,7 @@ impl ImagesAndUserArgument {
         user.to_string_lossy().into_owned()
     }
 
+    /// Returns the user, and the images after the first.
     fn split(&self) -> (&PathBuf, &[PathBuf]) {
         self.others_and_user.split_last().expect("clap requires the user argument")
     }

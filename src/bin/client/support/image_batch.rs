@@ -1,4 +1,8 @@
-//! Runs a command on its planned images, and prints what was skipped and the results.
+//! Runs a command on several images, and prints the results.
+//!
+//! A [`Scan`] lists what the command's arguments refer to. The [`Planner`] sorts that list into images to process,
+//! skipped files and failed inputs, and reports the last two. The resulting [`ImageBatch`] then runs the command's work
+//! on each image.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,12 +19,13 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, json_line, print_line, print_values};
 use crate::support::report::{Report, Reporter, notify, warn};
 
+/// The images that a command processes, and the display of its progress.
 pub struct ImageBatch {
     pub inputs: BatchInputs,
     pub display: Batch,
 }
 
-/// How a command reports its plan.
+/// Turns a [`Scan`] into an [`ImageBatch`].
 #[derive(Clone, Copy)]
 pub struct Planner<'a> {
     /// The verb of the summary, e.g. "encrypted".
@@ -34,7 +39,8 @@ impl<'a> Planner<'a> {
         Planner { verb, target, reporter: None }
     }
 
-    /// Also reports skipped files as results. Commands with `-o json` do not, because each of their lines is an image.
+    /// Also reports skipped files as results. Commands with `-o json` do not call this, because each line of their
+    /// output must describe an image.
     pub fn with_reporter(self, reporter: Reporter) -> Planner<'a> {
         Planner { reporter: Some(reporter), ..self }
     }
@@ -63,18 +69,19 @@ impl<'a> Planner<'a> {
         Ok(batch)
     }
 
-    /// Like [`plan`](Self::plan), with the knowledge of which images `owner` has sealed from which originals.
+    /// Like [`plan`](Self::plan), but first looks up the encrypted copies that `owner` has made of each original.
     pub async fn plan_for_owner(self, mut scan: Scan, owner: &UserSession) -> Result<ImageBatch, CommandError> {
         scan.match_catalog(&owner.identity);
         scan.drop_closed_copies(owner).await;
         self.plan(scan)
     }
 
-    /// For a command that plans after it has connected: fails first if no argument could be an image.
+    /// Fails if no argument could be an image. Commands that plan after connecting call this first, to fail early.
     pub fn check(self, scan: Scan) -> Result<Scan, CommandError> {
         if scan.has_candidates() {
             return Ok(scan);
         }
+        // Planning reports why each argument is unusable.
         let failure = self.plan(scan).err();
         Err(failure.unwrap_or_else(|| CommandError::new(CliExitCode::Usage, "no images found")))
     }
@@ -128,8 +135,8 @@ impl ImageBatch {
         self.display.finish()
     }
 
-    /// Returns each image's label and result for one table, or prints them as JSON and returns none. The caller finishes
-    /// the display.
+    /// Returns each image's label and result, as the rows of a table. For JSON output, prints the results instead and
+    /// returns no rows. The caller must call [`Batch::finish`] afterwards.
     pub async fn table_rows<A: Serialize>(
         &self,
         format: OutputFormat,
@@ -147,7 +154,7 @@ impl ImageBatch {
         rows
     }
 
-    /// Passes each result of `work` to `show`. The caller finishes the display.
+    /// Passes each result of `work` to `show`. The caller must call [`Batch::finish`] afterwards.
     pub async fn show_each<R>(
         &self,
         work: impl AsyncFn(&PlannedImage) -> Result<R, CommandError>,
@@ -167,6 +174,7 @@ impl ImageBatch {
         }
     }
 
+    /// Prefixes `message` with the image's label, unless the user named a single image.
     pub fn with_label(&self, image: &PlannedImage, message: &str) -> String {
         if self.inputs.is_single() { message.to_owned() } else { format!("{}: {message}", image.label()) }
     }
@@ -177,17 +185,19 @@ impl ImageBatch {
         work: impl AsyncFn(&PlannedImage, Turn) -> Result<R, CommandError>,
         show: impl FnMut(&PlannedImage, R) -> Result<(), CommandError>,
     ) {
-        let work = async |image: &PlannedImage, turn| {
+        let work_with_named_errors = async |image: &PlannedImage, turn| {
             let result = work(image, turn).await;
             result.map_err(|error| self.name_input(error, Path::new(&image.label())))
         };
-        self.display.run(&self.inputs.images, PlannedImage::label, link, work, show).await;
+        self.display.run(&self.inputs.images, PlannedImage::label, link, work_with_named_errors, show).await;
     }
 
+    /// Prefixes `error` with the input's path, unless the user named a single image.
     fn name_input(&self, error: CommandError, input: &Path) -> CommandError {
         if self.inputs.is_single() { error } else { error.with_path(input) }
     }
 
+    /// Lists the encrypted files outside a given directory that were selected because their originals are inside it.
     fn report_files_elsewhere(&self) {
         let files: Vec<String> = self.inputs.files_elsewhere().iter().map(|path| path.display().to_string()).collect();
         if !files.is_empty() {

@@ -30,19 +30,15 @@ impl From<ForceOverwriteArgument> for OverwritePolicy {
 }
 
 /// Rejects `-o json` and `-o table` where `-o` is an output file. In other commands `-o` selects the format, and mixing
-/// them up must not cost a view.
+/// them up must not spend one of the user's limited views of an image.
 pub fn reject_format_as_file_name(output: &Path) -> Result<(), CommandError> {
-    match as_format_name(output) {
-        None => Ok(()),
-        Some(format_name) => {
-            let alternative = if format_name == "json" { "--json for JSON output, or " } else { "" };
-            let text = format!(
-                "-o specifies this command's output file, not its output format; hint: use {alternative}-o \
-                 ./{format_name} to write a file with that name"
-            );
-            Err(CommandError::new(CliExitCode::Usage, text))
-        }
-    }
+    let Some(format_name) = as_format_name(output) else { return Ok(()) };
+    let alternative = if format_name == "json" { "--json for JSON output, or " } else { "" };
+    let text = format!(
+        "-o specifies this command's output file, not its output format; hint: use {alternative}-o \
+         ./{format_name} to write a file with that name"
+    );
+    Err(CommandError::new(CliExitCode::Usage, text))
 }
 
 /// Returns the output format that `output` names, if any.
@@ -52,9 +48,10 @@ pub fn as_format_name(output: &Path) -> Option<&'static str> {
 
 /// Returns the error for a single `-o` file with multiple input images.
 pub fn single_output_error(file: &Path, image_count: usize, directory: &str) -> CommandError {
-    let (file, image_count) = (file.display(), pluralize(image_count as u64, "image", "images"));
+    let file = file.display();
+    let images = pluralize(image_count as u64, "image", "images");
     let text =
-        format!("cannot write {image_count} to the single file {file}; hint: specify a directory, e.g. -o {directory}");
+        format!("cannot write {images} to the single file {file}; hint: specify a directory, e.g. -o {directory}");
     CommandError::new(CliExitCode::Usage, text)
 }
 
@@ -69,18 +66,21 @@ pub struct ImageOutputArguments {
 }
 
 impl ImageOutputArguments {
-    /// Returns where the results of `inputs` go, validated before any work starts. `example` is a directory for the hint.
+    /// Returns where the results of `inputs` go, validated before any work starts. If `-o` names one file for several
+    /// images, the error suggests the directory `example` instead.
     pub fn resolve(&self, inputs: &BatchInputs, example: &str) -> Result<BatchOutputs, CommandError> {
         let in_directory = |directory: &Path| BatchOutputs::new(directory, self.force.into(), inputs.files());
-        let Some(path) = &self.output else { return Ok(in_directory(Path::new(""))) };
-        if ensure_output_directory(path)? {
+        let current_directory = Path::new("");
+        let Some(path) = &self.output else { return Ok(in_directory(current_directory)) };
+        let is_directory = ensure_output_directory(path)?;
+        if is_directory {
             return Ok(in_directory(path));
         }
         reject_format_as_file_name(path)?;
         if inputs.total() > 1 {
             return Err(single_output_error(path, inputs.total(), example));
         }
-        Ok(in_directory(Path::new("")).into_file(path)?)
+        Ok(in_directory(current_directory).into_file(path)?)
     }
 }
 
@@ -103,7 +103,7 @@ impl From<ImageEncodingArgument> for SealedImageEncoding {
     }
 }
 
-/// A sealed or labeled image that has been written to its destination.
+/// A sealed (encrypted) or labeled image that has been written to its destination.
 pub struct WrittenImage<'a> {
     pub input: &'a Path,
     pub input_bytes: usize,
@@ -115,7 +115,7 @@ pub struct WrittenImage<'a> {
 }
 
 impl WrittenImage<'_> {
-    /// `verb` is also the report's type.
+    /// Describes the result. `verb`, e.g. "encrypted", starts the message and is also the JSON `type`.
     pub fn report(&self, verb: &str) -> Report {
         let input = self.input.to_string_lossy();
         let output = self.output.name();
@@ -142,7 +142,10 @@ pub fn extension_warning(output: &OutputDestination) -> Option<String> {
     let extension = path.extension()?.to_str()?;
     let format = ImageFileFormat::detect(&read_prefix(path).ok()?)?;
     let is_match = format.extensions().iter().any(|known| known.eq_ignore_ascii_case(extension));
-    (!is_match).then(|| format!("{}: the format is {format}, but the extension is .{extension}", path.display()))
+    if is_match {
+        return None;
+    }
+    Some(format!("{}: the format is {format}, but the extension is .{extension}", path.display()))
 }
 
 /// Returns the ID of a sealed image, or `None` if its header cannot be read.

@@ -16,6 +16,9 @@ use image_cloud_base::units::format;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 
+/// A hexadecimal string of at least this length is treated as an ID. No number in the output is that long.
+const MIN_ID_DIGITS: usize = 32;
+
 /// Writes a line to stdout, escaped if that is a terminal. On a broken pipe, the command exits silently.
 pub fn print_line(text: &str) -> Result<(), CommandError> {
     print_bytes(format!("{text}\n").as_bytes())
@@ -23,10 +26,11 @@ pub fn print_line(text: &str) -> Result<(), CommandError> {
 
 /// Writes bytes to stdout, like [`print_line`].
 pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
-    match io::stdout().is_terminal() {
-        true => print_unescaped(escape_for(&io::stdout(), &String::from_utf8_lossy(bytes)).as_bytes()),
-        false => print_unescaped(bytes),
+    if !io::stdout().is_terminal() {
+        return print_unescaped(bytes);
     }
+    let escaped = escape_for(&io::stdout(), &String::from_utf8_lossy(bytes));
+    print_unescaped(escaped.as_bytes())
 }
 
 /// Writes output that has its own escape sequences, such as colors. The caller escapes any text from elsewhere.
@@ -76,18 +80,18 @@ pub fn print_table(build_table: impl Fn(TableLayout) -> Table, optional_columns:
 /// [`TableLayout::Compact`], then `optional_columns` are hidden in order until it fits. As a last resort, cells are
 /// wrapped.
 pub fn fit_table(build_table: impl Fn(TableLayout) -> Table, optional_columns: &[usize], width: Option<u16>) -> Table {
-    let is_too_wide = |table: &Table, width: u16| {
-        // The first line is a border.
-        table.lines().next().is_some_and(|border| border.chars().count() > usize::from(width))
-    };
     let full_table = build_table(TableLayout::Full);
-    let Some(width) = width.filter(|width| is_too_wide(&full_table, *width)) else { return full_table };
+    let Some(width) = width else { return full_table };
+    if !is_too_wide(&full_table, width) {
+        return full_table;
+    }
+
     let mut table = build_table(TableLayout::Compact);
-    for column in optional_columns {
+    for index in optional_columns {
         if !is_too_wide(&table, width) {
             break;
         }
-        if let Some(column) = table.column_mut(*column) {
+        if let Some(column) = table.column_mut(*index) {
             column.set_constraint(ColumnConstraint::Hidden);
         }
     }
@@ -95,6 +99,11 @@ pub fn fit_table(build_table: impl Fn(TableLayout) -> Table, optional_columns: &
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
     }
     table
+}
+
+fn is_too_wide(table: &Table, width: u16) -> bool {
+    // The first line is a border, which spans the whole table.
+    table.lines().next().is_some_and(|border| border.chars().count() > usize::from(width))
 }
 
 /// Prints a struct's fields as one row each, or as one JSON object.
@@ -109,8 +118,7 @@ pub fn print_values(values: &impl Serialize, format: OutputFormat) -> Result<(),
 }
 
 fn values_table(values: &Value, layout: TableLayout) -> Table {
-    // No number has 32 digits, so a hex string this long must be an ID.
-    let is_id = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_id = |text: &str| text.len() >= MIN_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let mut table = new_table();
     if let Value::Object(fields) = values {
         for (name, value) in fields {
@@ -129,7 +137,10 @@ fn values_table(values: &Value, layout: TableLayout) -> Table {
 }
 
 fn value_to_string(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    match value {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
 }
 
 /// Returns an empty table.
@@ -142,7 +153,7 @@ pub fn new_table() -> Table {
     table
 }
 
-/// Formats a file size; see [`words::size`].
+/// Formats a file size; see [`format::format_size`].
 pub fn format_size(bytes: usize) -> String {
     format::format_size(bytes as u64)
 }

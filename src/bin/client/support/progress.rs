@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use image_cloud_base::units::format::{format_rate, format_size};
 use image_cloud_client::observe::ClusterOverview;
-use image_cloud_client::{Cluster, LinkStatus};
+use image_cloud_client::{Cluster, LinkStatus, NodeStatusResult};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::time::{sleep, timeout};
 
@@ -16,7 +16,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// After this long, a notice explains why the command is still waiting.
 const SLOW_NOTICE_DELAY: Duration = Duration::from_secs(3);
-/// The same after a slow transfer has last moved, because pauses are normal on a congested link.
+/// The longer delay that applies once the network link has been congested, because pauses are normal on such a link.
 const STALL_NOTICE_DELAY: Duration = Duration::from_secs(12);
 
 /// Returns a progress line, which is empty until it has a count or a message, and hidden without a terminal.
@@ -42,7 +42,7 @@ pub async fn with_transfers<T>(bar: &ProgressBar, cluster: &Cluster, work: impl 
     let refresh = async {
         loop {
             sleep(REFRESH_INTERVAL).await;
-            bar.set_message(describe(&cluster.link_status()));
+            bar.set_message(describe_transfers(&cluster.link_status()));
         }
     };
     run_beside(work, refresh).await
@@ -53,6 +53,7 @@ pub async fn with_slow_notice<T>(bar: &ProgressBar, cluster: &Cluster, work: imp
     run_beside(work, print_if_stalled(bar, cluster)).await
 }
 
+/// Runs both futures until `work` completes. `display` never completes.
 async fn run_beside<T>(work: impl Future<Output = T>, display: impl Future<Output = Infallible>) -> T {
     tokio::select! {
         biased;
@@ -63,41 +64,67 @@ async fn run_beside<T>(work: impl Future<Output = T>, display: impl Future<Outpu
 
 /// Adds the measured rate to a timeout that a slow link has caused.
 pub fn explain_timeout(cluster: &Cluster, error: CommandError) -> CommandError {
-    let Some(link) = cluster.link_status().describe_congestion().filter(|_| error.is_timeout) else { return error };
-    let detail = format!("; {link}; hint: raise --timeout, or omit it to wait for as long as data moves");
+    let Some(congestion) = cluster.link_status().describe_congestion() else { return error };
+    if !error.is_timeout {
+        return error;
+    }
+    let detail = format!("; {congestion}; hint: raise --timeout, or omit it to wait for as long as data moves");
     CommandError { message: error.message.map(|message| insert_before_hints(&message, &detail)), ..error }
 }
 
-fn describe(link: &LinkStatus) -> String {
-    let amounts = [("sent", link.uploaded), ("received", link.downloaded)].into_iter().filter(|(_, bytes)| *bytes > 0);
-    let amounts = amounts.map(|(verb, bytes)| format!("{verb} {}", format_size(bytes)));
-    amounts.chain(link.upload_rate.or(link.download_rate).map(format_rate)).collect::<Vec<_>>().join(", ")
+fn describe_transfers(link: &LinkStatus) -> String {
+    let mut parts = Vec::new();
+    if link.uploaded > 0 {
+        parts.push(format!("sent {}", format_size(link.uploaded)));
+    }
+    if link.downloaded > 0 {
+        parts.push(format!("received {}", format_size(link.downloaded)));
+    }
+    if let Some(rate) = link.upload_rate.or(link.download_rate) {
+        parts.push(format_rate(rate));
+    }
+    parts.join(", ")
 }
 
 async fn print_if_stalled(bar: &ProgressBar, cluster: &Cluster) -> Infallible {
-    // Counting intervals leaves out the time in which the command has blocked the thread, e.g. for a passphrase.
-    let mut delay = SLOW_NOTICE_DELAY;
-    while !delay.is_zero() {
+    // Count down in steps instead of setting a deadline. That excludes time in which the command blocks the thread,
+    // e.g. at a passphrase prompt.
+    let mut remaining = SLOW_NOTICE_DELAY;
+    while !remaining.is_zero() {
         sleep(REFRESH_INTERVAL).await;
-        delay = if cluster.link_status().is_congested { STALL_NOTICE_DELAY } else { delay - REFRESH_INTERVAL };
+        if cluster.link_status().is_congested {
+            remaining = STALL_NOTICE_DELAY;
+        } else {
+            remaining -= REFRESH_INTERVAL;
+        }
     }
+
     let reports = timeout(SLOW_NOTICE_DELAY, cluster.status()).await.unwrap_or_default();
-    let unreachable_nodes = reports.iter().filter(|report| report.result.is_err());
-    let unreachable_nodes: Vec<String> = unreachable_nodes
-        .map(|report| report.node.map_or_else(|| report.address.clone(), |node| format!("node {node}")))
+    let cluster_state = describe_cluster(&reports);
+    // On a slow link, the transfer may have started only during the status query.
+    if !cluster.link_status().is_congested {
+        bar.suspend(|| warn(format!("no response yet; waiting until the timeout expires{cluster_state}")));
+    }
+    std::future::pending().await
+}
+
+/// Returns the cluster's state in parentheses, or an empty string if no node has responded.
+fn describe_cluster(reports: &[NodeStatusResult]) -> String {
+    if reports.iter().all(|report| report.result.is_err()) {
+        return String::new();
+    }
+    let unreachable_nodes: Vec<String> = reports
+        .iter()
+        .filter(|report| report.result.is_err())
+        .map(|report| match report.node {
+            Some(node) => format!("node {node}"),
+            None => report.address.clone(),
+        })
         .collect();
     let unreachable_note = if unreachable_nodes.is_empty() {
         String::new()
     } else {
         format!("; no response from {}", unreachable_nodes.join(", "))
     };
-    let cluster_state = match reports.iter().any(|report| report.result.is_ok()) {
-        true => format!(" ({}{unreachable_note})", ClusterOverview::from_reports(&reports).heading()),
-        false => String::new(),
-    };
-    // On a slow link, the transfer may have started only during the status query.
-    if !cluster.link_status().is_congested {
-        bar.suspend(|| warn(format!("no response yet; waiting until the timeout expires{cluster_state}")));
-    }
-    std::future::pending().await
+    format!(" ({}{unreachable_note})", ClusterOverview::from_reports(reports).heading())
 }

@@ -17,7 +17,12 @@ pub fn merge_recipients(lists: &[RecipientQuotas]) -> Result<Vec<(String, u64)>,
     if lists.is_empty() {
         return Ok(Vec::new());
     }
-    let recipients = lists.iter().flat_map(|RecipientQuotas(list)| list).map(|(user, views)| format!("{user}={views}"));
-    parse_rights(&recipients.collect::<Vec<_>>().join(","))
-        .map_err(|error| CommandError::new(CliExitCode::Usage, error))
+    let mut recipients = Vec::new();
+    for RecipientQuotas(list) in lists {
+        for (user, views) in list {
+            recipients.push(format!("{user}={views}"));
+        }
+    }
+    // Parse the combined list again, so that the parser's checks also apply across flags.
+    parse_rights(&recipients.join(",")).map_err(|error| CommandError::new(CliExitCode::Usage, error))
 }

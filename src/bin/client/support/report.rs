@@ -13,21 +13,6 @@ use serde_json::{Map, Value, json};
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{json_line, print_line};
 
-/// Prints a warning to stderr, with each hint on its own line.
-pub fn warn(message: impl Display) {
-    print_warning(message);
-}
-
-/// Prints a status message to stderr, with each hint on its own line.
-pub fn notify(message: impl Display) {
-    diagnostic!("{}", fit_terminal(&split_hints(message)));
-}
-
-/// Warns that a request is being retried until the cluster is available.
-pub fn warn_waiting(reason: &str) {
-    warn(format!("waiting for the cluster: {reason}"));
-}
-
 /// One result of a command, as both text and JSON.
 #[derive(Clone, Debug)]
 pub struct Report {
@@ -45,7 +30,8 @@ enum ConsoleOutputLine {
 impl Report {
     /// Creates a report without text. `kind` becomes the `type` field, followed by those of the JSON object `fields`.
     pub fn new(kind: &str, fields: Value) -> Report {
-        let mut report = Report { fields: Map::new(), warnings: Vec::new(), lines: Vec::new() }.field("type", kind);
+        let empty = Report { fields: Map::new(), warnings: Vec::new(), lines: Vec::new() };
+        let mut report = empty.field("type", kind);
         if let Value::Object(fields) = fields {
             report.fields.extend(fields);
         }
@@ -87,7 +73,7 @@ impl Report {
         self
     }
 
-    /// Adds warnings that have already been printed to the `warnings` field only.
+    /// Adds warnings to the `warnings` field but not to the text, because the caller has already printed them.
     pub fn printed_warnings(mut self, warnings: impl IntoIterator<Item = String>) -> Report {
         self.warnings.extend(warnings);
         self
@@ -129,6 +115,21 @@ impl Reporter {
         }
         Ok(())
     }
+}
+
+/// Prints a warning to stderr, with each hint on its own line.
+pub fn warn(message: impl Display) {
+    print_warning(message);
+}
+
+/// Prints a status message to stderr, with each hint on its own line.
+pub fn notify(message: impl Display) {
+    diagnostic!("{}", fit_terminal(&split_hints(message)));
+}
+
+/// Warns that a request is being retried until the cluster is available.
+pub fn warn_waiting(reason: &str) {
+    warn(format!("waiting for the cluster: {reason}"));
 }
 
 /// Whether `path` is `-` or another name for stdout, such as the file that it is redirected to.

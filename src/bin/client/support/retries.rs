@@ -3,7 +3,8 @@
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::units::format::{format_list, pluralize};
 
-/// Summarizes the error codes of a job's other attempts, naming each cause once. Returns `None` if there were none.
+/// Summarizes the error codes of a job's unsuccessful attempts, naming each cause once.
+/// Returns `None` if there were none.
 pub fn describe_retries(codes: &[&str]) -> Option<String> {
     if codes.is_empty() {
         return None;
@@ -18,6 +19,7 @@ pub fn describe_retries(codes: &[&str]) -> Option<String> {
     Some(format!("{} because {}", pluralize(codes.len() as u64, "retry", "retries"), format_list(causes)))
 }
 
+/// `code` is either a [`ProblemCode`] from a node, or the client's own name for a failure.
 fn describe_cause(code: &str) -> &'static str {
     if let Ok(problem) = serde_json::from_value(code.into()) {
         return describe_rejection(problem);
@@ -26,7 +28,7 @@ fn describe_cause(code: &str) -> &'static str {
         "no_node" => "no node was accepting jobs",
         "timeout" => "a node did not respond in time",
         "connection" => "a connection failed",
-        // The client sent a second copy, and cancelled the one that lost.
+        // The client sent a second copy of a slow job, and cancelled whichever attempt did not finish first.
         "cancelled" => "a node was slow",
         _ => "a response was invalid",
     }

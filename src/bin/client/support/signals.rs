@@ -27,8 +27,10 @@ pub async fn force_exit_after_signal(mut interrupt: Signal, mut terminate: Signa
         () = interrupt.recv() => CliExitCode::Interrupted,
         () = terminate.recv() => CliExitCode::Terminated,
     };
-    tokio::time::sleep(if IS_SERVING.load(Ordering::Relaxed) { SERVE_EXIT_TIMEOUT } else { EXIT_TIMEOUT }).await;
-    // Stderr may be the pipe that blocks the command.
+    let grace_period = if IS_SERVING.load(Ordering::Relaxed) { SERVE_EXIT_TIMEOUT } else { EXIT_TIMEOUT };
+    tokio::time::sleep(grace_period).await;
+
+    // Printing the summary needs a timeout, because stderr may be the full pipe that blocks the command.
     let _ = tokio::time::timeout(EXIT_TIMEOUT, spawn_blocking(summarize_interrupted_batch)).await;
     // The passphrase prompt may have disabled terminal echo.
     enable_echo();

@@ -64,7 +64,8 @@ impl KeyUnlockArguments {
         }
         if self.passphrase_file.is_none() {
             let confirmation = rpassword::prompt_password("Confirm passphrase: ").map(Passphrase);
-            if confirmation.ok().as_ref() != Some(&passphrase) {
+            let is_confirmed = confirmation.is_ok_and(|repeated| repeated == passphrase);
+            if !is_confirmed {
                 return Err(CommandError::new(
                     CliExitCode::Usage,
                     "the passphrases do not match; no changes were made",
@@ -74,6 +75,7 @@ impl KeyUnlockArguments {
         Ok(passphrase)
     }
 
+    /// Connects to the cluster and opens a session as `user`, or by default as the only user with local keys.
     pub async fn open(
         &self,
         user: Option<&str>,

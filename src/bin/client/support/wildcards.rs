@@ -4,8 +4,8 @@ use std::path::{Component, Path, PathBuf};
 
 use image_cloud_base::cli::ShellSyntax;
 
-/// Replaces each pattern with its sorted matches. As in `sh`, a pattern without matches stays, and hidden files match
-/// only a leading dot. The name of an existing file is never a pattern.
+/// Replaces each pattern with its sorted matches. As in `sh`, a pattern without matches is kept unchanged, and hidden
+/// files match only a pattern that starts with a dot. The name of an existing file is never a pattern.
 pub fn expand(paths: &[PathBuf]) -> Vec<PathBuf> {
     paths.iter().flat_map(|path| expand_one(path, ShellSyntax::NATIVE)).collect()
 }
@@ -24,51 +24,74 @@ fn expand_one(path: &Path, syntax: ShellSyntax) -> Vec<PathBuf> {
     for component in path.components() {
         match as_pattern(component) {
             Some(pattern) => found = found.iter().flat_map(|parent| find_matches(parent, pattern, syntax)).collect(),
-            None => found.iter_mut().for_each(|parent| parent.push(component)),
+            None => {
+                for parent in &mut found {
+                    parent.push(component);
+                }
+            }
         }
     }
-    // `components` drops a trailing separator, which selects directories.
-    let is_directory = path.to_string_lossy().ends_with(std::path::is_separator);
-    found.retain(|path| if is_directory { path.is_dir() } else { exists(path) });
+
+    // A trailing separator selects only directories. `components` omits it, so look at the original text.
+    let wants_directories = path.to_string_lossy().ends_with(std::path::is_separator);
+    found.retain(|candidate| if wants_directories { candidate.is_dir() } else { exists(candidate) });
     found.sort();
     if found.is_empty() { vec![path.to_owned()] } else { found }
 }
 
-/// A prefix such as `\\?\C:` is not a pattern.
+/// Returns the component's name if it contains a wildcard. A Windows prefix such as `\\?\C:` is not a pattern.
 fn as_pattern(component: Component<'_>) -> Option<&str> {
     let Component::Normal(name) = component else { return None };
     name.to_str().filter(|name| name.contains(['*', '?']))
 }
 
+/// Returns the entries of the directory `parent` that match `pattern`. Read errors are ignored.
 fn find_matches(parent: &Path, pattern: &str, syntax: ShellSyntax) -> Vec<PathBuf> {
-    let characters = |text: &str| -> Vec<char> {
-        match syntax {
-            ShellSyntax::Posix => text.chars().collect(),
-            ShellSyntax::Windows => text.chars().flat_map(char::to_lowercase).collect(),
+    let pattern = comparable_characters(pattern, syntax);
+    // Appending "." turns an empty `parent` into the current directory.
+    let Ok(entries) = parent.join(".").read_dir() else { return Vec::new() };
+    let mut matches = Vec::new();
+    for entry in entries.flatten() {
+        let name = entry.file_name();
+        if is_match(&pattern, &comparable_characters(&name.to_string_lossy(), syntax)) {
+            matches.push(parent.join(name));
         }
-    };
-    let pattern = characters(pattern);
-    let names = parent.join(".").read_dir().into_iter().flatten().flatten().map(|entry| entry.file_name());
-    names
-        .filter(|name| is_match(&pattern, &characters(&name.to_string_lossy())))
-        .map(|name| parent.join(name))
-        .collect()
+    }
+    matches
 }
 
-/// Takes time proportional to the product of the two lengths.
+/// Returns the characters of `text`, in lowercase for Windows, where matching ignores case.
+fn comparable_characters(text: &str, syntax: ShellSyntax) -> Vec<char> {
+    match syntax {
+        ShellSyntax::Posix => text.chars().collect(),
+        ShellSyntax::Windows => text.chars().flat_map(char::to_lowercase).collect(),
+    }
+}
+
+/// Whether `name` matches `pattern`. Dynamic programming keeps the time proportional to the product of their lengths.
 fn is_match(pattern: &[char], name: &[char]) -> bool {
     if name.starts_with(&['.']) && !pattern.starts_with(&['.']) {
         return false;
     }
-    // Whether the pattern so far matches the prefix of `name` of each length.
-    let mut matched: Vec<bool> = (0..=name.len()).map(|length| length == 0).collect();
+
+    // `matched[n]` is whether the symbols processed so far match the first `n` characters of `name`.
+    let mut matched = vec![false; name.len() + 1];
+    matched[0] = true;
     for &symbol in pattern {
-        let shortest = matched.iter().position(|is_matched| *is_matched).unwrap_or(usize::MAX);
-        let extends = |length: usize| match symbol {
-            '*' => length >= shortest,
-            _ => length > 0 && matched[length - 1] && (symbol == '?' || symbol == name[length - 1]),
-        };
-        matched = (0..=name.len()).map(extends).collect();
+        let mut next = vec![false; name.len() + 1];
+        if symbol == '*' {
+            // A star extends the shortest match by any number of characters.
+            if let Some(shortest) = matched.iter().position(|is_matched| *is_matched) {
+                next[shortest..].fill(true);
+            }
+        } else {
+            // Any other symbol extends a match by exactly one character.
+            for (index, &character) in name.iter().enumerate() {
+                let accepts_character = symbol == '?' || symbol == character;
+                next[index + 1] = matched[index] && accepts_character;
+            }
+        }
+        matched = next;
     }
     matched[name.len()]
 }

@@ -1,4 +1,5 @@
-//! `cloud-node up --detach`: starts the runner as a daemon, and waits for its nodes.
+//! `cloud-node up --detach`: starts the runner (the process that supervises the nodes) as a daemon, and waits for its
+//! nodes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -22,6 +23,7 @@ use crate::local_cluster::{EXIT_FAILED, cluster_for, send_to_runner};
 
 /// Time allowed for a new background runner to respond on its control socket.
 const RUNNER_START_TIMEOUT: Duration = Duration::from_secs(10);
+const RUNNER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Spawns a background runner and asks it to start the nodes.
 pub(super) async fn detach(
@@ -33,19 +35,16 @@ pub(super) async fn detach(
     image_cloud_base::fs::create_directory(&selected.directory()).map_err(|source| log_error(selected, source))?;
     let log = open_log(selected)?;
     let log_start = log.metadata().map_err(|source| log_error(selected, source))?.len();
-    // In the foreground, the nodes' own log lines show this warning.
+    // The nodes log this warning too, but their log does not reach the terminal.
     if let Some(warning) = selected.config.origins.warning() {
         print_warning(warning);
     }
-    let mut words: Vec<OsString> = vec!["up".into(), "--in-background".into()];
-    words.extend(arguments.no_auto_restart.then(|| "--no-auto-restart".into()));
-    words.extend(arguments.home.to_flag().map(OsString::from));
-    words.extend(arguments.failures.then(|| "--failures".into()));
-    words.extend(selected.file.iter().flat_map(|file| ["--config".into(), file.into()]));
-    words.extend(arguments.paths.data.iter().flat_map(|data| ["--data".into(), data.into()]));
-    // Wait for the clock here so that the message appears on the terminal, not only in the log.
-    drop(build_runner_when_clock_is_set(arguments, selected, &CombinedNodeLog::new(io::stderr())?).await?);
-    let mut runner = Daemon::spawn(&std::env::current_exe()?, &words, log)?;
+
+    // Building a runner waits until the system clock is set. Build a throwaway one here, so that the message about the
+    // wait appears on the terminal, not only in the daemon's log.
+    build_runner_when_clock_is_set(arguments, selected, &CombinedNodeLog::new(io::stderr())?).await?;
+
+    let mut runner = Daemon::spawn(&std::env::current_exe()?, &daemon_arguments(arguments, selected), log)?;
     let deadline = now() + RUNNER_START_TIMEOUT;
     let request = RunnerControlRequest::Start(nodes.clone());
     let succeeded = loop {
@@ -56,8 +55,9 @@ pub(super) async fn detach(
             print_error(describe_runner_failure(&log_path(selected), log_start));
             return Ok(EXIT_FAILED);
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(RUNNER_POLL_INTERVAL).await;
     };
+
     print_address_changes(selected, &nodes).await?;
     diagnostic!("log: {}", log_path(selected).display());
     if let Some(notice) = lan::startup_notice(selected, home) {
@@ -66,12 +66,34 @@ pub(super) async fn detach(
     Ok(finish_background_start(selected, &arguments.paths, succeeded))
 }
 
+fn daemon_arguments(arguments: &StartNodesArguments, selected: &SelectedCluster) -> Vec<OsString> {
+    let mut words: Vec<OsString> = vec!["up".into(), "--in-background".into()];
+    if arguments.no_auto_restart {
+        words.push("--no-auto-restart".into());
+    }
+    if let Some(home_flag) = arguments.home.to_flag() {
+        words.push(home_flag.into());
+    }
+    if arguments.failures {
+        words.push("--failures".into());
+    }
+    if let Some(file) = &selected.file {
+        words.extend(["--config".into(), file.into()]);
+    }
+    if let Some(data) = &arguments.paths.data {
+        words.extend(["--data".into(), data.into()]);
+    }
+    words
+}
+
 /// Describes why a background runner did not start, using the error and hints that it wrote to its log. The first
 /// `start` bytes of the log are from earlier runs.
 fn describe_runner_failure(log: &Path, start: u64) -> String {
     let bytes = std::fs::read(log).unwrap_or_default();
-    let output = usize::try_from(start).ok().and_then(|start| bytes.get(start..)).unwrap_or_default();
-    let output = format!("\n{}", String::from_utf8_lossy(output));
+    let start = usize::try_from(start).unwrap_or(bytes.len());
+    let this_run = bytes.get(start..).unwrap_or_default();
+    // The leading newline lets the search below find an error on the first line too.
+    let output = format!("\n{}", String::from_utf8_lossy(this_run));
     match output.rsplit_once("\nerror: ") {
         Some((_, error)) => format!("the runner failed to start: {}", error.trim_end()),
         None => format!("the runner failed to start; hint: check {}", log.display()),
@@ -81,16 +103,20 @@ fn describe_runner_failure(log: &Path, start: u64) -> String {
 /// Reports each started node whose configured address differs from the one recorded by the cluster.
 async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -> Result<(), NodeRunnerError> {
     let mut moved = BTreeMap::new();
-    for status in cluster_for(selected)?.status().await.into_iter().filter_map(|report| report.result.ok()) {
+    for report in cluster_for(selected)?.status().await {
+        let Ok(status) = report.result else { continue };
         for peer in status.peers.into_iter().filter(|peer| started.contains(&peer.node)) {
             let configured = selected.config.node(peer.node)?.http.to_string();
-            moved.extend(
-                peer.address.filter(|address| *address != configured).map(|address| (peer.node, (address, configured))),
-            );
+            if let Some(recorded) = peer.address
+                && recorded != configured
+            {
+                moved.insert(peer.node, (recorded, configured));
+            }
         }
     }
-    for (node, (address, configured)) in moved {
-        diagnostic!("node {node} moved from {address} to {configured}; the cluster will update its address");
+
+    for (node, (recorded, configured)) in moved {
+        diagnostic!("node {node} moved from {recorded} to {configured}; the cluster will update its address");
     }
     Ok(())
 }

@@ -1,12 +1,18 @@
 //! `cloud-node up`: starts the nodes on this machine.
+//!
+//! The nodes are child processes of a runner, which supervises them. If a runner exists already, this command asks it
+//! to start the nodes. Otherwise this process becomes the runner or, with `--detach`, spawns one as a daemon.
 
 mod detach;
 mod runner;
+
+use std::net::IpAddr;
 
 use clap::value_parser;
 use image_cloud_base::cli::{print_error, print_warning};
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::diagnostic;
+use image_cloud_base::id::NodeId;
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_client::selection::record_start;
@@ -52,6 +58,7 @@ pub struct StartNodesArguments {
     /// Run the nodes in the background and return when they are ready
     #[arg(short, long)]
     detach: bool,
+    // Set for the daemon that `--detach` spawns.
     #[arg(long, hide = true)]
     in_background: bool,
     #[command(flatten)]
@@ -62,9 +69,10 @@ pub struct StartNodesArguments {
     paths: ClusterPathArguments,
 }
 
+/// Runs the command and returns its exit code.
 pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
-    let StartNodesArguments { count, nodes, paths: place, .. } = arguments;
-    let _lock = match DataLock::shared(&place.select_cluster()?.config.data) {
+    let StartNodesArguments { count, nodes: selectors, paths, .. } = arguments;
+    let _lock = match DataLock::shared(&paths.select_cluster()?.config.data) {
         Ok(lock) => lock,
         Err(error) => {
             print_error(error);
@@ -72,62 +80,92 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         }
     };
     let selected = match count {
-        Some(count) => SelectedCluster::with_nodes(place.config.as_deref(), place.data.as_deref(), *count)?,
-        None => place.select_cluster()?,
+        Some(count) => SelectedCluster::with_nodes(paths.config.as_deref(), paths.data.as_deref(), *count)?,
+        None => paths.select_cluster()?,
     };
-    let nodes = node_ids(nodes).unwrap_or_else(|| selected.config.nodes.iter().map(|node| node.id).collect());
+
+    let nodes = node_ids(selectors).unwrap_or_else(|| selected.config.nodes.iter().map(|node| node.id).collect());
     for node in &nodes {
+        // Fail early if the node is not configured.
         selected.config.node(*node)?;
     }
-    let home =
-        match arguments.home.home.as_ref().map(|addresses| lan_addresses(&selected.config, addresses)).transpose() {
-            Ok(home) => home,
+
+    let mut home = None;
+    if let Some(requested) = &arguments.home.home {
+        match lan_addresses(&selected.config, requested) {
+            Ok(addresses) => home = Some(addresses),
             Err(error) => {
                 print_error(&error);
                 return Ok(if error.is_usage() { EXIT_USAGE } else { EXIT_FAILED });
             }
-        };
-    runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        if arguments.in_background {
-            return run_in_background(arguments, selected).await;
         }
-        // Running nodes read a new link address only when they start.
-        if arguments.links.apply(&selected.config)?
-            && send_to_runner(&selected.directory(), &RunnerControlRequest::Restart(None)).await? == Some(false)
-        {
+    }
+
+    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(start_nodes(arguments, selected, nodes, home.as_deref()))
+}
+
+/// Starts `nodes` under an existing or new runner. `home` holds the LAN addresses to serve, if `--home` was passed.
+async fn start_nodes(
+    arguments: &StartNodesArguments,
+    selected: SelectedCluster,
+    nodes: Vec<NodeId>,
+    home: Option<&[IpAddr]>,
+) -> Result<u8, NodeRunnerError> {
+    if arguments.in_background {
+        return run_in_background(arguments, selected).await;
+    }
+
+    // Nodes read the address of share links only when they start, so a change requires a restart.
+    let link_address_changed = arguments.links.apply(&selected.config)?;
+    if link_address_changed {
+        let restart_all = RunnerControlRequest::Restart(None);
+        let restart_succeeded = send_to_runner(&selected.directory(), &restart_all).await?;
+        if restart_succeeded == Some(false) {
             print_error("not all nodes use the new link address yet; hint: run `cloud-node restart all`");
             return Ok(EXIT_NOT_READY);
         }
-        // If a runner already exists, delegate to it.
-        if let Some(succeeded) =
-            send_to_runner(&selected.directory(), &RunnerControlRequest::Start(nodes.clone())).await?
-        {
-            if let Some(home) = &home {
-                if !lan::is_served(&selected, home) {
-                    print_error(format!(
-                        "the running nodes are not listening on {}; hint: stop them with `cloud-node down`, then \
-                         start them with --home",
-                        format_addresses(home)
-                    ));
-                    return Ok(EXIT_FAILED);
-                }
-                if let Some(notice) = lan::startup_notice(&selected, Some(home)) {
-                    diagnostic!("{notice}");
-                }
-            }
-            if arguments.failures {
-                let warning = "ignoring --failures: the nodes keep the options of the `cloud-node up` that is already \
-                               running; hint: stop them with `cloud-node down`, then start them with --failures";
-                print_warning(warning);
-            }
-            return Ok(finish_background_start(&selected, place, succeeded));
+    }
+
+    // If a runner already exists, delegate to it.
+    let start = RunnerControlRequest::Start(nodes.clone());
+    if let Some(succeeded) = send_to_runner(&selected.directory(), &start).await? {
+        return Ok(finish_delegated_start(arguments, &selected, home, succeeded));
+    }
+
+    if arguments.detach {
+        detach(arguments, &selected, nodes, home).await
+    } else {
+        run_in_foreground(arguments, selected, nodes, home).await
+    }
+}
+
+/// Reports a start by an existing runner, which keeps its original options. Returns the exit code.
+fn finish_delegated_start(
+    arguments: &StartNodesArguments,
+    selected: &SelectedCluster,
+    home: Option<&[IpAddr]>,
+    succeeded: bool,
+) -> u8 {
+    if let Some(home) = home {
+        if !lan::is_served(selected, home) {
+            print_error(format!(
+                "the running nodes are not listening on {}; hint: stop them with `cloud-node down`, then \
+                 start them with --home",
+                format_addresses(home)
+            ));
+            return EXIT_FAILED;
         }
-        let home = home.as_deref();
-        match arguments.detach {
-            true => detach(arguments, &selected, nodes, home).await,
-            false => run_in_foreground(arguments, selected, nodes, home).await,
+        if let Some(notice) = lan::startup_notice(selected, Some(home)) {
+            diagnostic!("{notice}");
         }
-    })
+    }
+    if arguments.failures {
+        let warning = "ignoring --failures: the nodes keep the options of the `cloud-node up` that is already \
+                       running; hint: stop them with `cloud-node down`, then start them with --failures";
+        print_warning(warning);
+    }
+    finish_background_start(selected, &arguments.paths, succeeded)
 }
 
 /// Prints the follow-up commands for nodes running in the background, and returns the exit code.
@@ -137,7 +175,9 @@ fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArgume
     }
     diagnostic!("next: client status      stop: cloud-node down");
     for (variable, path) in [("CLOUD_CONFIG", &paths.config), ("CLOUD_DATA", &paths.data)] {
-        if let Some(path) = path.as_ref().filter(|path| std::env::var_os(variable).is_none_or(|set| set != **path)) {
+        let Some(path) = path else { continue };
+        let is_already_set = std::env::var_os(variable).is_some_and(|value| value == *path);
+        if !is_already_set {
             diagnostic!("hint: for these commands, set {variable} to {}", path.display());
         }
     }

@@ -1,9 +1,9 @@
-//! Runs and supervises the nodes, in the foreground or as a daemon.
+//! The runner, which starts the nodes as child processes and supervises them. It runs in the foreground or as a daemon.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,15 @@ use crate::lan;
 use crate::link_address;
 use crate::local_cluster::EXIT_FAILED;
 
+/// The number of progress lines that can be queued while nodes start or stop.
+const PROGRESS_CAPACITY: usize = 64;
+
+/// How long an exiting runner waits for control requests that are in flight, and how often it checks on them.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Runs the nodes until they are stopped, logging to the terminal.
 pub(super) async fn run_in_foreground(
     arguments: &StartNodesArguments,
@@ -38,24 +47,12 @@ pub(super) async fn run_in_foreground(
     let log = CombinedNodeLog::new(io::stderr())?;
     let runner = build_runner_when_clock_is_set(arguments, &selected, &log).await?;
     let startup = async {
-        let (progress, mut lines) = channel::<String>(64);
-        let print_progress = async {
-            while let Some(line) = lines.recv().await {
-                log.write_runner_line(&line);
-            }
-        };
-        let start_nodes = async {
-            let is_success = runner.start(&nodes, &progress).await;
-            drop(progress);
-            is_success
-        };
-        let (is_success, ()) = tokio::join!(start_nodes, print_progress);
+        let is_success = start_with_progress(&runner, &nodes, &log).await;
         if is_success {
             record_start(&selected.config);
-            lan::startup_notice(&selected, home).iter().for_each(|notice| log.write_runner_line(notice));
-            link_address::startup_notice(&selected.config).iter().for_each(|notice| log.write_runner_line(notice));
-            log.write_runner_line("run `client status` to see the cluster; press Ctrl-C to stop the nodes");
+            log_startup_notices(&selected, home, &log);
         }
+        // Never complete, so that only `supervise` ends the `select!` below.
         std::future::pending().await
     };
     tokio::select! {
@@ -64,23 +61,54 @@ pub(super) async fn run_in_foreground(
     }
 }
 
+/// Starts `nodes` and logs their progress. Returns whether the start succeeded.
+async fn start_with_progress(runner: &NodeRunner, nodes: &[NodeId], log: &CombinedNodeLog) -> bool {
+    let (progress, mut lines) = channel::<String>(PROGRESS_CAPACITY);
+    let print_progress = async {
+        while let Some(line) = lines.recv().await {
+            log.write_runner_line(&line);
+        }
+    };
+    let start_nodes = async {
+        let is_success = runner.start(nodes, &progress).await;
+        // Closing the channel ends `print_progress`.
+        drop(progress);
+        is_success
+    };
+    let (is_success, ()) = tokio::join!(start_nodes, print_progress);
+    is_success
+}
+
+fn log_startup_notices(selected: &SelectedCluster, home: Option<&[IpAddr]>, log: &CombinedNodeLog) {
+    if let Some(notice) = lan::startup_notice(selected, home) {
+        log.write_runner_line(&notice);
+    }
+    if let Some(notice) = link_address::startup_notice(&selected.config) {
+        log.write_runner_line(&notice);
+    }
+    log.write_runner_line("run `client status` to see the cluster; press Ctrl-C to stop the nodes");
+}
+
 /// Runs as a daemon, controlled through the socket. Writes errors to the log, because a daemon has no stderr on Windows.
 pub(super) async fn run_in_background(
     arguments: &StartNodesArguments,
     selected: SelectedCluster,
 ) -> Result<u8, NodeRunnerError> {
     let mut errors = open_log(&selected)?;
-    let result = async {
+    let daemon = async {
         leave_terminal()?;
-        let log = CombinedNodeLog::new(
-            RotatingLogFile::open(&log_path(&selected)).map_err(|source| log_error(&selected, source))?,
-        )?;
-        supervise(&build_runner_when_clock_is_set(arguments, &selected, &log).await?, &selected, &errors).await
+        let log_file = RotatingLogFile::open(&log_path(&selected)).map_err(|source| log_error(&selected, source))?;
+        let log = CombinedNodeLog::new(log_file)?;
+        let runner = build_runner_when_clock_is_set(arguments, &selected, &log).await?;
+        supervise(&runner, &selected, &errors).await
     };
-    result.await.or_else(|error| {
-        writeln!(errors, "{}", format_error(error))?;
-        Ok(EXIT_FAILED)
-    })
+    match daemon.await {
+        Ok(exit_code) => Ok(exit_code),
+        Err(error) => {
+            writeln!(errors, "{}", format_error(error))?;
+            Ok(EXIT_FAILED)
+        }
+    }
 }
 
 /// Supervises the nodes until all have exited or a signal stops them.
@@ -96,6 +124,7 @@ async fn supervise(
         writeln!(errors, "{}", format_error(message))?;
         return Ok(EXIT_FAILED);
     };
+
     let mut signals = ShutdownSignalListener::listen()?;
     let supervision = runner.supervise();
     tokio::pin!(supervision);
@@ -103,18 +132,21 @@ async fn supervise(
         is_success = &mut supervision => is_success,
         () = control.serve(runner.clone()) => true,
         _ = signals.next() => {
-            let (progress, _lines) = channel::<String>(64);
+            // The first signal stops all nodes gracefully. A second one ends the wait, and dropping the runner then
+            // kills them.
+            let (progress, _lines) = channel::<String>(PROGRESS_CAPACITY);
+            let stop_all = async { tokio::join!(runner.stop(None, &progress), &mut supervision) };
             tokio::select! {
-                _ = async { tokio::join!(runner.stop(None, &progress), &mut supervision) } => true,
-                // The first signal stops the nodes gracefully. A second one drops the runner, which kills them.
+                _ = stop_all => true,
                 _ = signals.next() => true,
             }
         }
     };
-    // Each in-flight control request holds a reference to the runner. Allow one second for them to complete.
-    let deadline = now() + Duration::from_secs(1);
+
+    // Let in-flight control requests complete. Each of them holds a reference to the runner.
+    let deadline = now() + DRAIN_TIMEOUT;
     while Arc::strong_count(runner) > 1 && now() < deadline {
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
     Ok(if is_success { 0 } else { EXIT_FAILED })
 }
@@ -132,10 +164,11 @@ pub(super) async fn build_runner_when_clock_is_set(
             Err(NodeRunnerError::Secrets(
                 error @ SecretsError::Certificate { fault: NodeCertificateError::NotYetValid, .. },
             )) => {
-                if !std::mem::replace(&mut has_warned, true) {
+                if !has_warned {
+                    has_warned = true;
                     log.write_runner_line(&split_hints(format!("waiting for the system clock to be set: {error}")));
                 }
-                tokio::time::sleep(Duration::from_secs(1)).await;
+                tokio::time::sleep(CLOCK_POLL_INTERVAL).await;
             }
             result => return result,
         }
@@ -147,22 +180,41 @@ fn build_runner(
     selected: &SelectedCluster,
     log: CombinedNodeLog,
 ) -> Result<Arc<NodeRunner>, NodeRunnerError> {
-    let (program, file, data) = (std::env::current_exe()?, selected.file.clone(), arguments.paths.data.clone());
-    let (home, failures) = (arguments.home.to_flag(), arguments.failures);
-    let command = move |node: NodeId| {
+    let program = std::env::current_exe()?;
+    let config_file = selected.file.clone();
+    let data_directory = arguments.paths.data.clone();
+    let home_flag = arguments.home.to_flag();
+    let simulates_failures = arguments.failures;
+
+    // The runner calls this each time it starts or restarts a node.
+    let node_command = move |node: NodeId| {
         let mut command = Command::new(&program);
         command.arg(node.to_string()).arg("--with-parent");
-        command.args(file.iter().flat_map(|file| [Path::new("--config"), file]));
-        command.args(data.iter().flat_map(|data| [Path::new("--data"), data]));
-        command.args(&home).args(failures.then_some("--failures"));
+        if let Some(file) = &config_file {
+            command.arg("--config").arg(file);
+        }
+        if let Some(directory) = &data_directory {
+            command.arg("--data").arg(directory);
+        }
+        if let Some(flag) = &home_flag {
+            command.arg(flag);
+        }
+        if simulates_failures {
+            command.arg("--failures");
+        }
         // Nodes take their addresses from the configuration and their ID from the arguments, so they must not inherit
         // these variables.
         command.env_remove("CLOUD_LISTEN").env_remove("CLOUD_PEER_LISTEN").env_remove(NODE_ID);
         command
     };
-    let config = selected.config.clone();
-    let restarts = !arguments.no_auto_restart;
-    Ok(Arc::new(NodeRunner::new(NodeRunnerConfig { config, command: Box::new(command), restarts, log })?))
+
+    let runner = NodeRunner::new(NodeRunnerConfig {
+        config: selected.config.clone(),
+        command: Box::new(node_command),
+        restarts: !arguments.no_auto_restart,
+        log,
+    })?;
+    Ok(Arc::new(runner))
 }
 
 pub(super) fn open_log(selected: &SelectedCluster) -> Result<File, NodeRunnerError> {
@@ -173,6 +225,7 @@ pub(super) fn log_path(selected: &SelectedCluster) -> PathBuf {
     selected.directory().join("nodes.log")
 }
 
+/// Wraps an I/O error with the path of the log file.
 pub(super) fn log_error(selected: &SelectedCluster, source: io::Error) -> NodeRunnerError {
     NodeRunnerError::File { path: log_path(selected), source }
 }

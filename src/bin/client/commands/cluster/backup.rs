@@ -78,12 +78,14 @@ pub async fn run(arguments: &BackupArguments, target: &ClusterConnectionArgument
         progress.inc(chunk.len() as u64);
         Ok(())
     };
-    let contents = match arguments.with_images {
-        true => download_with_images(&cluster, arguments.allow_missing, &progress, write).await,
-        false => download_state(&cluster, write).await,
+    let contents = if arguments.with_images {
+        download_with_images(&cluster, arguments.allow_missing, &progress, write).await
+    } else {
+        download_state(&cluster, write).await
     };
     let bytes = progress.position();
     progress.finish_and_clear();
+
     // An incomplete backup must not replace an earlier one, which may hold the last copy of an image.
     let contents = contents?;
     let file = output.publish(&[], &sink)?.name();
@@ -93,7 +95,9 @@ pub async fn run(arguments: &BackupArguments, target: &ClusterConnectionArgument
     let images =
         if arguments.with_images { format!(", {}", format_files(contents.image_files)) } else { String::new() };
     notify(format!("wrote {file} ({}): {}{images}", format_size(bytes), contents.metadata.amount.summary()));
-    contents.warnings.iter().for_each(warn);
+    for warning in &contents.warnings {
+        warn(warning);
+    }
     Ok(())
 }
 

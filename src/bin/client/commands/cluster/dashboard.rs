@@ -75,25 +75,32 @@ fn load_run(run: &Path) -> Result<RecordedRun, CommandError> {
     })
 }
 
-/// Returns a callback that kills nodes through the local runner, if there is one. Returns `None` with `--nodes` or
-/// `--cluster`, since the runner may not manage those nodes.
+/// Returns a callback that kills nodes through the local runner, the supervisor that `cloud-node up` starts.
+/// Returns `None` if there is no runner, and with `--nodes` or `--cluster`, since it may not manage those nodes.
 async fn kill_callback(target: &ClusterConnectionArguments) -> Option<KillNodeFn> {
     if !target.nodes.is_empty() || target.cluster.is_some() {
         return None;
     }
     let directory = SelectedCluster::load(target.config.as_deref(), None).ok()?.directory();
-    control_socket::send_request(&directory, &RunnerControlRequest::Status, |_| {}).await.ok()??;
+    let runner_status = control_socket::send_request(&directory, &RunnerControlRequest::Status, |_| {}).await;
+    let has_runner = matches!(runner_status, Ok(Some(_)));
+    if !has_runner {
+        return None;
+    }
     Some(Arc::new(move |node| Box::pin(kill(directory.clone(), node))))
 }
 
+/// Asks the runner to kill `node`, and returns the runner's message.
 async fn kill(directory: PathBuf, node: NodeId) -> Result<String, String> {
     let mut lines = Vec::new();
     let result =
         control_socket::send_request(&directory, &RunnerControlRequest::Kill(node), |line| lines.push(line.to_owned()))
             .await;
     match result {
-        Ok(Some(true)) => Ok(lines.join("; ")),
-        Ok(Some(false)) => Err(lines.join("; ")),
+        Ok(Some(succeeded)) => {
+            let message = lines.join("; ");
+            if succeeded { Ok(message) } else { Err(message) }
+        }
         Ok(None) => Err("the runner for these nodes has exited".to_owned()),
         Err(error) => Err(format!("cannot reach the runner: {error}")),
     }

@@ -51,24 +51,30 @@ pub struct ExplainElectionArguments {
 pub async fn show_events(arguments: &EventsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
     let mut observer = ClusterObserver::new(cluster.clone());
+    // Once any node has responded, `--follow` keeps polling through outages.
     let mut has_response = false;
     loop {
         let ClusterPollResult { reports, events, .. } = match arguments.node {
             Some(node) => observer.poll_node(node).await,
             None => observer.poll().await,
         };
-        has_response |= reports.iter().any(|report| report.result.is_ok());
+        if reports.iter().any(|report| report.result.is_ok()) {
+            has_response = true;
+        }
         if !has_response {
             return Err(cluster.unavailable_error().into());
         }
-        if let Some(node) = arguments.node.filter(|node| !reports.iter().any(|report| report.node == Some(*node))) {
+        if let Some(node) = arguments.node
+            && !reports.iter().any(|report| report.node == Some(node))
+        {
             return Err(CommandError::new(CliExitCode::NotFound, format!("node {node} not found")));
         }
         for event in &events {
-            print_line(&match arguments.output {
+            let line = match arguments.output {
                 OutputFormat::Json => json_line(event)?,
                 OutputFormat::Table => format_event(event),
-            })?;
+            };
+            print_line(&line)?;
         }
         if !arguments.follow {
             return Ok(());
@@ -111,10 +117,14 @@ pub async fn explain_election(
     print_line(details.to_string().trim_end())?;
     // The time comes from the winner's event history, which is lost on restart.
     let events = ClusterObserver::new(cluster).poll().await.events;
-    let is_this_election = |event: &&NodeEvent| matches!(&event.what, NodeEventKind::Elected(elected) if elected.coordinator == details.result.coordinator);
-    let date_line =
-        events.iter().find(is_this_election).map(|event| format!("  Time: {}", format_local(event.at_unix_ms)));
-    date_line.map_or(Ok(()), |date_line| print_line(&date_line))
+    for event in &events {
+        if let NodeEventKind::Elected(elected) = &event.what
+            && elected.coordinator == details.result.coordinator
+        {
+            return print_line(&format!("  Time: {}", format_local(event.at_unix_ms)));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::support::report::{notify, warn};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Fails unless another member has, or gets, a copy of every image.
+/// Waits until every image has a copy on a member other than `leaving`. Fails if copying stalls.
 pub async fn ensure_other_copies(
     cluster: &Cluster,
     leaving: NodeId,

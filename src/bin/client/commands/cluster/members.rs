@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use comfy_table::Table;
 use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::address::HostAndPort;
@@ -20,6 +21,11 @@ use crate::support::report::{notify, warn};
 
 /// How often the progress of a new member is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+// The columns that a narrow terminal may hide.
+const INCARNATION_COLUMN: usize = 1;
+const PEER_ADDRESS_COLUMN: usize = 4;
+const SINCE_COLUMN: usize = 5;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -105,39 +111,44 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
         return print_members(&members, arguments.output);
     };
     let request = build_request(command);
-    let wait = Duration::from_millis(request.wait_ms.unwrap_or_default());
-    // Add the slack twice: once for the change itself and once for leader discovery.
-    let cluster = target.open(Some(wait + 2 * MEMBERSHIP_CHANGE_TIMEOUT))?;
+    let catch_up_timeout = Duration::from_millis(request.wait_ms.unwrap_or_default());
+    // Add the timeout twice: once for the change itself and once for leader discovery.
+    let cluster = target.open(Some(catch_up_timeout + 2 * MEMBERSHIP_CHANGE_TIMEOUT))?;
     let before = cluster.members().await?;
-    if let MembersSubcommand::Replace { member: NewMemberArguments { node, wait, .. }, force: false }
-    | MembersSubcommand::Remove { node, wait, force: false } = command
-    {
-        ensure_other_copies(&cluster, *node, *wait).await?;
+
+    // Without `--force`, a node may leave only when it does not hold the last copy of any image.
+    match command {
+        MembersSubcommand::Replace { member, force: false } => {
+            ensure_other_copies(&cluster, member.node, member.wait).await?;
+        }
+        MembersSubcommand::Remove { node, wait, force: false } => ensure_other_copies(&cluster, *node, *wait).await?,
+        _ => {}
     }
+
+    // `print_progress` never returns, so it runs until the change has finished.
     let response = tokio::select! {
         response = cluster.change_members_from(&before, &request) => response.map_err(CommandError::from_node_command)?,
         never = print_progress(&cluster, request.node) => match never {},
     };
     notify(&response.done);
-    response.members.warnings.iter().for_each(warn);
-    leftover_secret_warnings(&before, &response.members).for_each(warn);
-    if let MembersSubcommand::Add(member) | MembersSubcommand::Replace { member, .. } = command {
+    for warning in &response.members.warnings {
+        warn(warning);
+    }
+    for warning in leftover_secret_warnings(&before, &response.members) {
+        warn(warning);
+    }
+
+    if let MembersSubcommand::Replace { member, force: false } = command {
         let url = cluster.url_of(&member.address);
-        if matches!(command, MembersSubcommand::Replace { force: false, .. }) {
-            wait_until_copied(&cluster, member.node, &url, member.wait).await?;
-        }
+        wait_until_copied(&cluster, member.node, &url, member.wait).await?;
     }
     print_members(&response.members, arguments.output)
 }
 
 /// Warns about each machine that has left the cluster, because it keeps its secrets.
 fn leftover_secret_warnings(before: &MemberList, after: &MemberList) -> impl Iterator<Item = String> {
-    let host = |member: &MemberStatus| member.address.rsplit_once(':').map(|(host, _)| host.to_owned());
-    let has_left = move |old: &&MemberStatus| {
-        let is_remote = old.address.parse::<HostAndPort>().is_ok_and(|address| !address.is_loopback());
-        is_remote && after.members.iter().all(|new| new.incarnation != old.incarnation && host(new) != host(old))
-    };
-    before.members.iter().filter(has_left).map(|MemberStatus { node, address, .. }| {
+    let departed = before.members.iter().filter(move |member| has_machine_left(member, after));
+    departed.map(|MemberStatus { node, address, .. }| {
         format!(
             "the computer of the former node {node} at {address} still has the admin token, and replacing the token \
              does not revoke its certificate, the CA key or the cluster key, with which it can impersonate a node; \
@@ -147,14 +158,19 @@ fn leftover_secret_warnings(before: &MemberList, after: &MemberList) -> impl Ite
     })
 }
 
+/// Whether `old` ran on a remote machine that is no longer in the cluster. A member with the same incarnation has the
+/// same disk, and has only changed its address.
+fn has_machine_left(old: &MemberStatus, after: &MemberList) -> bool {
+    let is_remote = old.address.parse::<HostAndPort>().is_ok_and(|address| !address.is_loopback());
+    let is_same_machine = |new: &MemberStatus| new.incarnation == old.incarnation || host(new) == host(old);
+    is_remote && !after.members.iter().any(is_same_machine)
+}
+
+fn host(member: &MemberStatus) -> Option<&str> {
+    member.address.rsplit_once(':').map(|(host, _port)| host)
+}
+
 fn build_request(command: &MembersSubcommand) -> MembershipChangeRequest {
-    let request_for = |change, member: &NewMemberArguments| MembershipChangeRequest {
-        change,
-        node: member.node,
-        address: Some(member.address.clone()),
-        peer_address: member.peer.clone(),
-        wait_ms: Some(member.wait.as_millis() as u64),
-    };
     match command {
         MembersSubcommand::Add(member) => request_for(MembershipChangeKind::Add, member),
         MembersSubcommand::Replace { member, .. } => request_for(MembershipChangeKind::Replace, member),
@@ -165,6 +181,16 @@ fn build_request(command: &MembersSubcommand) -> MembershipChangeRequest {
             peer_address: None,
             wait_ms: None,
         },
+    }
+}
+
+fn request_for(change: MembershipChangeKind, member: &NewMemberArguments) -> MembershipChangeRequest {
+    MembershipChangeRequest {
+        change,
+        node: member.node,
+        address: Some(member.address.clone()),
+        peer_address: member.peer.clone(),
+        wait_ms: Some(member.wait.as_millis() as u64),
     }
 }
 
@@ -188,16 +214,7 @@ fn print_members(members: &MemberList, format: OutputFormat) -> Result<(), Comma
         let text = "the cluster has not formed yet: waiting for all configured nodes to connect to each other";
         return Err(CommandError::new(CliExitCode::Unavailable, text));
     }
-    let table = |_| {
-        let mut table = new_table();
-        table.set_header(["NODE", "INCARNATION", "ROLE", "ADDRESS", "PEER ADDRESS", "SINCE", "LAST SEEN", "ENTRIES"]);
-        for member in &members.members {
-            table.add_row(member_row(member, members));
-        }
-        table
-    };
-    let [incarnation, node_address, since] = [1, 4, 5];
-    print_table(table, &[incarnation, node_address, since])?;
+    print_table(|_| members_table(members), &[INCARNATION_COLUMN, PEER_ADDRESS_COLUMN, SINCE_COLUMN])?;
     if members.is_changing {
         print_line("a membership change is in progress")?;
     }
@@ -207,22 +224,37 @@ fn print_members(members: &MemberList, format: OutputFormat) -> Result<(), Comma
     Ok(())
 }
 
+fn members_table(members: &MemberList) -> Table {
+    let mut table = new_table();
+    table.set_header(["NODE", "INCARNATION", "ROLE", "ADDRESS", "PEER ADDRESS", "SINCE", "LAST SEEN", "ENTRIES"]);
+    for member in &members.members {
+        table.add_row(member_row(member, members));
+    }
+    table
+}
+
 /// Formats the time elapsed since `since_ms`, e.g. "5 min ago".
 fn format_age(now_ms: u64, since_ms: u64) -> String {
     let seconds = now_ms.saturating_sub(since_ms) / 1000;
-    match seconds {
-        0..120 => format!("{seconds} s ago"),
-        120..7_200 => format!("{} min ago", seconds / 60),
-        7_200..172_800 => format!("{} h ago", seconds / 3_600),
-        _ => format!("{} days ago", seconds / 86_400),
+    let minutes = seconds / 60;
+    let hours = minutes / 60;
+    let days = hours / 24;
+    if days >= 2 {
+        format!("{days} days ago")
+    } else if hours >= 2 {
+        format!("{hours} h ago")
+    } else if minutes >= 2 {
+        format!("{minutes} min ago")
+    } else {
+        format!("{seconds} s ago")
     }
 }
 
 fn member_row(member: &MemberStatus, members: &MemberList) -> Vec<String> {
-    let format_ago = |milliseconds: u64| format!("{:.1} s ago", milliseconds as f64 / 1000.0);
+    let is_reporting_node = member.node == members.node;
     let last_seen = match member.last_seen_ms {
-        Some(milliseconds) => format_ago(milliseconds),
-        None if member.node == members.node && member.entries.is_some() => "now".to_owned(),
+        Some(milliseconds) => format!("{:.1} s ago", milliseconds as f64 / 1000.0),
+        None if is_reporting_node && member.entries.is_some() => "now".to_owned(),
         None => "-".to_owned(),
     };
     vec![

@@ -44,7 +44,9 @@ pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArgu
         Some(node) => cluster.for_node(*node).await?,
         None => cluster,
     };
-    let (mut tails, mut errors) = (Vec::new(), Vec::new());
+
+    let mut tails = Vec::new();
+    let mut errors = Vec::new();
     for (address, response) in cluster.log_tails(*last, *all).await {
         match response {
             Ok(tail) if node.is_none_or(|node| node == tail.node) => tails.push(tail),
@@ -69,8 +71,10 @@ pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArgu
         OutputFormat::Json => print_line(&json_line(&table)?)?,
         OutputFormat::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
     }
-    for line in errors.iter().filter(|_| node.is_none()) {
-        warn(format!("cannot get the log from {line}"));
+    if node.is_none() {
+        for error in &errors {
+            warn(format!("cannot get the log from {error}"));
+        }
     }
     Ok(())
 }

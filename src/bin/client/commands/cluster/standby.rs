@@ -58,7 +58,10 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionA
         confirm_loss_of_majority(node, &remaining_voters).await?;
     }
     cluster.shut_down(node).await.map_err(|error| explain_connection_error(error, node))?;
-    if !arguments.yes && remaining_voters.has_quorum() && cluster.has_lost_quorum_since(&remaining_voters).await {
+
+    // Two concurrent shutdowns can each pass the check above, and break quorum together. In that case, undo this one.
+    let must_keep_quorum = !arguments.yes && remaining_voters.has_quorum();
+    if must_keep_quorum && cluster.has_lost_quorum_since(&remaining_voters).await {
         cluster.restart(node).await.map_err(CommandError::from_node_command)?;
         let text = format!(
             "node {node} was reactivated: another node was shut down concurrently, and losing both would break \
@@ -72,10 +75,10 @@ pub async fn shutdown(arguments: &ShutdownArguments, target: &ClusterConnectionA
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "node": node, "stands_by": true, "coordinator": coordinator }))?);
     }
-    let coordinator_status = coordinator.map_or_else(
-        || "there is no coordinator, so writes are unavailable".to_owned(),
-        |coordinator| format!("node {} is the coordinator in term {}", coordinator.node, coordinator.term),
-    );
+    let coordinator_status = match coordinator {
+        Some(coordinator) => format!("node {} is the coordinator in term {}", coordinator.node, coordinator.term),
+        None => "there is no coordinator, so writes are unavailable".to_owned(),
+    };
     notify(format!(
         "node {node} is on standby; {coordinator_status}; hint: run `client restart {node}` to bring it back"
     ));
@@ -90,10 +93,12 @@ pub async fn restart(arguments: &RestartArguments, target: &ClusterConnectionArg
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&json!({ "node": node, "stood_by": stood_by }))?);
     }
-    let status = match (stood_by, has_caught_up) {
-        (false, _) => "is already Active; nothing to do",
-        (true, true) => "has caught up and is Active",
-        (true, false) => "has rejoined and will catch up once there is a quorum",
+    let status = if !stood_by {
+        "is already Active; nothing to do"
+    } else if has_caught_up {
+        "has caught up and is Active"
+    } else {
+        "has rejoined and will catch up once there is a quorum"
     };
     diagnostic!("node {node} {status}");
     Ok(())

@@ -1,8 +1,12 @@
 //! `client hash` and `client leader`: compare replica state hashes and show the coordinator.
+//!
+//! Nodes that have applied the same log entries must have the same state. Hashes are therefore comparable only at the
+//! same commit index, and `client hash` polls until the nodes agree on that index.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use comfy_table::Table;
 use futures::future::join_all;
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::time::now;
@@ -12,6 +16,14 @@ use serde::Serialize;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::{OutputFormat, TableLayout, json_line, new_table, print_line, print_table, print_values};
+
+/// How long to wait for a node without quorum, which may have just reconnected.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The default time to wait for all nodes to apply the same entries.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -73,32 +85,18 @@ impl NodeStateHash {
     }
 }
 
-/// How long to wait for a node without quorum, which may have just reconnected.
-const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The default time to wait for all nodes to apply the same entries.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
-/// [`REJOIN_TIMEOUT`].
-fn have_caught_up(rows: &[NodeStateHash], elapsed: Duration) -> bool {
-    let lacks_quorum = |row: &NodeStateHash| row.commit.is_some() && row.error.is_some();
-    let mut commits = rows.iter().filter(|row| row.error.is_none()).map(|row| row.commit);
-    let first = commits.next();
-    commits.all(|commit| Some(commit) == first) && (elapsed >= REJOIN_TIMEOUT || !rows.iter().any(lacks_quorum))
-}
-
 pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
+    let timeout = target.timeout.unwrap_or(CATCH_UP_TIMEOUT);
     let start = now();
     let nodes = loop {
         let reports = cluster.status().await;
         let rows = join_all(reports.iter().map(|report| NodeStateHash::fetch(&cluster, report))).await;
         let elapsed = now().since(start);
-        if have_caught_up(&rows, elapsed) || elapsed > target.timeout.unwrap_or(CATCH_UP_TIMEOUT) {
+        if have_caught_up(&rows, elapsed) || elapsed > timeout {
             break rows;
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     if arguments.output == OutputFormat::Table
         && nodes.iter().all(|row| row.hash.is_none())
@@ -106,34 +104,12 @@ pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArgu
     {
         return Err(error.into());
     }
+
     let outcome = StateHashComparison::from_rows(&nodes);
     let hash_report = StateHashReport { equal: outcome.is_equal(), nodes };
     match arguments.output {
         OutputFormat::Json => print_line(&json_line(&hash_report)?)?,
-        OutputFormat::Table => {
-            let table = |layout: TableLayout| {
-                let mut table = new_table();
-                table.set_header(["NODE", "COMMIT", "HASH"]);
-                for row in &hash_report.nodes {
-                    let commit = row.commit.map_or_else(|| "-".to_owned(), |commit| commit.to_string());
-                    let hash = row.hash.as_ref().map(|hash| layout.id(hash));
-                    let hash = hash.or_else(|| row.error.as_ref().map(split_hints)).unwrap_or_default();
-                    table.add_row([row.address.clone(), commit, hash]);
-                }
-                table
-            };
-            print_table(table, &[])?;
-            if let Some(result) = outcome.label() {
-                let (responding, total) =
-                    (hash_report.nodes.iter().filter(|row| row.hash.is_some()).count(), hash_report.nodes.len());
-                let coverage = if responding < total {
-                    format!(", {responding} of {total} nodes responded")
-                } else {
-                    String::new()
-                };
-                print_line(&format!("{result}{coverage}"))?;
-            }
-        }
+        OutputFormat::Table => print_comparison(&hash_report.nodes, outcome)?,
     }
     match outcome {
         StateHashComparison::Equal => Ok(()),
@@ -147,14 +123,55 @@ pub async fn hash(arguments: &StateHashArguments, target: &ClusterConnectionArgu
     }
 }
 
+/// Whether all connected nodes have applied the same entries. Nodes without quorum are ignored after
+/// [`REJOIN_TIMEOUT`].
+fn have_caught_up(rows: &[NodeStateHash], elapsed: Duration) -> bool {
+    // A node that has responded has an error only if it lacks quorum.
+    let lacks_quorum = |row: &NodeStateHash| row.commit.is_some() && row.error.is_some();
+    if elapsed < REJOIN_TIMEOUT && rows.iter().any(lacks_quorum) {
+        return false;
+    }
+    let mut commits = rows.iter().filter(|row| row.error.is_none()).map(|row| row.commit);
+    let Some(first) = commits.next() else { return true };
+    commits.all(|commit| commit == first)
+}
+
+fn print_comparison(rows: &[NodeStateHash], outcome: StateHashComparison) -> Result<(), CommandError> {
+    print_table(|layout| hash_table(rows, layout), &[])?;
+    let Some(result) = outcome.label() else { return Ok(()) };
+    let responding = rows.iter().filter(|row| row.hash.is_some()).count();
+    let total = rows.len();
+    let coverage =
+        if responding < total { format!(", {responding} of {total} nodes responded") } else { String::new() };
+    print_line(&format!("{result}{coverage}"))
+}
+
+fn hash_table(rows: &[NodeStateHash], layout: TableLayout) -> Table {
+    let mut table = new_table();
+    table.set_header(["NODE", "COMMIT", "HASH"]);
+    for row in rows {
+        let commit = row.commit.map_or_else(|| "-".to_owned(), |commit| commit.to_string());
+        let hash_or_error = match &row.hash {
+            Some(hash) => layout.id(hash),
+            None => row.error.as_ref().map(split_hints).unwrap_or_default(),
+        };
+        table.add_row([row.address.clone(), commit, hash_or_error]);
+    }
+    table
+}
+
 fn describe_lag(rows: &[NodeStateHash]) -> String {
     let max_commit = rows.iter().filter_map(|row| row.commit).max().unwrap_or_default();
-    let lagging = rows.iter().filter_map(|row| {
-        let commit = row.commit.filter(|commit| *commit < max_commit)?;
-        let reason = row.error.as_ref().map_or_else(String::new, |problem| format!(" ({problem})"));
-        Some(format!("{} has applied {commit} of {max_commit} entries{reason}", row.address))
-    });
-    format!("{}; hint: run `client status` for details", lagging.collect::<Vec<_>>().join(", "))
+    let mut lagging = Vec::new();
+    for row in rows {
+        if let Some(commit) = row.commit
+            && commit < max_commit
+        {
+            let reason = row.error.as_ref().map_or_else(String::new, |problem| format!(" ({problem})"));
+            lagging.push(format!("{} has applied {commit} of {max_commit} entries{reason}", row.address));
+        }
+    }
+    format!("{}; hint: run `client status` for details", lagging.join(", "))
 }
 
 /// The result of comparing replica hashes.
@@ -170,17 +187,23 @@ enum StateHashComparison {
 
 impl StateHashComparison {
     fn from_rows(rows: &[NodeStateHash]) -> StateHashComparison {
-        let mut hashes = BTreeMap::new();
-        let responses = || rows.iter().filter_map(|row| row.commit.zip(row.hash.as_ref()));
-        for (commit, hash) in responses() {
-            if hashes.insert(commit, hash).is_some_and(|other| other != hash) {
+        let mut hash_by_commit = BTreeMap::new();
+        let mut responses = 0;
+        for row in rows {
+            let Some(commit) = row.commit else { continue };
+            let Some(hash) = &row.hash else { continue };
+            responses += 1;
+            let earlier_hash = hash_by_commit.insert(commit, hash);
+            if earlier_hash.is_some_and(|earlier| earlier != hash) {
                 return StateHashComparison::Different;
             }
         }
-        match (responses().count(), hashes.len()) {
-            (0 | 1, _) => StateHashComparison::TooFewNodes,
-            (_, 1) => StateHashComparison::Equal,
-            _ => StateHashComparison::Lagging,
+        if responses < 2 {
+            StateHashComparison::TooFewNodes
+        } else if hash_by_commit.len() == 1 {
+            StateHashComparison::Equal
+        } else {
+            StateHashComparison::Lagging
         }
     }
 

@@ -5,7 +5,7 @@ mod buckets;
 use std::io;
 use std::time::Duration;
 
-use comfy_table::{Cell, CellAlignment, Color};
+use comfy_table::{Cell, CellAlignment, Color, Table};
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::protocol::network_faults;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
@@ -19,6 +19,20 @@ use crate::support::output::{OutputFormat, TableLayout, fit_table, json_line, ne
 
 /// ANSI sequence that clears the screen and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
+
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
+
+const HEADER: [&str; 11] =
+    ["NODE", "ADDRESS", "STATE", "ROLE", "TERM", "LOAD", "QUEUE", "DONE", "COMMIT", "LAG", "LAST SEEN"];
+const TERM_COLUMN: usize = 4;
+const LOAD_COLUMN: usize = 5;
+const QUEUE_COLUMN: usize = 6;
+const DONE_COLUMN: usize = 7;
+const COMMIT_COLUMN: usize = 8;
+const LAG_COLUMN: usize = 9;
+
+/// The columns that a narrow terminal hides, in this order.
+const OPTIONAL_COLUMNS: [usize; 6] = [DONE_COLUMN, TERM_COLUMN, COMMIT_COLUMN, QUEUE_COLUMN, LAG_COLUMN, LOAD_COLUMN];
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -59,11 +73,12 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
             overview = ClusterOverview::from_reports(&cluster.status().await);
         }
         if arguments.output == OutputFormat::Table
-            && !overview.nodes.iter().any(|row| row.answers)
+            && !has_reachable_node(&overview)
             && let Some(rejection) = cluster.non_retryable_error()
         {
             return Err(rejection.into());
         }
+
         let buckets = buckets::query(&cluster, &overview).await;
         let should_clear =
             arguments.watch && arguments.output == OutputFormat::Table && accepts_escape_codes(&io::stdout());
@@ -74,104 +89,149 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
             }
             OutputFormat::Table => render(&overview, terminal_width()) + buckets::describe(&buckets).as_str(),
         };
-        print_unescaped(format!("{}{text}\n", if should_clear { CLEAR_SCREEN } else { "" }).as_bytes())?;
+        let prefix = if should_clear { CLEAR_SCREEN } else { "" };
+        print_unescaped(format!("{prefix}{text}\n").as_bytes())?;
+
         if !arguments.watch {
-            return match overview.nodes.iter().any(|row| row.answers) {
-                true => Ok(()),
-                false => Err(cluster.unavailable_error().into()),
-            };
+            return if has_reachable_node(&overview) { Ok(()) } else { Err(cluster.unavailable_error().into()) };
         }
-        tokio::time::sleep(arguments.every.max(Duration::from_millis(50))).await;
+        tokio::time::sleep(arguments.every.max(MIN_REFRESH_INTERVAL)).await;
     }
+}
+
+fn has_reachable_node(overview: &ClusterOverview) -> bool {
+    overview.nodes.iter().any(|row| row.answers)
 }
 
 /// Renders the heading, table and footer, fitting the table to `width` if possible.
 fn render(overview: &ClusterOverview, width: Option<u16>) -> String {
-    let rows = || overview.nodes.iter().filter(|row| !overview.is_former_member(row));
-    let table = |layout| {
-        let mut table = new_table();
-        table.set_header([
-            "NODE",
-            "ADDRESS",
-            "STATE",
-            "ROLE",
-            "TERM",
-            "LOAD",
-            "QUEUE",
-            "DONE",
-            "COMMIT",
-            "LAG",
-            "LAST SEEN",
-        ]);
-        for row in rows() {
+    let table = fit_table(|layout| status_table(overview, layout), &OPTIONAL_COLUMNS, width);
+    let footer = split_hints(render_footer(overview));
+    format!("{}\n{table}{}", overview.heading(), escape_for(&io::stdout(), &footer))
+}
+
+fn status_table(overview: &ClusterOverview, layout: TableLayout) -> Table {
+    let mut table = new_table();
+    table.set_header(HEADER);
+    for row in &overview.nodes {
+        if !overview.is_former_member(row) {
             table.add_row(node_row(row, overview.coordinator, layout));
         }
-        for column in table.column_iter_mut().skip(4) {
-            column.set_cell_alignment(CellAlignment::Right);
+    }
+    // The columns from TERM on hold numbers.
+    for column in table.column_iter_mut().skip(TERM_COLUMN) {
+        column.set_cell_alignment(CellAlignment::Right);
+    }
+    table
+}
+
+/// Returns the lines below the table, each preceded by a line break: node problems, link faults, load notes and advice.
+fn render_footer(overview: &ClusterOverview) -> String {
+    let mut footer = String::new();
+    for row in &overview.nodes {
+        if !overview.is_former_member(row)
+            && let Some(address) = &row.address
+            && let Some(problem) = &row.problem
+        {
+            footer += &format!("\n{address}: {problem}");
         }
-        table
-    };
-    let [term, load, queue, done, commit, lag] = [4, 5, 6, 7, 8, 9];
-    let table = fit_table(table, &[done, term, commit, queue, lag, load], width);
-    let problems = rows().filter_map(|row| {
-        let (address, problem) = (row.address.as_ref()?, row.problem.as_ref()?);
-        Some(format!("\n{address}: {problem}"))
-    });
-    let faults = overview.nodes.iter().filter_map(|row| {
-        let status = row.status.as_ref().filter(|status| !status.faults.is_empty())?;
-        Some(format!("\nnode {}: {}", status.node, network_faults::format_faults(&status.faults)))
-    });
-    let notes = overview.load_notes().into_iter().chain(overview.advice());
-    let footer = problems.chain(faults).chain(notes.map(|line| format!("\n{line}")));
-    format!("{}\n{table}{}", overview.heading(), escape_for(&io::stdout(), &split_hints(footer.collect::<String>())))
+    }
+    for row in &overview.nodes {
+        if let Some(status) = &row.status
+            && !status.faults.is_empty()
+        {
+            footer += &format!("\nnode {}: {}", status.node, network_faults::format_faults(&status.faults));
+        }
+    }
+    for line in overview.load_notes().into_iter().chain(overview.advice()) {
+        footer += &format!("\n{line}");
+    }
+    footer
 }
 
 fn node_row(row: &NodeOverview, coordinator: Option<ElectedCoordinator>, layout: TableLayout) -> Vec<Cell> {
-    let dash = || "-".to_owned();
-    let status_field = |value: fn(&NodeStatus) -> String| row.status.as_ref().map_or_else(dash, value);
-    let state = row.state.map_or_else(dash, |state| state.to_string());
-    let is_standby = row.status.as_ref().is_some_and(|status| status.stands_by);
-    let (state, color) = match (row.answers, row.state) {
-        _ if is_standby => ("standby".to_owned(), Color::Yellow),
-        (true, Some(NodeState::Active)) => (state, Color::Green),
-        (true, Some(NodeState::Recovering | NodeState::Stopping)) => (state, Color::Yellow),
-        (true, _) => (state, Color::Red),
-        (false, Some(_)) if layout == TableLayout::Full => (format!("unreachable (was {state})"), Color::Red),
-        (false, _) => ("unreachable".to_owned(), Color::Red),
-    };
-    let is_coordinator = row.node.is_some() && coordinator.map(|leadership| leadership.node) == row.node;
-    let role = status_field(|status| status.role.to_string());
-    // If no node has a coordinator, the heading already reports it.
-    let no_quorum_ms =
-        row.status.as_ref().and_then(|status| status.without_quorum_ms).filter(|_| coordinator.is_some());
-    let role = match (row.is_stale_leader(coordinator), is_coordinator && row.answers, no_quorum_ms, layout) {
-        (true, _, _, TableLayout::Full) => "partitioned, cannot commit".to_owned(),
-        (true, _, _, TableLayout::Compact) | (false, false, Some(_), TableLayout::Compact) => "partitioned".to_owned(),
-        (false, true, _, TableLayout::Full) => format!("{role} [COORDINATOR]"),
-        (false, true, _, TableLayout::Compact) => "coordinator".to_owned(),
-        (false, false, Some(no_quorum_ms), TableLayout::Full) => {
-            format!("no coordinator for {} s", no_quorum_ms / 1000)
-        }
-        (false, false, None, _) => role,
-    };
-    let last_seen = match (row.answers, row.last_seen_ms) {
-        (true, _) => "now".to_owned(),
-        (false, Some(milliseconds)) => format!("{:.1} s ago", milliseconds as f64 / 1000.0),
-        (false, None) => "never".to_owned(),
-    };
+    let status = row.status.as_ref();
+    let address = row.address.as_deref().unwrap_or("-").trim_start_matches("http://");
     vec![
-        Cell::new(row.node.map_or_else(dash, |node| node.to_string())),
-        Cell::new(escape_for(&io::stdout(), row.address.as_deref().unwrap_or("-").trim_start_matches("http://"))),
-        Cell::new(state).fg(color),
-        Cell::new(role),
-        Cell::new(status_field(|status| status.term.to_string())),
-        Cell::new(row.load.map_or_else(dash, |load| load.to_string())),
-        Cell::new(status_field(|status| format!("{}+{}", status.running, status.queued))),
-        Cell::new(status_field(|status| status.jobs_done.to_string())),
-        Cell::new(status_field(|status| status.commit.to_string())),
-        Cell::new(row.lag.map_or_else(dash, |lag| lag.to_string())),
-        Cell::new(last_seen),
+        cell_or_dash(row.node.map(|node| node.to_string())),
+        Cell::new(escape_for(&io::stdout(), address)),
+        state_cell(row, layout),
+        Cell::new(describe_role(row, coordinator, layout)),
+        cell_or_dash(status.map(|status| status.term.to_string())),
+        cell_or_dash(row.load.map(|load| load.to_string())),
+        cell_or_dash(status.map(describe_queue)),
+        cell_or_dash(status.map(|status| status.jobs_done.to_string())),
+        cell_or_dash(status.map(|status| status.commit.to_string())),
+        cell_or_dash(row.lag.map(|lag| lag.to_string())),
+        Cell::new(describe_last_seen(row)),
     ]
+}
+
+fn cell_or_dash(text: Option<String>) -> Cell {
+    Cell::new(text.as_deref().unwrap_or("-"))
+}
+
+fn state_cell(row: &NodeOverview, layout: TableLayout) -> Cell {
+    if row.status.as_ref().is_some_and(|status| status.stands_by) {
+        return Cell::new("standby").fg(Color::Yellow);
+    }
+    if !row.answers {
+        let text = match row.state {
+            Some(state) if layout == TableLayout::Full => format!("unreachable (was {state})"),
+            _ => "unreachable".to_owned(),
+        };
+        return Cell::new(text).fg(Color::Red);
+    }
+    let color = match row.state {
+        Some(NodeState::Active) => Color::Green,
+        Some(NodeState::Recovering | NodeState::Stopping) => Color::Yellow,
+        _ => Color::Red,
+    };
+    cell_or_dash(row.state.map(|state| state.to_string())).fg(color)
+}
+
+fn describe_role(row: &NodeOverview, coordinator: Option<ElectedCoordinator>, layout: TableLayout) -> String {
+    if row.is_stale_leader(coordinator) {
+        return match layout {
+            TableLayout::Full => "partitioned, cannot commit".to_owned(),
+            TableLayout::Compact => "partitioned".to_owned(),
+        };
+    }
+    let role = match &row.status {
+        Some(status) => status.role.to_string(),
+        None => "-".to_owned(),
+    };
+    // If the whole cluster has no coordinator, the heading reports that, and the rows do not repeat it.
+    let Some(coordinator) = coordinator else { return role };
+    if row.answers && row.node == Some(coordinator.node) {
+        return match layout {
+            TableLayout::Full => format!("{role} [COORDINATOR]"),
+            TableLayout::Compact => "coordinator".to_owned(),
+        };
+    }
+    if let Some(status) = &row.status
+        && let Some(without_quorum_ms) = status.without_quorum_ms
+    {
+        return match layout {
+            TableLayout::Full => format!("no coordinator for {} s", without_quorum_ms / 1000),
+            TableLayout::Compact => "partitioned".to_owned(),
+        };
+    }
+    role
+}
+
+fn describe_queue(status: &NodeStatus) -> String {
+    format!("{}+{}", status.running, status.queued)
+}
+
+fn describe_last_seen(row: &NodeOverview) -> String {
+    if row.answers {
+        return "now".to_owned();
+    }
+    match row.last_seen_ms {
+        Some(milliseconds) => format!("{:.1} s ago", milliseconds as f64 / 1000.0),
+        None => "never".to_owned(),
+    }
 }
 
 #[cfg(test)]

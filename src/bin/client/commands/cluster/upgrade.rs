@@ -56,8 +56,9 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
     if let Some(reason) = upgrade.blocker() {
         return Err(CommandError::new(CliExitCode::Failure, reason));
     }
-    let ClusterUpgradeStatus { level, newest, .. } = upgrade;
-    if !yes && level < newest {
+
+    let ClusterUpgradeStatus { level: current, newest, .. } = upgrade;
+    if !yes && current < newest {
         let consequence = format!(
             "after this step, binaries older than {newest} cannot join the cluster or read its data, and rolling \
              back requires a backup (create one with `client backup before-{newest}.icb`)"
@@ -74,13 +75,15 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
 
 /// Returns a message if the upgrade has not started, i.e. all nodes run an older release than this client.
 fn not_started_message(upgrade: &ClusterUpgradeStatus) -> Option<String> {
-    let (client_version, releases) = (ClusterVersion::NEWEST, upgrade.releases());
-    (upgrade.newest < client_version).then(|| {
-        format!(
-            "{releases}, but this client is version {client_version}; hint: install {client_version} on one machine \
-             at a time"
-        )
-    })
+    let client_version = ClusterVersion::NEWEST;
+    if upgrade.newest >= client_version {
+        return None;
+    }
+    let releases = upgrade.releases();
+    Some(format!(
+        "{releases}, but this client is version {client_version}; hint: install {client_version} on one machine at a \
+         time"
+    ))
 }
 
 fn print_upgrade(upgrade: &ClusterUpgradeStatus, format: OutputFormat) -> Result<(), CommandError> {
@@ -88,9 +91,11 @@ fn print_upgrade(upgrade: &ClusterUpgradeStatus, format: OutputFormat) -> Result
     let next = not_started_message(upgrade).or_else(|| upgrade.describe());
     if format == OutputFormat::Json {
         let mut value = json!(upgrade);
-        (value["is_finished"], value["next"]) = (json!(is_finished), json!(next));
+        value["is_finished"] = json!(is_finished);
+        value["next"] = json!(next);
         return print_line(&json_line(&value)?);
     }
     let suffix = if is_finished { "; no upgrade is in progress" } else { "" };
-    print_line(&split_hints(next.unwrap_or_else(|| upgrade.releases() + suffix)))
+    let text = next.unwrap_or_else(|| upgrade.releases() + suffix);
+    print_line(&split_hints(text))
 }

@@ -24,21 +24,24 @@ pub struct HealNetworkArguments {
 
 pub async fn run(arguments: &HealNetworkArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let mut state = LinkFaultEditor::load(&cluster).await?;
-    state.faults = Faults::default();
-    let nodes = state.nodes();
-    let loaded_nodes = &state.loaded_nodes;
+    let mut editor = LinkFaultEditor::load(&cluster).await?;
+    editor.faults = Faults::default();
+    let nodes = editor.nodes();
+    let loaded_nodes = &editor.loaded_nodes;
+
+    // Errors from clearing the load are checked last, so that the links are healed in any case.
     let clear_load = |node: &NodeId| cluster.clear_load(SimulatedFailureTarget::Node(*node));
-    let cleared = join_all(loaded_nodes.iter().map(clear_load)).await;
-    state.apply(&cluster, &nodes, "the heal").await?;
-    cleared.into_iter().try_for_each(|result| result.map(drop)).map_err(CommandError::from_node_command)?;
+    let load_results = join_all(loaded_nodes.iter().map(clear_load)).await;
+    editor.apply(&cluster, &nodes, "the heal").await?;
+    for result in load_results {
+        result.map_err(CommandError::from_node_command)?;
+    }
+
     let load_note = match loaded_nodes.len() {
         0 => String::new(),
         1 => format!(", and the added load on node {}", format_node_ids(loaded_nodes)),
         _ => format!(", and the added load on nodes {}", format_node_ids(loaded_nodes)),
     };
-    state.print_result(
-        &format!("healed: cleared all link faults on nodes {}{load_note}", format_node_ids(&nodes)),
-        arguments.output,
-    )
+    let message = format!("healed: cleared all link faults on nodes {}{load_note}", format_node_ids(&nodes));
+    editor.print_result(&message, arguments.output)
 }

@@ -47,27 +47,35 @@ pub struct AddLoadArguments {
 
 fn parse_load(text: &str) -> Result<NodeLoad, String> {
     let valid_range = 0.01..=f64::from(AddLoadRequest::MAX_LOAD);
-    let load = text.parse::<f64>().ok().filter(|load| valid_range.contains(load));
-    load.map(NodeLoad::from).ok_or_else(|| "load must be a number between 0.01 and 1000".to_owned())
+    match text.parse::<f64>() {
+        Ok(load) if valid_range.contains(&load) => Ok(NodeLoad::from(load)),
+        _ => Err("load must be a number between 0.01 and 1000".to_owned()),
+    }
 }
 
 fn parse_load_duration(text: &str) -> Result<Duration, String> {
     let valid_range = Duration::from_millis(1)..=AddLoadRequest::MAX_DURATION;
-    let duration = Some(parse_duration(text)?).filter(|duration| valid_range.contains(duration));
-    duration.ok_or_else(|| format!("duration must be between 1ms and 1h, got {text}"))
+    let duration = parse_duration(text)?;
+    if !valid_range.contains(&duration) {
+        return Err(format!("duration must be between 1ms and 1h, got {text}"));
+    }
+    Ok(duration)
 }
 
 pub async fn run(arguments: &AddLoadArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let (load, duration) = (arguments.add.unwrap_or_default(), arguments.duration.unwrap_or_default());
+    // With `--clear`, both values are zero, which replaces the load that was added before.
+    let load = arguments.add.unwrap_or_default();
+    let duration = arguments.duration.unwrap_or_default();
     let node =
         target.open(None)?.add_load(arguments.node, load, duration).await.map_err(CommandError::from_node_command)?;
     if arguments.output == OutputFormat::Json {
         let duration_ms = duration.as_millis() as u64;
         return print_line(&json_line(&json!({ "node": node, "load": load, "duration_ms": duration_ms }))?);
     }
-    notify(&match arguments.clear {
-        true => format!("cleared the added load on node {node}"),
-        false => format!("added load {load} to node {node} for {}", format_duration(duration)),
-    });
+    if arguments.clear {
+        notify(format!("cleared the added load on node {node}"));
+    } else {
+        notify(format!("added load {load} to node {node} for {}", format_duration(duration)));
+    }
     Ok(())
 }

@@ -5,15 +5,16 @@ use std::fmt;
 use std::str::FromStr;
 
 use futures::future::join_all;
+use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::status::NodeStatus;
+pub use image_cloud_client::NetworkLinkFaults as Faults;
+use image_cloud_client::api::describe_command_error;
+use image_cloud_client::{ClientError, Cluster, NodeStatusResult};
 use serde_json::json;
 
 use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
 use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::notify;
-use image_cloud_base::id::NodeId;
-pub use image_cloud_client::NetworkLinkFaults as Faults;
-use image_cloud_client::api::describe_command_error;
-use image_cloud_client::{ClientError, Cluster, NodeStatusResult};
 
 /// Two or more disjoint groups of nodes, e.g. `1,2/3`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,14 +30,14 @@ impl FromStr for PartitionGroups {
             if part.is_empty() {
                 return Err(format!("\"{text}\" has an empty group (expected e.g. 1,2/3)"));
             }
-            let group: BTreeSet<NodeId> = part.split(',').map(str::parse).collect::<Result<_, _>>()?;
-            for node in part.split(',').map(str::parse) {
-                let node: NodeId = node?;
-                if !seen.insert(node) {
+            let group: Vec<NodeId> = part.split(',').map(str::parse).collect::<Result<_, _>>()?;
+            for &node in &group {
+                let is_new = seen.insert(node);
+                if !is_new {
                     return Err(format!("node {node} is listed twice; groups must not overlap"));
                 }
             }
-            groups.push(group);
+            groups.push(BTreeSet::from_iter(group));
         }
         if groups.len() < 2 {
             return Err(format!(
@@ -69,7 +70,9 @@ impl PartitionGroups {
         let mut pairs = Vec::new();
         for (position, group) in self.0.iter().enumerate() {
             for other in &self.0[position + 1..] {
-                pairs.extend(group.iter().flat_map(|from| other.iter().map(|to| (*from, *to))));
+                for &from in group {
+                    pairs.extend(other.iter().map(|&to| (from, to)));
+                }
             }
         }
         pairs
@@ -83,8 +86,8 @@ pub fn format_node_ids<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> Strin
 
 /// The cluster's current link faults and node reachability, loaded so that a command can modify and apply the faults.
 pub struct LinkFaultEditor {
-    /// Known nodes, each with the reason it is unreachable, or `None` if it is reachable.
-    nodes: BTreeMap<NodeId, Option<String>>,
+    /// All known nodes.
+    nodes: BTreeMap<NodeId, Reachability>,
     /// Nodes put on standby by `client shutdown`. They have no link faults when they rejoin.
     standby_nodes: BTreeSet<NodeId>,
     /// Nodes with load added by `client load`.
@@ -93,6 +96,11 @@ pub struct LinkFaultEditor {
     unknown_addresses: Vec<String>,
     /// The active faults. Commands modify them before calling [`LinkFaultEditor::apply`].
     pub faults: Faults,
+}
+
+enum Reachability {
+    Reachable,
+    Unreachable { reason: String },
 }
 
 impl LinkFaultEditor {
@@ -117,23 +125,32 @@ impl LinkFaultEditor {
             faults: Faults::from_reports(reports),
         };
         for report in reports {
-            match (&report.result, report.node) {
-                (Ok(status), _) => {
-                    editor.nodes.insert(status.node, None);
-                    editor.standby_nodes.extend(status.stands_by.then_some(status.node));
-                    editor.loaded_nodes.extend(status.added_load.map(|_| status.node));
-                    for peer in &status.peers {
-                        let reason = "not found at any reachable address (specify its address with --nodes)".to_owned();
-                        editor.nodes.entry(peer.node).or_insert(Some(reason));
+            match &report.result {
+                Ok(status) => editor.add_reachable_node(status),
+                Err(error) => match report.node {
+                    Some(node) => {
+                        editor.nodes.insert(node, Reachability::Unreachable { reason: error.clone() });
                     }
-                }
-                (Err(error), Some(node)) => {
-                    editor.nodes.insert(node, Some(error.clone()));
-                }
-                (Err(error), None) => editor.unknown_addresses.push(format!("{}: {error}", report.address)),
+                    None => editor.unknown_addresses.push(format!("{}: {error}", report.address)),
+                },
             }
         }
         editor
+    }
+
+    fn add_reachable_node(&mut self, status: &NodeStatus) {
+        self.nodes.insert(status.node, Reachability::Reachable);
+        if status.stands_by {
+            self.standby_nodes.insert(status.node);
+        }
+        if status.added_load.is_some() {
+            self.loaded_nodes.insert(status.node);
+        }
+        // A peer counts as unreachable unless it has a report of its own, which takes precedence.
+        for peer in &status.peers {
+            let reason = "not found at any reachable address (specify its address with --nodes)".to_owned();
+            self.nodes.entry(peer.node).or_insert(Reachability::Unreachable { reason });
+        }
     }
 
     /// Returns all known nodes, including unreachable ones.
@@ -159,16 +176,9 @@ impl LinkFaultEditor {
     /// Lists the nodes that could not be updated (exit code 4); all others were updated. `change` names the partially
     /// applied change, e.g. "the partition".
     pub async fn apply(&self, cluster: &Cluster, nodes: &BTreeSet<NodeId>, change: &str) -> Result<(), CommandError> {
-        let apply_to_node = async |node: NodeId| match self.nodes.get(&node) {
-            Some(Some(error)) => Some(format!("node {node}: {error}")),
-            _ if self.standby_nodes.contains(&node) && self.faults.for_node(node).is_empty() => None,
-            _ => {
-                let result = cluster.set_faults(node, &self.faults.for_node(node)).await;
-                result.err().map(|error| format!("node {node}: {}", describe_command_error(&error)))
-            }
-        };
-        let errors = join_all(nodes.iter().map(|node| apply_to_node(*node))).await;
-        let failed: Vec<String> = errors.into_iter().flatten().chain(self.unknown_addresses.iter().cloned()).collect();
+        let results = join_all(nodes.iter().map(|node| self.apply_to_node(cluster, *node))).await;
+        let mut failed: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+        failed.extend_from_slice(&self.unknown_addresses);
         if failed.is_empty() {
             return Ok(());
         }
@@ -178,6 +188,19 @@ impl LinkFaultEditor {
             failed.iter().map(|error| without_hints(error)).collect::<Vec<_>>().join("; ")
         );
         Err(CommandError::new(CliExitCode::Unavailable, text))
+    }
+
+    async fn apply_to_node(&self, cluster: &Cluster, node: NodeId) -> Result<(), String> {
+        if let Some(Reachability::Unreachable { reason }) = self.nodes.get(&node) {
+            return Err(format!("node {node}: {reason}"));
+        }
+        let faults = self.faults.for_node(node);
+        // A standby node rejoins without faults, so there is nothing to clear.
+        if self.standby_nodes.contains(&node) && faults.is_empty() {
+            return Ok(());
+        }
+        let result = cluster.set_faults(node, &faults).await;
+        result.map_err(|error| format!("node {node}: {}", describe_command_error(&error)))
     }
 
     /// Prints `message`, or, in JSON format, each node's current faults as in `client status`.

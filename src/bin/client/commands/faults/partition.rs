@@ -47,13 +47,16 @@ pub async fn run(arguments: &PartitionArguments, target: &ClusterConnectionArgum
     let nodes = editor.nodes();
     let mut ungrouped = nodes.clone();
     ungrouped.retain(|node| !groups.nodes().contains(node));
-    if !arguments.only && !arguments.one_way && !ungrouped.is_empty() {
+    let allows_ungrouped = arguments.only || arguments.one_way;
+    if !allows_ungrouped && !ungrouped.is_empty() {
         let text = format!(
             "node {} is not in any group; hint: put every node in a group, or use --only",
             format_node_ids(&ungrouped)
         );
         return Err(CommandError::new(CliExitCode::Usage, text));
     }
+
+    // `join` removes the cuts of the previous partition.
     editor.faults.join();
     for (from, to) in groups.pairs() {
         editor.faults.cut(from, to);

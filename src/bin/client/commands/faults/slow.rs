@@ -47,17 +47,19 @@ pub struct SlowNetworkArguments {
 /// Parses `5%` into a probability.
 fn parse_percentage(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
-    match number.filter(|number| (0.0..=100.0).contains(number)) {
-        Some(number) => Ok(number / 100.0),
-        None => Err(format!("\"{text}\" is not a valid percentage: expected 0% to 100%, e.g. 5%")),
+    match number {
+        Some(number) if (0.0..=100.0).contains(&number) => Ok(number / 100.0),
+        _ => Err(format!("\"{text}\" is not a valid percentage: expected 0% to 100%, e.g. 5%")),
     }
 }
 
 impl SlowNetworkArguments {
+    /// Returns the fault for each selected link. Its peer, node 0, is a placeholder that is replaced for each link.
     fn fault(&self) -> Result<NetworkLinkFault, CommandError> {
         let milliseconds = |time: Option<Duration>| time.map_or(0, |time| time.as_millis() as u64);
         let format_ms = |milliseconds| format::format_duration(Duration::from_millis(milliseconds));
-        let (delay_ms, jitter_ms) = (milliseconds(self.delay), milliseconds(self.jitter));
+        let delay_ms = milliseconds(self.delay);
+        let jitter_ms = milliseconds(self.jitter);
         if delay_ms > NetworkLinkFault::MAX_DELAY_MS {
             return Err(CommandError::new(
                 CliExitCode::Usage,
@@ -78,7 +80,8 @@ impl SlowNetworkArguments {
 }
 
 pub async fn run(arguments: &SlowNetworkArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let (groups, fault) = (&arguments.groups, arguments.fault()?);
+    let groups = &arguments.groups;
+    let fault = arguments.fault()?;
     let cluster = target.open(None)?;
     let mut editor = LinkFaultEditor::load(&cluster).await?;
     editor.ensure_known(&groups.nodes())?;
@@ -87,8 +90,8 @@ pub async fn run(arguments: &SlowNetworkArguments, target: &ClusterConnectionArg
         editor.faults.slow(to, from, fault);
     }
     editor.apply(&cluster, &groups.nodes(), "the slowdown").await?;
-    editor
-        .print_result(&format!("link faults applied: {groups}; hint: run `client heal` to undo them"), arguments.output)
+    let message = format!("link faults applied: {groups}; hint: run `client heal` to undo them");
+    editor.print_result(&message, arguments.output)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `client decrypt`: unseals images locally with the cluster key.
+//! `client decrypt`: decrypts ("unseals") images locally with the cluster key.
 
 use std::path::{Path, PathBuf};
 
@@ -44,17 +44,16 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    // Also loads the old and retired keys stored next to the current one.
-    let ClusterKeyRing { current, old, retired } = secrets::read_cluster_keys(&arguments.cluster_key)?;
-    let old = old.into_iter().map(|key| ClusterKey::new(key.0));
-    let keys = KeyRing::new(ClusterKey::new(current.0), old, retired);
+    let keys = read_key_ring(&arguments.cluster_key)?;
     let scan = arguments.images.paths().scan_sealed(&arguments.store, target)?;
     let batch = Planner::new("decrypted", target).with_reporter(reporter).plan(scan)?;
     let outputs = arguments.output.resolve(&batch.inputs, "decrypted/")?;
+
     let unseal = async |_: &Path, file: SealedImageFile| {
         Ok(image_cloud_image::unseal_with_key_ring(&file.bytes, &keys, &file.limits)?)
     };
-    let decrypt = async |image: &PlannedImage, _| {
+    let decrypt = async |image: &PlannedImage, _turn| {
+        // The inputs may include several files of one image. If one is damaged, the next is tried.
         let FromFile { value: unsealed, input, warnings } = batch.inputs.try_files(image, &unseal).await?;
         let output = outputs.save(&default_name(&unsealed), &unsealed.original)?.name();
         let bytes = unsealed.original.len();
@@ -63,6 +62,13 @@ pub async fn run(
         Ok(Report::new("decrypted", fields).message(message).warnings(warnings))
     };
     batch.print_reports(reporter, None, decrypt).await
+}
+
+/// Reads the cluster key at `path`, and the old and retired keys that are stored next to it.
+fn read_key_ring(path: &Path) -> Result<KeyRing, CommandError> {
+    let ClusterKeyRing { current, old, retired } = secrets::read_cluster_keys(path)?;
+    let old = old.into_iter().map(|key| ClusterKey::new(key.0));
+    Ok(KeyRing::new(ClusterKey::new(current.0), old, retired))
 }
 
 /// Returns the default output name. The embedded name is untrusted, so it is sanitized.

@@ -1,4 +1,7 @@
-//! `client encrypt`: seals images for specific recipients.
+//! `client encrypt`: encrypts ("seals") images.
+//!
+//! With `--owner`, an image has an owner and recipients with view quotas. Without it, the image is "unowned", and is
+//! encrypted with the cluster key only.
 
 use std::path::Path;
 use std::time::Duration;
@@ -75,7 +78,10 @@ pub async fn run(
     let outputs = arguments.output.resolve(&batch.inputs, "locked/")?;
     let command = EncryptCommand { arguments, batch, outputs, reporter };
     match &command.arguments.owner {
-        Some(owner) => command.encrypt_for_owner(&command.arguments.keys.open(Some(owner), target).await?).await,
+        Some(owner) => {
+            let session = command.arguments.keys.open(Some(owner), target).await?;
+            command.encrypt_for_owner(&session).await
+        }
         None => command.encrypt_unowned(&target.open(None)?).await,
     }
 }
@@ -90,7 +96,7 @@ struct EncryptCommand {
 impl EncryptCommand {
     async fn encrypt_unowned(&self, cluster: &Cluster) -> Result<(), CommandError> {
         cluster.wait_for_any_node().await?;
-        // Only resuming needs a key directory.
+        // The key store is optional here: it only holds the record from which an interrupted batch resumes.
         let store = if self.batch.inputs.is_single() { None } else { self.arguments.keys.store().ok() };
         let sealer = Sealer::Unowned { cluster, encoding: self.arguments.encoding.into(), store };
         self.encrypt(sealer, cluster, |report, _| report).await
@@ -115,6 +121,7 @@ impl EncryptCommand {
         self.encrypt(Sealer::Owned(terms), &session.cluster, add_permissions).await
     }
 
+    /// Encrypts all images and prints a report for each. `extend_report` can add fields to that report.
     async fn encrypt(
         &self,
         sealer: Sealer<'_>,
@@ -124,15 +131,19 @@ impl EncryptCommand {
         let inputs = &self.batch.inputs;
         let mut sealing = SealBatch::new(sealer, inputs, &self.outputs);
         match sealing.open_record().await {
-            Ok(true) => notify_resuming(),
-            Ok(false) => {}
+            Ok(is_resumed) => {
+                if is_resumed {
+                    notify_resuming();
+                }
+            }
             Err(error) => warn(format!("this command cannot resume if it is interrupted: {error}")),
         }
         let has_default_output = inputs.is_single() && self.arguments.output.output.is_none();
         let name = has_default_output.then_some(DEFAULT_OUTPUT);
         let encrypt_one = async |image: &PlannedImage, turn| {
             let saved = sealing.seal(image, name, turn).await?;
-            Ok(extend_report(self.report(&image.path, &saved), &saved))
+            let report = self.report(&image.path, &saved);
+            Ok(extend_report(report, &saved))
         };
         self.batch.print_reports(self.reporter, Some(cluster), encrypt_one).await
     }

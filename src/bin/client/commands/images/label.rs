@@ -54,7 +54,8 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let EmbedLabelArguments { images, to, quota, output, user } = &arguments;
-    let batch = Planner::new("labeled", target).with_reporter(reporter).plan(images.paths().scan_originals(target))?;
+    let scan = images.paths().scan_originals(target);
+    let batch = Planner::new("labeled", target).with_reporter(reporter).plan(scan)?;
     let outputs = output.resolve(&batch.inputs, "labeled/")?;
     let names = to.iter().flat_map(|names| names.split([',', ';']));
     let label = ImageLabel { usernames: names.map(|name| name.trim().to_owned()).collect(), quota: *quota };
@@ -67,6 +68,8 @@ pub async fn run(
         let start = now();
         let labeled = labeler.label(input, &original).await?;
         let duration = now().since(start);
+
+        // Images are labeled concurrently but saved in input order, so that every run gives them the same file names.
         turn.wait().await;
         let name = if batch.inputs.is_single() { DEFAULT_OUTPUT.into() } else { labeled_name(input) };
         let output = outputs.save(&name, &labeled.image)?;
@@ -92,7 +95,8 @@ struct Labeler<'a> {
 }
 
 impl Labeler<'_> {
-    /// Connects before the first job, so that an unreachable cluster or a wrong passphrase is one error.
+    /// Connects before the first job, so that an unreachable cluster or a wrong passphrase is reported once, not for
+    /// each image.
     async fn connect(&self) -> Result<(), CommandError> {
         if self.user.user.is_some() {
             self.sign_in().await?;
@@ -102,11 +106,14 @@ impl Labeler<'_> {
         Ok(())
     }
 
+    /// Labels one image. Unless the user is signed in, the job is first sent unsigned. If the cluster rejects it as
+    /// unauthorized, it is sent again with a signature.
     async fn label(&self, input: &Path, original: &Bytes) -> Result<JobOutput, CommandError> {
         if !self.session.initialized() {
-            match self.submit(input, original, JobSpec::Label(self.label.clone())).await {
-                Err(CommandError { problem: Some(problem), .. }) if problem.code == ProblemCode::Unauthorized => {}
-                result => return result,
+            let result = self.submit(input, original, JobSpec::Label(self.label.clone())).await;
+            let needs_signature = result.as_ref().is_err_and(is_unauthorized);
+            if !needs_signature {
+                return result;
             }
         }
         let signer = Arc::new(self.sign_in().await?.signer().clone());
@@ -122,6 +129,10 @@ impl Labeler<'_> {
         let open = || self.user.keys.open_with(self.cluster.clone(), self.user.user.as_deref());
         self.session.get_or_try_init(open).await
     }
+}
+
+fn is_unauthorized(error: &CommandError) -> bool {
+    error.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::Unauthorized)
 }
 
 fn labeled_name(input: &Path) -> PathBuf {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use image_cloud_base::cli::wrap_for_terminal;
 use image_cloud_base::id::NodeId;
@@ -57,14 +58,7 @@ pub async fn run(
     let cluster = target.open(None)?;
     cluster.wait_for_any_node().await?;
     let signer = find_signer(&cluster, &arguments.user).await?;
-    let directory = arguments.out.clone().unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
-    std::fs::create_dir_all(&directory).map_err(|error| {
-        CommandError::from_io(
-            format!("cannot create {}", directory.display()),
-            &error,
-            "choose another directory with --out",
-        )
-    })?;
+    let directory = create_output_directory(&arguments)?;
 
     let limits = target.limits();
     let start = now();
@@ -72,13 +66,13 @@ pub async fn run(
     let mut last_failure = None;
     for number in 1..=requests {
         let report = match send_one(&cluster, signer.as_ref(), &arguments, number, &directory, &limits).await? {
-            Ok((report, node)) => {
+            RequestOutcome::Succeeded { report, node } => {
                 *jobs_by_node.entry(node).or_default() += 1;
                 report
             }
-            Err(failure) => {
+            RequestOutcome::Failed(failure) => {
                 let failure = CommandError::from(failure);
-                // One line per request; the final error has the hints.
+                // Hints are omitted to keep each request on one line.
                 let message = without_hints(failure.message.as_deref().unwrap_or_default());
                 let report = Report::new("failed", json!({ "error": failure.to_json() }))
                     .output(format!("request {number}/{requests}: failed: {message}"));
@@ -88,34 +82,55 @@ pub async fn run(
         };
         reporter.print(&report.field("client", client).field("request", number))?;
     }
-    let (succeeded, elapsed): (u32, _) = (jobs_by_node.values().sum(), now().since(start));
+    let elapsed = now().since(start);
+    reporter.print(&summary_report(&arguments, &jobs_by_node, elapsed, &directory))?;
+
+    let Some(failure) = last_failure else { return Ok(()) };
+    // If every request failed, exit with the code of the last failure. If only some failed, exit with code 1.
+    let succeeded: u32 = jobs_by_node.values().sum();
+    let mut error = if succeeded == 0 { failure } else { CommandError::silent(CliExitCode::Failure) };
+    error.message = Some(format!("{} of {requests} requests failed", requests - succeeded));
+    Err(error)
+}
+
+fn create_output_directory(arguments: &SendTestImagesArguments) -> Result<PathBuf, CommandError> {
+    let client = arguments.client;
+    let directory = arguments.out.clone().unwrap_or_else(|| PathBuf::from(format!("results/client-{client}")));
+    std::fs::create_dir_all(&directory).map_err(|error| {
+        CommandError::from_io(
+            format!("cannot create {}", directory.display()),
+            &error,
+            "choose another directory with --out",
+        )
+    })?;
+    Ok(directory)
+}
+
+fn summary_report(
+    arguments: &SendTestImagesArguments,
+    jobs_by_node: &BTreeMap<NodeId, u32>,
+    elapsed: Duration,
+    directory: &Path,
+) -> Report {
+    let SendTestImagesArguments { client, requests, .. } = *arguments;
+    let succeeded: u32 = jobs_by_node.values().sum();
     let per_node: Vec<String> = jobs_by_node.iter().map(|(node, jobs)| format!("node {node}: {jobs}")).collect();
     let nodes: Vec<_> = jobs_by_node.iter().map(|(node, jobs)| json!({ "node": node, "requests": jobs })).collect();
     let fields = json!({
         "client": client, "requests": requests, "succeeded": succeeded, "failed": requests - succeeded,
         "duration_ms": elapsed.as_millis() as u64, "nodes": nodes, "output": directory.to_string_lossy()
     });
-    reporter.print(&Report::new("summary", fields).output(wrap_for_terminal(&format!(
+    let line = format!(
         "client {client}: {succeeded} of {requests} requests succeeded in {:.2} s ({}); results in {}",
         elapsed.as_secs_f64(),
         if per_node.is_empty() { "no node".into() } else { per_node.join(", ") },
         directory.display()
-    ))))?;
-    match last_failure {
-        None => Ok(()),
-        // If every request failed, exit with the code of the last failure. If only some failed, exit with code 1.
-        Some(failure) => {
-            let error = if succeeded == 0 { failure } else { CommandError::silent(CliExitCode::Failure) };
-            Err(CommandError {
-                message: Some(format!("{} of {requests} requests failed", requests - succeeded)),
-                ..error
-            })
-        }
-    }
+    );
+    Report::new("summary", fields).output(wrap_for_terminal(&line))
 }
 
-/// Returns the user who signs the requests, if one is specified, or if the nodes require credentials and this client has
-/// no admin token.
+/// Returns the signer for the requests, or `None` if they need no signature. They are signed if `--user` is given, or
+/// if the nodes have rejected this client as unauthorized.
 async fn find_signer(
     cluster: &Cluster,
     user: &UserIdentityArguments,
@@ -124,19 +139,27 @@ async fn find_signer(
     if user.user.is_none() && rejection != Some(ProblemCode::Unauthorized) {
         return Ok(None);
     }
-    let session = user.keys.open_with(cluster.clone(), user.user.as_deref()).await.map_err(|error| match user.user {
-        None if error.exit == CliExitCode::NotFound => CommandError::new(
+    match user.keys.open_with(cluster.clone(), user.user.as_deref()).await {
+        Ok(session) => Ok(Some(Arc::new(session.signer().clone()))),
+        Err(error) if user.user.is_none() && error.exit == CliExitCode::NotFound => Err(CommandError::new(
             CliExitCode::Denied,
             "the cluster requires the admin token or a user's keys, and this computer has neither; hint: run `client \
              join` with a code, or pass --admin-token-file",
-        ),
-        _ => error,
-    })?;
-    Ok(Some(Arc::new(session.signer().clone())))
+        )),
+        Err(error) => Err(error),
+    }
 }
 
-/// Sends one request and writes its result. The inner error fails only this request; the outer error aborts the
-/// command.
+enum RequestOutcome {
+    Succeeded {
+        report: Report,
+        node: NodeId,
+    },
+    /// The job failed. The command continues with the next request.
+    Failed(JobError),
+}
+
+/// Sends one request and writes its result. A local error, such as an unwritable file, aborts the command.
 async fn send_one(
     cluster: &Cluster,
     signer: Option<&Arc<UserRequestSigner>>,
@@ -144,26 +167,25 @@ async fn send_one(
     number: u32,
     directory: &Path,
     limits: &ImageSizeLimits,
-) -> Result<Result<(Report, NodeId), JobError>, CommandError> {
-    let SendTestImagesArguments { client, requests, encoding: form, .. } = *arguments;
+) -> Result<RequestOutcome, CommandError> {
+    let SendTestImagesArguments { client, requests, encoding, .. } = *arguments;
     let image = test_images::generate(client, number)
         .map_err(|error| CommandError::new(CliExitCode::Failure, format!("cannot generate a test image: {error}")))?;
-    let (input, input_bytes) = (image.name.clone(), image.file.len());
-    let work = signer.map_or(JobSpec::Seal(form.into()), |signer| {
-        let (signer, body) = (signer.clone(), BodyHash::from_body(&image.file));
-        let terms = ImageOwnershipTerms { signer, to: Vec::new(), expires: None, leases_returnable: false, body };
-        JobSpec::SealOwned(form.into(), terms)
-    });
+    let input = image.name.clone();
+    let input_bytes = image.file.len();
+    let work = job_spec(signer, encoding, &image.file);
     let job = Job { id: new_request_id(), image: image.file.into(), name: image.name, work };
+
     let start = now();
     let job_output = match cluster.run(job).await {
         Ok(job_output) => job_output,
-        Err(failure) => return Ok(Err(failure)),
+        Err(failure) => return Ok(RequestOutcome::Failed(failure)),
     };
     let elapsed = now().since(start);
     let path = directory.join(format!("request-{number}.png"));
     OutputDestination::check(&path, OverwritePolicy::Replace)?.write(&job_output.image)?;
-    let JobOutput { image, node, attempts, .. } = job_output;
+
+    let JobOutput { image: sealed, node, attempts, .. } = job_output;
     let placed_by = attempts.last().map_or("client", |attempt| attempt.placed_by.as_str());
     let failures: Vec<&str> = attempts.iter().filter_map(|attempt| attempt.failure.as_deref()).collect();
     let retries = describe_retries(&failures).map(|retries| format!(" ({retries})")).unwrap_or_default();
@@ -172,9 +194,22 @@ async fn send_one(
         elapsed.as_secs_f64() * 1e3
     );
     let fields = json!({
-        "input": input, "input_bytes": input_bytes, "output": path.to_string_lossy(), "output_bytes": image.len(),
-        "node": node, "duration_ms": elapsed.as_millis() as u64, "image": image_id(&image, limits),
+        "input": input, "input_bytes": input_bytes, "output": path.to_string_lossy(), "output_bytes": sealed.len(),
+        "node": node, "duration_ms": elapsed.as_millis() as u64, "image": image_id(&sealed, limits),
         "placed_by": placed_by, "failed_attempts": failures
     });
-    Ok(Ok((Report::new("encrypted", fields).output(line), node)))
+    Ok(RequestOutcome::Succeeded { report: Report::new("encrypted", fields).output(line), node })
+}
+
+/// Describes how to encrypt `image`. A signer becomes its owner, with no recipients.
+fn job_spec(signer: Option<&Arc<UserRequestSigner>>, encoding: ImageEncodingArgument, image: &[u8]) -> JobSpec {
+    let Some(signer) = signer else { return JobSpec::Seal(encoding.into()) };
+    let terms = ImageOwnershipTerms {
+        signer: signer.clone(),
+        to: Vec::new(),
+        expires: None,
+        leases_returnable: false,
+        body: BodyHash::from_body(image),
+    };
+    JobSpec::SealOwned(encoding.into(), terms)
 }

@@ -1,10 +1,14 @@
 //! `client album`: manages named sets of images and their recipients.
+//!
+//! An album is a record on the owner's computer. Each edit updates the record and makes the cluster's permissions match
+//! it. Without an edit, the command shows the named album, or lists all albums.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::slice;
 use std::time::Duration;
 
+use comfy_table::Table;
 use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::id::ImageId;
 use image_cloud_base::units::format::pluralize;
@@ -12,7 +16,9 @@ use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::sharing::albums::{Album, AlbumEdit};
 use image_cloud_client::sharing::batch::is_pipe;
 use image_cloud_client::sharing::names::fold_name;
-use image_cloud_client::sharing::{LinkRecipient, ShareError, ShareWarning, UserSession, parse_display_name};
+use image_cloud_client::sharing::{
+    LinkRecipient, ShareError, ShareOutcome, ShareWarning, UserSession, parse_display_name,
+};
 use image_cloud_image::PreviewKind;
 
 use crate::commands::sharing::share::{PreviewSharpnessArgument, image_sources};
@@ -86,19 +92,10 @@ pub async fn run(
     let AlbumArguments { name, images, directories, to, link, expires, remove, delete, repair, preview, user, output } =
         arguments;
     let paths = ImagePaths::new(&images, directories);
-    // In `client album Summer trip a.jpg`, going on would create the wrong album.
-    if let Some(missing) = paths.paths.first().filter(|path| !path.exists() && path.extension().is_none()) {
-        let message = format!(
-            "file not found: {}; hint: if this is part of the album name, put the name in quotes",
-            missing.display()
-        );
-        return Err(CommandError::new(CliExitCode::NotFound, message));
-    }
-    if paths.paths.iter().any(|path| is_pipe(path)) {
-        let message = "cannot add a pipe to an album; hint: specify regular files";
-        return Err(CommandError::new(CliExitCode::Usage, message));
-    }
-    let is_edit = delete || repair || preview.is_some() || images.len() + to.len() + link.len() + remove.len() > 0;
+    check_image_paths(&paths)?;
+    let has_additions = !images.is_empty() || !to.is_empty() || !link.is_empty();
+    let has_removals = delete || !remove.is_empty();
+    let is_edit = has_additions || has_removals || repair || preview.is_some();
 
     let mut edit = AlbumEdit::default();
     edit.to = merge_recipients(&to)?;
@@ -110,18 +107,13 @@ pub async fn run(
     edit.limits = target.limits();
 
     let session = user.open(target).await?;
-    let albums = session.identity.readable_albums();
-    let Some(name) = name else {
-        if albums.error.is_none() || !albums.readable.is_empty() {
-            print_albums(&albums.readable, &session, output, target)?;
-        }
-        return albums.all().map(drop).map_err(CommandError::from);
-    };
-    let namesakes = albums.readable.into_iter().filter(|album| fold_name(&album.name) == fold_name(&name));
-    let existing = namesakes.min_by_key(|album| album.name != name);
+    let Some(name) = name else { return list_albums(&session, output, target) };
+    let existing = find_album(session.identity.readable_albums().readable, &name);
     if !is_edit {
         return show_album(&name, existing, &session, output, target).await;
     }
+
+    // An existing album keeps the spelling of its name.
     let name = existing.map_or(name, |album| album.name);
     let planner = Planner::new("shared", target).with_reporter(reporter);
     let batch = planner.plan_for_owner(paths.scan_originals(target), &session).await?;
@@ -130,23 +122,74 @@ pub async fn run(
     show_count(&batch.display.bar, 0, edit.add.len());
     let edit_album = Box::pin(async { session.edit_album(&name, &edit, &|event| printer.print(event)).await });
     let outcome = with_transfers(&batch.display.bar, &session.cluster, printer.display.watch(edit_album)).await?;
-    let is_silent = outcome.images.is_empty() && outcome.links.is_empty() && outcome.removals.is_empty();
-    let is_incomplete = outcome.warnings.iter().any(|warning| {
-        matches!(warning, ShareWarning::AlbumIncomplete { .. } | ShareWarning::LinkListNotUpdated { .. })
-    });
+
+    let is_unchanged = outcome.images.is_empty() && outcome.links.is_empty() && outcome.removals.is_empty();
+    let is_incomplete = is_edit_incomplete(&outcome);
     printer.finish(outcome, edit.add.len())?;
     if repair && is_incomplete {
         let message =
             format!("album {name} is not fully repaired; hint: resolve the warnings, then repeat this command");
         return Err(CommandError::new(CliExitCode::Failure, message));
     }
-    if is_silent && !is_incomplete && !reporter.is_json {
+    if is_unchanged && !is_incomplete && !reporter.is_json {
         notify(format!("album {name} is up to date"));
     }
     Ok(())
 }
 
-/// Prints an album, and where the cluster differs from it. A restore can also reopen an album that was deleted.
+fn check_image_paths(paths: &ImagePaths) -> Result<(), CommandError> {
+    // In `client album Summer trip a.jpg`, "trip" is parsed as a file. Continuing would create an album named "Summer".
+    if let Some(missing) = paths.paths.first()
+        && !missing.exists()
+        && missing.extension().is_none()
+    {
+        let message = format!(
+            "file not found: {}; hint: if this is part of the album name, put the name in quotes",
+            missing.display()
+        );
+        return Err(CommandError::new(CliExitCode::NotFound, message));
+    }
+    if paths.paths.iter().any(|path| is_pipe(path)) {
+        let message = "cannot add a pipe to an album; hint: specify regular files";
+        return Err(CommandError::new(CliExitCode::Usage, message));
+    }
+    Ok(())
+}
+
+/// Finds an album by name, ignoring case and Unicode normalization. An exact match takes precedence.
+fn find_album(mut albums: Vec<Album>, name: &str) -> Option<Album> {
+    if let Some(index) = albums.iter().position(|album| album.name == name) {
+        return Some(albums.remove(index));
+    }
+    albums.into_iter().find(|album| fold_name(&album.name) == fold_name(name))
+}
+
+/// Whether an edit has left the cluster different from the album.
+fn is_edit_incomplete(outcome: &ShareOutcome) -> bool {
+    outcome.warnings.iter().any(|warning| {
+        matches!(warning, ShareWarning::AlbumIncomplete { .. } | ShareWarning::LinkListNotUpdated { .. })
+    })
+}
+
+/// Prints the readable albums, and then fails if any album is unreadable.
+fn list_albums(
+    session: &UserSession,
+    output: OutputFormat,
+    target: &ClusterConnectionArguments,
+) -> Result<(), CommandError> {
+    let albums = session.identity.readable_albums();
+    // If all albums are unreadable, printing "No albums" would be wrong.
+    if albums.error.is_none() || !albums.readable.is_empty() {
+        print_albums(&albums.readable, session, output, target)?;
+    }
+    match albums.error {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
+}
+
+/// Prints an album, and where the cluster differs from it. The cluster is checked even if `album` is `None`, because
+/// restoring a backup can bring back the permissions of a deleted album.
 async fn show_album(
     name: &str,
     album: Option<Album>,
@@ -164,15 +207,24 @@ async fn show_album(
             warn(with_user(&format!("cannot compare album {name} with the cluster: {reason}")));
             return Ok(());
         }
-        status => status?,
+        Err(error) => return Err(error),
+        Ok(status) => status,
     };
-    status.revocations.iter().for_each(|revocation| notify(with_user(revocation)));
-    status.differences.iter().for_each(|difference| warn(difference.clone()));
+    for revocation in &status.revocations {
+        notify(with_user(revocation));
+    }
+    for difference in &status.differences {
+        warn(difference);
+    }
     if !status.differences.is_empty() {
-        let (quoted, edit) = (ShellSyntax::NATIVE.quote(name), if album.is_some() { "--repair" } else { "--delete" });
+        let quoted = ShellSyntax::NATIVE.quote(name);
+        let edit = if album.is_some() { "--repair" } else { "--delete" };
         warn(with_user(&format!("the cluster differs from album {name}; hint: run `client album {quoted} {edit}`")));
     }
-    album.map(drop).ok_or_else(|| ShareError::NoSuchAlbum { album: name.to_owned() }.into())
+    if album.is_none() {
+        return Err(ShareError::NoSuchAlbum { album: name.to_owned() }.into());
+    }
+    Ok(())
 }
 
 fn print_albums(
@@ -189,37 +241,40 @@ fn print_albums(
         notify(with_user_flag(text, target.user.as_deref()));
         return Ok(());
     }
-    let names: BTreeMap<ImageId, String> = session
-        .identity
-        .readable_catalog_entries()
-        .readable
-        .into_iter()
-        .map(|entry| (entry.image, entry.name))
-        .collect();
-    let is_single = albums.len() == 1;
-    let table = |_| {
-        let mut table = new_table();
-        table.set_header(["ALBUM", "IMAGES", "RECIPIENTS", "LINKS"]);
-        for album in albums {
-            let recipients = album
-                .readers
-                .iter()
-                .map(|(recipient, views)| format!("{recipient}: {}", pluralize(*views, "view", "views")));
-            let mut images: Vec<_> =
-                album.pictures.iter().map(|image| (names.get(image).map_or("?", String::as_str), image)).collect();
-            images.sort();
-            let describe = |(name, image): (&str, &ImageId)| {
-                format!("{}  {}", &image.to_string()[..ID_PREFIX_DIGITS], name.replace(char::is_control, "?"))
-            };
-            let image_names: Vec<String> = images.into_iter().map(describe).collect();
-            table.add_row([
-                album.name.clone(),
-                if is_single { image_names.join("\n") } else { album.pictures.len().to_string() },
-                recipients.collect::<Vec<_>>().join("\n"),
-                album.links.keys().map(ToString::to_string).collect::<Vec<_>>().join(", "),
-            ]);
+    let catalog = session.identity.readable_catalog_entries().readable;
+    let image_names: BTreeMap<ImageId, String> = catalog.into_iter().map(|entry| (entry.image, entry.name)).collect();
+    print_table(|_| albums_table(albums, &image_names), &[])
+}
+
+/// Builds one row per album. The images of a single album are listed; those of several albums are only counted.
+fn albums_table(albums: &[Album], image_names: &BTreeMap<ImageId, String>) -> Table {
+    let mut table = new_table();
+    table.set_header(["ALBUM", "IMAGES", "RECIPIENTS", "LINKS"]);
+    for album in albums {
+        let images = if albums.len() == 1 { list_images(album, image_names) } else { album.pictures.len().to_string() };
+        let mut recipients = Vec::new();
+        for (recipient, views) in &album.readers {
+            recipients.push(format!("{recipient}: {}", pluralize(*views, "view", "views")));
         }
-        table
-    };
-    print_table(table, &[])
+        let links: Vec<String> = album.links.keys().map(ToString::to_string).collect();
+        table.add_row([album.name.clone(), images, recipients.join("\n"), links.join(", ")]);
+    }
+    table
+}
+
+/// Returns one line per image, sorted by name and then by ID.
+fn list_images(album: &Album, image_names: &BTreeMap<ImageId, String>) -> String {
+    let mut images = Vec::new();
+    for image in &album.pictures {
+        let name = image_names.get(image).map_or("?", String::as_str);
+        images.push((name, image));
+    }
+    images.sort();
+
+    let mut lines = Vec::new();
+    for (name, image) in images {
+        let id_prefix = &image.to_string()[..ID_PREFIX_DIGITS];
+        lines.push(format!("{id_prefix}  {}", name.replace(char::is_control, "?")));
+    }
+    lines.join("\n")
 }

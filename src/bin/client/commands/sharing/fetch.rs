@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use image_cloud_base::id::ImageId;
+use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState};
 use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, fetch};
 use image_cloud_client::sharing::output_file::ensure_output_directory;
@@ -62,18 +62,21 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let directory = arguments.output.clone().unwrap_or_default();
-    if arguments.output.is_some() && !ensure_output_directory(&directory)? {
-        let message = format!("{0} is not a directory; hint: use -o {0}/ to create it", directory.display());
-        return Err(CommandError::new(CliExitCode::Usage, message));
+    if arguments.output.is_some() {
+        let is_directory = ensure_output_directory(&directory)?;
+        if !is_directory {
+            let message = format!("{0} is not a directory; hint: use -o {0}/ to create it", directory.display());
+            return Err(CommandError::new(CliExitCode::Usage, message));
+        }
     }
     let session = arguments.user.open(target).await?;
     let mut offers = find_offers(&arguments.offers, &session).await?;
     let clients = P2pHttpClients::default();
+
+    // The progress of a single download is shown in bytes, and that of several downloads in images.
     if offers.len() == 1 {
-        let (offer, image) = &offers.remove(0).1?;
-        let style = ProgressStyle::with_template("{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left");
-        // `indicatif` hides the bar if stderr is not a terminal.
-        let bar = ProgressBar::new(offer.bytes).with_style(style.unwrap_or(ProgressStyle::default_bar()));
+        let OfferedImage { offer, image } = &offers.remove(0).lookup?;
+        let bar = download_bar(offer);
         let result = fetch(&session, &clients, offer, &directory, &|received| {
             bar.set_position(received);
             ControlFlow::Continue(())
@@ -82,9 +85,10 @@ pub async fn run(
         bar.finish_and_clear();
         return reporter.print(&build_report(offer, *image, &result?));
     }
+
     // An invalid offer number must not abort the other downloads.
-    let fetch_one = async |(_, offer): &(u64, OfferLookup), _| {
-        let (offer, image) = offer.as_ref().map_err(CommandError::clone)?;
+    let fetch_one = async |selected: &SelectedOffer, _turn| {
+        let OfferedImage { offer, image } = selected.lookup.as_ref().map_err(CommandError::clone)?;
         let download = fetch(&session, &clients, offer, &directory, &|_| ControlFlow::Continue(()));
         let path = download.await.map_err(|error| {
             let error = CommandError::from(error);
@@ -93,13 +97,20 @@ pub async fn run(
         Ok(build_report(offer, *image, &path))
     };
     let batch = Batch::new("fetched", "images", offers.len(), target);
-    let label = |(number, _): &(u64, OfferLookup)| format!("offer {number}");
+    let label = |selected: &SelectedOffer| format!("offer {}", selected.number);
     batch.run(&offers, label, Some(&session.cluster), fetch_one, |_, report| reporter.print(&report)).await;
     batch.finish()
 }
 
+fn download_bar(offer: &IncomingOffer) -> ProgressBar {
+    let style = ProgressStyle::with_template("{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left");
+    // `indicatif` hides the bar if stderr is not a terminal.
+    ProgressBar::new(offer.bytes).with_style(style.unwrap_or(ProgressStyle::default_bar()))
+}
+
 fn build_report(offer: &IncomingOffer, image: ImageId, path: &Path) -> Report {
-    let (IncomingOffer { number, owner, bytes, .. }, output) = (offer, path.to_string_lossy());
+    let IncomingOffer { number, owner, bytes, .. } = offer;
+    let output = path.to_string_lossy();
     let fields =
         json!({ "offer": number, "owner": owner.name, "output": output, "output_bytes": bytes, "image": image });
     Report::new("fetched", fields).message(format!(
@@ -109,39 +120,58 @@ fn build_report(offer: &IncomingOffer, image: ImageId, path: &Path) -> Report {
     ))
 }
 
-/// An offer and its image, or the reason it cannot be fetched.
-type OfferLookup = Result<(IncomingOffer, ImageId), CommandError>;
+/// An offer number that the user selected.
+struct SelectedOffer {
+    number: u64,
+    /// The offer, or the reason it cannot be fetched.
+    lookup: Result<OfferedImage, CommandError>,
+}
 
-/// Returns each selected offer once, with its number.
-async fn find_offers(
-    selectors: &[OfferSelector],
-    session: &UserSession,
-) -> Result<Vec<(u64, OfferLookup)>, CommandError> {
-    let user_id = session.identity.user();
-    let to_offer = |item: &DecryptedInboxItem| -> OfferLookup {
-        Ok((IncomingOffer::from_inbox_item(item, user_id)?, item.letter.image))
-    };
-    if !selectors.contains(&OfferSelector::All) {
-        let mut offers = Vec::new();
-        let mut seen = BTreeSet::new();
-        for selector in selectors {
-            if let OfferSelector::One(number) = selector
-                && seen.insert(*number)
-            {
-                let offer = async { to_offer(&session.inbox_item(*number).await?) };
-                offers.push((*number, offer.await));
-            }
-        }
-        return Ok(offers);
+struct OfferedImage {
+    offer: IncomingOffer,
+    image: ImageId,
+}
+
+impl OfferedImage {
+    fn from_inbox_item(item: &DecryptedInboxItem, user_id: UserId) -> Result<OfferedImage, CommandError> {
+        Ok(OfferedImage { offer: IncomingOffer::from_inbox_item(item, user_id)?, image: item.letter.image })
     }
-    let items = session.inbox().await?;
-    let pending = items.iter().filter(|decrypted| {
+}
+
+/// Looks up each selected offer once.
+async fn find_offers(selectors: &[OfferSelector], session: &UserSession) -> Result<Vec<SelectedOffer>, CommandError> {
+    let user_id = session.identity.user();
+    if selectors.contains(&OfferSelector::All) {
+        return pending_offers(&session.inbox().await?, user_id);
+    }
+    let mut offers = Vec::new();
+    let mut seen = BTreeSet::new();
+    for &selector in selectors {
+        let OfferSelector::One(number) = selector else { continue };
+        let is_new = seen.insert(number);
+        if is_new {
+            let lookup = match session.inbox_item(number).await {
+                Ok(item) => OfferedImage::from_inbox_item(&item, user_id),
+                Err(error) => Err(error.into()),
+            };
+            offers.push(SelectedOffer { number, lookup });
+        }
+    }
+    Ok(offers)
+}
+
+/// Returns the open offers from other users. Fails if there are none.
+fn pending_offers(inbox: &[DecryptedInboxItem], user_id: UserId) -> Result<Vec<SelectedOffer>, CommandError> {
+    let mut offers = Vec::new();
+    for decrypted in inbox {
         let item = &decrypted.letter;
-        item.state == InboxItemState::Open
-            && item.from.id != user_id
-            && matches!(item.matter, InboxItemKind::Offer { .. })
-    });
-    let offers: Vec<_> = pending.map(|item| (item.letter.number, to_offer(item))).collect();
+        let is_offer = matches!(item.matter, InboxItemKind::Offer { .. });
+        let is_incoming = item.from.id != user_id;
+        if is_offer && is_incoming && item.state == InboxItemState::Open {
+            let lookup = OfferedImage::from_inbox_item(decrypted, user_id);
+            offers.push(SelectedOffer { number: item.number, lookup });
+        }
+    }
     if offers.is_empty() {
         return Err(CommandError::new(CliExitCode::NotFound, "no pending offers to fetch"));
     }

@@ -1,8 +1,12 @@
 //! The inbox commands: `client inbox`, `request`, `approve`, `refuse` and `withdraw`.
+//!
+//! An inbox holds the numbered items that a user sent or received. A request asks an image's owner for views, and an
+//! offer lets a recipient fetch an image. In the API types, `letter` is the item and `matter` is its kind.
 
 use std::path::absolute;
 
 use image_cloud_base::diagnostic;
+use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, InboxRequest, InboxResponse};
 use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::units::format::pluralize;
@@ -98,13 +102,7 @@ pub async fn request(
     let request = async |image: &PlannedImage| {
         let file = batch.inputs.header(image)?;
         let path = image.path.as_path();
-        let previous = items.iter().find(|DecryptedInboxItem { letter: item, .. }| {
-            let is_request = matches!(item.matter, InboxItemKind::Request { .. });
-            is_request
-                && item.image == file.image
-                && item.from.id == session.identity.user()
-                && item.state == InboxItemState::Open
-        });
+        let previous_number = find_open_request(&items, file.image, session.identity.user());
         let response = session.request_views(&file, *views).await?;
         // Record the image name for display in the inbox. Do not overwrite an existing entry, which may be the owner's
         // and more complete.
@@ -114,7 +112,7 @@ pub async fn request(
             let _ = session.identity.save_catalog_entry(&file.to_catalog_entry(file_name(path), absolute(path).ok()));
         }
         let number = response.number.unwrap_or_default();
-        let replaced_note = match previous.map(|previous| previous.letter.number) {
+        let replaced_note = match previous_number {
             Some(previous_number) if previous_number != number => format!(" (replaces request {previous_number})"),
             _ => String::new(),
         };
@@ -127,6 +125,17 @@ pub async fn request(
     batch.print_messages(common.output, request).await
 }
 
+/// Returns the number of the user's open request for `image`.
+fn find_open_request(items: &[DecryptedInboxItem], image: ImageId, user_id: UserId) -> Option<u64> {
+    for decrypted in items {
+        let item = &decrypted.letter;
+        if is_own_request(item, user_id) && item.image == image && item.state == InboxItemState::Open {
+            return Some(item.number);
+        }
+    }
+    None
+}
+
 pub async fn approve(
     arguments: &ApproveViewsArguments,
     target: &ClusterConnectionArguments,
@@ -134,11 +143,7 @@ pub async fn approve(
     let ApproveViewsArguments { numbers, views, common } = arguments;
     let session = common.user.open(target).await?;
     let user_id = session.identity.user();
-    let is_eligible = |item: &InboxItem| {
-        matches!(item.matter, InboxItemKind::Request { .. })
-            && item.from.id != user_id
-            && item.state == InboxItemState::Open
-    };
+    let is_eligible = |item: &InboxItem| is_request(item) && awaits_response_from(item, user_id);
     let numbers = numbers.resolve(&session, "approves", is_eligible, &[]).await?;
     let approve = async |number: u64| {
         let decrypted = session.inbox_item(number).await?;
@@ -164,7 +169,7 @@ pub async fn refuse(
     arguments: &CloseInboxItemArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    close(arguments, target, false).await
+    close(arguments, target, CloseAction::Refuse).await
 }
 
 /// Withdraws the user's own requests, offers and share links.
@@ -172,55 +177,89 @@ pub async fn withdraw(
     arguments: &CloseInboxItemArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    close(arguments, target, true).await
+    close(arguments, target, CloseAction::Withdraw).await
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CloseAction {
+    /// Closes an item that the user received.
+    Refuse,
+    /// Closes an item that the user sent.
+    Withdraw,
+}
+
+impl CloseAction {
+    /// Whether a range or `all` selects `item`.
+    fn applies_to(self, item: &InboxItem, user_id: UserId) -> bool {
+        match self {
+            CloseAction::Refuse => awaits_response_from(item, user_id),
+            // A fetched offer can be fetched again until it is withdrawn.
+            CloseAction::Withdraw => {
+                item.from.id == user_id && matches!(item.state, InboxItemState::Open | InboxItemState::Fetched)
+            }
+        }
+    }
+
+    /// Checks who sent `item`, so that a mistyped number does not permanently close the wrong item.
+    fn check_sender(self, number: u64, item: &InboxItem, user_id: UserId) -> Result<(), CommandError> {
+        let is_outgoing = item.from.id == user_id;
+        let message = match self {
+            CloseAction::Withdraw if !is_outgoing => format!(
+                "cannot withdraw {number} because it is from {}; hint: run `client refuse {number}` to decline it",
+                item.from.name
+            ),
+            CloseAction::Refuse if is_outgoing => format!(
+                "cannot refuse {number} because you sent it; hint: run `client withdraw {number}` to withdraw it"
+            ),
+            _ => return Ok(()),
+        };
+        Err(CommandError::new(CliExitCode::Denied, message))
+    }
+
+    fn success_message(self, number: u64, item: &InboxItem) -> String {
+        match self {
+            CloseAction::Refuse => format!("{number} was refused"),
+            CloseAction::Withdraw if is_offer(item) => {
+                format!("{number} was withdrawn; the recipient keeps the views unless you run `client revoke`")
+            }
+            CloseAction::Withdraw => format!("{number} was withdrawn"),
+        }
+    }
 }
 
 async fn close(
-    CloseInboxItemArguments { numbers, common }: &CloseInboxItemArguments,
+    arguments: &CloseInboxItemArguments,
     target: &ClusterConnectionArguments,
-    is_withdrawal: bool,
+    action: CloseAction,
 ) -> Result<(), CommandError> {
+    let CloseInboxItemArguments { numbers, common } = arguments;
     let session = common.user.open(target).await?;
     let user_id = session.identity.user();
-    let is_eligible = |item: &InboxItem| {
-        // A fetched offer can be fetched again until it is withdrawn.
-        let is_open = item.state == InboxItemState::Open || (is_withdrawal && item.state == InboxItemState::Fetched);
-        is_open && is_withdrawal == (item.from.id == user_id)
+    // Share links exist only in a cluster that stores images.
+    let can_close_links = action == CloseAction::Withdraw && session.about.keeps_pictures;
+    let links = if can_close_links { session.share_links().await? } else { Vec::new() };
+    let prompt_verb = match action {
+        CloseAction::Refuse => "refuses",
+        CloseAction::Withdraw => "withdraws",
     };
-    let (present_verb, past_verb, new_state) =
-        if is_withdrawal { ("withdraws", "withdrew", "withdrawn") } else { ("refuses", "refused", "refused") };
-    let links = if is_withdrawal && session.about.keeps_pictures { session.share_links().await? } else { Vec::new() };
-    let numbers = numbers.resolve(&session, present_verb, is_eligible, &links).await?;
-    let close = async |number: u64| {
+    let numbers = numbers.resolve(&session, prompt_verb, |item| action.applies_to(item, user_id), &links).await?;
+
+    let close_one = async |number: u64| {
         // Share links use the same number space as inbox items.
         if let Some(link) = links.iter().find(|link| link.number == number) {
-            return Ok((session.withdraw_share_link(link).await?, format!("share link {number} was revoked")));
+            let response = session.withdraw_share_link(link).await?;
+            return Ok((response, format!("share link {number} was revoked")));
         }
-        let InboxItem { from, matter: kind, .. } = session.inbox_item(number).await?.letter;
-        // Check the direction, so that a mistyped number does not permanently close the wrong item.
-        if is_withdrawal != (from.id == user_id) {
-            let message = match is_withdrawal {
-                true => format!(
-                    "cannot withdraw {number} because it is from {}; hint: run `client refuse {number}` to decline it",
-                    from.name
-                ),
-                false => format!(
-                    "cannot refuse {number} because you sent it; hint: run `client withdraw {number}` to withdraw it"
-                ),
-            };
-            return Err(CommandError::new(CliExitCode::Denied, message));
-        }
+        let item = session.inbox_item(number).await?.letter;
+        action.check_sender(number, &item, user_id)?;
         let response = session.send_inbox_request(&InboxRequest::Close { number }).await?;
-        let note = match kind {
-            InboxItemKind::Offer { .. } if is_withdrawal => {
-                "; the recipient keeps the views unless you run `client revoke`"
-            }
-            _ => "",
-        };
-        Ok((response, format!("{number} was {new_state}{note}")))
+        Ok((response, action.success_message(number, &item)))
     };
-    let noun = if is_withdrawal { "requests, offers and links" } else { "requests and offers" };
-    respond_to_each(&numbers, &Batch::new(past_verb, noun, numbers.len(), target), common.output, close).await
+    let batch = match action {
+        CloseAction::Refuse => Batch::new("refused", "requests and offers", numbers.len(), target),
+        CloseAction::Withdraw => Batch::new("withdrew", "requests, offers and links", numbers.len(), target),
+    };
+    respond_to_each(&numbers, &batch, common.output, close_one).await
 }
 
 /// Calls `respond` for each inbox item and prints the results.
@@ -230,7 +269,8 @@ async fn respond_to_each(
     format: OutputFormat,
     respond: impl AsyncFn(u64) -> Result<(InboxResponse, String), CommandError>,
 ) -> Result<(), CommandError> {
-    let respond = async |number: &u64, _| match respond(*number).await {
+    // With several items, each error starts with the number of its item.
+    let respond_to_one = async |number: &u64, _turn| match respond(*number).await {
         Err(error) if numbers.len() > 1 => {
             Err(CommandError { message: error.message.map(|message| format!("{number}: {message}")), ..error })
         }
@@ -243,7 +283,7 @@ async fn respond_to_each(
         notify(message);
         Ok(())
     };
-    batch.run(numbers, u64::to_string, None, respond, show).await;
+    batch.run(numbers, u64::to_string, None, respond_to_one, show).await;
     batch.finish()
 }
 
@@ -255,40 +295,58 @@ pub async fn inbox(
     let mut items = session.inbox().await?;
     warn_about_lost_images(&session).await;
     let user_id = session.identity.user();
-    // Without `--all`, hide closed items except for responses to the user's own requests, which users expect to find
-    // here.
-    items.retain(|decrypted| {
-        let is_own_request =
-            decrypted.letter.from.id == user_id && matches!(decrypted.letter.matter, InboxItemKind::Request { .. });
-        *all || decrypted.letter.state == InboxItemState::Open
-            || (is_own_request && decrypted.letter.state != InboxItemState::Withdrawn)
-    });
+    if !all {
+        items.retain(|decrypted| is_listed_by_default(&decrypted.letter, user_id));
+    }
     if common.output == OutputFormat::Json {
         return print_line(&json_line(&items)?);
     }
     for decrypted in &items {
         print_line(&format!("{:<5} {}", decrypted.letter.number, describe_item(decrypted, user_id)))?;
     }
-    let user_flag = common.user.user.as_ref().map_or_else(String::new, |user_flag| format!(" --user {user_flag}"));
-    let has_pending = |is_kind: fn(&InboxItemKind) -> bool| {
-        items.iter().any(|decrypted| {
-            decrypted.letter.from.id != user_id
-                && decrypted.letter.state == InboxItemState::Open
-                && is_kind(&decrypted.letter.matter)
-        })
-    };
+
     if items.is_empty() {
         diagnostic!("No pending requests or offers.{}", if *all { "" } else { " Use --all to include closed ones." });
     }
-    if has_pending(|kind| matches!(kind, InboxItemKind::Request { .. })) {
+
+    let user_flag = common.user.user.as_ref().map_or_else(String::new, |name| format!(" --user {name}"));
+    items.retain(|decrypted| awaits_response_from(&decrypted.letter, user_id));
+    if items.iter().any(|pending| is_request(&pending.letter)) {
         diagnostic!(
             "hint: to respond to a request, run `client approve NUMBER{user_flag}` or `client refuse NUMBER{user_flag}`"
         );
     }
-    if has_pending(|kind| matches!(kind, InboxItemKind::Offer { .. })) {
+    if items.iter().any(|pending| is_offer(&pending.letter)) {
         diagnostic!(
             "hint: to respond to an offer, run `client fetch NUMBER{user_flag}` or `client decline NUMBER{user_flag}`"
         );
     }
     Ok(())
+}
+
+/// Whether `item` is listed without `--all`. Closed items are hidden, except for the user's own requests that were
+/// approved or refused, because users look for the response here.
+fn is_listed_by_default(item: &InboxItem, user_id: UserId) -> bool {
+    match item.state {
+        InboxItemState::Open => true,
+        InboxItemState::Withdrawn => false,
+        _ => is_own_request(item, user_id),
+    }
+}
+
+/// Whether `item` is open and was sent by another user.
+fn awaits_response_from(item: &InboxItem, user_id: UserId) -> bool {
+    item.from.id != user_id && item.state == InboxItemState::Open
+}
+
+fn is_own_request(item: &InboxItem, user_id: UserId) -> bool {
+    is_request(item) && item.from.id == user_id
+}
+
+fn is_request(item: &InboxItem) -> bool {
+    matches!(item.matter, InboxItemKind::Request { .. })
+}
+
+fn is_offer(item: &InboxItem) -> bool {
+    matches!(item.matter, InboxItemKind::Offer { .. })
 }

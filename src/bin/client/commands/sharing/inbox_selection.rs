@@ -36,14 +36,19 @@ impl FromStr for InboxItemSelector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<InboxItemSelector, String> {
-        let parse_range =
-            |(first, last): (&str, &str)| Some(InboxItemSelector::Range(first.parse().ok()?..=last.parse().ok()?));
-        let parse_single = || text.parse().ok().map(InboxItemSelector::Single);
-        let selector = match text {
-            "all" => Some(InboxItemSelector::Range(0..=u64::MAX)),
-            _ => parse_single().or_else(|| text.split_once('-').and_then(parse_range)),
-        };
-        selector.ok_or_else(|| "expected a number, a range such as 8-47, or \"all\"".to_owned())
+        if text == "all" {
+            return Ok(InboxItemSelector::Range(0..=u64::MAX));
+        }
+        if let Ok(number) = text.parse() {
+            return Ok(InboxItemSelector::Single(number));
+        }
+        if let Some((first, last)) = text.split_once('-')
+            && let Ok(first) = first.parse()
+            && let Ok(last) = last.parse()
+        {
+            return Ok(InboxItemSelector::Range(first..=last));
+        }
+        Err("expected a number, a range such as 8-47, or \"all\"".to_owned())
     }
 }
 
@@ -58,49 +63,56 @@ impl InboxItemsArgument {
         is_applicable: impl Fn(&InboxItem) -> bool,
         links: &[DecryptedShareLink],
     ) -> Result<Vec<u64>, CommandError> {
-        let is_in_range = |number: u64| {
-            self.numbers
-                .iter()
-                .any(|selector| matches!(selector, InboxItemSelector::Range(range) if range.contains(&number)))
-        };
-        let mut selected: BTreeSet<u64> = self
-            .numbers
-            .iter()
-            .filter_map(|selector| if let InboxItemSelector::Single(number) = selector { Some(*number) } else { None })
-            .collect();
-        if self.numbers.iter().all(|selector| matches!(selector, InboxItemSelector::Single(_))) {
+        let mut selected = BTreeSet::new();
+        let mut ranges = Vec::new();
+        for selector in &self.numbers {
+            match selector {
+                InboxItemSelector::Single(number) => {
+                    selected.insert(*number);
+                }
+                InboxItemSelector::Range(range) => ranges.push(range),
+            }
+        }
+        if ranges.is_empty() {
             return Ok(selected.into_iter().collect());
         }
+
+        let is_in_range = |number: u64| ranges.iter().any(|range| range.contains(&number));
         let mut items = session.inbox().await?;
         items.retain(|item| is_in_range(item.letter.number) && is_applicable(&item.letter));
         let links: Vec<&DecryptedShareLink> = links.iter().filter(|link| is_in_range(link.number)).collect();
-        if items.is_empty() && links.is_empty() && selected.is_empty() {
+        let has_matches = !items.is_empty() || !links.is_empty();
+        if !has_matches && selected.is_empty() {
             return Err(CommandError::new(
                 CliExitCode::NotFound,
                 "no matching inbox items for this command; hint: run `client inbox` to list your items",
             ));
         }
-        let has_matches = !items.is_empty() || !links.is_empty();
+
         if !self.yes && has_matches {
             let user_id = session.identity.user();
-            items.iter().for_each(|item| notify(format!("{:<5} {}", item.letter.number, describe_item(item, user_id))));
+            for item in &items {
+                notify(format!("{:<5} {}", item.letter.number, describe_item(item, user_id)));
+            }
             for DecryptedShareLink { number, name, pictures, .. } in &links {
                 notify(format!("{number:<5} share link for {}: {pictures}", name.as_deref().unwrap_or("?")));
             }
             confirm(&format!("this {verb} all items listed above"), "Continue?").await?;
         }
-        selected.extend(items.iter().map(|item| item.letter.number).chain(links.iter().map(|link| link.number)));
+        selected.extend(items.iter().map(|item| item.letter.number));
+        selected.extend(links.iter().map(|link| link.number));
         Ok(selected.into_iter().collect())
     }
 }
 
 /// Describes an inbox item from the perspective of `user_id`, its sender or recipient.
 pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
-    let InboxItem { from, to, matter, state, until, left, presence, kept, .. } = &item.letter;
+    let InboxItem { from, to, matter: kind, state, until, left: views_left, presence, kept: stored_copy, .. } =
+        &item.letter;
     let image = image_name(item);
     let recipient = to.as_ref().map_or("the owner", |user| &user.name);
     let is_outgoing = from.id == user_id;
-    let summary = match matter {
+    let summary = match kind {
         InboxItemKind::Request { views } if is_outgoing => {
             format!("you asked {recipient} for {} of {image}", pluralize(*views, "view", "views"))
         }
@@ -109,11 +121,13 @@ pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
         }
         InboxItemKind::Offer { .. } if is_outgoing => format!("you offered {image} to {recipient}"),
         InboxItemKind::Offer { .. } => {
-            let views = pluralize(left.unwrap_or_default(), "view", "views");
-            let availability = match (kept, presence) {
-                (Some(_), _) => "stored in the cluster".to_owned(),
-                (None, Some(_)) => format!("{} is online", from.name),
-                (None, None) => format!("{} is offline", from.name),
+            let views = pluralize(views_left.unwrap_or_default(), "view", "views");
+            let availability = if stored_copy.is_some() {
+                "stored in the cluster".to_owned()
+            } else if presence.is_some() {
+                format!("{} is online", from.name)
+            } else {
+                format!("{} is offline", from.name)
             };
             format!("{} offers {image}, {views}; {availability}", from.name)
         }

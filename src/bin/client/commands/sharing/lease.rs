@@ -73,7 +73,8 @@ pub async fn run(arguments: &ViewLeaseArguments, target: &ClusterConnectionArgum
             "--views and --for are required; hint: run `client lease locked.png --views 2 --for 24h`",
         ));
     };
-    let batch = Planner::new("leased views for", target).plan(images.paths().scan_sealed(&user.keys.store, target)?)?;
+    let scan = images.paths().scan_sealed(&user.keys.store, target)?;
+    let batch = Planner::new("leased views for", target).plan(scan)?;
     let session = user.open(target).await?;
     let leasing = LeaseBatch::open(&session, &batch.inputs, views, time)?;
     if leasing.is_resumed() {
@@ -85,10 +86,8 @@ pub async fn run(arguments: &ViewLeaseArguments, target: &ClusterConnectionArgum
         let json_output = json!({
             "image": image.id, "views": views, "until": until, "right": response.right, "commit": response.commit
         });
-        Ok((
-            json_output,
-            format!("leased {} until {}: {remaining}", format::pluralize(views, "view", "views"), date(until)),
-        ))
+        let line = format!("leased {} until {}: {remaining}", format::pluralize(views, "view", "views"), date(until));
+        Ok((json_output, line))
     };
     batch.print_messages(*output, lease_one).await
 }
@@ -100,8 +99,8 @@ async fn return_views(
     target: &ClusterConnectionArguments,
     format: OutputFormat,
 ) -> Result<(), CommandError> {
-    let batch =
-        Planner::new("returned views for", target).plan(images.paths().scan_sealed(&user.keys.store, target)?)?;
+    let scan = images.paths().scan_sealed(&user.keys.store, target)?;
+    let batch = Planner::new("returned views for", target).plan(scan)?;
     let session = user.open(target).await?;
     let return_one = async |image: &PlannedImage| {
         let file = batch.inputs.header(image)?;

@@ -2,8 +2,10 @@
 //! and `burn` change them.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
+use comfy_table::Table;
 use image_cloud_base::diagnostic;
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS, ViewBalance};
@@ -13,8 +15,8 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::UserSession;
 use image_cloud_client::sharing::batch::{PermissionChange, PlannedImage, Scan, other_copies};
+use image_cloud_client::sharing::{UserNames, UserSession};
 
 use crate::commands::sharing::view::format_views_left;
 use crate::commands::sharing::view_history::ImageQueryArguments;
@@ -158,7 +160,7 @@ pub struct BurnViewsArguments {
     pub action: PermissionChangeArguments,
 }
 
-/// The verb of the summary.
+/// The verb of a batch's summary, e.g. "changed permissions for all 3 images".
 const CHANGED: &str = "changed permissions for";
 
 pub async fn grant(arguments: &GrantViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
@@ -193,13 +195,16 @@ pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnection
     command.apply(ImageRightsAction::Expire { at: expires_at }, &message).await
 }
 
-/// Warns about share links in which the photos do not get their new expiry: a link either ends earlier, or stays open
-/// longer because its own copies are not among `images`.
+/// Warns about share links that do not follow the new expiry of `images`. There are two cases:
+///
+/// - The link includes one of the images, but the link itself expires earlier.
+/// - The link has a separately encrypted copy of the same original. That copy is not among `images`, so it stays open.
 async fn warn_about_links(
     images: &BTreeSet<ImageId>,
     expires_at: Option<UnixMillis>,
     session: &UserSession,
 ) -> Result<(), CommandError> {
+    // Share links exist only in a cluster that stores images.
     let links = if session.about.keeps_pictures { session.share_links().await? } else { Vec::new() };
     if links.is_empty() {
         return Ok(());
@@ -239,7 +244,8 @@ pub async fn returns(
 
 pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let BurnViewsArguments { images, yes, action } = arguments;
-    let batch = Planner::new(CHANGED, target).plan(images.paths().scan_sealed(&action.user.keys.store, target)?)?;
+    let scan = images.paths().scan_sealed(&action.user.keys.store, target)?;
+    let batch = Planner::new(CHANGED, target).plan(scan)?;
     let session = action.user.open(target).await?;
     let count = batch.inputs.images.len();
     if count > 1 && !yes {
@@ -251,7 +257,8 @@ pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArgu
 
 /// Returns the timestamp `delay` from now, by the local clock.
 pub fn timestamp_after(delay: Duration) -> UnixMillis {
-    UnixMillis(unix_millis().saturating_add(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)))
+    let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+    UnixMillis(unix_millis().saturating_add(delay_ms))
 }
 
 /// The images whose permissions a user is about to change.
@@ -272,7 +279,7 @@ impl<'a> PermissionCommand<'a> {
         Ok(PermissionCommand { session, batch, arguments })
     }
 
-    /// Also returns the ID of the user or share link.
+    /// Prepares a change for one grantee, which is a user or a share link. Also returns the grantee's ID.
     async fn for_grantee(
         images: &ImagesAndUserArgument,
         change: PermissionChange,
@@ -282,7 +289,9 @@ impl<'a> PermissionCommand<'a> {
         let (session, mut scan) = scan_as_owner(&images.paths(), &arguments.user, target).await?;
         scan.match_catalog(&session.identity);
         let grantee = scan.narrow_to_grantee(&session, &images.grantee(), change).await;
-        // Only a revocation proceeds despite a damaged record. A repeated grant would add its views twice.
+        // The catalog is the local record of encrypted images. If an entry is damaged, the scan may have missed an
+        // image, and the user must repeat the command. That is harmless for a revocation, which therefore proceeds,
+        // but a repeated grant would add its views twice.
         let may_proceed = change == PermissionChange::Revokes && grantee.is_ok();
         if !may_proceed && let Some(error) = scan.take_catalog_error() {
             return Err(error.into());
@@ -316,10 +325,14 @@ impl<'a> PermissionCommand<'a> {
     ) -> Result<ImageRightsActionResponse, CommandError> {
         let inputs = &self.batch.inputs;
         let id = self.arguments.request_id.unwrap_or_else(new_request_id);
-        let result = match (inputs.header(image), image.id) {
-            // The image was sealed on another machine, or its local record is damaged.
-            (Err(_), Some(image)) => self.session.act_by_id(image, action, id, inputs.limits()).await,
-            (header, _) => self.session.act(&header?, action, id).await,
+        let header = inputs.header(image);
+        let result = if header.is_err()
+            && let Some(image_id) = image.id
+        {
+            // The image was encrypted on another machine, or its local record is damaged.
+            self.session.act_by_id(image_id, action, id, inputs.limits()).await
+        } else {
+            self.session.act(&header?, action, id).await
         };
         result.map_err(|error| {
             let is_outcome_unknown = error.problem_code().is_none_or(|code| code.is_retryable());
@@ -334,67 +347,100 @@ async fn scan_as_owner(
     user: &UserIdentityArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(UserSession, Scan), CommandError> {
-    let mut scan = Planner::new(CHANGED, target).check(images.scan_sealed(&user.keys.store, target)?)?;
+    let scan = images.scan_sealed(&user.keys.store, target)?;
+    let mut scan = Planner::new(CHANGED, target).check(scan)?;
     let session = user.open(target).await?;
     scan.match_cluster(&session).await?;
     Ok((session, scan))
 }
 
-pub async fn rights(
-    ListRightsArguments { query: about }: &ListRightsArguments,
-    target: &ClusterConnectionArguments,
-) -> Result<(), CommandError> {
-    let (session, batch) = about.plan("showed", target).await?;
+const RIGHTS_HEADER: [&str; 10] =
+    ["IMAGE", "USER", "LEFT", "GRANTED", "SPENT", "LEASED", "REVOKED", "BURNED", "", "EXPIRES"];
+const USER_COLUMN: usize = 1;
+const LEASED_COLUMN: usize = 5;
+const REVOKED_COLUMN: usize = 6;
+const BURNED_COLUMN: usize = 7;
+const EXPIRES_COLUMN: usize = 9;
+
+/// The columns that a narrow terminal hides, in this order.
+const OPTIONAL_COLUMNS: [usize; 4] = [BURNED_COLUMN, REVOKED_COLUMN, LEASED_COLUMN, EXPIRES_COLUMN];
+
+pub async fn rights(arguments: &ListRightsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let (session, batch) = arguments.query.plan("showed", target).await?;
     let query = async |image: &PlannedImage| {
         let file = batch.inputs.header(image)?;
-        let mut info =
-            session.cluster.query_rights(session.signer(), new_request_id(), &file.rights_query(u64::MAX)).await?;
+        // The audit log is not needed, so ask only for the entries after the highest possible number.
+        let request = file.rights_query(u64::MAX);
+        let mut info = session.cluster.query_rights(session.signer(), new_request_id(), &request).await?;
         if let Some(owned) = &mut info.owned {
             owned.audit.clear();
         }
         Ok(info)
     };
-    let rows = batch.table_rows(about.output, query).await;
+    let rows = batch.table_rows(arguments.query.output, query).await;
     if rows.is_empty() {
         return batch.display.finish();
     }
+
     let user_id = session.identity.user();
-    let rights_by_user = |info: &RightsInfo| -> Vec<(UserId, ViewBalance)> {
-        match &info.owned {
-            Some(owned) => owned.rights.iter().map(|(user, right)| (*user, *right)).collect(),
-            None => info.right.map(|right| (user_id, right)).into_iter().collect(),
+    let mut users = Vec::new();
+    for (_, info) in &rows {
+        for (user, _) in balances_by_user(info, user_id) {
+            users.push(user);
         }
-    };
-    let users =
-        rows.iter().flat_map(|(_, info)| rights_by_user(info).into_iter().map(|(user, _)| user).chain([info.owner]));
+        users.push(info.owner);
+    }
     let names = session.names(users).await?;
-    // The image and expiry columns are shown only for multiple images.
-    let columns = if batch.inputs.is_single() { 1..9 } else { 0..10 };
-    let table = |_| {
-        let mut table = new_table();
-        let header = ["IMAGE", "USER", "LEFT", "GRANTED", "SPENT", "LEASED", "REVOKED", "BURNED", "", "EXPIRES"];
-        table.set_header(&header[columns.clone()]);
-        for (image, info) in &rows {
-            for (user, right) in rights_by_user(info) {
-                let ViewBalance { granted, left, spent, revoked, burnt, leased, is_revoked } = right;
-                let counts = [left, granted, spent, leased, revoked, burnt].map(|number| number.to_string());
-                let state = if is_revoked { "revoked" } else { "" };
-                let expiry = info.expires.map_or_else(|| "never".to_owned(), date);
-                let (first, last) = ([image.clone(), names.display_name(user)], [state.to_owned(), expiry]);
-                table.add_row(&[&first[..], &counts, &last].concat()[columns.clone()]);
-            }
-        }
-        table
-    };
-    let optional_columns = [7, 6, 5, 9].map(|column| column - columns.start);
-    print_table(table, &optional_columns)?;
+
+    // A single image needs neither the first column (IMAGE) nor the last (EXPIRES): its expiry follows the table.
+    let columns = if batch.inputs.is_single() { USER_COLUMN..EXPIRES_COLUMN } else { 0..RIGHTS_HEADER.len() };
+    // `print_table` counts from the first column that is shown.
+    let optional_columns = OPTIONAL_COLUMNS.map(|column| column - columns.start);
+    print_table(|_| rights_table(&rows, user_id, &names, &columns), &optional_columns)?;
     if let [(_, info)] = &rows[..]
         && batch.inputs.is_single()
     {
-        let expiry = info
-            .expires
-            .map_or_else(|| "never expire".to_owned(), |expires_at| format!("expire at {}", date(expires_at)));
+        let expiry = match info.expires {
+            Some(expires_at) => format!("expire at {}", date(expires_at)),
+            None => "never expire".to_owned(),
+        };
         diagnostic!("owner: {} (unlimited views); permissions {expiry}", names.display_name(info.owner));
     }
     batch.display.finish()
+}
+
+/// Returns the view balances that `user_id` can see: every recipient's for the owner, and otherwise only their own.
+fn balances_by_user(info: &RightsInfo, user_id: UserId) -> Vec<(UserId, ViewBalance)> {
+    if let Some(owned) = &info.owned {
+        owned.rights.iter().map(|(user, balance)| (*user, *balance)).collect()
+    } else if let Some(balance) = info.right {
+        vec![(user_id, balance)]
+    } else {
+        Vec::new()
+    }
+}
+
+/// Builds one row per image and user, with only the given `columns` of [`RIGHTS_HEADER`].
+fn rights_table(images: &[(String, RightsInfo)], user_id: UserId, names: &UserNames, columns: &Range<usize>) -> Table {
+    let mut table = new_table();
+    table.set_header(&RIGHTS_HEADER[columns.clone()]);
+    for (image, info) in images {
+        for (user, balance) in balances_by_user(info, user_id) {
+            let state = if balance.is_revoked { "revoked" } else { "" };
+            let row = [
+                image.clone(),
+                names.display_name(user),
+                balance.left.to_string(),
+                balance.granted.to_string(),
+                balance.spent.to_string(),
+                balance.leased.to_string(),
+                balance.revoked.to_string(),
+                balance.burnt.to_string(),
+                state.to_owned(),
+                info.expires.map_or_else(|| "never".to_owned(), date),
+            ];
+            table.add_row(&row[columns.clone()]);
+        }
+    }
+    table
 }

@@ -1,6 +1,7 @@
 //! `client serve`: serves the user's offered images to recipients and hosts the web gallery.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -45,17 +46,17 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let (mut interrupt, mut terminate) =
-        (listen_for_signal(SignalKind::Interrupt)?, listen_for_signal(SignalKind::Terminate)?);
-    let ServeImagesArguments { port, page_port, image_directory: pictures, user } = arguments;
-    let directory_error = |error| {
+    let mut interrupt = listen_for_signal(SignalKind::Interrupt)?;
+    let mut terminate = listen_for_signal(SignalKind::Terminate)?;
+    let ServeImagesArguments { port, page_port, image_directory, user } = arguments;
+    let directory = readable_directory(image_directory).map_err(|error| {
         let text = format!(
             "cannot use {} as the image directory: {error}; hint: choose another directory with --pictures",
-            pictures.display()
+            image_directory.display()
         );
         CommandError::new(CliExitCode::Usage, text)
-    };
-    let directory = pictures.canonicalize().and_then(|path| path.read_dir().map(|_| path)).map_err(directory_error)?;
+    })?;
+
     let session = Arc::new(user.open(target).await?);
     let name = session.identity.name().to_owned();
     let gallery = GalleryAppState::new(session.clone(), &directory, &target.limits());
@@ -67,6 +68,9 @@ pub async fn run(
             ),
         )
     })?;
+
+    // An offer has a `presence` while its sender is online. This process is not serving yet, so a presence on one of
+    // the user's own offers comes from another process.
     let is_outgoing = |item: &DecryptedInboxItem| item.letter.from.id == session.identity.user();
     let was_online = session.inbox().await?.iter().any(|item| is_outgoing(item) && item.letter.presence.is_some());
     let server = P2pServer::open(session, *port).await?;
@@ -79,6 +83,7 @@ pub async fn run(
         .message("open this URL in a browser on this machine")
         .message(format!("serving {name}'s images on {}; press Ctrl-C to stop", addresses.join(", ")));
     reporter.print(&report.warnings(warning))?;
+
     let result = tokio::select! {
         error = server.run() => Err(error.into()),
         () = interrupt.recv() => Ok(()),
@@ -87,4 +92,11 @@ pub async fn run(
     server.close().await;
     IS_SERVING.store(false, Ordering::Relaxed);
     result
+}
+
+/// Returns the canonical form of `path`. Fails unless it is a directory that can be listed.
+fn readable_directory(path: &Path) -> io::Result<PathBuf> {
+    let directory = path.canonicalize()?;
+    directory.read_dir()?;
+    Ok(directory)
 }

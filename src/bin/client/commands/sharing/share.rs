@@ -1,6 +1,6 @@
-//! `client share`: seals images, grants views and offers the files to recipients.
+//! `client share`: encrypts images, grants views and offers the files to recipients.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_base::units::parse::parse_duration;
@@ -120,22 +120,27 @@ pub async fn run(
     let print = |event: ShareEvent<'_>| printer.print(event);
     let share = Box::pin(printer.display.watch(session.share_with_events(&images, &request, &print)));
     let share = with_transfers(bar, &session.cluster, share);
-    // Preparing a large photo for a link can take seconds without any request.
+    // A notice about a slow cluster suits only a share that should be quick. Preparing a large photo for a link can
+    // take seconds on this machine, without any request.
     let is_quick = images.len() == 1 && request.links.is_empty();
     let outcome = if is_quick { with_slow_notice(bar, &session.cluster, share).await? } else { share.await? };
+
     let is_stored = outcome.images.last().map(|image| image.is_stored);
     printer.finish(outcome, images.len())?;
-    match is_stored {
-        Some(true) => {
-            notify("stored in the cluster for 30 days; recipients can fetch the images while this machine is offline");
-        }
-        Some(false) => {
-            let text = "recipients can fetch the images while `client serve` is running";
-            notify(with_user_flag(text, target.user.as_deref()));
-        }
-        None => {}
+    if let Some(is_stored) = is_stored {
+        notify_availability(is_stored, target);
     }
     Ok(())
+}
+
+/// Explains when recipients can fetch the images, which depends on whether the cluster stores them.
+fn notify_availability(is_stored: bool, target: &ClusterConnectionArguments) {
+    if is_stored {
+        notify("stored in the cluster for 30 days; recipients can fetch the images while this machine is offline");
+    } else {
+        let text = "recipients can fetch the images while `client serve` is running";
+        notify(with_user_flag(text, target.user.as_deref()));
+    }
 }
 
 /// Returns the images to share. Without `output`, each is encrypted next to its original.
@@ -146,9 +151,13 @@ pub fn image_sources(inputs: &BatchInputs, output: Option<PathBuf>) -> Result<Ve
     }
     let output = ImageOutputArguments { output, force: ForceOverwriteArgument { force: false } };
     let outputs = output.resolve(inputs, "locked/")?;
-    let destination = |path: &Path| match outputs.named() {
-        Some(named) => named.clone(),
-        None => OutputDestination::Numbered(outputs.directory().join(default_sealed_name(path))),
-    };
-    Ok(paths.map(|path| ImageSource::file(path).with_destination(destination(path))).collect())
+    let mut sources = Vec::new();
+    for path in paths {
+        let destination = match outputs.named() {
+            Some(named) => named.clone(),
+            None => OutputDestination::Numbered(outputs.directory().join(default_sealed_name(path))),
+        };
+        sources.push(ImageSource::file(path).with_destination(destination));
+    }
+    Ok(sources)
 }

@@ -1,5 +1,6 @@
 //! `client links`: lists share links, which open in any browser without an account.
 
+use comfy_table::Table;
 use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_client::sharing::DecryptedShareLink;
 
@@ -37,45 +38,48 @@ pub async fn run(arguments: &ShareLinksArguments, target: &ClusterConnectionArgu
         notify(with_user_flag(text, target.user.as_deref()));
         return Ok(());
     }
-    let table = |_| {
-        let mut table = new_table();
-        table.set_header(["", "FOR", "IMAGES", "VIEWS LEFT", "EXPIRES", "LAST OPENED", "LINK"]);
-        for link in &links {
-            let DecryptedShareLink { number, name, pictures, url, until, opened, .. } = link;
-            table.add_row([
-                number.to_string(),
-                name.clone().unwrap_or_else(|| "?".to_owned()),
-                pictures.clone(),
-                format_views_left(link),
-                date(*until),
-                opened.map_or_else(|| "never".to_owned(), date),
-                url.clone().unwrap_or_default(),
-            ]);
-        }
-        table
-    };
     let last_opened_column = 5;
-    print_table(table, &[last_opened_column])
+    print_table(|_| links_table(&links), &[last_opened_column])
 }
 
-/// Formats the remaining views of a link's images.
+fn links_table(links: &[DecryptedShareLink]) -> Table {
+    let mut table = new_table();
+    table.set_header(["", "FOR", "IMAGES", "VIEWS LEFT", "EXPIRES", "LAST OPENED", "LINK"]);
+    for link in links {
+        let DecryptedShareLink { number, name, pictures, url, until, opened, .. } = link;
+        table.add_row([
+            number.to_string(),
+            name.clone().unwrap_or_else(|| "?".to_owned()),
+            pictures.clone(),
+            format_views_left(link),
+            date(*until),
+            opened.map_or_else(|| "never".to_owned(), date),
+            url.clone().unwrap_or_default(),
+        ]);
+    }
+    table
+}
+
+/// Formats the remaining views of a link's images, as a range if they differ.
 fn format_views_left(link: &DecryptedShareLink) -> String {
-    let rights = || link.rights.values().filter(|right| !right.is_revoked);
-    match (rights().min_by_key(|right| right.left), rights().map(|right| right.left).max()) {
-        (Some(min), Some(max)) if min.left != max && !DecryptedShareLink::is_unlimited(min) => {
-            format!("{} to {max}", min.left)
-        }
-        (Some(min), _) => format_balance(min),
-        (None, _) => "revoked".to_owned(),
+    let balances: Vec<&ViewBalance> = link.rights.values().filter(|balance| !balance.is_revoked).collect();
+    let Some(lowest) = balances.iter().min_by_key(|balance| balance.left) else { return "revoked".to_owned() };
+    let most_left = balances.iter().map(|balance| balance.left).max().unwrap_or(lowest.left);
+    if lowest.left == most_left || DecryptedShareLink::is_unlimited(lowest) {
+        format_balance(lowest)
+    } else {
+        format!("{} to {most_left}", lowest.left)
     }
 }
 
 /// Formats the remaining views of a user or a link, e.g. "2 of 3".
 pub fn format_balance(right: &ViewBalance) -> String {
-    match right.granted {
-        _ if right.granted >= MAX_VIEWS && DecryptedShareLink::is_unlimited(right) => "unlimited".to_owned(),
-        // The total of a link that was once unlimited means nothing.
-        MAX_VIEWS.. => right.left.to_string(),
-        granted => format!("{} of {granted}", right.left),
+    if right.granted < MAX_VIEWS {
+        format!("{} of {}", right.left, right.granted)
+    } else if DecryptedShareLink::is_unlimited(right) {
+        "unlimited".to_owned()
+    } else {
+        // The link was unlimited and got a quota later. Its total still includes `MAX_VIEWS`, so it is not shown.
+        right.left.to_string()
     }
 }

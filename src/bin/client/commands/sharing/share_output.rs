@@ -20,6 +20,7 @@ use crate::support::output::{date, format_size};
 use crate::support::progress::{explain_timeout, show_count};
 use crate::support::report::{Report, Reporter, warn};
 
+/// Prints each [`ShareEvent`] as it happens, and a summary at the end.
 pub struct SharePrinter<'a> {
     reporter: Reporter,
     owner: &'a str,
@@ -27,7 +28,8 @@ pub struct SharePrinter<'a> {
     cluster: &'a Cluster,
     pub display: Batch,
     image_count: AtomicUsize,
-    /// An unreadable image fails in the same way for links and for users, but is reported once.
+    /// The `(image, reason)` pairs reported so far. An unreadable image fails once for links and once for users,
+    /// but is reported only once.
     failures: Mutex<BTreeSet<(String, String)>>,
 }
 
@@ -46,15 +48,15 @@ impl<'a> SharePrinter<'a> {
 
     pub fn print(&self, event: ShareEvent<'_>) {
         let bar = &self.display.bar;
-        let report = match event {
-            ShareEvent::Progress { done, total } => return show_count(bar, done, total),
+        match event {
+            ShareEvent::Progress { done, total } => show_count(bar, done, total),
             ShareEvent::Warning(warning) => {
-                return bar.suspend(|| warn(with_user_flag(&warning.to_string(), Some(self.owner))));
+                bar.suspend(|| warn(with_user_flag(&warning.to_string(), Some(self.owner))));
             }
             ShareEvent::Image(image) => {
                 let earlier_images = self.image_count.fetch_add(1, Ordering::Relaxed);
                 self.display.raise_successes(earlier_images + 1);
-                self.image_report(image)
+                self.print_report(self.image_report(image));
             }
             ShareEvent::Link(link) => {
                 match &link.change {
@@ -62,12 +64,15 @@ impl<'a> SharePrinter<'a> {
                     LinkChange::Extended(images) => self.display.raise_successes(images.len()),
                     _ => {}
                 }
-                self.link_report(link)
+                self.print_report(self.link_report(link));
             }
-            ShareEvent::ImageFailed { image, reason } => return self.print_failure(image, reason),
-            ShareEvent::Removal(removal) => self.removal_report(removal),
-            _ => return,
-        };
+            ShareEvent::ImageFailed { image, reason } => self.print_failure(image, reason),
+            ShareEvent::Removal(removal) => self.print_report(self.removal_report(removal)),
+            _ => {}
+        }
+    }
+
+    fn print_report(&self, report: Report) {
         let report = if self.album.is_some() { report.field("album", self.album) } else { report };
         self.display.print(|| self.reporter.print(&report));
     }
@@ -81,19 +86,31 @@ impl<'a> SharePrinter<'a> {
     }
 
     /// Prints the summary, and fails if anything failed. `input_count` is the number of images given.
-    pub fn finish(self, mut outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
+    pub fn finish(self, outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
         let mut seen = BTreeSet::new();
-        outcome.failures.retain(|failure| seen.insert((failure.image.clone(), failure.error.to_string())));
         let mut image_errors = Vec::new();
         let mut general_errors = Vec::new();
         for failure in outcome.failures {
-            let errors = if failure.image.is_some() { &mut image_errors } else { &mut general_errors };
-            errors.push(explain_timeout(self.cluster, command_error(failure)));
+            let is_new = seen.insert((failure.image.clone(), failure.error.to_string()));
+            if !is_new {
+                continue;
+            }
+            let is_about_image = failure.image.is_some();
+            let error = explain_timeout(self.cluster, command_error(failure));
+            if is_about_image {
+                image_errors.push(error);
+            } else {
+                general_errors.push(error);
+            }
         }
+        // The failed images were already reported as events, but events have no exit codes.
         self.display.refine_failures(image_errors);
+
+        // The last general error fails the command, and the earlier ones are listed as its causes.
         if let Some(mut last) = general_errors.pop() {
             let shared = outcome.images.len();
-            if input_count > shared.max(1) && outcome.links.is_empty() && !self.reporter.is_json {
+            let is_partial_batch = input_count > 1 && shared < input_count;
+            if is_partial_batch && outcome.links.is_empty() && !self.reporter.is_json {
                 warn(format!("stopped after {shared} of {input_count} images; hint: share the others again"));
             }
             last.causes = general_errors.into_iter().filter_map(|error| error.message).collect();
@@ -103,7 +120,8 @@ impl<'a> SharePrinter<'a> {
     }
 
     fn image_report(&self, shared: &SharedImage) -> Report {
-        let (input, output) = (&shared.input, shared.file.display().to_string());
+        let input = &shared.input;
+        let output = shared.file.display().to_string();
         let recipients: Vec<Value> =
             shared.offers.iter().map(|offer| json!({ "user": offer.user, "views": offer.views })).collect();
         let offers: Vec<Value> =
@@ -118,7 +136,8 @@ impl<'a> SharePrinter<'a> {
         let report = match shared.encryption {
             None => report.message(format!("{output} is already encrypted")),
             Some((input_bytes, duration)) => {
-                let (input_size, output_size) = (format_size(input_bytes), format_size(shared.file_bytes));
+                let input_size = format_size(input_bytes);
+                let output_size = format_size(shared.file_bytes);
                 report
                     .field("input_bytes", input_bytes)
                     .field("node", Value::Null)

@@ -68,6 +68,7 @@ impl SharingSubcommand {
         }
     }
 
+    /// Runs the command. Each one is boxed, because optimized builds would otherwise merge them into one huge function.
     pub async fn run(self, target: &ClusterConnectionArguments, reporter: Reporter) -> Result<(), CommandError> {
         match self {
             SharingSubcommand::View(arguments) => view::run(&arguments, target, reporter).boxed_local().await,

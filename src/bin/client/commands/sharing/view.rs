@@ -1,4 +1,4 @@
-//! `client view`: unseals an image for a user who has permission to view it.
+//! `client view`: decrypts an image for a user who has permission to view it.
 
 use std::path::{Path, PathBuf};
 
@@ -21,6 +21,8 @@ use crate::support::image_job::{
 use crate::support::output::format_size;
 use crate::support::report::{Report, Reporter};
 use crate::support::user_identity::UserIdentityArguments;
+
+const DEFAULT_COVER_NAME: &str = "viewable_image.png";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -63,16 +65,23 @@ pub async fn run(
     let inputs = &batch.inputs;
     let Some(first) = inputs.images.first() else { return Ok(()) };
     if inputs.is_single() {
-        return reporter.print(&view_single(arguments, inputs, first, target).await?);
+        let report = view_single(arguments, inputs, first, target).await?;
+        return reporter.print(&report);
     }
 
     let directory = arguments.output.as_deref().unwrap_or(Path::new(""));
-    if arguments.output.is_some() && !ensure_output_directory(directory)? {
-        return Err(single_output_error(directory, inputs.total(), "opened/"));
+    if arguments.output.is_some() {
+        let is_directory = ensure_output_directory(directory)?;
+        if !is_directory {
+            return Err(single_output_error(directory, inputs.total(), "opened/"));
+        }
     }
     let outputs = BatchOutputs::new(directory, arguments.force.into(), inputs.files());
+    // Any readable header identifies the cluster. If there is none, the command fails with the first image's error.
     let readable = inputs.images.iter().find(|image| inputs.header(image).is_ok());
-    let viewer = open_viewer(&inputs.header(readable.unwrap_or(first))?, arguments, target).await?;
+    let sample = readable.unwrap_or(first);
+    let viewer = open_viewer(&inputs.header(sample)?, arguments, target).await?;
+
     let viewing = ViewBatch::open(&viewer, inputs, &outputs)?;
     if viewing.is_resumed() {
         notify_resuming();
@@ -91,7 +100,7 @@ pub async fn run(
     result
 }
 
-/// Unlike an image in a batch, a single one has a default name, and a denial saves the Access Denied image.
+/// Views a single image. Unlike in a batch, the output has a default name, and a denial saves the Access Denied image.
 async fn view_single(
     arguments: &ViewImageArguments,
     inputs: &BatchInputs,
@@ -99,37 +108,47 @@ async fn view_single(
     target: &ClusterConnectionArguments,
 ) -> Result<Report, CommandError> {
     let output = arguments.output.as_deref();
+    // Take the image's first readable file.
     let found = inputs.try_files(image, async |path, file| Ok((path.to_owned(), file))).await?;
     let (path, file) = found.value;
     let prepared = ViewOutputTarget::new(output, arguments.force.into(), &path)?.prepare(&file)?;
     let viewer = match open_viewer(&file, arguments, target).await {
-        Err(error) if error.is_unregistered => return Err(error.with_cover(write_cover(&file, output))),
-        viewer => viewer?,
+        Ok(viewer) => viewer,
+        Err(error) if error.is_unregistered => {
+            let cover = write_cover(&file, output);
+            return Err(error.with_cover(cover));
+        }
+        Err(error) => return Err(error),
     };
     let viewed = viewer.view(prepared).await.map_err(|error| with_repeat_hint(error.into()))?;
     Ok(report(&found.input, image, &viewed))
 }
 
-/// Saves the Access Denied image (the sealed file itself) for a user without keys, under the same name as when the
-/// cluster denies a view. Never overwrites a file or writes to a pipe. Returns the name of the new file.
+/// Saves the cover for a user without keys, and returns the name of the new file. The cover is the Access Denied image
+/// that an encrypted file shows in an ordinary viewer, so this copies the file itself.
+///
+/// The name is the same as when the cluster denies a view. Never overwrites a file or writes to a pipe.
 fn write_cover(file: &SealedImageFile, output: Option<&Path>) -> Result<Option<String>, OutputWriteError> {
     let requested = match output {
-        Some(path) if !path.is_dir() => path.to_owned(),
-        directory => directory.unwrap_or(Path::new("")).join("viewable_image.png"),
+        Some(directory) if directory.is_dir() => directory.join(DEFAULT_COVER_NAME),
+        Some(path) => path.to_owned(),
+        None => PathBuf::from(DEFAULT_COVER_NAME),
     };
     save_cover(&requested, &file.bytes)
 }
 
-/// `file` is any of the input images; it identifies the cluster.
+/// Loads the user's keys and, without `--offline`, connects. `file` is any input image, and identifies the cluster.
 async fn open_viewer(
     file: &SealedImageFile,
     arguments: &ViewImageArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<Viewer, CommandError> {
     if arguments.offline {
-        return Ok(Viewer::Offline(Box::new(arguments.user.load(file.header.public.cluster_id)?)));
+        let identity = arguments.user.load(file.header.public.cluster_id)?;
+        return Ok(Viewer::Offline(Box::new(identity)));
     }
-    Ok(Viewer::Online(Box::new(arguments.user.open(target).await?)))
+    let session = arguments.user.open(target).await?;
+    Ok(Viewer::Online(Box::new(session)))
 }
 
 fn report(input: &str, image: &PlannedImage, viewed: &ViewedImage) -> Report {
@@ -152,7 +171,7 @@ fn report(input: &str, image: &PlannedImage, viewed: &ViewedImage) -> Report {
     report.warnings(extension_warning(&viewed.output))
 }
 
-/// Without a response from the cluster, the view may have been spent.
+/// Adds a hint to retry if the cluster did not respond. The view may have been spent, but is not counted twice.
 fn with_repeat_hint(mut error: CommandError) -> CommandError {
     if error.exit == CliExitCode::Unavailable
         && let Some(message) = &mut error.message
@@ -165,7 +184,7 @@ fn with_repeat_hint(mut error: CommandError) -> CommandError {
 /// Formats the remaining views, e.g. "2 of 3 views left".
 pub fn format_views_left(right: Option<ViewBalance>) -> String {
     match right {
-        // The total of a link that was once unlimited means nothing.
+        // A link that is or was unlimited has a total of at least `MAX_VIEWS`, which is not worth showing.
         Some(ViewBalance { left, granted: MAX_VIEWS.., .. }) => format!("{} left", pluralize(left, "view", "views")),
         Some(ViewBalance { left, granted, .. }) => format!("{left} of {} left", pluralize(granted, "view", "views")),
         None => "the owner's views are not counted".to_owned(),

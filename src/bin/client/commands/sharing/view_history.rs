@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use comfy_table::Table;
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, ViewBalance};
+use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction};
 use image_cloud_base::protocol::sharing_api::OwnedImage;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::keystore::CatalogEntry;
@@ -87,41 +88,59 @@ Exits with code 6 if verification fails.")]
     Verify(ImageQueryArguments),
 }
 
-pub async fn views(
-    ViewHistoryArguments { query: about }: &ViewHistoryArguments,
-    target: &ClusterConnectionArguments,
-) -> Result<(), CommandError> {
-    let (session, batch) = about.plan("showed", target).await?;
-    let fetch = async |image: &PlannedImage| Ok(session.audit_report(&batch.inputs.header(image)?).await?.audit);
-    let audits = batch.table_rows(about.output, fetch).await;
+const HISTORY_HEADER: [&str; 7] = ["IMAGE", "", "TIME", "USER", "NODE", "ACTION", "LEFT"];
+const IMAGE_COLUMN: usize = 0;
+const NUMBER_COLUMN: usize = 1;
+const NODE_COLUMN: usize = 4;
+
+pub async fn views(arguments: &ViewHistoryArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
+    let (session, batch) = arguments.query.plan("showed", target).await?;
+    let fetch = async |image: &PlannedImage| {
+        let header = batch.inputs.header(image)?;
+        Ok(session.audit_report(&header).await?.audit)
+    };
+    let audits = batch.table_rows(arguments.query.output, fetch).await;
     if audits.is_empty() {
         return batch.display.finish();
     }
-    let entries = || audits.iter().flat_map(|(image, audit)| audit.iter().map(move |entry| (image, entry)));
-    let user_ids = entries().flat_map(|(_, entry)| [Some(entry.by), target_user(&entry.action)]).flatten();
+
+    let mut user_ids = Vec::new();
+    for (_, entries) in &audits {
+        for entry in entries {
+            user_ids.push(entry.by);
+            if let Some(user) = target_user(&entry.action) {
+                user_ids.push(user);
+            }
+        }
+    }
     let names = session.names(user_ids).await?;
+
     // The image column is shown only for multiple images.
-    let first_column = usize::from(batch.inputs.is_single());
-    let table = |_| {
-        let mut table = new_table();
-        table.set_header(&["IMAGE", "", "TIME", "USER", "NODE", "ACTION", "LEFT"][first_column..]);
-        for (image, entry) in entries() {
+    let first_column = if batch.inputs.is_single() { NUMBER_COLUMN } else { IMAGE_COLUMN };
+    let optional_columns = [NODE_COLUMN - first_column, NUMBER_COLUMN - first_column];
+    print_table(|_| history_table(&audits, &names, first_column), &optional_columns)?;
+    batch.display.finish()
+}
+
+/// Builds one row per audit entry of each image, without the columns before `first_column`.
+fn history_table(audits: &[(String, Vec<ImageAuditEntry>)], names: &UserNames, first_column: usize) -> Table {
+    let mut table = new_table();
+    table.set_header(&HISTORY_HEADER[first_column..]);
+    for (image, entries) in audits {
+        for entry in entries {
             let row = [
                 image.clone(),
                 entry.number.to_string(),
                 date(entry.at),
                 names.display_name(entry.by),
                 entry.node.to_string(),
-                describe_action(entry, &names),
+                describe_action(entry, names),
                 entry.right.map_or_else(String::new, |right| format!("{} of {}", right.left, right.granted)),
             ];
             table.add_row(&row[first_column..]);
         }
-        table
-    };
-    let [number, node] = [1 - first_column, 4 - first_column];
-    print_table(table, &[node, number])?;
-    batch.display.finish()
+    }
+    table
 }
 
 /// Returns the user that an action targets.
@@ -169,33 +188,39 @@ pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionA
     }
     let names = session.names(images.iter().flat_map(|image| image.rights.keys().copied())).await?;
     let catalog = session.identity.catalog_entries()?;
-    let entry: BTreeMap<ImageId, &CatalogEntry> = catalog.iter().map(|entry| (entry.image, entry)).collect();
-    let table = |layout: TableLayout| {
-        let mut table = new_table();
-        table.set_header(["IMAGE", "NAME", "VIEWS LEFT", "EXPIRES", "ENTRIES"]);
-        for OwnedImage { image, expires, rights, entries } in &images {
-            let format_right = |(user, right): (&UserId, &ViewBalance)| {
-                format!("{}: {}", names.display_name(*user), format_balance(right))
-            };
-            let rights: Vec<String> = rights.iter().map(format_right).collect();
-            let expiry = expires.map_or_else(|| "never".to_owned(), date);
-            let name = entry.get(image).map_or_else(|| "-".to_owned(), |entry| display_name(entry));
-            table.add_row([layout.id(image), name, rights.join("\n"), expiry, entries.to_string()]);
+    let expiry_column = 3;
+    let entries_column = 4;
+    print_table(|layout| images_table(&images, &catalog, &names, layout), &[entries_column, expiry_column])
+}
+
+/// Builds one row per image. The image names come from `catalog`, this machine's record of encrypted images.
+fn images_table(images: &[OwnedImage], catalog: &[CatalogEntry], names: &UserNames, layout: TableLayout) -> Table {
+    let catalog_by_id: BTreeMap<ImageId, &CatalogEntry> = catalog.iter().map(|entry| (entry.image, entry)).collect();
+
+    let mut table = new_table();
+    table.set_header(["IMAGE", "NAME", "VIEWS LEFT", "EXPIRES", "ENTRIES"]);
+    for OwnedImage { image, expires, rights, entries } in images {
+        let mut balances = Vec::new();
+        for (user, balance) in rights {
+            balances.push(format!("{}: {}", names.display_name(*user), format_balance(balance)));
         }
-        table
-    };
-    let [expiry_column, entries_column] = [3, 4];
-    print_table(table, &[entries_column, expiry_column])
+        let expiry = expires.map_or_else(|| "never".to_owned(), date);
+        let name = catalog_by_id.get(image).map_or_else(|| "-".to_owned(), |entry| display_name(entry));
+        table.add_row([layout.id(image), name, balances.join("\n"), expiry, entries.to_string()]);
+    }
+    table
 }
 
 /// Returns the original's name and the sealed file's name, since an original may be sealed several times for different
 /// recipients.
 fn display_name(entry: &CatalogEntry) -> String {
-    let sealed_name =
-        entry.file.as_ref().and_then(|path| path.file_name()).map(|name| name.to_string_lossy().into_owned());
-    let sealed_name =
-        sealed_name.map_or_else(String::new, |sealed_name| format!("\nin {}", sealed_name.escape_debug()));
-    format!("{}{sealed_name}", entry.name.escape_debug())
+    let mut text = entry.name.escape_debug().to_string();
+    if let Some(path) = &entry.file
+        && let Some(sealed_name) = path.file_name()
+    {
+        text += &format!("\nin {}", sealed_name.to_string_lossy().escape_debug());
+    }
+    text
 }
 
 pub async fn audit(arguments: &AuditArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
@@ -208,35 +233,42 @@ pub async fn audit(arguments: &AuditArguments, target: &ClusterConnectionArgumen
         })?;
         Ok(report)
     };
-    let show = |image: &PlannedImage, report: ImageAuditReport| {
-        if query.output == OutputFormat::Json {
-            let fields = json!({
-                "image": report.image, "entries": report.entries, "users": report.rights.len(), "link": report.link,
-                "whole": true
-            });
-            return batch.print_json(image, &fields);
-        }
-        let verdict = format!(
-            "audit chain is intact: {}, {}, view counts are consistent; last link {}",
-            pluralize(report.entries, "entry", "entries"),
-            pluralize(report.rights.len() as u64, "user", "users"),
-            report.link
-        );
-        print_line(&batch.with_label(image, &verdict))
-    };
-    batch.show_each(check, show).await;
+    batch.show_each(check, |image, report| print_verified(&batch, image, &report, query.output)).await;
     batch.display.finish()
 }
 
+fn print_verified(
+    batch: &ImageBatch,
+    image: &PlannedImage,
+    report: &ImageAuditReport,
+    format: OutputFormat,
+) -> Result<(), CommandError> {
+    if format == OutputFormat::Json {
+        let fields = json!({
+            "image": report.image, "entries": report.entries, "users": report.rights.len(), "link": report.link,
+            "whole": true
+        });
+        return batch.print_json(image, &fields);
+    }
+    let verdict = format!(
+        "audit chain is intact: {}, {}, view counts are consistent; last link {}",
+        pluralize(report.entries, "entry", "entries"),
+        pluralize(report.rights.len() as u64, "user", "users"),
+        report.link
+    );
+    print_line(&batch.with_label(image, &verdict))
+}
+
 impl ImageQueryArguments {
-    /// Opens the user's session, and plans the images. `verb` is the verb of the summary.
+    /// Opens the user's session, and resolves the arguments to images. `verb` starts the summary, e.g. "checked".
     pub async fn plan(
         &self,
         verb: &'static str,
         target: &ClusterConnectionArguments,
     ) -> Result<(UserSession, ImageBatch), CommandError> {
         let planner = Planner::new(verb, target);
-        let scan = planner.check(self.images.paths().scan_sealed(&self.user.keys.store, target)?)?;
+        let scan = self.images.paths().scan_sealed(&self.user.keys.store, target)?;
+        let scan = planner.check(scan)?;
         let session = self.user.open(target).await?;
         let batch = planner.plan_for_owner(scan, &session).await?;
         Ok((session, batch))

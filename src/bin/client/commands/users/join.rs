@@ -1,5 +1,5 @@
 //! `client join`: registers a user with a code from `client invite NAME`, or becomes an administrator with a code from
-//! `cloud-node create` or `code`.
+//! `cloud-node create` or `cloud-node code`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -84,19 +84,23 @@ async fn register(
     let trusted = settings.credentials.clone();
     let cluster = Cluster::new(ClientSettings { on_wait: warn_waiting, ..settings })?;
     let cluster_identity = fetch_cluster_identity(&cluster).await?;
-    let (keys, name) = (&arguments.keys, &*invitation.name);
+
+    let keys = &arguments.keys;
+    let name: &str = &invitation.name;
     let store = keys.store()?;
     let mut options =
         RegistrationOptions { name, invitation: Some(encode_secret(&invitation.secret)), passphrase: None };
     // Keys left by an interrupted join already have their passphrase.
     let has_keys = store.names(cluster_identity.cluster_id)?.iter().any(|existing| existing == name);
-    if !has_keys && (arguments.passphrase || keys.passphrase_file.is_some()) {
+    let wants_passphrase = arguments.passphrase || keys.passphrase_file.is_some();
+    if wants_passphrase && !has_keys {
         options.passphrase = Some(keys.new_passphrase(name)?);
     }
     let prompt = |name: &str| keys.passphrase(name);
     let identity = sharing::join(&cluster, &cluster_identity, &store, options, invitation.until, &prompt).await?;
     store.remember_cluster(&cluster, &cluster_identity)?;
     record_invitation(&store, cluster_identity.cluster_id)?;
+
     let urls: Vec<String> = invitation.nodes.iter().map(|address| format!("https://{address}")).collect();
     let warning = connection_warning(cluster_identity.cluster_id, &urls, &trusted, target).await;
     let connection = if warning.is_none() { "; `client` will now connect to it automatically" } else { "" };
@@ -118,12 +122,13 @@ async fn connection_warning(
         Ok(settings) => settings,
         Err(error) => return error.message,
     };
-    if settings.credentials.authorities == trusted.authorities
-        && settings.nodes.iter().any(|node| urls.contains(&node.url))
-    {
+    let has_same_ca = settings.credentials.authorities == trusted.authorities;
+    let has_common_node = settings.nodes.iter().any(|node| urls.contains(&node.url));
+    if has_same_ca && has_common_node {
         return None;
     }
-    // One cluster can have several addresses, e.g. loopback addresses on its own machine.
+    // One cluster can have several addresses, e.g. loopback addresses on its own machine. So the default cluster may
+    // still be the joined one, which its ID reveals.
     if let Ok(default) = Cluster::new(ClientSettings { request_deadline: DEFAULT_CLUSTER_TIMEOUT, ..settings })
         && default.identity().await.is_ok_and(|identity| identity.cluster_id == joined)
     {

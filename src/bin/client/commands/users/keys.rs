@@ -8,6 +8,7 @@ use image_cloud_base::platform::console::STDIN_PATH;
 use image_cloud_base::platform::fs::{create_private_file, sync_file};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_client::api::new_request_id;
+use image_cloud_client::keystore::UserIdentity;
 use image_cloud_client::observe::ClusterOverview;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::sharing::{SharingError, UserSession};
@@ -73,59 +74,79 @@ pub async fn run(
     match &arguments.command {
         UserKeysSubcommand::Rotate(user) => rotate(user, target, reporter).await,
         UserKeysSubcommand::Export { output, user } => {
-            if output.is_file() {
-                let message = format!(
-                    "{} already exists; hint: specify a new file with -o (existing files are never overwritten)",
-                    output.display()
-                );
-                return Err(CommandError::new(CliExitCode::Failure, message));
-            }
-            let sink = OutputDestination::check(output, OverwritePolicy::Refuse)?;
+            let destination = check_export_destination(output)?;
             let UserSession { identity, about: cluster_identity, .. } = user.open(target).await?;
-            let mut export = identity.file().clone();
+            let mut key_file = identity.file().clone();
             // Include the connection details, so that the other machine can find the cluster.
-            export.joined = user.keys.store()?.find_cluster(cluster_identity.cluster_id)?;
-            let contents = export.text();
-            match &sink {
-                OutputDestination::New(path) => write_private_file(path, &contents)?,
-                pipe => drop(pipe.write(contents.as_bytes())?),
-            }
-            let (name, file, has_passphrase) = (identity.name(), sink.name(), identity.file().is_encrypted());
-            let name_warning = as_format_name(output).map(|_| {
-                format!(
-                    "your private keys were written to a file named \"{file}\" because -o specifies this command's \
-                     output file, not its output format; hint: rename or delete ./{file}"
-                )
-            });
-            let secrecy_warning =
-                (!has_passphrase).then(|| "keep this file secret: anyone who has it can impersonate you".to_owned());
-            let fields =
-                json!({ "name": name, "user": identity.user(), "output": file, "has_passphrase": has_passphrase });
-            let report =
-                Report::new("keys_exported", fields).message(format!("exported the keys for {name} to {file}"));
-            reporter.print(&report.warnings(secrecy_warning).warnings(name_warning))
+            key_file.joined = user.keys.store()?.find_cluster(cluster_identity.cluster_id)?;
+            write_export(&destination, &key_file.text())?;
+            reporter.print(&export_report(&identity, output, &destination))
         }
-        UserKeysSubcommand::Import { input, keys } => {
-            let input = if input == Path::new("-") { Path::new(STDIN_PATH) } else { input };
-            let file = keys.store()?.import(input)?;
-            let fields = json!({ "name": file.name, "user": file.user, "cluster": file.cluster });
-            let message =
-                format!("imported the keys for {} (user {}) in cluster {}", file.name, file.user, file.cluster);
-            reporter.print(&Report::new("keys_imported", fields).message(message))
-        }
+        UserKeysSubcommand::Import { input, keys } => import(input, keys, reporter),
         UserKeysSubcommand::Reset { user, yes } => reset(user, *yes, target, reporter).await,
     }
 }
 
+fn check_export_destination(output: &Path) -> Result<OutputDestination, CommandError> {
+    if output.is_file() {
+        let message = format!(
+            "{} already exists; hint: specify a new file with -o (existing files are never overwritten)",
+            output.display()
+        );
+        return Err(CommandError::new(CliExitCode::Failure, message));
+    }
+    Ok(OutputDestination::check(output, OverwritePolicy::Refuse)?)
+}
+
+fn write_export(destination: &OutputDestination, contents: &str) -> Result<(), CommandError> {
+    match destination {
+        OutputDestination::New(path) => write_private_file(path, contents).map_err(|error| {
+            CommandError::from_io(format!("cannot write {}", path.display()), &error, "specify a new file with -o")
+        }),
+        pipe => {
+            pipe.write(contents.as_bytes())?;
+            Ok(())
+        }
+    }
+}
+
+fn export_report(identity: &UserIdentity, output: &Path, destination: &OutputDestination) -> Report {
+    let name = identity.name();
+    let file = destination.name();
+    let has_passphrase = identity.file().is_encrypted();
+
+    let mut warnings = Vec::new();
+    if !has_passphrase {
+        warnings.push("keep this file secret: anyone who has it can impersonate you".to_owned());
+    }
+    if as_format_name(output).is_some() {
+        warnings.push(format!(
+            "your private keys were written to a file named \"{file}\" because -o specifies this command's \
+             output file, not its output format; hint: rename or delete ./{file}"
+        ));
+    }
+
+    let fields = json!({ "name": name, "user": identity.user(), "output": file, "has_passphrase": has_passphrase });
+    Report::new("keys_exported", fields).message(format!("exported the keys for {name} to {file}")).warnings(warnings)
+}
+
+fn import(input: &Path, keys: &KeyUnlockArguments, reporter: Reporter) -> Result<(), CommandError> {
+    let input = if input == Path::new("-") { Path::new(STDIN_PATH) } else { input };
+    let file = keys.store()?.import(input)?;
+    let fields = json!({ "name": file.name, "user": file.user, "cluster": file.cluster });
+    let message = format!("imported the keys for {} (user {}) in cluster {}", file.name, file.user, file.cluster);
+    reporter.print(&Report::new("keys_imported", fields).message(message))
+}
+
 async fn reset(
-    name: &str,
+    name_or_id: &str,
     yes: bool,
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let cluster = target.open(None)?;
-    let no_such_user = || SharingError::NoSuchUser { name: name.to_owned() };
-    let user = cluster.user(None, new_request_id(), name).await?.ok_or_else(no_such_user)?;
+    let no_such_user = || SharingError::NoSuchUser { name: name_or_id.to_owned() };
+    let user = cluster.user(None, new_request_id(), name_or_id).await?.ok_or_else(no_such_user)?;
     let name = &user.name;
     // Prompt only in interactive use.
     if !yes && stdin().is_terminal() {
@@ -136,25 +157,29 @@ async fn reset(
         confirm(&consequence, "Have you verified the identity of the person requesting the reset?").await?;
     }
     cluster.reset_user_keys(new_request_id(), user.id).await?;
+
+    let mut warnings = vec![format!(
+        "{name} keeps all permissions, but images stored in the cluster for {name} are encrypted for the old keys \
+         and must be offered again"
+    )];
     let upgrade = ClusterOverview::from_reports(&cluster.status().await).upgrade();
-    let not_revoked = upgrade.filter(|upgrade| upgrade.level < ClusterVersion::KEY_REVOCATION).map(|upgrade| {
-        format!(
+    if let Some(upgrade) = upgrade
+        && upgrade.level < ClusterVersion::KEY_REVOCATION
+    {
+        warnings.push(format!(
             "the old keys work until {name} registers again, because the cluster version is {}; hint: to revoke them \
              now, run `client upgrade finish` and repeat this command",
             upgrade.level
-        )
-    });
-    let warning = format!(
-        "{name} keeps all permissions, but images stored in the cluster for {name} are encrypted for the old keys \
-         and must be offered again"
-    );
+        ));
+    }
+
     let message = format!(
         "{name} has one week to register new keys; hint: on the cluster host, run `client register {name}` with a new --keys \
          directory if the old keys are still there; \
          hint: for another machine, run `client invite {name}` and then `client join` there"
     );
     let report = Report::new("keys_reset", json!({ "name": name, "user": user.id }));
-    reporter.print(&report.message(message).warnings([warning]).warnings(not_revoked))
+    reporter.print(&report.message(message).warnings(warnings))
 }
 
 async fn rotate(
@@ -164,19 +189,15 @@ async fn rotate(
 ) -> Result<(), CommandError> {
     let mut session = user.open(target).await?;
     let keys = session.rotate_keys().await?;
-    let (name, key) = (session.identity.name(), keys.id());
+    let name = session.identity.name();
+    let key = keys.id();
     let report = Report::new("keys_rotated", json!({ "name": name, "user": session.identity.user(), "key": key }));
     reporter.print(&report.message(format!("rotated the keys for {name} (new key ID: {key})")))
 }
 
-fn write_private_file(path: &Path, contents: &str) -> Result<(), CommandError> {
-    let write = || {
-        let mut file = create_private_file(path)?;
-        file.write_all(contents.as_bytes())?;
-        sync_file(&file)?;
-        sync_parent_of_user_output(path)
-    };
-    write().map_err(|error: std::io::Error| {
-        CommandError::from_io(format!("cannot write {}", path.display()), &error, "specify a new file with -o")
-    })
+fn write_private_file(path: &Path, contents: &str) -> std::io::Result<()> {
+    let mut file = create_private_file(path)?;
+    file.write_all(contents.as_bytes())?;
+    sync_file(&file)?;
+    sync_parent_of_user_output(path)
 }

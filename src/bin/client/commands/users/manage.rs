@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, stdin, stdout};
 use std::time::Duration;
 
+use comfy_table::Table;
 use image_cloud_base::diagnostic;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::{UnixMillis, User};
@@ -84,32 +85,37 @@ pub async fn users(arguments: &ListUsersArguments, target: &ClusterConnectionArg
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&users)?);
     }
-    let table = |layout: TableLayout| {
-        let mut table = new_table();
-        table.set_header(["NAME", "USER", "KEY", ""]);
-        for user in &users {
-            let state = match user.reset {
-                _ if user.is_expelled => "banned".to_owned(),
-                Some(reset_at) => format!("keys reset {}", date(reset_at)),
-                None => String::new(),
-            };
-            table.add_row([user.name.clone(), layout.id(user.id), user.keys.id().to_string(), state]);
-        }
-        table
-    };
+    // A narrow terminal omits the KEY column.
     let key_column = 2;
-    print_table(table, &[key_column])
+    print_table(|layout| users_table(&users, layout), &[key_column])
 }
 
-async fn fetch_users(user: &UserIdentityArguments, cluster: Cluster) -> Result<Vec<User>, CommandError> {
-    if user.user.is_none() {
+fn users_table(users: &[User], layout: TableLayout) -> Table {
+    let mut table = new_table();
+    table.set_header(["NAME", "USER", "KEY", ""]);
+    for user in users {
+        let state = if user.is_expelled {
+            "banned".to_owned()
+        } else if let Some(reset_at) = user.reset {
+            format!("keys reset {}", date(reset_at))
+        } else {
+            String::new()
+        };
+        table.add_row([user.name.clone(), layout.id(user.id), user.keys.id().to_string(), state]);
+    }
+    table
+}
+
+/// Lists the users. Without `--user`, an unsigned request is tried first, because it needs no local keys.
+async fn fetch_users(identity: &UserIdentityArguments, cluster: Cluster) -> Result<Vec<User>, CommandError> {
+    if identity.user.is_none() {
         match cluster.users(None, new_request_id()).await {
             // The cluster requires authentication, so retry with a signed request.
             Err(error) if error.problem_code() == Some(ProblemCode::Unauthorized) => {}
             result => return Ok(result?),
         }
     }
-    let session = user.keys.open_with(cluster, user.user.as_deref()).await?;
+    let session = identity.keys.open_with(cluster, identity.user.as_deref()).await?;
     Ok(session.cluster.users(Some(session.signer()), new_request_id()).await?)
 }
 
@@ -117,29 +123,34 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
     if arguments.read_only {
         return print_read_only_token(arguments, target);
     }
-    let (cluster, name) = (target.open(None)?, arguments.name.as_deref());
-    // Wait only in interactive use. After a key reset, the user exists before they join.
+    let cluster = target.open(None)?;
+    let name = arguments.name.as_deref();
+
+    // Wait for the user to join only in interactive use.
     let should_wait = stdout().is_terminal() && arguments.output != OutputFormat::Json;
+    // A user whose keys were reset already has a record, so joining shows only as a change to that record.
     let before = match name {
         Some(name) if should_wait => cluster.user(None, new_request_id(), name).await?,
         _ => None,
     };
+
     let invitation = cluster.invite(new_request_id(), arguments.time.as_millis() as u64, name).await?;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&invitation)?);
     }
-    if let (Some(name), Some(code)) = (name, &invitation.line) {
+    if let Some(name) = name
+        && let Some(code) = &invitation.line
+    {
         print_line(code)?;
         diagnostic!(
             "Send this invitation code to {name}, who should run `client join` and paste it. It is single-use, valid \
              only for {name}, and expires {}.",
             date(invitation.until)
         );
-        return if should_wait {
-            wait_for_join(name, before.as_ref(), &cluster, invitation.until).await
-        } else {
-            Ok(())
-        };
+        if should_wait {
+            wait_for_join(name, before.as_ref(), &cluster, invitation.until).await?;
+        }
+        return Ok(());
     }
     print_line(&invitation.invitation)?;
     diagnostic!(
@@ -150,12 +161,12 @@ pub async fn invite(arguments: &InviteArguments, target: &ClusterConnectionArgum
 }
 
 fn print_read_only_token(arguments: &InviteArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
-    let token = target.settings()?.credentials.token.ok_or_else(|| {
+    let admin_token = target.settings()?.credentials.token.ok_or_else(|| {
         let text =
             "admin token not found (required to derive the read-only token); hint: specify it with --admin-token-file";
         CommandError::new(CliExitCode::NotFound, text)
     })?;
-    let token = token.to_read_only();
+    let token = admin_token.to_read_only();
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&serde_json::json!({ "token": token.secret() }))?);
     }
@@ -191,7 +202,8 @@ async fn wait_for_join(
     ))
 }
 
-/// Whether the user has registered since `before`. Changed keys do not prove that, because keys can also be rotated.
+/// Whether the user has registered since `before`: either the user is new, or registering again has updated the `reset`
+/// time. Changed keys would not prove a registration, because keys can also be rotated.
 fn has_joined(before: Option<&User>, user: &User) -> bool {
     before.is_none_or(|before| before.reset != user.reset)
 }

@@ -15,6 +15,9 @@ use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::notify;
 use crate::support::user_identity::{KeyUnlockArguments, fetch_cluster_identity};
 
+/// The length of an invitation secret, which is 32 characters in Base64.
+const INVITATION_BYTES: usize = 24;
+
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -45,20 +48,16 @@ pub fn parse_name(text: &str) -> Result<String, String> {
     check_name(text).map(|()| text.to_owned())
 }
 
-/// Extracts the invitation from `text`, since users may paste the entire output of `client invite`.
-fn find_invitation(text: &str) -> Option<String> {
-    let is_invitation = |word: &&str| BASE64_STANDARD.decode(word).is_ok_and(|bytes| bytes.len() == 24);
-    text.split(|character: char| character.is_whitespace() || "\"'“”".contains(character))
-        .find(is_invitation)
-        .map(str::to_owned)
-}
-
 pub async fn run(arguments: &RegisterUserArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let RegisterUserArguments { name, invitation_file, keys, .. } = arguments;
-    let invitation = invitation_file.as_deref().map(read_invitation).transpose()?;
+    let invitation = match invitation_file {
+        Some(path) => Some(read_invitation(path)?),
+        None => None,
+    };
     let cluster = target.open(None)?;
     let cluster_info = fetch_cluster_identity(&cluster).await?;
     let store = keys.store()?;
+
     let mut options = RegistrationOptions { name, invitation, passphrase: None };
     // Check that the name can be registered before prompting for a passphrase.
     sharing::check_registration(&cluster, &cluster_info, &store, &options).await?;
@@ -66,6 +65,7 @@ pub async fn run(arguments: &RegisterUserArguments, target: &ClusterConnectionAr
     if arguments.passphrase || keys.passphrase_file.is_some() {
         options.passphrase = Some(keys.new_passphrase(name)?);
     }
+
     let prompt_passphrase = |name: &str| keys.passphrase(name);
     let (identity, registration) =
         sharing::register(&cluster, &cluster_info, &store, options, &prompt_passphrase).await?;
@@ -80,18 +80,24 @@ pub async fn run(arguments: &RegisterUserArguments, target: &ClusterConnectionAr
 /// Reads the invitation secret from the `--invitation-file`.
 fn read_invitation(path: &Path) -> Result<String, CommandError> {
     let text = read_secret(path)?;
-    find_invitation(&text).ok_or_else(|| {
-        let path = path.display();
-        CommandError::new(
-            CliExitCode::Usage,
-            match text.parse::<InvitationCode>() {
-                Err(ParseInvitationError::Missing) => {
-                    format!("no invitation found in {path}: expected a 32-character token")
-                }
-                _ => format!("{path} contains an invitation code for `client join`; hint: run `client join {path}`"),
-            },
-        )
-    })
+    if let Some(invitation) = find_invitation(&text) {
+        return Ok(invitation);
+    }
+
+    let path = path.display();
+    let message = match text.parse::<InvitationCode>() {
+        Err(ParseInvitationError::Missing) => format!("no invitation found in {path}: expected a 32-character token"),
+        _ => format!("{path} contains an invitation code for `client join`; hint: run `client join {path}`"),
+    };
+    Err(CommandError::new(CliExitCode::Usage, message))
+}
+
+/// Extracts the invitation from `text`, since users may paste the entire output of `client invite`.
+fn find_invitation(text: &str) -> Option<String> {
+    let is_invitation = |word: &&str| BASE64_STANDARD.decode(word).is_ok_and(|bytes| bytes.len() == INVITATION_BYTES);
+    text.split(|character: char| character.is_whitespace() || "\"'“”".contains(character))
+        .find(is_invitation)
+        .map(str::to_owned)
 }
 
 /// Returns the hint that reminds a new user to back up their keys.

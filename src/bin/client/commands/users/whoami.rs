@@ -43,17 +43,20 @@ pub async fn run(arguments: &WhoamiArguments, target: &ClusterConnectionArgument
     let keys = identity.signer().keys();
     let is_expelled = registered.as_ref().is_some_and(|registered| registered.is_expelled);
     let mut key_is_current = registered.is_some_and(|registered| registered.keys == keys);
-    // The user list still shows keys that were reset. Only a request that needs a signature finds out.
-    if key_is_current
-        && !is_expelled
-        && let Err(error) = cluster.inbox_item(identity.signer(), 1).await
-    {
-        if error.problem_code() != Some(ProblemCode::SignatureRefused) {
-            return Err(error.into());
+
+    // The user's record still shows keys that an administrator has reset. To detect that, send a request that requires
+    // a valid signature. Any such request will do, so this one reads the first inbox item.
+    if key_is_current && !is_expelled {
+        match cluster.inbox_item(identity.signer(), 1).await {
+            Ok(_) => {}
+            Err(error) if error.problem_code() == Some(ProblemCode::SignatureRefused) => {
+                warn(error);
+                key_is_current = false;
+            }
+            Err(error) => return Err(error.into()),
         }
-        warn(error);
-        key_is_current = false;
     }
+
     let result = WhoamiResult {
         name: identity.name().to_owned(),
         user: identity.user(),

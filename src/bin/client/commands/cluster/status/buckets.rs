@@ -1,4 +1,4 @@
-//! Shows which nodes store images in a bucket.
+//! Shows which nodes store images in an object storage bucket instead of a local directory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,32 +9,38 @@ use image_cloud_client::Cluster;
 use image_cloud_client::observe::{ClusterOverview, NodeOverview};
 use tokio::time::timeout;
 
-/// A node of an older release ignores the request for cached values, and takes two seconds if it has no quorum.
+/// Keeps `client status` fast. The query asks for cached values, but a node of an older release ignores that, and takes
+/// two seconds to respond if it has no quorum.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The nodes that use each bucket URL.
 pub type NodesByBucket = BTreeMap<String, Vec<NodeId>>;
 
+/// Asks all reachable nodes for their bucket, concurrently.
 pub async fn query(cluster: &Cluster, overview: &ClusterOverview) -> NodesByBucket {
-    let query = async |row: &NodeOverview| {
-        let bucket = timeout(QUERY_TIMEOUT, cluster.blob_bucket_at(row.address.as_ref()?)).await.ok()??;
-        Some((bucket, row.node?))
-    };
+    let reachable = overview.nodes.iter().filter(|row| row.answers);
+    let responses = join_all(reachable.map(|row| query_node(cluster, row))).await;
     let mut buckets = NodesByBucket::new();
-    for (bucket, node) in
-        join_all(overview.nodes.iter().filter(|row| row.answers).map(query)).await.into_iter().flatten()
-    {
+    for (bucket, node) in responses.into_iter().flatten() {
         buckets.entry(bucket).or_default().push(node);
     }
     buckets
 }
 
+/// Returns a node's bucket URL and its ID, or `None` if it does not report a bucket in time.
+async fn query_node(cluster: &Cluster, row: &NodeOverview) -> Option<(String, NodeId)> {
+    let address = row.address.as_ref()?;
+    let Ok(Some(bucket)) = timeout(QUERY_TIMEOUT, cluster.blob_bucket_at(address)).await else { return None };
+    Some((bucket, row.node?))
+}
+
 /// Returns one line for each bucket, each preceded by a line break.
 pub fn describe(buckets: &NodesByBucket) -> String {
-    let line = |(bucket, nodes): (&String, &Vec<NodeId>)| {
+    let mut text = String::new();
+    for (bucket, nodes) in buckets {
         let (noun, verb) = if nodes.len() == 1 { ("node", "stores") } else { ("nodes", "store") };
         let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-        format!("\n{noun} {} {verb} images in {}", nodes.join(", "), bucket.escape_debug())
-    };
-    buckets.iter().map(line).collect()
+        text += &format!("\n{noun} {} {verb} images in {}", nodes.join(", "), bucket.escape_debug());
+    }
+    text
 }
